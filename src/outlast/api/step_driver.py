@@ -5,7 +5,7 @@ import struct
 import time
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -25,6 +25,7 @@ from outlast.errors import UserError
 from outlast.events import HASH_BITS
 from outlast.gradients.accumulator import Totals
 from outlast.gradients.numerics.microbatch_check import combine_hashes
+from outlast.lifecycle.outcome import Ended
 from outlast.state.unregistered_optimizers import UnregisteredOptimizerCheck
 
 TOP, TAIL, EVALUATION, END, EPOCH, ITEM = -2, -1, -3, -4, -5, -6
@@ -58,6 +59,17 @@ class StepDriver:
         """The microbatch numbers that this rank has computed in the current step, by slot."""
         self._overflowed_scale: float | None = None
         """The loss scale, if it has made the current gradient overflow."""
+        self.interruption: BaseException | None = None
+        """The first exception that has left `noting_interruption`."""
+
+    @contextmanager
+    def noting_interruption(self) -> Iterator[None]:
+        """Context manager that keeps the first exception in `interruption`, and lets it propagate."""
+        try:
+            yield
+        except (Exception, Ended) as e:
+            self.interruption = self.interruption or e
+            raise
 
     def has_changed_structure(self) -> bool:
         """Return whether the script has added layers, hooks or schedulers, which loading a state doesn't undo."""
@@ -119,8 +131,12 @@ class StepDriver:
     def _iterate(self, step: Step) -> Iterator[Any]:
         """Return an iterator over the microbatches or batches of a step's first phase, or after that of a new one."""
         if step.settled:
-            step.microbatches = self._later_phase(step)
+            step.microbatches = self._noting_interruption_of(self._later_phase(step))
         return self._yielded(step, step.microbatches)
+
+    def _noting_interruption_of(self, microbatches: Iterator[Microbatch]) -> Generator[Microbatch, None, None]:
+        with self.noting_interruption():
+            yield from microbatches
 
     def _yielded(self, step: Step, microbatches: Iterator[Microbatch]) -> Iterator[Any]:
         for step.microbatch in microbatches:

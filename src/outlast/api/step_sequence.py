@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Generator, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING, NoReturn
 
 from outlast.api.batch_feed import BatchFeed
@@ -37,7 +37,6 @@ class StepSequence:
         is_checking_data: Whether `current` is the run's first step again, recomputed to check the data.
         is_repeating: Whether the script is running code whose effects the loaded state already includes.
         is_stopping: Whether `current` is opened only to record a loss, after the last checkpoint.
-        interruption: The first stop or error that the steps have raised, which the script may have caught.
     """
 
     def __init__(
@@ -52,12 +51,16 @@ class StepSequence:
         self._feed, self._epochs = feed, epochs
         self.current: Step | None = None
         self.is_checking_data = self.is_repeating = self.is_stopping = False
-        self.interruption: BaseException | None = None
         self._steps, self._opened_at = self._generate(), time.monotonic()
+
+    @property
+    def interruption(self) -> BaseException | None:
+        """The first stop or error that the steps have raised, which the script may have caught."""
+        return self._driver.interruption
 
     def advance(self) -> Step | None:
         """Commit the open step, if any, and open the next. Return None once the run is finished."""
-        with self._noting_interruption():
+        with self._driver.noting_interruption():
             return next(self._steps, None)
 
     def close(self) -> None:
@@ -74,17 +77,8 @@ class StepSequence:
 
     def _stop(self) -> NoReturn:
         """Raise `Ended`, with exit code 0 if the peers have finished the run."""
-        with self._noting_interruption():
+        with self._driver.noting_interruption():
             raise Ended(EXIT_OK if self._engine.ranks.first(self._engine.is_done()) else EXIT_STOPPED)
-
-    @contextmanager
-    def _noting_interruption(self) -> Iterator[None]:
-        """Context manager that keeps the first exception in `interruption`, and lets it propagate."""
-        try:
-            yield
-        except (Exception, Ended) as e:
-            self.interruption = self.interruption or e
-            raise
 
     def _generate(self) -> Generator[Step, None, None]:
         engine, state, data_check = self._engine, self._loop.state, self._data_check
@@ -175,7 +169,7 @@ class StepSequence:
 
     def _microbatches(self, step: Step, plan: StepPlan) -> Generator[Microbatch, None, None]:
         """Yield this rank's microbatches of a step, then assign its gradient."""
-        with self._noting_interruption():
+        with self._driver.noting_interruption():
             yield from self._driver.microbatches(step, plan)
             self._begin_update(step, plan)
 

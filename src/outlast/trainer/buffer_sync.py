@@ -1,14 +1,13 @@
 """Carries the buffer writes of a `Trainer`'s microbatches, such as BatchNorm's statistics, into the update."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from torch import nn
 
+from outlast.engine.core import Engine
 from outlast.gradients import side_values
-from outlast.gradients.interface import Accumulator
-from outlast.parallel import Ranks
 from outlast.state.forward_buffers import BufferRecorder
 from outlast.state.tensor_inventory import buffers, submodules
 
@@ -19,22 +18,18 @@ class BufferSync:
     """Records each rank's share of a microbatch, and applies the records in the order of the samples.
 
     Args:
+        engine: The trainer's engine.
         model: The initialized model.
         is_custom: Whether a subclass defines the model or the loss. The built-in ones write no buffers, and recording
             would make them wait for the device.
-        shares_steps: Whether several groups may compute the microbatches of one step.
-        ranks: The ranks of this group.
-        log: Logs a line for this group.
     """
 
-    def __init__(
-        self, model: nn.Module, is_custom: bool, shares_steps: bool, ranks: Ranks, log: Callable[[str], None]
-    ) -> None:
-        self._ranks, roots = ranks, {"model": model}
+    def __init__(self, engine: Engine, model: nn.Module, is_custom: bool) -> None:
+        self._engine, roots = engine, {"model": model}
         persistent, others = buffers(submodules(roots))
         self._is_active, self._has_persistent = is_custom and bool(persistent or others), bool(persistent)
-        self._recorder = BufferRecorder(roots, ranks.size, log)
-        self._recorder.records_writes = shares_steps
+        self._recorder = BufferRecorder(roots, engine.ranks.size, engine.log)
+        self._recorder.records_writes = engine.sync.shares_steps
 
     @property
     def defers_writes(self) -> bool:
@@ -47,7 +42,7 @@ class BufferSync:
 
         By its exit, the dictionary that it yields holds the microbatch's side values.
         """
-        values, record, ranks = dict[str, Any](), dict[str, Any](), self._ranks
+        values, record, ranks = dict[str, Any](), dict[str, Any](), self._engine.ranks
         if not self._is_active:
             yield values
             return
@@ -59,8 +54,8 @@ class BufferSync:
         if any(records):
             values[_KEY] = records
 
-    def apply(self, accumulator: Accumulator) -> None:
-        """Apply the records of the step that the accumulator has all-reduced last."""
+    def apply(self) -> None:
+        """Apply the records of the step that was all-reduced last."""
         if self._is_active:
-            by_microbatch = accumulator.side_values()
+            by_microbatch = self._engine.workload.accumulator.side_values()
             self._recorder.apply([record for values in by_microbatch for record in values.get(_KEY, ())])

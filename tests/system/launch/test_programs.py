@@ -155,25 +155,6 @@ def test_a_launch_exits_with_0_only_if_the_run_is_finished(tmp_path, action, exp
     assert bool(done_marker(tmp_path / "run")) == (code == EXIT_OK)
 
 
-def test_an_error_after_the_last_commit_fails_the_launch_even_if_the_with_block_catches_it(tmp_path) -> None:
-    body = """
-model = torch.nn.Linear(4, 1)
-optimizer = torch.optim.SGD(model.parameters(), 0.1)
-with outlast.run("run", model, optimizer, steps=10) as run:
-    try:
-        for step in run:
-            for _ in step:
-                (model(torch.ones(4)).sum() * float("nan")).backward()
-            optimizer.step()
-            optimizer.zero_grad()
-    except Exception:
-        pass
-"""
-    code, out = launch_script(tmp_path, body)
-    assert code != EXIT_OK and "in a row were skipped (training.max_skipped_steps), the last at step 10" in out
-    assert not done_marker(tmp_path / "run")
-
-
 @pytest.mark.parametrize(
     ("statement", "expected"),
     [
@@ -228,6 +209,26 @@ with outlast.run("run", model, optimizer, steps=10) as run:
 """
     code, out = launch_script(tmp_path, body)
     assert code != EXIT_OK and "in a row were skipped (training.max_skipped_steps), the last at step 10" in out
+    assert not done_marker(tmp_path / "run")
+
+
+def test_a_caught_error_from_a_second_loop_over_the_microbatches_is_reported(tmp_path) -> None:
+    body = """
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+with outlast.run("run", model, optimizer, steps=10) as run:
+    try:
+        for step in run:
+            for _ in step:
+                model(torch.ones(4)).sum().backward()
+            for _ in step:
+                model(torch.ones(4)).sum().backward()
+                optimizer.step()
+    except Exception:
+        pass
+"""
+    code, out = launch_script(tmp_path, body)
+    assert code != EXIT_OK and "an optimizer or scheduler stepped inside microbatch" in out, out
     assert not done_marker(tmp_path / "run")
 
 
