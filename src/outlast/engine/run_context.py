@@ -11,9 +11,9 @@ from outlast.utils.stop_token import StopToken
 
 
 class RunContext(Protocol):
-    """A read-only view of an `Engine`, without the methods that compute, commit, save or load.
+    """An `Engine`'s settings, step and parts, without its own methods that compute, commit, save or load.
 
-    Keep the context instead of its values, because the step and the settings change during the run.
+    Read `step`, `total_steps` and `config` when they are needed, because they change during the run.
     """
 
     @property

@@ -302,7 +302,8 @@ class LastTraining:
         last_step: The step at which it ends, or the highest committed step if that is greater.
         marker: Its end marker, if it has one.
         has_reported_end: Whether a group or the pool has reported that it is finished.
-        may_exit_silently: Whether a group can exit with 0 without any check, as a script can with `os._exit` or `exec`.
+        may_exit_silently: Whether a group can exit with 0 without checking that its run is finished, as a script can
+            with `os._exit` or `exec`.
     """
 
     number: int
@@ -313,7 +314,7 @@ class LastTraining:
 
     @property
     def is_unfinished(self) -> bool:
-        """Whether it is unfinished even if all groups have exited with 0."""
+        """Whether the training is unfinished even if all groups have exited with 0."""
         if self.marker is None and self.number > 1:
             return True
         if self.has_reported_end or not self.may_exit_silently:

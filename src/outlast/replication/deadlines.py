@@ -48,7 +48,10 @@ class Deadlines:
         return max(self._timeouts.min_microbatch, 4 * max(durations))
 
     def arrival_s(self, microbatches: int, committed_step: int) -> float:
-        """Return how long to wait at an all-reduce for a peer that may have this many microbatches left."""
+        """Return how long to wait at an all-reduce for a peer that may have this many microbatches left.
+
+        If the step after `committed_step` validates, the durations of validation microbatches count too.
+        """
         kinds = [self._training_s]
         if self._schedule.validates(committed_step):
             kinds.append(self._validation_s)

@@ -35,8 +35,8 @@ class ShareSplitting:
 
     Args:
         workload: The program's workload.
-        schedule: Tells its training microbatches from those for validation.
-        shares: Records it if the shares must stay whole.
+        schedule: Identifies the validation microbatches.
+        shares: Records that the shares must stay whole.
         log: Logs a line for this group.
     """
 

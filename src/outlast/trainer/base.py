@@ -123,7 +123,7 @@ class Trainer(ReleasedTrainerApi):
         self.sums.folder.on_disabled = lambda: self.say(DISABLED_MESSAGE)
         engine.attach(state, TrainerWorkload(self, engine), lambda engine: make_strategy(engine, self.model))
         is_custom = not self._has_our_loss or cls.build_model is not Trainer.build_model
-        engine.buffers = BufferSync(self.model, is_custom, engine.sync.shares_steps, self.ranks, engine.log)
+        engine.buffers = BufferSync(engine, self.model, is_custom)
 
         flops = flops_per_token(self.model, training.seq_len)
         self.metrics = Metrics(config, self.run_dir, flops, self.device, self.ranks.size, self._has_our_loss)

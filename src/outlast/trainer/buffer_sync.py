@@ -6,7 +6,7 @@ from typing import Any
 
 from torch import nn
 
-from outlast.engine.core import Engine
+from outlast.engine.run_context import RunContext
 from outlast.gradients import side_values
 from outlast.state.forward_buffers import BufferRecorder
 from outlast.state.tensor_inventory import buffers, submodules
@@ -18,18 +18,18 @@ class BufferSync:
     """Records each rank's share of a microbatch, and applies the records in the order of the samples.
 
     Args:
-        engine: The trainer's engine.
+        context: The trainer's run.
         model: The initialized model.
         is_custom: Whether a subclass defines the model or the loss. The built-in ones write no buffers, and recording
             would make them wait for the device.
     """
 
-    def __init__(self, engine: Engine, model: nn.Module, is_custom: bool) -> None:
-        self._engine, roots = engine, {"model": model}
+    def __init__(self, context: RunContext, model: nn.Module, is_custom: bool) -> None:
+        self._context, roots = context, {"model": model}
         persistent, others = buffers(submodules(roots))
         self._is_active, self._has_persistent = is_custom and bool(persistent or others), bool(persistent)
-        self._recorder = BufferRecorder(roots, engine.ranks.size, engine.log)
-        self._recorder.records_writes = engine.sync.shares_steps
+        self._recorder = BufferRecorder(roots, context.ranks.size, context.log)
+        self._recorder.records_writes = context.sync.shares_steps
 
     @property
     def defers_writes(self) -> bool:
@@ -42,7 +42,7 @@ class BufferSync:
 
         By its exit, the dictionary that it yields holds the microbatch's side values.
         """
-        values, record, ranks = dict[str, Any](), dict[str, Any](), self._engine.ranks
+        values, record, ranks = dict[str, Any](), dict[str, Any](), self._context.ranks
         if not self._is_active:
             yield values
             return
@@ -57,5 +57,5 @@ class BufferSync:
     def apply(self) -> None:
         """Apply the records of the step that was all-reduced last."""
         if self._is_active:
-            by_microbatch = self._engine.workload.accumulator.side_values()
+            by_microbatch = self._context.workload.accumulator.side_values()
             self._recorder.apply([record for values in by_microbatch for record in values.get(_KEY, ())])

@@ -80,7 +80,7 @@ class TrainerEngine(Engine):
     def before_update(self) -> None:
         """Note that the model leaves its initial weights, and apply the buffer writes of the step's microbatches."""
         self.code_check.is_due = False
-        self.buffers.apply(self.workload.accumulator)
+        self.buffers.apply()
 
     @property
     def update_number(self) -> int:
