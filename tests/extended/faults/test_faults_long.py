@@ -136,6 +136,8 @@ LARGE: dict[str, Any] = {"script__width": 5900, "script__microbatches": 1, "trai
 def test_the_donor_of_a_large_state_dies_when_half_of_it_is_sent(tmp_path: Path) -> None:
     run = Launch(tmp_path / "run", 3, checkpoint__enable="false", training__min_unit_ms=200, **LARGE)
     run.wait_step(2)
+    for group in range(3):  # on a busy machine, one group may have made the first steps alone
+        run.wait_commits(group)
     killed = run.kill(2)
     donor = eventually(lambda: run.events("snapshot"), "a donor")[0]
     pid = run.pid_of(donor["group"])
