@@ -4,7 +4,8 @@
     python bench/kills.py [--rounds 5] [--kills 8] [--every 15] [--jobs outlast torchft]     # about an hour
 
 Each job trains the same model on the same number of groups: first undisturbed, and then with a SIGKILL of a random
-group every --every seconds. The group's launcher restarts it immediately. The jobs are:
+group every --every seconds. The group's launcher restarts it immediately. If the last victim hasn't committed a step
+since, it is killed again instead, so that some group always has the weights. The jobs are:
 
     outlast         torchtitan on outlast, with outlast's lighthouse and its heartbeat timeout of 0.5 s
     torchft         torchtitan on torchft, with torchft's lighthouse and its heartbeat timeout of 5 s
@@ -14,8 +15,8 @@ group every --every seconds. The group's launcher restarts it immediately. The j
 The first three have the same config and one torchrun per group, where a restart repeats all imports. `outlast launch`
 forks a replacement instead, so the last job isn't comparable with them.
 
-A round runs every job once, in new processes and with the same victims. Each round starts with another job, and has
-other victims. Prints each run's values to stderr, and then one JSON line with these values for each job:
+A round runs every job once, in new processes and with the same seed. Each round starts with another job, and has
+another seed. Prints each run's values to stderr, and then one JSON line with these values for each job:
 
     goodput       rate / calm
     rate          committed sequences per second with kills
@@ -74,8 +75,8 @@ class Job(Protocol):
         """Return the process of the group's trainer, if there is one."""
         ...
 
-    def has_committed(self, group: int) -> bool:
-        """Return whether the group has completed a step."""
+    def has_committed(self, group: int, since: float = 0.0) -> bool:
+        """Return whether the group has completed a step after a Unix time."""
         ...
 
     def commits(self) -> list[tuple[float, int]]:
@@ -104,8 +105,9 @@ class OutlastJob:
         events = [e for e in read_events(self.run_dir) if e.get("group") == group and e["kind"] in ("start", "died")]
         return psutil.Process(events[-1]["pid"]) if events[-1]["kind"] == "start" else None
 
-    def has_committed(self, group: int) -> bool:
-        return any(e["kind"] == "commit" and e.get("group") == group for e in read_events(self.run_dir))
+    def has_committed(self, group: int, since: float = 0.0) -> bool:
+        commits = (e for e in read_events(self.run_dir) if e["kind"] == "commit")
+        return any(e.get("group") == group and e["t"] > since for e in commits)
 
     def commits(self) -> list[tuple[float, int]]:
         first: dict[int, tuple[float, int]] = {}
@@ -152,8 +154,8 @@ class TorchftJob:
     def trainer(self, group: int) -> psutil.Process | None:
         return torchrun_worker(self.torchrun_pids[group])
 
-    def has_committed(self, group: int) -> bool:
-        return any(record.get("step") for record in read_step_log(self.run_dir, group))
+    def has_committed(self, group: int, since: float = 0.0) -> bool:
+        return any(record.get("step") and record["t"] > since for record in read_step_log(self.run_dir, group))
 
     def commits(self) -> list[tuple[float, int]]:
         out = [(0.0, 0)]
@@ -208,11 +210,16 @@ def measure(job: Job, args: argparse.Namespace, seed: int) -> dict[str, float]:
     started_at = time.time()
     time.sleep(args.calm)
     rng, first_kill_at, kills = random.Random(seed), time.time(), 0
+    group, killed_at = 0, 0.0
     for number in range(args.kills):
+        drawn = rng.randrange(args.groups)
+        if job.has_committed(group, since=killed_at):
+            group = drawn
         with suppress(psutil.NoSuchProcess):
-            if victim := job.trainer(rng.randrange(args.groups)):
+            if victim := job.trainer(group):
                 victim.kill()
                 kills += 1
+        killed_at = time.time()
         time.sleep(max(0.0, first_kill_at + (number + 1) * args.every - time.time()))
     end = time.time()
     commits = job.commits()
