@@ -82,9 +82,9 @@ def install_fault_points(cls: type[SemiSync]) -> None:
 
     def patched_average(self: FragmentExchanger, update: Any, exchange: Any) -> Any:
         alone = isinstance(exchange, LocalExchange)
-        exchange = exchange if alone else DyingExchange(exchange, self._engine.sync)
+        exchange = exchange if alone else DyingExchange(exchange, self._context.sync)
         mean = average_fragment(self, update, exchange)
-        if is_due(self._engine.sync, "fails"):
+        if is_due(self._context.sync, "fails"):
             raise IncompleteStepError("injected failure of one rank's exchange")
         return mean
 
