@@ -41,6 +41,7 @@ from runs import (
 from outlast.audit import audit
 from outlast.config.timeouts import Timeouts
 from outlast.events import from_ranges, read_events
+from outlast.launch.restart_policy import STEADY_S
 from outlast.state.storage import checkpoint_files
 from outlast.trainer.config import FaultTolerance
 from outlast.utils.startup_notices import NO_SHARES
@@ -52,15 +53,21 @@ pytestmark = pytest.mark.timeout(1200)
 
 
 def test_the_lighthouse_dies_at_least_ten_times(tmp_path: Path) -> None:
-    """A step takes over 200 ms, so the run lasts for ten periods even on a fast machine."""
-    run = Launch(tmp_path / "run", 3, "kill lighthouse every 930ms", training__min_unit_ms=100)
-    report = run.same_bits()
+    """The run advances between the kills, because on a busy machine a restart may outlast any fixed period."""
+    run = Launch(tmp_path / "run", 3, training__min_unit_ms=100, training__steps=100)
+    for group in range(3):
+        run.wait_commits(group)
+    began = time.time()
+    for number in range(10):
+        time.sleep(STEADY_S + 0.03 * number)  # an earlier death would count as a failure to start
+        os.kill(pid := run.lighthouse_pid(), signal.SIGKILL)
+        eventually(lambda pid=pid: run.lighthouse_pid() != pid, "a new lighthouse")
+        run.wait_step(run.step() + 1)
+    report = run.same_bits(training__steps=100)
     assert not [e for e in run.events("died") if e["code"]] and report.lives == 3, "the same three processes"
     # On a busy machine a new lighthouse may hear from a group late. That group misses a step and heals, but nothing is
     # computed twice.
-    assert report.redone_units == 0 and len(run.events("heal")) <= 2
-    began = run.events("commit")[0]["t"]
-    assert sum(e["t"] > began for e in run.events("chaos")) >= 10
+    assert report.redone_units == 0 and sum(e["t"] > began for e in run.events("heal")) <= 2
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, *in_full(signal.SIGSTOP)])
@@ -207,7 +214,7 @@ def test_the_fork_server_dies_with_all_its_groups(tmp_path: Path, monkeypatch: p
 
 
 def test_no_step_commits_with_fewer_than_min_replica_size_groups(tmp_path: Path) -> None:
-    chaos = "kill g1 at step 10; kill g0 at step 20; stop g1 for 2s at step 30; kill lighthouse every 2s"
+    chaos = "kill g1 at step 10; kill g0 at step 20; stop g1 for 2s at step 30; kill lighthouse every 2s times 15"
     timing: dict[str, Any] = {"training__min_unit_ms": 30, "fault_tolerance__process_group_timeout_ms": 1000}
     run = Launch(tmp_path / "run", 2, chaos, **timing, fault_tolerance__min_replica_size=2)
     run.same_bits()
@@ -239,7 +246,9 @@ def test_graceful_stops_lose_no_microbatch(tmp_path: Path) -> None:
         run.wait_step(run.step() + 3)
         time.sleep(rng.uniform(0.0, 0.2))
         gone = {e["pid"] for e in run.events("died")}
-        group = min(e["group"] for e in run.events("spawn") if e["pid"] not in gone)
+        oldest = next(e for e in run.events("spawn") if e["pid"] not in gone)
+        group = oldest["group"]
+        run.wait_commits(group, after=oldest["t"])  # a group that is still starting writes no exit event
         pid = run.kill(group, signal.SIGTERM)
         run.join()
         eventually(lambda pid=pid: [e for e in run.events("died") if e["pid"] == pid], f"g{group} leaves")

@@ -15,6 +15,7 @@ from tests.system.faults.test_semisync import SEMI_SYNC, assert_finished
 def test_an_exchange_that_fails_on_only_one_rank_is_retried(tmp_path: Path) -> None:
     (tmp_path / "run.dies").write_text("1 1 fails")
     settings = {"job__trainer": "dies_at:DiesAt", "training__steps": 12, "training__global_batch_size": 4}
+    settings["fault_tolerance__min_replica_size"] = 2  # so that g0 doesn't make the round with the fault alone
     run = TrainerLaunch(tmp_path / "run", 2, ranks=2, **SEMI_SYNC | settings | {"fault_tolerance__sync_steps": 3})
     assert_finished(run, 12, 4)
     assert any("injected failure" in e["cause"] for e in run.events("retry"))

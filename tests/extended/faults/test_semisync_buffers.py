@@ -23,6 +23,9 @@ def loss():
 
 is_victim, killed = os.environ["ROLE"] == "victim", pathlib.Path("killed")
 is_restarted = killed.exists()
+pathlib.Path(os.environ["ROLE"] + ".started").touch()
+while not (os.path.exists("survivor.started") and os.path.exists("victim.started")):  # or one may finish alone
+    time.sleep(0.05)
 with outlast.run("run", model, optimizer, steps=60, microbatches=2) as run:
     for step in run:
         for _ in step:

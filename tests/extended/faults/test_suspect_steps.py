@@ -30,6 +30,17 @@ def launch(run_dir: Path, fault: str, groups: int = 3, **overrides: Any) -> Trai
     return TrainerLaunch(run_dir, groups, **FAULTY | defaults | overrides)
 
 
+def join_after_step_12(run: TrainerLaunch) -> None:
+    """Add a third group. The other two are paused while it starts, so that it joins early on a busy machine too."""
+    for group in (0, 1):
+        run.wait_commits(group, 12)
+    paused = [run.kill(group, signal.SIGSTOP) for group in (0, 1)]
+    run.join()
+    eventually(lambda: [e for e in run.events("start") if e["group"] == 2], "g2 has started")
+    for pid in paused:
+        os.kill(pid, signal.SIGCONT)
+
+
 def assert_cleared(run: TrainerLaunch, other_events: Sequence[Event] = (), **trajectory: Any) -> None:
     """Assert that a host was found faulty, and that the run still ended like one without faults."""
     output, report = run.end_in_order(), audit([*run.events(), *other_events])
@@ -49,8 +60,7 @@ def test_a_host_that_is_wrong_in_5_percent_of_its_microbatches_leaves_no_trace(t
 def test_the_checkpoint_from_before_a_host_joined_outlives_retention_and_the_run_directory(tmp_path: Path) -> None:
     store = {"checkpoint__store": tmp_path / "store", "checkpoint__keep_latest_k": 1, "training__steps": 90}
     first = launch(tmp_path / "first", "-1 0 0", groups=2, training__min_unit_ms=10, **store)
-    first.wait_step(12)
-    first.join()
+    join_after_step_12(first)
     first.wait_commits(2, 25)
     os.kill(first.pid, signal.SIGTERM)
     first.end_in_order(143)
@@ -128,8 +138,7 @@ def test_steps_beyond_the_budget_are_reported_everywhere(tmp_path: Path) -> None
 def test_suspect_steps_follow_the_weights_until_they_are_rolled_back(tmp_path: Path) -> None:
     options = FAULTY | {"checkpoint__keep_latest_k": 0, "training__steps": 90}
     run = launch(tmp_path / "run", "2 50 1", 2, fault_tolerance__max_rollback_s=0, training__min_unit_ms=10, **options)
-    run.wait_step(12)
-    run.join()
+    join_after_step_12(run)
     run.end_in_order()
     (suspect,) = audit(run.events()).suspect
     assert 12 < suspect.first <= suspect.last < 50

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from hosts import Network
-from runs import Shell, end_all, eventually, reference, same_bits, settings
+from runs import Event, Shell, end_all, eventually, reference, same_bits, settings
 
 from outlast.audit import audit
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
@@ -49,11 +49,14 @@ class Hosts:
             self._directory / f"{name}.out", f"{COMMAND} {self._args}", directory, {}, self._network.names[side]
         )
 
+    def events(self, kind: str) -> list[Event]:
+        """Return the run's events of one kind."""
+        run = self._directory / "run"
+        return [e for e in read_events(run) if e["kind"] == kind] if (run / "events").exists() else []
+
     def commits(self, group: int) -> int:
         """Return the number of steps that a group has committed."""
-        run = self._directory / "run"
-        events = read_events(run) if (run / "events").exists() else []
-        return sum(e["kind"] == "commit" and e["group"] == group for e in events)
+        return sum(e["group"] == group for e in self.events("commit"))
 
 
 def test_training_continues_after_the_lighthouse_host_dies(network: Network, tmp_path: Path) -> None:
@@ -61,8 +64,13 @@ def test_training_continues_after_the_lighthouse_host_dies(network: Network, tmp
     hosts = Hosts(network, tmp_path, training__min_unit_ms=60)
     first = hosts.launch("first", 0)
     eventually(lambda: hosts.commits(0), "the first host trains")
+    (paused,) = (e["pid"] for e in hosts.events("spawn"))
+    os.kill(paused, signal.SIGSTOP)  # so that the run doesn't end while the second launcher starts
     second = hosts.launch("second", 1)
-    eventually(lambda: hosts.commits(REPLICA_IDS_PER_LAUNCHER), "the second one takes part")
+    eventually(lambda: len(hosts.events("spawn")) > 1, "the second host starts its group")
+    os.kill(paused, signal.SIGCONT)
+    eventually(lambda: [e for e in hosts.events("commit") if len(e["by"]) == 2], "the second one takes part")
+    eventually(lambda: hosts.commits(REPLICA_IDS_PER_LAUNCHER), "the second one commits")
     os.kill(first.pid, signal.SIGKILL)
     first.end()
     before = hosts.commits(REPLICA_IDS_PER_LAUNCHER)

@@ -1,10 +1,12 @@
 """`outlast launch --lighthouse`: hosts that share only a lighthouse train one run, each in its own run directory."""
 
+import os
+import signal
 from pathlib import Path
 
 import pytest
 from hosts import LIGHTHOUSE, Network
-from runs import Shell, TrainerLaunch, reference, settings
+from runs import Shell, TrainerLaunch, eventually, reference, settings
 
 from outlast.audit import audit
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
@@ -22,8 +24,11 @@ def test_restarted_host_keeps_its_group_numbers(tmp_path: Path) -> None:
     hosts = Hosts(tmp_path)
     first = hosts.launch("first")
     first.wait_step(1)
+    paused = first.kill(0, signal.SIGSTOP)  # so that the run doesn't end while the second launcher starts
     second = hosts.launch("second")
-    second.wait_commits(REPLICA_IDS_PER_LAUNCHER)
+    eventually(lambda: second.events("spawn"), "the second host starts its group")
+    os.kill(paused, signal.SIGCONT)
+    eventually(lambda: [e for e in second.events("commit") if len(e["by"]) == 2], "both hosts train")
     kill(first)
     before = second.step()
     second.wait_step(before + 1)

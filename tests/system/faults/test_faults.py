@@ -42,6 +42,8 @@ def test_a_kill_a_pause_a_lost_lighthouse_and_a_stop_change_no_bit(
 ) -> None:
     run = launch(tmp_path / "run", 2, training__min_unit_ms=80, **mode)
     run.wait_step(2)
+    for group in (0, 1):  # on a busy machine, one group may have made the first steps alone
+        run.wait_commits(group)
 
     run.wait_back(1, run.kill(1))
     assert [e for e in run.events("heal") if e["group"] == 1 and e["step"] >= 2], "it copied its peer's state"
