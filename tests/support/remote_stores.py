@@ -34,7 +34,7 @@ def address(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
 @pytest.fixture(scope="module")
 def server() -> Iterator[Any]:
     """Run an S3 server on loopback, whose buckets survive a restart."""
-    pytest.importorskip("s3fs", reason="s3fs isn't installed")
+    s3fs = pytest.importorskip("s3fs", reason="s3fs isn't installed")
     moto = pytest.importorskip("moto.server", reason="moto isn't installed")
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
@@ -46,6 +46,7 @@ def server() -> Iterator[Any]:
         patch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
         patch.setenv("AWS_DEFAULT_REGION", "us-east-1")
         patch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+        s3fs.S3FileSystem.clear_instance_cache()  # a cached client has the port of an earlier module's server
         yield s3_server
         s3_server.stop()
 
@@ -55,9 +56,7 @@ def bucket(server: Any) -> str:
     """Return a bucket on the server, in which each test uses its own prefix."""
     import fsspec
 
-    # A worker may come back to this module: then a cached client has the old port, and the bucket is still there.
-    fsspec.get_filesystem_class("s3").clear_instance_cache()
-    fsspec.filesystem("s3").makedirs("bucket", exist_ok=True)
+    fsspec.filesystem("s3").makedirs("bucket", exist_ok=True)  # an earlier module's server may have created it
     return "s3://bucket"
 
 
