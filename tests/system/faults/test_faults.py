@@ -25,6 +25,7 @@ from runs import (
 )
 
 from outlast.events import from_ranges
+from outlast.launch.lost_time import is_routine_retry
 from outlast.state.storage.checkpoint_files import newest_step
 
 
@@ -93,14 +94,18 @@ def test_groups_join_fail_and_all_die(tmp_path: Path, launch: type[BaseLaunch], 
 
     eventually(is_shared_evenly, "the three groups share the work evenly once their speeds are known")
 
-    # Make an attempt fail: kill g2 while it still has a microbatch to compute.
-    retry = None
-    while retry is None:
+    # Make an attempt fail: kill g2 while it still has a microbatch to compute. A kill that comes late may break the
+    # all-reduce instead, whose error names no group.
+    for _ in range(5):
         eventually(lambda: is_in_a_step(run, 2), "g2 begins a step")
         since, pid = run.events()[-1]["t"], run.kill(2)
         run.wait_back(2, pid)
-        retry = next((e for e in run.events("retry") if e["group"] != 2 and e["t"] > since), None)
-    assert retry["held"] and retry["cause"].startswith("g2: "), "survivors keep the microbatches they computed"
+        retries = [e for e in run.events("retry") if e["group"] != 2 and e["t"] > since and not is_routine_retry(e)]
+        if retries and retries[0]["cause"].startswith("g2: "):
+            break
+    else:
+        pytest.fail(f"no retry names the killed group: {run.events('retry')}")
+    assert retries[0]["held"], "survivors keep the microbatches they computed"
 
     since = run.events()[-1]["t"]  # two of the three groups die and rejoin
     for group, pid in [(group, run.kill(group)) for group in (0, 1)]:

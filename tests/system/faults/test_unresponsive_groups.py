@@ -4,9 +4,7 @@ import os
 import signal
 import subprocess
 import sys
-import time
 
-import pytest
 from runs import eventually
 
 from outlast.replication.lighthouse import messages
@@ -47,24 +45,24 @@ def test_the_lighthouse_reports_missing_members_with_hosts_and_times() -> None:
     assert "SIGKILL" not in job.wait_reason("g0:a", 4.0)
 
 
-@pytest.mark.timing
 def test_waiting_for_a_cpu_is_distinguished_from_sleeping() -> None:
     assert pid_namespace_id()
     loop = f"import os; os.sched_setaffinity(0, {{{min(os.sched_getaffinity(0))}}})\nwhile True: pass"
     processes = [subprocess.Popen([sys.executable, "-c", loop]) for _ in range(2)]  # two processes share one CPU
     busy = [process.pid for process in processes]
+    sleeper = subprocess.Popen(["sleep", "600"])
     try:
-        me, other = CpuWaitTimer(os.getpid()), CpuWaitTimer(busy[0])
-        other.start()
-        eventually(lambda: other.seconds() > 0.1, "it has waited")
-        me.start()
-        time.sleep(0.05)
-        assert me.seconds() < 0.05
+        eventually(lambda: state(sleeper.pid) == "S", "it sleeps")
+        sleeper_timer, busy_timer = CpuWaitTimer(sleeper.pid), CpuWaitTimer(busy[0])
+        sleeper_timer.start()
+        busy_timer.start()
+        eventually(lambda: busy_timer.seconds() > 0.1, "the busy process has waited")
+        assert sleeper_timer.seconds() == 0
         os.kill(busy[0], signal.SIGSTOP)
         eventually(lambda: is_stopped(busy[0]), "it is stopped")
         assert not is_stopped(busy[1])
     finally:
-        for process in processes:
+        for process in [*processes, sleeper]:
             process.kill()
             process.wait()
     assert state(busy[0]) == "", "there is no such process"
