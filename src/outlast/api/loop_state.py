@@ -336,16 +336,18 @@ class CustomLoopState:
 
         It works once, and only if `keep_initial` asked for a copy of the initial state.
 
-        It does nothing if no checkpoint was loaded. It doesn't change `origin`. After an exception the state is
-        undefined, and the step is 0 so that no checkpoint is written.
+        It does nothing if no checkpoint was loaded. It changes neither `origin` nor `omits_cleared_losses`, so that a
+        loss is computed like those in `origin`. After an exception the state is undefined, and the step is 0 so that
+        no checkpoint is written.
         """
         initial, self._initial = self._initial, None
         if initial is None:
             yield
             return
-        resumed, origin = self.snapshot(initial.facts["layout"]["constants"]), self.origin
+        resumed = self.snapshot(initial.facts["layout"]["constants"])
+        origin, omits_cleared_losses = self.origin, self.omits_cleared_losses
         self.restore(initial)
-        self.origin = origin
+        self.origin, self.omits_cleared_losses = origin, omits_cleared_losses
         del initial
         yield
         origin = self.origin
