@@ -3,13 +3,12 @@
 Release 0.2.0 wrote `tests/data/gpu_run` on the simulated GPU, with `STOP_AT=2 python paged_optimizer.py`.
 """
 
-import json
 import shutil
 from pathlib import Path
 
 import pytest
-import torch
 from paths import DATA_DIR, PROGRAMS_DIR
+from pins import has_pinned_versions
 from simgpu.runner import Runner
 
 from outlast.audit import audit, compare
@@ -17,8 +16,6 @@ from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.events import read_events
 
 SCRIPT, RELEASED = PROGRAMS_DIR / "paged_optimizer.py", DATA_DIR / "gpu_run"
-RECORDED_TORCH = json.loads(next(RELEASED.rglob("state.json")).read_text())["trajectory"]["torch"]
-has_recorded_torch = pytest.mark.skipif(torch.__version__ != RECORDED_TORCH, reason=f"recorded with {RECORDED_TORCH}")
 
 
 def test_an_optimizer_may_move_its_state_when_it_loads(gpu: Runner, tmp_path: Path) -> None:
@@ -30,7 +27,7 @@ def test_an_optimizer_may_move_its_state_when_it_loads(gpu: Runner, tmp_path: Pa
     assert compared.same and compared.common_digests == 4
 
 
-@has_recorded_torch
+@pytest.mark.skipif(not has_pinned_versions("torch"), reason="needs the pinned torch")
 def test_a_released_run_is_verified_with_its_own_hashes(gpu: Runner, tmp_path: Path) -> None:
     shutil.copytree(RELEASED, tmp_path / "run")
     for name, text in (("weight", "initial weights"), ("bias", "initial frozen parameters")):

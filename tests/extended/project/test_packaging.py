@@ -13,11 +13,12 @@ import pytest
 from cases import in_full
 from manual import minimal_requirements
 from paths import ROOT
+from pins import PINS, parse_pins
 from runs import Shell, reference, same_bits, settings
 
 from outlast.audit import audit, compare
 from outlast.events import read_events
-from tests.unit.project.test_packaging import BASE, PINS, lower_bound, parse_pins
+from tests.unit.project.test_packaging import BASE, lower_bound
 
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 

@@ -2,7 +2,8 @@
 
 Select runs by name, as in `-k "fsdp2 or kill"`. Each test leaves what it found in `found.json` in its `tmp_path`.
 To add a run, copy that into the recording from a checkout of the last release. A deliberate change of digests needs a
-new numerics version, and one of keys needs a migration. Only then is a run recorded again.
+new numerics version, and one of keys needs a migration. Only then is a run recorded again, or if a new version of
+a pinned library changes its digests. A key may be added if a test shows that a run without it is still accepted.
 """
 
 import json
@@ -11,13 +12,13 @@ import platform
 import sys
 from collections.abc import Iterator
 from contextlib import closing
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
 import pytest
 from job_server import JobServer
 from paths import DATA_DIR, PROGRAMS_DIR
+from pins import has_pinned_versions
 from runs import settings
 from titan_jobs import TitanServer, is_installed
 
@@ -25,10 +26,10 @@ from outlast.events import read_events
 from tests.unit.state.checkpoint.test_numerics_version import ANY_CPU
 
 GOLDEN = json.loads((DATA_DIR / "golden_runs.json").read_text())
-INSTALLED = {name: version(name).partition("+")[0] for name in GOLDEN["versions"]}
+# The condition uses the pins instead of the recorded versions, so that changing a pin doesn't turn these tests off.
 pytestmark = pytest.mark.skipif(
-    platform.machine() != "x86_64" or GOLDEN["versions"] != INSTALLED,
-    reason=f"recorded on x86-64 with {GOLDEN['versions']}",
+    platform.machine() != "x86_64" or not has_pinned_versions(*GOLDEN["versions"]),
+    reason=f"needs x86-64 and the pinned versions of {', '.join(GOLDEN['versions'])}",
 )
 
 SCRIPT = str(PROGRAMS_DIR / "golden_runs.py")

@@ -3,13 +3,11 @@
 import re
 import subprocess
 import sys
-from importlib.metadata import version
 from pathlib import Path
 
 import pytest
-from paths import ROOT
+from pins import has_pinned_versions
 
-TORCH = version("torch").partition("+")[0]
 SCRIPT = """
 import torch, outlast
 torch.manual_seed(0)
@@ -24,7 +22,7 @@ with outlast.run("run", model, optimizer, steps=3, microbatches=2) as run:
 """
 
 
-@pytest.mark.skipif(f"torch=={TORCH}\n" in (ROOT / "constraints.txt").read_text(), reason="the pinned torch")
+@pytest.mark.skipif(has_pinned_versions("torch"), reason="the pinned torch")
 def test_a_launch_prints_no_python_warning_and_no_leak_report(tmp_path: Path) -> None:
     """Leaks are reported when an interpreter shuts down, so the launcher isn't forked."""
     (tmp_path / "train.py").write_text(SCRIPT)

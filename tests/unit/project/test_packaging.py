@@ -10,6 +10,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 from paths import ROOT
+from pins import PINS, parse_pins
 
 from outlast.utils.libraries import FIRST_UNSUPPORTED, OLDEST_TESTED
 
@@ -21,13 +22,6 @@ RUNTIME = [requirement for requirement in (*BASE, *OPTIONAL) if requirement.name
 SOURCES = [
     file for file in (ROOT / "src/outlast").rglob("*.py") if not file.is_relative_to(ROOT / "src/outlast/examples")
 ]
-
-
-def parse_pins(text: str) -> dict[str, str]:
-    return {canonicalize_name(name): version for name, version in re.findall(r"^([\w.-]+)==([^\s;]+)", text, re.M)}
-
-
-PINS = parse_pins((ROOT / "constraints.txt").read_text())
 
 
 def lower_bound(requirement: Requirement) -> str | None:

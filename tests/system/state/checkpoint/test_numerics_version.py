@@ -10,14 +10,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from pins import has_pinned_versions
 from tiny_runs import tiny_config, tiny_trainer
 
 from outlast.state.checkpoint.numerics_version import NUMERICS
 from outlast.trainer.data_order import REFERENCE_DATA_ORDER
 from tests.unit.state.checkpoint.test_numerics_version import ANY_CPU
 
-TORCH = "2.13.0"
-"""The PyTorch release that produced these digests."""
 DIGESTS = {
     "0.1.0": {
         "AdamW": "11d9536b3456f99e",
@@ -25,7 +24,7 @@ DIGESTS = {
         "documents apart, float sums": "cad7d595c3879141",
     }
 }
-"""Numerics version -> the digests of the tiny runs after three steps."""
+"""Numerics version -> the digests of the tiny runs after three steps, recorded with torch 2.13.0."""
 RUNS: dict[str, dict[str, dict[str, Any]]] = {
     "AdamW": {},
     "Muon, bfloat16": {"optimizer": {"name": "Muon"}, "training": {"mixed_precision_param": "bfloat16"}},
@@ -56,8 +55,8 @@ def next_release() -> dict[str, Any]:
 
 
 def test_changed_results_require_a_new_numerics_version(next_release: dict[str, Any]) -> None:
-    if platform.machine() != "x86_64" or next_release["trajectory"]["torch"].partition("+")[0] != TORCH:
-        pytest.skip(f"the digests were recorded with torch {TORCH} on x86-64")
+    if platform.machine() != "x86_64" or not has_pinned_versions("torch"):
+        pytest.skip("needs x86-64 and the pinned torch")
     assert next_release["bits"] == DIGESTS.get(NUMERICS), (
         "the digests changed: if intended, raise NUMERICS in checkpoint/numerics_version.py and add the new digests"
     )
