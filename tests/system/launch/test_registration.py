@@ -8,6 +8,8 @@ from typing import Any
 from runs import Process, TrainerLaunch, eventually, reference
 
 from outlast.audit import audit, compare
+from outlast.audit.event_source import open_run
+from outlast.audit.verdict import audit_run
 from outlast.events import read_events
 from outlast.launch.lighthouse import free_port
 
@@ -64,7 +66,8 @@ def test_new_hosts_resume_from_the_store_after_all_hosts_are_lost(tmp_path: Path
     replacements = [hosts.launch(name) for name in ("third", "fourth")]
     hosts.assert_matches_reference(*replacements)
     assert min(e["step"] for launch in replacements for e in launch.events("commit")) > 5
-    verdict = audit(read_events(tmp_path / "bucket" / "mine"))
+    with open_run(str(tmp_path / "bucket" / "mine")) as stored:  # which may lack the last events of the lost hosts
+        verdict = audit_run(stored)
     assert verdict.finished and verdict.final_digest == reference(1, training__steps=STEPS).final_digest
 
 

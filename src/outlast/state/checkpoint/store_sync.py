@@ -173,7 +173,7 @@ class StoreSync:
     def _upload(self) -> None:
         """Upload the events and checkpoints that the remote store lacks, and prune old ones.
 
-        Events go first, so that a stored checkpoint always has the events that led to it. Checkpoints go newest first.
+        Events go first, so that the store has those that led to a scheduled checkpoint. Checkpoints go newest first.
         """
         try:
             with file_lock(checkpoint_files.checkpoints_dir(self.run_dir) / ".sending.lock", UPLOAD_TURN_S):
@@ -192,7 +192,7 @@ class StoreSync:
         """Upload the losses by which a resume is verified, if they have changed."""
         file = self.run_dir / checkpoint_files.NEXT_LOSSES
         if file.exists() and (data := file.read_bytes()) != self._uploaded_losses:
-            RemoteFS(self.store.address).write(file.name, data)
+            RemoteFS(self.store.address).publish(file.name, data)
             self._uploaded_losses = data
 
     def _upload_one(self) -> bool:

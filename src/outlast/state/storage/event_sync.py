@@ -34,16 +34,21 @@ def upload_events(run_dir: Path, address: str, min_interval_s: float = 0.0, only
     files, marker, remote = [only] if only else event_files(run_dir), run_dir / "events" / ".sent", RemoteFS(address)
     if not files or (marker.exists() and abs(time.time() - marker.stat().st_mtime) < min_interval_s):
         return False
-    stored = remote.files("events")
+    stored = stored_chunks(remote)
     for file in files:
         for start, end in _chunks(file):
             name = f"events/{file.stem}.{start:08}.jsonl"
             if stored.get(name) != end - start:
                 with file.open("rb") as f:
                     f.seek(start)
-                    remote.write(name, f.read(end - start))
+                    remote.publish(name, f.read(end - start))
     marker.touch()
     return True
+
+
+def stored_chunks(remote: RemoteFS) -> dict[str, int]:
+    """Return the size in bytes of each chunk in a store, by its path. An upload's temporary file isn't a chunk."""
+    return {name: size for name, size in remote.files("events").items() if name.endswith(".jsonl")}
 
 
 def source_of(file: Path) -> str:
@@ -72,7 +77,7 @@ def download_events(address: str, run_dir: Path) -> None:
     directory, remote = run_dir / "events", RemoteFS(address)
     directory.mkdir(parents=True, exist_ok=True)
     with explain_read_errors(address):
-        stored = {Path(name).name: size for name, size in remote.files("events").items()}
+        stored = {Path(name).name: size for name, size in stored_chunks(remote).items()}
         for file in directory.iterdir():
             if file.name not in stored:
                 file.unlink()

@@ -111,7 +111,7 @@ class RemoteFS:
         self._transfer(files, True, on_done)
 
     def write(self, name: str | PurePath, data: bytes) -> None:
-        """Create or replace a small file."""
+        """Create a small file. In a directory, a kill can leave it incomplete, so use `publish` to replace one."""
         self._call(lambda fs, root, _: fs.pipe_file(f"{root}/{name}", data))
 
     def publish(self, name: str | PurePath, data: bytes) -> None:

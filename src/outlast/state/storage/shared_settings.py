@@ -112,7 +112,7 @@ def write_settings(bucket: str, settings: SharedSettings, should_replace: Callab
     if _retrying(bucket, lambda: remote.create(NAME, data)):
         return
     if (stored := read_settings(bucket)) and stored != settings and should_replace(stored):
-        _retrying(bucket, lambda: remote.write(NAME, data))
+        _retrying(bucket, lambda: remote.publish(NAME, data))
 
 
 def _retrying(bucket: str, request: Callable[[], T]) -> T:

@@ -15,7 +15,7 @@ from typing import Any
 
 from outlast.errors import ConfigError
 from outlast.events import SILENCE_S, event_files, parse_events
-from outlast.state.storage.event_sync import source_of
+from outlast.state.storage.event_sync import source_of, stored_chunks
 from outlast.state.storage.remote_fs import RemoteFS, describe_error
 from outlast.state.storage.run_identity import Metadata, fingerprint_at, first_difference, fork_between
 from outlast.utils import bounded_json
@@ -113,7 +113,7 @@ class StoreClaim:
             for name in self._events_of_others():  # the audit would take them for this run's
                 self._remote.copy(name, f"abandoned/{name}")
                 self._remote.remove(name)
-            self._remote.write(CLAIM, data)
+            self._remote.publish(CLAIM, data)
 
     def check_download(self) -> None:
         """Check that the claim can be downloaded as a checkpoint would be, so that a resume can read the store.
@@ -137,7 +137,7 @@ class StoreClaim:
     def _events_of_others(self) -> dict[str, int]:
         """Return the names and sizes of the store's event files that don't come from this run directory."""
         own = {file.stem for file in event_files(self._run_dir)}
-        return {name: size for name, size in self._remote.files("events").items() if source_of(Path(name)) not in own}
+        return {name: size for name, size in stored_chunks(self._remote).items() if source_of(Path(name)) not in own}
 
     def _is_abandoned(self, claimed_at: float) -> bool:
         """Return whether the run that has claimed the store has committed no step, and has no live process."""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from outlast.config.store_urls import check_store
 from outlast.events import event_files, newest_event
-from outlast.state.storage.event_sync import source_of
+from outlast.state.storage.event_sync import source_of, stored_chunks
 from outlast.state.storage.remote_fs import RemoteFS, describe_error, explain_read_errors
 
 DIRECTORY = "other_sites"
@@ -31,7 +31,7 @@ def download_new_events(run_dir: Path, store: str = "") -> str:
 def remove_stale_copies(run_dir: Path, store: str) -> None:
     """Delete the copies from a run that a store no longer has. Raise `StorageError` if the store can't be read."""
     with explain_read_errors(store):
-        sources = {source_of(Path(name)) for name in RemoteFS(store).files("events")}
+        sources = {source_of(Path(name)) for name in stored_chunks(RemoteFS(store))}
     for file in event_files(run_dir, directory=DIRECTORY):
         if file.stem not in sources:
             file.unlink(missing_ok=True)
@@ -39,7 +39,7 @@ def remove_stale_copies(run_dir: Path, store: str) -> None:
 
 def _extend_copies(store: RemoteFS, run_dir: Path) -> None:
     (run_dir / DIRECTORY).mkdir(parents=True, exist_ok=True)
-    sizes = store.files("events")
+    sizes = stored_chunks(store)
     for source, start, name in sorted((m[1], int(m[2]), m[0]) for m in map(_CHUNK.fullmatch, sizes) if m):
         file = run_dir / DIRECTORY / f"{source}.jsonl"
         num_copied = file.stat().st_size if file.exists() else 0
