@@ -9,6 +9,7 @@ import pytest
 import yaml
 from forked import outlast
 from paths import ROOT
+from pins import PINS
 
 from outlast.errors import EXIT_REFUSED
 from outlast.launch.ray.settings import portable_variables
@@ -33,7 +34,7 @@ def test_the_kuberay_manifest_has_valid_pods_that_only_the_cluster_reaches():
     for group in (cluster["headGroupSpec"], *cluster["workerGroupSpecs"]):
         kubernetes_validate.validate({"apiVersion": "v1", "kind": "Pod", **group["template"]}, "1.33", strict=True)
         assert group["template"]["metadata"]["labels"] == policy["spec"]["podSelector"]["matchLabels"]
-    assert f"\nray=={cluster['rayVersion']}\n" in (ROOT / "constraints.txt").read_text()
+    assert cluster["rayVersion"] == PINS["ray"]
 
 
 @pytest.mark.parametrize(

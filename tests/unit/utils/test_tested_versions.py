@@ -1,10 +1,9 @@
 """The warning about a library that is newer than any tested release."""
 
-import re
-
 import pytest
 from packaging.version import Version
 from paths import ROOT
+from pins import PINS, parse_pins
 
 from outlast.utils.startup_notices import is_startup_notice
 from outlast.utils.tested_versions import NEWEST_TESTED, warn_if_untested
@@ -12,8 +11,8 @@ from outlast.utils.tested_versions import NEWEST_TESTED, warn_if_untested
 
 @pytest.mark.parametrize("library", NEWEST_TESTED)
 def test_no_pinned_version_counts_as_untested(library: str) -> None:
-    pins = "\n".join(file.read_text() for file in (ROOT / "constraints.txt", *ROOT.glob("scripts/titan-*.txt")))
-    newest = max(map(Version, re.findall(rf"^{library}==(\S+)", pins, re.M)))
+    environments = [PINS, *(parse_pins(file.read_text()) for file in ROOT.glob("scripts/titan-*.txt"))]
+    newest = max(Version(pins[library]) for pins in environments if library in pins)
     assert Version(NEWEST_TESTED[library]).release >= newest.release[:2]
 
 
