@@ -10,7 +10,7 @@ import psutil
 import pytest
 from runs import Shell, eventually
 
-from outlast.events import read_events
+from outlast.events import event_files, read_events
 
 pytestmark = pytest.mark.timing
 
@@ -128,5 +128,5 @@ def test_a_host_of_an_earlier_run_is_rejected_whether_it_wakes_or_starts(tmp_pat
     (tmp_path / "slow").unlink()
     assert today.shell.end() == 0 and not today.events("heal"), today.shell.output()
     own = {file.stem for file in today.disk.glob("runs/*/events/*.jsonl")}
-    assert {file.stem.rpartition(".")[0] for file in (tmp_path / "store/events").iterdir()} == own
+    assert {file.stem.rpartition(".")[0] for file in event_files(tmp_path / "store")} == own
     assert os.listdir(tmp_path / "store/outputs/_finished")

@@ -66,7 +66,10 @@ def test_new_hosts_resume_from_the_store_after_all_hosts_are_lost(tmp_path: Path
     replacements = [hosts.launch(name) for name in ("third", "fourth")]
     hosts.assert_matches_reference(*replacements)
     assert min(e["step"] for launch in replacements for e in launch.events("commit")) > 5
-    with open_run(str(tmp_path / "bucket" / "mine")) as stored:  # which may lack the last events of the lost hosts
+    store = tmp_path / "bucket" / "mine"
+    uploaders = {e["life"] for launch in lost for e in launch.events("checkpoint") if e["action"] == "store"}
+    assert uploaders <= {e["life"] for e in read_events(store) if e["kind"] == "start"}
+    with open_run(str(store)) as stored:  # which may lack the last events of the lost hosts
         verdict = audit_run(stored)
     assert verdict.finished and verdict.final_digest == reference(1, training__steps=STEPS).final_digest
 

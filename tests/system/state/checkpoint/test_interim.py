@@ -2,6 +2,7 @@
 
 from runs import eventually
 
+from outlast.events import read_events
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from tests.unit.state.checkpoint.test_interim import always_late as always_late
@@ -24,6 +25,5 @@ def test_a_checkpoint_and_its_events_reach_the_store_before_the_next_step(tmp_pa
     for _ in range(4):
         trainer.train_step()
     eventually(lambda: CheckpointStore(str(tmp_path / "store")).valid_steps() == [4], "the checkpoint is uploaded")
-    logs = (tmp_path / "store/events").iterdir
-    eventually(lambda: any('"action":"store"' in log.read_text().replace(" ", "") for log in logs()), "so is its event")
+    eventually(lambda: any(e.get("action") == "store" for e in read_events(tmp_path / "store")), "so is its event")
     trainer.events.close()
