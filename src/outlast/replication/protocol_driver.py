@@ -74,9 +74,12 @@ class ProtocolDriver:
             self.engine.microbatch_events.release()
 
     def _stop_step_clock(self) -> float:
-        """Return the seconds since the training loop began the step or round that is committed now."""
+        """Return the seconds since the training loop began the step or round that is committed now.
+
+        All ranks call this together and get rank 0's value, because the protocol must decide alike on each of them.
+        """
         seconds, self._step_began_at = seconds_since(self._step_began_at), 0.0
-        return seconds
+        return self.engine.ranks.first(seconds)
 
     @contextmanager
     def _timed(self, task: Task, durations_us: list[float]) -> Iterator[None]:

@@ -26,6 +26,7 @@ ALSO_ON_GPU = (
 ONLY_ON_CPU = (
     # Their scripts keep the model on the CPU.
     "faults/test_outliers.py",
+    "faults/test_rank_clocks.py",
     "faults/test_mixed_hardware.py::test_other_front_ends[transformers]",
     "faults/test_mixed_hardware.py::test_other_front_ends[lightning]",
     "faults/test_mixed_hardware.py::test_the_leader_decides",
