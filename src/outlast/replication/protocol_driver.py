@@ -76,7 +76,7 @@ class ProtocolDriver:
     def _stop_step_clock(self) -> float:
         """Return the seconds since the training loop began the step or round that is committed now.
 
-        All ranks call this together and get rank 0's value, because the protocol must decide alike on each of them.
+        All ranks call this together and get rank 0's value, so that they base decisions on the same value.
         """
         seconds, self._step_began_at = seconds_since(self._step_began_at), 0.0
         return self.engine.ranks.first(seconds)

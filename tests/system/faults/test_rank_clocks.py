@@ -8,7 +8,7 @@ from outlast.replication.protocol.replica import PAUSE_S
 SCRIPT = f"""
 import os, time, torch, outlast
 
-if os.environ["RANK"] == "1":
+if os.environ["RANK"] == "1":  # by these step times, the pause below would be an ordinary step
     perf_counter = time.perf_counter
     time.perf_counter = lambda: 1000 * perf_counter()
 
@@ -18,7 +18,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 with outlast.run("run", model, optimizer, steps=8, microbatches=2) as run:
     for step in run:
         for microbatch in step:
-            if step == 6:  # after such a delay, a group looks for a newer checkpoint, unless all its steps are long
+            if step == 6:  # after this pause, the group looks for a newer checkpoint
                 time.sleep({PAUSE_S + 1})
             model(torch.ones(4)).sum().backward()
         optimizer.step()
@@ -26,7 +26,7 @@ with outlast.run("run", model, optimizer, steps=8, microbatches=2) as run:
 """
 
 
-def test_ranks_that_measure_different_step_times_take_the_same_decisions(tmp_path):
+def test_ranks_that_measure_different_step_times_make_the_same_decisions(tmp_path):
     script, run_dir = tmp_path / "train.py", tmp_path / "run"
     script.write_text(SCRIPT)
     launch = Process(

@@ -239,7 +239,7 @@ class Computed:
 
     Attributes:
         units: The microbatches that were completely accumulated.
-        took_us: The duration of each training microbatch, in microseconds.
+        took_us: The microseconds of each training microbatch. Only the quorum request uses them, so ranks may differ.
         hashes: Microbatch -> gradient hash, for the microbatches that are compared.
     """
 
@@ -301,7 +301,7 @@ class UpdateApplied:
     """The result of `ApplyUpdate`, reported after the optimizer has updated the weights.
 
     Attributes:
-        took_s: The duration of the step from its first microbatch, on rank 0's clock, so that all ranks decide alike.
+        took_s: The duration of the step from its first microbatch, on rank 0's clock, because decisions depend on it.
         cached_from: The first step whose update is cached, or None.
         work: The work of the next step, if it varies by step.
         update_hash: For a replayed update, the hash of its local outcome, if the lineage includes that.
