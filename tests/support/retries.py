@@ -4,6 +4,8 @@ A retry can hide a race, so nothing is retried if any failure is of another kind
 results, or a run whose replicas disagree.
 """
 
+import contextlib
+import json
 import re
 import subprocess
 import sys
@@ -17,6 +19,7 @@ import pytest
 from outlast.audit import audit
 from outlast.errors import UserError
 from outlast.events import read_events
+from outlast.state.storage.run_id import read_run_id
 
 COMPARISON = re.compile(
     r"digest|sha256|lineage|same_bits|\bcompare|\.same\b|\.broken\b|exactly_once|torch\.equal|assert_close|diverge",
@@ -40,15 +43,26 @@ def compares_results(error: BaseException) -> bool:
 
 
 def has_inconsistent_run(directory: Path) -> bool:
-    """Return whether a run below `directory` violated a guarantee. A test may fail before it gets to check that."""
-    for events in directory.glob("**/events/"):
-        try:
-            recorded = read_events(events.parent)
-            if audit(recorded).broken or any(event["kind"] in ("wrong", "undo") for event in recorded):
+    """Return whether a run below `directory` violated a guarantee. A test may fail before it gets to check that.
+
+    Hosts that share only a store each have a part of the run's events, which fails the audit by itself. So a run
+    directory also passes if it does together with the others that have its run id.
+    """
+    run_dirs = [events.parent for events in directory.glob("**/events/")]
+    for run_dir in run_dirs:
+        run_id = read_run_id(run_dir)
+        others = [other for other in run_dirs if other != run_dir and run_id and read_run_id(other) == run_id]
+        with contextlib.suppress(UserError):  # not the events of a run
+            if _is_inconsistent([run_dir]) and _is_inconsistent([run_dir, *others]):
                 return True
-        except UserError:  # not the events of a run
-            continue
     return False
+
+
+def _is_inconsistent(run_dirs: list[Path]) -> bool:
+    """Return whether the events of these directories show a violation. An event that several have counts once."""
+    unique = {json.dumps(event): event for run_dir in run_dirs for event in read_events(run_dir)}
+    events = sorted(unique.values(), key=lambda event: event["t"])
+    return bool(audit(events).broken) or any(event["kind"] in ("wrong", "undo") for event in events)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
