@@ -122,6 +122,7 @@ def test_only_the_last_host_waits_for_an_unreachable_bucket(pool: Pool) -> None:
     last, follower = Host(pool, "b"), Host(pool, "c")
     last.trains(), follower.trains()
     os.kill(pool.server.pid, signal.SIGSTOP)
+    follower.trains()  # meanwhile, it reads the last answers; after its stop, they would show that the bucket is alive
     follower.terminate().leaves()
     assert not [e for e in follower.events("checkpoint") if e["action"] == "save"]
     leader.terminate().leaves()
