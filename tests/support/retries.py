@@ -9,6 +9,7 @@ import json
 import re
 import subprocess
 import sys
+import time
 import traceback
 from collections.abc import Generator
 from pathlib import Path
@@ -60,8 +61,9 @@ def has_inconsistent_run(directory: Path) -> bool:
 
 def _is_inconsistent(run_dirs: list[Path]) -> bool:
     """Return whether the events of these directories show a violation. An event that several have counts once."""
+    started = time.time()  # groups may still be training, and a later commit may refer to a log that was read before
     unique = {json.dumps(event): event for run_dir in run_dirs for event in read_events(run_dir)}
-    events = sorted(unique.values(), key=lambda event: event["t"])
+    events = sorted((event for event in unique.values() if event["t"] <= started), key=lambda event: event["t"])
     return bool(audit(events).broken) or any(event["kind"] in ("wrong", "undo") for event in events)
 
 
