@@ -82,6 +82,10 @@ class Microbatch:
 
         Run backward on `loss * n * microbatch.scale`, where `n` is the number of targets, then call
         `microbatch.count(loss, n)`.
+
+        Warning:
+            Reading this attribute tells outlast that all further manual backward passes of the script use it. Don't
+            read it for another purpose, such as logging, because unscaled gradients would then get the wrong weight.
         """
         return self.losses.begin_scaled_backward()
 

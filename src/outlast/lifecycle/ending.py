@@ -9,7 +9,7 @@ The stages are generators without I/O, so the simulator (`sim/ending.py`) drives
 4. **Run the rest of the script,** which is the user's code.
 5. **Publish, and choose the exit code.** `end_launch`, in each launcher, once its groups have exited.
 
-They keep these invariants:
+Unless checkpoints are disabled, they keep these invariants:
 
 - A launch exits with 0 only if the groups agree on the last step, and its checkpoint and the outputs are stored.
   Only a file that a lost host never uploaded may be missing, which a warning says.

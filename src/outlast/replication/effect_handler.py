@@ -169,7 +169,8 @@ class EffectHandler:
 
         by_tensor: dict[str, str] = {}
         seal, step_hash = connection.recovery.hash_step(protocol.step, totals.hash, totals.seal, by_tensor)
-        self.gradient_hash = mean_gradient_hash(step_hash.split()[::2])  # every second hash is that of a state
+        gradient_hashes = step_hash.split()[::2]  # each rank adds a hash of its gradient, and then one of its state
+        self.gradient_hash = mean_gradient_hash(gradient_hashes)
         if not has_custom_update(self._engine):  # a custom loop reports its tensors' hashes after its update
             self.hasher.publish(by_tensor)
 

@@ -27,7 +27,7 @@ def require_library(name: str, feature: str, oldest: str = "") -> None:
     Args:
         name: The name of both the module and its package.
         feature: What needs the library, as the subject of the message.
-        oldest: The first release that has the feature, if the library isn't in `OLDEST_TESTED`.
+        oldest: The first release that has the feature. Default: the library's entry in `OLDEST_TESTED`, if any.
 
     Raises:
         ConfigError: The library is missing, too old or too new.

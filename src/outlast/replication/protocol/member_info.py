@@ -73,8 +73,9 @@ class ProtocolRules:
 class MemberInfo:
     """A replica group's progress and health, as it reported them in its quorum request.
 
-    This class declares the request. A field with a codec is sent under its own name, unless it has its default value.
-    The others are part of torchft's message. Fields that also exist in `ProtocolRules` are documented there.
+    This class declares the part of the request that the protocol reads; `QuorumClient.request` adds the entries that
+    only it needs. A field with a codec is sent under its own name, unless it has its default value. The others are
+    part of torchft's message. Fields that also exist in `ProtocolRules` are documented there.
 
     Attributes:
         step: The number of steps that it has committed.

@@ -405,7 +405,10 @@ class Replica:
         if not self._had_peers or p.verified == p.step or status.out_of_time or status.done:
             return
         p.state_hash = p.state_hash or (yield effects.HashState(always=True))
-        for is_first in (True, False) if p.state_hash else ():  # peers that weren't stopping yet answer the second
+        if not p.state_hash:
+            return
+        # Peers that aren't stopping hash their state only after the first quorum, so a second one may be needed.
+        for is_first in (True, False):
             request = yield from self._with_checkpoints(p.stop().request)
             result = yield effects.RequestQuorum(request, holds_work=True, optional=is_first)
             verdict = None if isinstance(result, Failed) else p.on_quorum(result)
