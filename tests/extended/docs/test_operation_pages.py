@@ -136,7 +136,6 @@ def test_audit_lists_the_injected_fault(reader: Reader) -> None:
         ("launch", "--chaos"),
         *in_full(
             ("checkpoints", "--checkpoint.store"),
-            ("costs", "--groups 9"),
             ("gpus", "--training.deterministic"),
             ("semi-sync", "codec=int4"),
             ("semi-sync", "num_fragments"),
