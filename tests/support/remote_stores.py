@@ -2,7 +2,6 @@
 
 import json
 import random
-import socket
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -11,6 +10,7 @@ import pytest
 from runs import eventually
 from tiny_runs import tiny_config
 
+from outlast.launch.lighthouse import free_port
 from outlast.state.checkpoint.store_sync import StoreSync
 from outlast.state.storage import checkpoint_files
 from outlast.trainer.config import Config
@@ -36,8 +36,7 @@ def server() -> Iterator[Any]:
     """Run an S3 server on loopback, whose buckets survive a restart."""
     s3fs = pytest.importorskip("s3fs", reason="s3fs isn't installed")
     moto = pytest.importorskip("moto.server", reason="moto isn't installed")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     s3_server = moto.ThreadedMotoServer("127.0.0.1", port, verbose=False)
     with pytest.MonkeyPatch.context() as patch:
         s3_server.start()

@@ -6,11 +6,12 @@ again, as a user would do, and the exit code is that of the first group that fai
 
 import json
 import os
-import socket
 import subprocess
 import sys
 import time
 from pathlib import Path
+
+from outlast.launch.lighthouse import free_port
 
 LIGHTHOUSES = {
     "outlast": [sys.executable, "-m", "outlast.cli", "lighthouse"],
@@ -21,8 +22,7 @@ TIMEOUT_S = 360.0
 
 def main(lighthouse: str, module: str, ranks: int, groups: list[tuple[list[str], dict[str, str]]]) -> int:
     """Run a lighthouse, and `module` under torchrun with each group's arguments and environment variables."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        address = f"127.0.0.1:{probe.getsockname()[1]}"
+    address = f"127.0.0.1:{free_port()}"
     # With the recipe's minimum of one replica, a tiny run would be over before a group has started or returned.
     flags = ["--min_replicas", str(len(groups)), "--quorum_tick_ms", "100", "--join_timeout_ms", "10000"]
     with Path("lighthouse.txt").open("a") as log:

@@ -2,7 +2,6 @@
 
 import os
 import shlex
-import socket
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -14,6 +13,7 @@ from forked import Forked, outlast
 from manual import code_block, command
 
 from outlast.events import read_events
+from outlast.launch.lighthouse import free_port
 
 pytest.importorskip("torchft")
 
@@ -35,8 +35,7 @@ def write_script(directory: Path, marker: str, omitted: str, prefix: str = "") -
 
 def start_lighthouse(directory: Path, stack: ExitStack) -> str:
     """Start the lighthouse of the page's first terminal on a free port, and return its address."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        address = f"127.0.0.1:{probe.getsockname()[1]}"
+    address = f"127.0.0.1:{free_port()}"
     words = shlex.split(command("torchft", "outlast lighthouse").replace("127.0.0.1:29510", address))[1:]
     log = directory / "lighthouse.log"
     server = Forked(["-m", "outlast.cli", *words, "--min-replicas=2"], log, None, os.environ, directory)

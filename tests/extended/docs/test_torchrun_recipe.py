@@ -23,6 +23,7 @@ from runs import (
 )
 
 from outlast.events import read_events
+from outlast.launch.lighthouse import free_port
 from outlast.utils.sockets import wait_for_listener
 from tests.system.docs.test_torchrun_recipe import GROUP, LIGHTHOUSE, rejection_message
 
@@ -35,8 +36,7 @@ def test_killed_group_rejoins_when_its_command_is_repeated(tmp_path: Path, ranks
     # The single-rank case tests the default port if it is free. The other uses a free port and torchft's lighthouse.
     bind_flag, env, port = "", dict[str, str](), 29510
     if ranks == 2 or not _is_port_free(29510):
-        with socket.create_server(("127.0.0.1", 0)) as s:
-            port = s.getsockname()[1]
+        port = free_port()
         bind_flag, env = f" --bind 127.0.0.1:{port}", {"TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{port}"}
     if ranks == 2:
         pytest.importorskip("torchft")

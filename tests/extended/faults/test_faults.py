@@ -28,6 +28,7 @@ from runs import (
 )
 
 from outlast.events import last_commit, read_events
+from outlast.launch.lighthouse import free_port
 from outlast.state.storage.checkpoint_files import newest_step
 
 # Lighthouse, donor, pause --------------------------------------------------------------------------
@@ -222,8 +223,7 @@ def test_unrecoverable_errors_are_reported_in_one_line(tmp_path: Path) -> None:
 @pytest.mark.timing
 def test_a_stopping_group_checkpoints_even_in_the_middle_of_a_step(tmp_path: Path, lighthouse_dies: bool) -> None:
     """For example, all hosts are being preempted, so no peer will return to finish the step with the last group."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    address = f"127.0.0.1:{free_port()}"
     rules = ("--heartbeat-timeout-ms", "500", "--state", "none", "--http", "none", "--min-replicas", "2")
     lighthouse = Process(tmp_path / "lighthouse.out", "lighthouse", "--bind", address, *rules)
     run_dir, env = tmp_path / "run", {"OUTLAST_TOKEN": "t", "TORCHFT_LIGHTHOUSE": f"http://{address}"}

@@ -6,13 +6,12 @@ from typing import Any
 import pytest
 from runs import Launch
 
-from outlast.utils.sockets import listen
+from outlast.launch.lighthouse import free_port
 
 
 @pytest.mark.timing
 def test_an_ipv6_only_run_is_bitwise_identical(tmp_path: Path) -> None:
-    with listen("::1") as listener:
-        port = listener.getsockname()[1]
+    port = free_port("::1")
     network: dict[str, Any] = {"fault_tolerance__host": "::1", "fault_tolerance__lighthouse": f"http://[::1]:{port}"}
     network["fault_tolerance__min_replica_size"] = 2  # the run can't finish before the killed group rejoins
     run = Launch(tmp_path / "run", 2, "kill g1 at step 4", ranks=2, training__steps=12, **network)

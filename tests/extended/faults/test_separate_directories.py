@@ -1,6 +1,5 @@
 """Groups without a shared directory learn of checkpoints and of the run's end through the quorum."""
 
-import socket
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +8,7 @@ from cases import in_full
 from runs import TIMEOUT_S, Process, Shell, eventually, reference, settings
 
 from outlast.events import is_progress_lost, last_commit, read_events
+from outlast.launch.lighthouse import free_port
 from outlast.state.storage import checkpoint_files
 from outlast.utils.sockets import wait_for_listener
 
@@ -21,8 +21,7 @@ class Sites:
     """A lighthouse, and groups that each have a separate run directory."""
 
     def __init__(self, root: Path, line: str = OUTLAST, min_replicas: int = 2, **common: Any) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
+        port = free_port()
         Shell(
             root / "lighthouse.out",
             f"{line.format(min_replicas=min_replicas)} --bind 127.0.0.1:{port}",

@@ -4,7 +4,6 @@ import multiprocessing
 import os
 import re
 import signal
-import socket
 import time
 from pathlib import Path
 from typing import Any
@@ -17,6 +16,7 @@ from hypothesis import strategies as st
 from runs import Process, TrainerLaunch, eventually, reference, same_bits, settings
 
 from outlast.config.timeouts import Timeouts
+from outlast.launch.lighthouse import free_port
 from outlast.launch.restart_policy import MAX_FAILURES
 from outlast.parallel import Ranks
 from outlast.parallel.collectives import DirectAllGather
@@ -155,8 +155,7 @@ def test_no_rank_is_killed_while_one_compiles(tmp_path: Path, hangs: bool) -> No
 
 def test_the_limit_grows_across_torchrun_restarts(tmp_path: Path) -> None:
     (tmp_path / "run.slow").write_text("31 3")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    address = f"127.0.0.1:{free_port()}"
     Process(tmp_path / "lighthouse.out", "lighthouse", f"--bind={address}", "--http=none", f"--state={tmp_path}/db")
     args = settings(**SLOW, job__run_dir=tmp_path / "run", checkpoint__interval=2, fault_tolerance__group_size=1)
     args += ["--fault_tolerance.enable", f"--fault_tolerance.lighthouse=http://{address}", f"--{SETTING}=2000"]
@@ -238,8 +237,7 @@ def waits_for_a_slow_rank(rank: int, port: int, barrier: Any) -> None:
 
 
 def test_ranks_wait_for_each_other_beyond_their_initial_timeout() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     context = multiprocessing.get_context("forkserver")
     barrier = context.Barrier(2)
     ranks = [context.Process(target=waits_for_a_slow_rank, args=(r, port, barrier), daemon=True) for r in range(2)]

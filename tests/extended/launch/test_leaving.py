@@ -5,7 +5,6 @@ The grace period exceeds the tests' timeout, so a host that waits for its end fa
 
 import os
 import signal
-import socket
 import sys
 import time
 from pathlib import Path
@@ -15,6 +14,7 @@ from runs import TIMEOUT_S, Event, Shell, alive, children, command_line, eventua
 
 from outlast.errors import EXIT_STOPPED, EXIT_UNSAVED
 from outlast.events import last_commit, read_events
+from outlast.launch.lighthouse import free_port
 from outlast.utils.sockets import accepts_connections
 
 pytestmark = pytest.mark.timing
@@ -54,8 +54,7 @@ class Pool:
 
     def __init__(self, directory: Path) -> None:
         (directory / "train.py").write_text(SCRIPT)
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
+        port = free_port()
         url, self.directory = f"http://127.0.0.1:{port}", directory
         self.env = dict.fromkeys(("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "OUTLAST_TOKEN"), "secret")
         self.env |= {"AWS_ENDPOINT_URL": url, "AWS_DEFAULT_REGION": "us-east-1", "AWS_EC2_METADATA_DISABLED": "true"}

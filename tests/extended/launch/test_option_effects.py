@@ -7,7 +7,6 @@ that needs hosts, Ray or GPUs (`ELSEWHERE`). The evidence is what the run does, 
 import json
 import os
 import re
-import socket
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -21,6 +20,7 @@ from outlast.config.settings import Settings
 from outlast.errors import EXIT_OK
 from outlast.events import read_events
 from outlast.launch.help_text import exit_if_help
+from outlast.launch.lighthouse import free_port
 from outlast.state.storage import checkpoint_files
 from tests.system.launch.test_option_effects import ELSEWHERE, FT, IN_PROCESS, option_of
 
@@ -61,11 +61,6 @@ class Probe(Shell):
         """Wait for the run to finish, and return what the script has seen."""
         assert self.end() == EXIT_OK, self.output()
         return json.loads((self.directory / "facts.json").read_text())
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        return free.getsockname()[1]
 
 
 @shows("--config", "--groups", "--ranks-per-group", "--run-dir", "--page", "--batch-multiplier", "--default-seed")

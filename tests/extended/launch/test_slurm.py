@@ -15,6 +15,7 @@ from paths import ROOT
 from runs import eventually, reference, same_bits, script_command, script_reference, settings
 
 from outlast.events import last_commit, read_events
+from outlast.launch.lighthouse import free_port
 from outlast.state.storage import checkpoint_files
 from tests.extended.docs.test_clusters import SCRIPT
 
@@ -53,8 +54,8 @@ def slurm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         pytest.skip(f"no {missing[0]} here (Debian: slurm-wlm, munge)")
     if os.geteuid():
         pytest.skip("Slurm's daemons have to be root here")
-    with socket.create_server(("127.0.0.1", 0)) as a, socket.create_server(("127.0.0.1", 0)) as b:
-        ports = [s.getsockname()[1] for s in (a, b)]
+    with socket.create_server(("127.0.0.1", free_port())) as first:  # held, so that the second port differs
+        ports = [first.getsockname()[1], free_port()]
     folder, host = tmp_path / "slurm", socket.gethostname().partition(".")[0]
     folder.mkdir()
     text = CONFIG.format(host=host, folder=folder, ports=ports, cores=len(os.sched_getaffinity(0)))

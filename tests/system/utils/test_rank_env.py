@@ -1,10 +1,9 @@
 """A rendezvous names the ranks that are missing."""
 
-import socket
-
 import pytest
 
 from outlast.errors import StorageError
+from outlast.launch.lighthouse import free_port
 from outlast.parallel import rendezvous
 from outlast.parallel.rendezvous import join_rendezvous
 from tests.unit.utils.test_rank_env import clean_env as clean_env
@@ -15,8 +14,7 @@ def test_rendezvous_names_the_missing_ranks(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], rank: int
 ) -> None:
     """A variable left over in a notebook makes one process wait for ranks that never start."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     for name, value in {"RANK": rank, "WORLD_SIZE": 3, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}.items():
         monkeypatch.setenv(name, str(value))
     monkeypatch.setattr(rendezvous, "PATIENCE_S", 0.0)
