@@ -46,6 +46,8 @@ class S3Hosts:
     def run(self, *command: str) -> str:
         """Run a command beside the server, and return its output. It must succeed."""
         words = ["ip", "netns", "exec", self.cluster.names[self.server], *command]
-        done = subprocess.run(words, env=os.environ | self.env, cwd=self.directory, capture_output=True, text=True)
+        # An audit caches a store's events by its URL, which is the same in every test.
+        env = os.environ | self.env | {"OUTLAST_CACHE": str(self.directory / "cache")}
+        done = subprocess.run(words, env=env, cwd=self.directory, capture_output=True, text=True)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout

@@ -14,7 +14,7 @@ from pathlib import Path
 from outlast.launch.lighthouse import free_port
 
 LIGHTHOUSES = {
-    "outlast": [sys.executable, "-m", "outlast.cli", "lighthouse"],
+    "outlast": [sys.executable, "-m", "outlast.cli", "lighthouse", "--http=none", "--state=none"],
     "torchft": [str(Path(sys.executable).with_name("torchft_lighthouse"))],
 }
 TIMEOUT_S = 360.0

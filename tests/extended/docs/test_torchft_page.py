@@ -37,8 +37,9 @@ def start_lighthouse(directory: Path, stack: ExitStack) -> str:
     """Start the lighthouse of the page's first terminal on a free port, and return its address."""
     address = f"127.0.0.1:{free_port()}"
     words = shlex.split(command("torchft", "outlast lighthouse").replace("127.0.0.1:29510", address))[1:]
+    words += ["--min-replicas=2", "--http=none", "--state=none"]
     log = directory / "lighthouse.log"
-    server = Forked(["-m", "outlast.cli", *words, "--min-replicas=2"], log, None, os.environ, directory)
+    server = Forked(["-m", "outlast.cli", *words], log, None, os.environ, directory)
     stack.callback(server.kill)
     return address
 
