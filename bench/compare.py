@@ -31,12 +31,13 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-from processes import TORCHFT_HEARTBEAT_TIMEOUT_MS, free_port, lighthouse_command
+from processes import TORCHFT_HEARTBEAT_TIMEOUT_MS, lighthouse_command
 from step import BackgroundLoadMeter, Workload, start, start_process
 from torchtitan_peer import Peer, add_peer_arguments, read_step_log, require_peer
 from turns import TimedTrainer, interleave_steps
 
 from outlast.events import EventTail
+from outlast.launch.lighthouse import free_port
 
 BATCHES = (2, 8)
 ROUND_STEPS = 10

@@ -11,6 +11,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from outlast.launch.lighthouse import free_port
+
 OUTLAST_HEARTBEAT_TIMEOUT_MS = 500
 """The timeout of the lighthouse that `outlast launch` starts by default."""
 TORCHFT_HEARTBEAT_TIMEOUT_MS = 5000
@@ -29,12 +31,6 @@ def results_directory(folder: Path | None, name: str) -> Iterator[Path]:
     else:
         with tempfile.TemporaryDirectory(prefix=f"outlast-{name}-") as temporary:
             yield Path(temporary)
-
-
-def free_port() -> int:
-    """Return a loopback port that is currently unused."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return server.getsockname()[1]
 
 
 def start_process(command: Sequence[str], log: Path, env: dict[str, str], stack: ExitStack) -> int:

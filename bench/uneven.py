@@ -15,7 +15,6 @@ import argparse
 import contextlib
 import json
 import os
-import socket
 import statistics
 import subprocess
 import sys
@@ -24,6 +23,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from outlast.events import read_events
+from outlast.launch.lighthouse import free_port
 from outlast.trainer.corpus import prepare
 
 WARMUP_STEPS = 4
@@ -90,8 +90,7 @@ def train(
         "metrics.enable_tensorboard": "false",
         "checkpoint.enable": "false",
     }
-    with socket.create_server(("127.0.0.1", 0)) as s:
-        port = s.getsockname()[1]
+    port = free_port()
     env = {"OUTLAST_TOKEN": "bench", "TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{port}"}
     outlast = [sys.executable, "-m", "outlast.cli"]
     with contextlib.ExitStack() as stack:
