@@ -5,7 +5,9 @@ from typing import Protocol
 
 from outlast.config import Settings
 from outlast.engine.interfaces import Coordinator, SyncStrategy
+from outlast.engine.reproducibility import Reproducibility
 from outlast.engine.workload import Workload
+from outlast.events import EventLog
 from outlast.parallel import Ranks
 from outlast.utils.stop_token import StopToken
 
@@ -52,6 +54,16 @@ class RunContext(Protocol):
         ...
 
     @property
+    def events(self) -> EventLog:
+        """This process's event log."""
+        ...
+
+    @property
+    def reproducibility(self) -> Reproducibility:
+        """The reason why the run isn't reproducible, if there is one."""
+        ...
+
+    @property
     def coordinator(self) -> Coordinator:
         """The connection to this group's peers."""
         ...
@@ -64,6 +76,10 @@ class RunContext(Protocol):
     @property
     def workload(self) -> Workload:
         """The front end's workload, once it is attached."""
+        ...
+
+    def is_done(self) -> bool:
+        """Return whether this or another group has marked the run as finished."""
         ...
 
     def log(self, text: str) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 from outlast.config import host_and_port, job_token
 from outlast.config.timeouts import Timeouts
-from outlast.engine.core import Engine
+from outlast.engine.run_context import RunContext
 from outlast.errors import UnavailableError, UserError
 from outlast.events import seconds_since
 from outlast.gradients.numerics.host_description import describe_gpu
@@ -103,7 +103,7 @@ class QuorumClient:
     """Requests quorums on behalf of all ranks of a replica group, and logs the reason if one is slow to form.
 
     Args:
-        engine: The engine.
+        context: The run.
         name: This incarnation's member name.
         lighthouse: The connection.
         links: Their membership and transport learn of each quorum.
@@ -113,14 +113,14 @@ class QuorumClient:
 
     def __init__(
         self,
-        engine: Engine,
+        context: RunContext,
         name: str,
         lighthouse: LighthouseConnection,
         links: PeerLinks,
         heartbeat: Heartbeat,
         timeouts: Timeouts,
     ) -> None:
-        self._engine, self._ranks, self._name = engine, engine.ranks, name
+        self._context, self._ranks, self._name = context, context.ranks, name
         self._lighthouse, self._membership = lighthouse, links.membership
         self._heartbeat, self._timeouts, self._transport = heartbeat, timeouts, links.transport
         self._logged_step = -1
@@ -131,7 +131,7 @@ class QuorumClient:
         """Request a quorum from the lighthouse, and return the same result on all ranks."""
         timeouts, self.requested_at = self._timeouts, time.perf_counter()
         self._membership.reset()
-        own, workload = effect.request, self._engine.workload
+        own, workload = effect.request, self._context.workload
         data = {**own.data, "rate": self._transport.measure_rate() if self._transport else 0}
         if gpu := describe_gpu(self._ranks.device):
             data["gpu"] = gpu
@@ -147,7 +147,7 @@ class QuorumClient:
         if "answer" not in reply:
             return Failed(reply["error"], reply["gone"])
         answer = QuorumResult(reply["key"], [Participant(**p) for p in reply["answer"]])
-        self._engine.reproducibility.compare_gpus("the groups", [p.data.get("gpu") for p in answer.participants])
+        self._context.reproducibility.compare_gpus("the groups", [p.data.get("gpu") for p in answer.participants])
         if summary is not None:
             workload.compare_tracked(
                 [p.data["tracked"] for p in answer.participants if p.step == own.step and "tracked" in p.data]
@@ -161,20 +161,20 @@ class QuorumClient:
         hosts = {p.name: str(p.data.get("host", "")) for p in answer.participants}
         if hosts != self._logged_hosts:
             fields["hosts"] = self._logged_hosts = hosts
-        self._engine.events.emit("quorum", step=self._engine.step + 1, **fields)
+        self._context.events.emit("quorum", step=self._context.step + 1, **fields)
         return answer
 
     def log_waiting(self, reason: str) -> None:
         """Log why this group is waiting, at most once per step."""
-        engine = self._engine
-        if engine.step != self._logged_step:
-            self._logged_step = engine.step
-            when = f"step {engine.step + 1}" if engine.step < engine.total_steps else "after the last step"
-            engine.log(f"{when}: waiting: {reason}")
+        context = self._context
+        if context.step != self._logged_step:
+            self._logged_step = context.step
+            when = f"step {context.step + 1}" if context.step < context.total_steps else "after the last step"
+            context.log(f"{when}: waiting: {reason}")
 
     def _call(self, effect: effects.RequestQuorum) -> dict[str, Any]:
         """Request a quorum on rank 0, and return the result as a JSON-compatible dict for the other ranks."""
-        engine, stop, timeouts = self._engine, self._engine.stop, self._timeouts
+        context, stop, timeouts = self._context, self._context.stop, self._timeouts
         notice_at, beats_at_start = time.monotonic() + timeouts.join, self._heartbeat.beats
         next_check = time.monotonic() + timeouts.heartbeat  # not at once: peers may be about to count on this group
         deadline = time.monotonic() + OPTIONAL_BEATS * timeouts.heartbeat if effect.optional else math.inf
@@ -189,7 +189,7 @@ class QuorumClient:
             if time.monotonic() > deadline:
                 return True
             next_check += timeouts.heartbeat  # the run directory may be on a slow file system
-            return (stop.requested and (stop.must_abandon_step() or not effect.holds_work)) or engine.is_done()
+            return (stop.requested and (stop.must_abandon_step() or not effect.holds_work)) or context.is_done()
 
         try:
             answer = self._lighthouse.quorum(effect.request, self._ranks.size, should_cancel)
