@@ -4,7 +4,8 @@ A script reports a loss in one of these ways. Each ends with a weight, which is 
 
 - `microbatch.backward(loss, n)` runs the backward pass on the mean loss. On a mesh, it weights the loss first.
 - `loss.backward()` and then `microbatch.count(loss, n)` does the same by hand. `microbatch.expect(n)` announces it.
-- A script that reads `microbatch.scale` weights the loss itself, so the factor is 1.
+- A script that reads `microbatch.scale` weights the loss itself, so the factor is 1. `check_scale_is_used` rejects
+  a script that only reads it.
 - `loss.backward()` or `accelerator.backward(loss)` alone reports nothing. `count_unreported` then counts the losses
   that were observed.
 """
@@ -24,6 +25,9 @@ from outlast.parallel.devices import read_scalar_async
 from outlast.parallel.mesh import TARGET_DIMS, ranks_of
 from outlast.parallel.shards import full_tensor
 
+_MAX_ROUNDING = 0.02
+"""A bound on the relative error of a loss after two multiplications in bfloat16."""
+
 
 @dataclass
 class Scaling:
@@ -35,12 +39,14 @@ class Scaling:
     Attributes:
         may_be_divided: Whether it has an Accelerator whose `backward` divides a loss by the number of microbatches.
         was_read: Whether it has read `microbatch.scale`.
+        was_checked: Whether one of its backward passes has shown that it uses that scale.
         was_unscaled: Whether it has counted a loss whose backward pass ran without that scale.
         reports_losses: Whether its microbatches call `backward` or `count`. None until one has a loss.
     """
 
     may_be_divided: bool = False
     was_read: bool = False
+    was_checked: bool = False
     was_unscaled: bool = False
     reports_losses: bool | None = None
 
@@ -74,6 +80,8 @@ class MicrobatchLoss:
         self.backward_pass: Callable[[], AbstractContextManager[None]] = nullcontext
         self._expected_weight: int | None = None
         self._uses_scale = self._is_closed = False
+        self._scaled_losses: list[tuple[float, int]] = []
+        """The value and weight of each counted loss that the script should have multiplied by `microbatch.scale`."""
         self._part = ranks.layout.index(*TARGET_DIMS) if ranks.layout else 0
         """Which part of the microbatch's targets this rank of a mesh has."""
         self._sharded = gradients.accumulator if gradients and gradients.accumulator.scatters_in_backward else None
@@ -160,8 +168,11 @@ class MicrobatchLoss:
         self._check(weight, 1.0 if scale is None else scale)
         if weight and self._scale and (scale is not None or self._sharded or self._has_gradients()):
             self._record_factor(weight, scale)
-        value = self._plain(loss) if isinstance(loss, Tensor) else loss
-        self._add(float(value) if weight else 0.0, weight)
+        plain = self._plain(loss) if isinstance(loss, Tensor) else loss
+        value = float(plain) if weight else 0.0
+        if scale is None and self._scaling.was_read:
+            self._scaled_losses.append((value, int(weight)))
+        self._add(value, weight)
 
     def _has_gradients(self) -> bool:
         return self._gradients is not None and self._gradients.accumulator.has_gradients()
@@ -186,6 +197,32 @@ class MicrobatchLoss:
                 f"microbatch.expect({weight}) before the backward, or use microbatch.backward(loss, {weight})"
             )
         self.factor = factor
+
+    def check_scale_is_used(self, losses: Sequence[Tensor], scaler_scale: float) -> None:
+        """Check that a script which has read `microbatch.scale` has multiplied its loss by it.
+
+        Reading a loss waits for the device, so the check ends with the first loss that the scale changes noticeably.
+
+        Args:
+            losses: The tensors on which this microbatch has run backward.
+            scaler_scale: The scale of the script's `GradScaler`, or 1.
+
+        Raises:
+            UserError: A backward pass ran on the loss that was counted.
+        """
+        if self._scaling.was_checked or not self._scale or len(losses) != len(self._scaled_losses):
+            return
+        for loss, (counted, weight) in zip(losses, self._scaled_losses, strict=True):
+            scaled = counted * weight * self._scale
+            if not math.isfinite(counted) or math.isclose(scaled, counted, rel_tol=_MAX_ROUNDING):
+                continue
+            if math.isclose(float(self._plain(loss)) / scaler_scale, counted, rel_tol=1e-6):
+                raise UserError(
+                    f"the script reads microbatch.scale, but microbatch {self._number} ran backward on the loss that "
+                    f"it counted: expected (loss * {weight} * microbatch.scale).backward(). To keep loss.backward(), "
+                    "don't read microbatch.scale"
+                )
+            self._scaling.was_checked = True
 
     def count_unreported(self, losses: Sequence[Tensor], multiplier: float, scale: float) -> None:
         """Count the losses of plain `loss.backward()` calls, if the script has reported none to this microbatch.

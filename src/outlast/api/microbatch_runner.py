@@ -344,6 +344,8 @@ class MicrobatchRunner:
             losses.clear()
         reported = terms if self._omitted_divisor == 1 else 1.0  # the script's own loss is undivided then
         multiplier = reported / self.loss_scaling.scale if losses else 1.0
+        if scaling.was_read and losses and not (layout or self._front_end.marks_microbatches):
+            microbatch.losses.check_scale_is_used(losses, self.loss_scaling.scale)
         microbatch.losses.count_unreported(losses, multiplier, 1 / terms)
         if not (self._front_end.marks_microbatches or layout or self._loop.accumulator.scatters_in_backward):
             self._allow_continue(microbatch, is_summed=bool(losses) and not scaling.reports_losses)

@@ -104,6 +104,29 @@ def test_unannounced_backward_passes_of_unequal_weight_are_rejected(tmp_path: Pa
     assert "microbatch.expect(5)" in rejection(capsys, lambda: one_step(tmp_path, model, compute))
 
 
+@pytest.mark.parametrize("as_counted", [torch.Tensor.detach, torch.Tensor.item], ids=["tensor", "float"])
+def test_reading_the_scale_without_using_it_is_rejected(tmp_path: Path, capsys: Any, as_counted: Any):
+    model = linear()
+
+    def compute(unit: Any) -> None:
+        print(unit.scale)
+        loss = loss_of(model, unit.number)
+        loss.backward()
+        unit.count(as_counted(loss), 5)
+
+    assert "expected (loss * 5 * microbatch.scale)" in rejection(capsys, lambda: one_step(tmp_path, model, compute))
+
+
+def test_a_loss_that_the_scale_leaves_unchanged_is_accepted(tmp_path: Path):
+    model = linear()
+    expected = torch.autograd.grad((loss_of(model, 0) + loss_of(model, 1)) / 2, [*model.parameters()])
+
+    def compute(unit: Any) -> None:
+        scaled(unit, loss_of(model, unit.number), round(1 / unit.scale))
+
+    torch.testing.assert_close(one_step(tmp_path, model, compute), list(expected))
+
+
 def test_a_hook_sees_the_gradient_of_the_loss_itself(tmp_path: Path):
     model, seen = linear(), []
     expected = [torch.autograd.grad(loss_of(model, number), model.weight)[0] for number in range(2)]
