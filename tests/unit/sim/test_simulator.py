@@ -4,7 +4,7 @@ import math
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import reduce
+from functools import partial, reduce
 from typing import Any
 
 import pytest
@@ -31,7 +31,7 @@ from outlast.sim.model import (
     is_bad,
     mix,
 )
-from outlast.sim.process import ProcessExit, SimCoroutine
+from outlast.sim.process import ProcessExit, SimCoroutine, SimProcess
 from outlast.sim.replica import SimReplica
 from outlast.sim.runner import first_violation, simulate
 from outlast.sim.scenario import draw
@@ -602,3 +602,29 @@ def test_a_flipped_bit_is_rolled_back_before_it_is_checkpointed(groups: int, mod
         assert result.event_counts["undo"] == groups and not result.refused, "every group rolls back, once"
     planted = simulate(0, flip=(0, 4), replica_type=HashesTheLineageOnly, **calm)
     assert planted.violation and planted.violation.kind == "corrupt"
+
+
+class StopsAtTheFlip(World):
+    """Asks some groups to stop in the step after which a bit flips."""
+
+    def __init__(self, *args: Any, stopped: tuple[int, ...], **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.to_stop = set(stopped)
+
+    def flips(self, process: SimProcess) -> bool:
+        _, step = self.scenario.flip
+        if process.step == step and process.group in self.to_stop:
+            self.to_stop.remove(process.group)
+            process.stopping = True
+        return super().flips(process)
+
+
+@pytest.mark.parametrize("stopped", [(0,), (0, 1)], ids=["the leader", "all groups"])
+def test_a_stop_does_not_checkpoint_a_flipped_bit(stopped: tuple[int, ...]) -> None:
+    """No checkpoint is due at step 4, so only the stop makes the groups compare their states there."""
+    settings = {"groups": 2, "min_groups": 2, "speed": (1.0, 1.0), **WORLDS["calm"]}
+    settings |= {"steps": 8, "save_every": 3, "allow_exits": True, "pause_s": 60.0}
+    for seed in range(8):
+        result = simulate(seed, world=partial(StopsAtTheFlip, stopped=stopped), flip=(0, 4), **settings)
+        assert result.violation is None, f"seed {seed}: {result.violation}"
+        assert result.event_counts["undo"] == 2, "both groups roll back"
