@@ -4,8 +4,8 @@ A script reports a loss in one of these ways. Each ends with a weight, which is 
 
 - `microbatch.backward(loss, n)` runs the backward pass on the mean loss. On a mesh, it weights the loss first.
 - `loss.backward()` and then `microbatch.count(loss, n)` does the same by hand. `microbatch.expect(n)` announces it.
-- A script that reads `microbatch.scale` weights the loss itself, so the factor is 1. `check_scale_is_used` rejects
-  a script that only reads it.
+- A script that reads `microbatch.scale` weights the loss itself, so the factor is 1. `check_scale` looks for a
+  script that reads it but doesn't do that.
 - `loss.backward()` or `accelerator.backward(loss)` alone reports nothing. `count_unreported` then counts the losses
   that were observed.
 """
@@ -25,9 +25,6 @@ from outlast.parallel.devices import read_scalar_async
 from outlast.parallel.mesh import TARGET_DIMS, ranks_of
 from outlast.parallel.shards import full_tensor
 
-_MAX_ROUNDING = 0.02
-"""A bound on the relative error of a loss after two multiplications in bfloat16."""
-
 
 @dataclass
 class Scaling:
@@ -39,7 +36,7 @@ class Scaling:
     Attributes:
         may_be_divided: Whether it has an Accelerator whose `backward` divides a loss by the number of microbatches.
         was_read: Whether it has read `microbatch.scale`.
-        was_checked: Whether one of its backward passes has shown that it uses that scale.
+        was_checked: Whether `MicrobatchLoss.check_scale` has examined one of its microbatches.
         was_unscaled: Whether it has counted a loss whose backward pass ran without that scale.
         reports_losses: Whether its microbatches call `backward` or `count`. None until one has a loss.
     """
@@ -80,8 +77,8 @@ class MicrobatchLoss:
         self.backward_pass: Callable[[], AbstractContextManager[None]] = nullcontext
         self._expected_weight: int | None = None
         self._uses_scale = self._is_closed = False
-        self._scaled_losses: list[tuple[float, int]] = []
-        """The value and weight of each counted loss that the script should have multiplied by `microbatch.scale`."""
+        self._scaled_weight = 0
+        """The number of targets whose loss the script is assumed to have multiplied by `microbatch.scale`."""
         self._part = ranks.layout.index(*TARGET_DIMS) if ranks.layout else 0
         """Which part of the microbatch's targets this rank of a mesh has."""
         self._sharded = gradients.accumulator if gradients and gradients.accumulator.scatters_in_backward else None
@@ -168,11 +165,8 @@ class MicrobatchLoss:
         self._check(weight, 1.0 if scale is None else scale)
         if weight and self._scale and (scale is not None or self._sharded or self._has_gradients()):
             self._record_factor(weight, scale)
-        plain = self._plain(loss) if isinstance(loss, Tensor) else loss
-        value = float(plain) if weight else 0.0
-        if scale is None and self._scaling.was_read:
-            self._scaled_losses.append((value, int(weight)))
-        self._add(value, weight)
+        value = self._plain(loss) if isinstance(loss, Tensor) else loss
+        self._add(float(value) if weight else 0.0, weight)
 
     def _has_gradients(self) -> bool:
         return self._gradients is not None and self._gradients.accumulator.has_gradients()
@@ -186,6 +180,7 @@ class MicrobatchLoss:
             )
         if scale is None and self._scaling.was_read:
             factor = 1.0
+            self._scaled_weight += int(weight)
         else:
             self._scaling.was_unscaled |= scale is None
             factor = int(weight) * self._scale / (scale or 1.0)
@@ -198,31 +193,31 @@ class MicrobatchLoss:
             )
         self.factor = factor
 
-    def check_scale_is_used(self, losses: Sequence[Tensor], scaler_scale: float) -> None:
-        """Check that a script which has read `microbatch.scale` has multiplied its loss by it.
+    def check_scale(self, losses: Sequence[Tensor], scaler_scale: float) -> str | None:
+        """Return a warning if the script has read `microbatch.scale`, but doesn't seem to scale its loss by it.
 
-        Reading a loss waits for the device, so the check ends with the first loss that the scale changes noticeably.
+        Reading a loss waits for the device, so only one microbatch is examined: the first whose counted losses should
+        all be scaled. The comparison allows a factor of two, because a script may add a term that it doesn't count.
 
         Args:
             losses: The tensors on which this microbatch has run backward.
             scaler_scale: The scale of the script's `GradScaler`, or 1.
-
-        Raises:
-            UserError: A backward pass ran on the loss that was counted.
         """
-        if self._scaling.was_checked or not self._scale or len(losses) != len(self._scaled_losses):
-            return
-        for loss, (counted, weight) in zip(losses, self._scaled_losses, strict=True):
-            scaled = counted * weight * self._scale
-            if not math.isfinite(counted) or math.isclose(scaled, counted, rel_tol=_MAX_ROUNDING):
-                continue
-            if math.isclose(float(self._plain(loss)) / scaler_scale, counted, rel_tol=1e-6):
-                raise UserError(
-                    f"the script reads microbatch.scale, but microbatch {self._number} ran backward on the loss that "
-                    f"it counted: expected (loss * {weight} * microbatch.scale).backward(). To keep loss.backward(), "
-                    "don't read microbatch.scale"
-                )
-            self._scaling.was_checked = True
+        expected = self.total * self._scale
+        if self._scaling.was_checked or self._scaled_weight != self.weight or not expected:
+            return None
+        found = sum(float(self._plain(loss)) for loss in losses) / scaler_scale
+        if not math.isfinite(found):
+            return None
+        self._scaling.was_checked = True
+        if math.isclose(found, expected, rel_tol=0.5):
+            return None
+        return (
+            f"warning: the script reads microbatch.scale, so microbatch {self._number} should have run backward on "
+            f"loss * num_targets * microbatch.scale, which is {expected:.4g}. It ran on {found:.4g}, so the gradient "
+            "or step.loss may be wrong. Pass the unscaled loss to microbatch.count, and read microbatch.scale only to "
+            "scale that loss"
+        )
 
     def count_unreported(self, losses: Sequence[Tensor], multiplier: float, scale: float) -> None:
         """Count the losses of plain `loss.backward()` calls, if the script has reported none to this microbatch.

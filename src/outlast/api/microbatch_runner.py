@@ -343,10 +343,12 @@ class MicrobatchRunner:
         if layout and layout.size("pp") > 1:  # a stage's backward pass starts from activations
             losses.clear()
         reported = terms if self._omitted_divisor == 1 else 1.0  # the script's own loss is undivided then
-        multiplier = reported / self.loss_scaling.scale if losses else 1.0
-        if scaling.was_read and losses and not (layout or self._front_end.marks_microbatches):
-            microbatch.losses.check_scale_is_used(losses, self.loss_scaling.scale)
-        microbatch.losses.count_unreported(losses, multiplier, 1 / terms)
+        scaler_scale = self.loss_scaling.scale if losses else 1.0
+        microbatch.losses.count_unreported(losses, reported / scaler_scale, 1 / terms)
+        if losses and not (self._front_end.marks_microbatches or layout):
+            warning = microbatch.losses.check_scale(losses, scaler_scale)
+            if warning:
+                self._engine.log(warning)
         if not (self._front_end.marks_microbatches or layout or self._loop.accumulator.scatters_in_backward):
             self._allow_continue(microbatch, is_summed=bool(losses) and not scaling.reports_losses)
 

@@ -86,7 +86,8 @@ class Microbatch:
         Warning:
             Reading this attribute tells outlast that all further manual backward passes of the script use it. Don't
             read it for another purpose, such as logging, because unscaled gradients would then get the wrong weight.
-            Without a mesh, outlast checks the first backward pass, and raises an error if its loss isn't scaled.
+            In a custom loop without a mesh, outlast examines one such microbatch, and warns if the value on which it
+            ran backward is off by more than a factor of two.
         """
         return self.losses.begin_scaled_backward()
 

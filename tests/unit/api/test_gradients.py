@@ -104,27 +104,29 @@ def test_unannounced_backward_passes_of_unequal_weight_are_rejected(tmp_path: Pa
     assert "microbatch.expect(5)" in rejection(capsys, lambda: one_step(tmp_path, model, compute))
 
 
-@pytest.mark.parametrize("as_counted", [torch.Tensor.detach, torch.Tensor.item], ids=["tensor", "float"])
-def test_reading_the_scale_without_using_it_is_rejected(tmp_path: Path, capsys: Any, as_counted: Any):
+@pytest.mark.parametrize("has_scaler", [False, True])
+@pytest.mark.parametrize(
+    "factor",
+    [lambda scale: 5 * scale, lambda scale: 1.0, *in_release(lambda scale: 0.5, lambda scale: scale)],
+)
+def test_a_loop_that_reads_the_scale_matches_plain_pytorch_or_is_warned(
+    tmp_path: Path, capsys: Any, factor: Callable[[float], float], has_scaler: bool
+):
     model = linear()
-
-    def compute(unit: Any) -> None:
-        print(unit.scale)
-        loss = loss_of(model, unit.number)
-        loss.backward()
-        unit.count(as_counted(loss), 5)
-
-    assert "expected (loss * 5 * microbatch.scale)" in rejection(capsys, lambda: one_step(tmp_path, model, compute))
-
-
-def test_a_loss_that_the_scale_leaves_unchanged_is_accepted(tmp_path: Path):
-    model = linear()
-    expected = torch.autograd.grad((loss_of(model, 0) + loss_of(model, 1)) / 2, [*model.parameters()])
-
-    def compute(unit: Any) -> None:
-        scaled(unit, loss_of(model, unit.number), round(1 / unit.scale))
-
-    torch.testing.assert_close(one_step(tmp_path, model, compute), list(expected))
+    (expected,) = torch.autograd.grad((loss_of(model, 0) + loss_of(model, 1)) / 2, model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), 0.0)
+    scaler = torch.amp.GradScaler("cpu", enabled=has_scaler)
+    with outlast.run(str(tmp_path), model, optimizer, scaler, steps=1, microbatches=2) as run:
+        for step in run:
+            for microbatch in step:
+                loss = loss_of(model, microbatch.number)
+                scaler.scale(loss * factor(microbatch.scale)).backward()
+                microbatch.count(loss, 5)
+            scaler.step(optimizer)
+            scaler.update()
+            differs = not model.weight.grad.allclose(expected, atol=1e-6)
+    assert differs == (factor(1.0) != 5)
+    assert "".join(capsys.readouterr()).count("the script reads microbatch.scale") == differs
 
 
 def test_a_hook_sees_the_gradient_of_the_loss_itself(tmp_path: Path):
