@@ -4,8 +4,8 @@ A script reports a loss in one of these ways. Each ends with a weight, which is 
 
 - `microbatch.backward(loss, n)` runs the backward pass on the mean loss. On a mesh, it weights the loss first.
 - `loss.backward()` and then `microbatch.count(loss, n)` does the same by hand. `microbatch.expect(n)` announces it.
-- A script that reads `microbatch.scale` weights the loss itself, so the factor is 1. `check_scale` looks for a
-  script that reads it but doesn't do that.
+- A script that reads `microbatch.scale` weights the loss itself, so the factor is 1. `check_scale` compares that
+  assumption with a backward pass.
 - `loss.backward()` or `accelerator.backward(loss)` alone reports nothing. `count_unreported` then counts the losses
   that were observed.
 """
@@ -193,30 +193,30 @@ class MicrobatchLoss:
             )
         self.factor = factor
 
-    def check_scale(self, losses: Sequence[Tensor], scaler_scale: float) -> str | None:
+    def check_scale(self, loss: Tensor, scaler_scale: float) -> str | None:
         """Return a warning if the script has read `microbatch.scale`, but doesn't seem to scale its loss by it.
 
-        Reading a loss waits for the device, so only one microbatch is examined: the first whose counted losses should
-        all be scaled. The comparison allows a factor of two, because a script may add a term that it doesn't count.
+        The comparison allows a factor of two, because a script may add a term that it doesn't count. It is made only
+        once for each `Scaling`, because reading `loss` waits for the device.
 
         Args:
-            losses: The tensors on which this microbatch has run backward.
+            loss: The tensor on which this microbatch has run its only backward pass.
             scaler_scale: The scale of the script's `GradScaler`, or 1.
         """
         expected = self.total * self._scale
         if self._scaling.was_checked or self._scaled_weight != self.weight or not expected:
             return None
-        found = sum(float(self._plain(loss)) for loss in losses) / scaler_scale
+        found = float(self._plain(loss)) / scaler_scale
         if not math.isfinite(found):
             return None
         self._scaling.was_checked = True
         if math.isclose(found, expected, rel_tol=0.5):
             return None
         return (
-            f"warning: the script reads microbatch.scale, so microbatch {self._number} should have run backward on "
-            f"loss * num_targets * microbatch.scale, which is {expected:.4g}. It ran on {found:.4g}, so the gradient "
-            "or step.loss may be wrong. Pass the unscaled loss to microbatch.count, and read microbatch.scale only to "
-            "scale that loss"
+            f"warning: the script reads microbatch.scale, but microbatch {self._number} ran backward on "
+            f"{found / expected:.3g} times the expected value. Unless it counts another loss on purpose, call "
+            "(loss * n * microbatch.scale).backward() and then microbatch.count(loss, n), where n is the number of "
+            "targets, or don't read microbatch.scale"
         )
 
     def count_unreported(self, losses: Sequence[Tensor], multiplier: float, scale: float) -> None:

@@ -345,8 +345,9 @@ class MicrobatchRunner:
         reported = terms if self._omitted_divisor == 1 else 1.0  # the script's own loss is undivided then
         scaler_scale = self.loss_scaling.scale if losses else 1.0
         microbatch.losses.count_unreported(losses, reported / scaler_scale, 1 / terms)
-        if losses and not (self._front_end.marks_microbatches or layout):
-            warning = microbatch.losses.check_scale(losses, scaler_scale)
+        # Of several backward passes, some may start from activations, or compute the gradient of an input.
+        if len(losses) == 1 and not (self._front_end.marks_microbatches or layout):
+            warning = microbatch.losses.check_scale(losses[0], scaler_scale)
             if warning:
                 self._engine.log(warning)
         if not (self._front_end.marks_microbatches or layout or self._loop.accumulator.scatters_in_backward):

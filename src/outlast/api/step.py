@@ -86,8 +86,8 @@ class Microbatch:
         Warning:
             Reading this attribute tells outlast that all further manual backward passes of the script use it. Don't
             read it for another purpose, such as logging, because unscaled gradients would then get the wrong weight.
-            In a custom loop without a mesh, outlast examines one such microbatch, and warns if the value on which it
-            ran backward is off by more than a factor of two.
+            In a custom loop without a mesh, outlast examines the first microbatch that has a single backward pass. It
+            warns if that pass ran on less than half or more than twice `loss * n * microbatch.scale`.
         """
         return self.losses.begin_scaled_backward()
 

@@ -109,7 +109,7 @@ def test_unannounced_backward_passes_of_unequal_weight_are_rejected(tmp_path: Pa
     "factor",
     [lambda scale: 5 * scale, lambda scale: 1.0, *in_release(lambda scale: 0.5, lambda scale: scale)],
 )
-def test_a_loop_that_reads_the_scale_matches_plain_pytorch_or_is_warned(
+def test_a_wrongly_scaled_loss_gets_one_warning(
     tmp_path: Path, capsys: Any, factor: Callable[[float], float], has_scaler: bool
 ):
     model = linear()
@@ -127,6 +127,18 @@ def test_a_loop_that_reads_the_scale_matches_plain_pytorch_or_is_warned(
             differs = not model.weight.grad.allclose(expected, atol=1e-6)
     assert differs == (factor(1.0) != 5)
     assert "".join(capsys.readouterr()).count("the script reads microbatch.scale") == differs
+
+
+def test_an_unscaled_backward_pass_for_an_input_gets_no_warning(tmp_path: Path, capsys: Any):
+    model = linear()
+
+    def compute(unit: Any) -> None:
+        x = inputs(unit.number).requires_grad_()
+        model(x).square().mean().backward(inputs=[x])
+        scaled(unit, model(x.detach() + 0.1 * x.grad.sign()).square().mean(), 5)
+
+    one_step(tmp_path, model, compute)
+    assert "microbatch.scale" not in "".join(capsys.readouterr())
 
 
 def test_a_hook_sees_the_gradient_of_the_loss_itself(tmp_path: Path):
