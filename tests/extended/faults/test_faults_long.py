@@ -140,19 +140,21 @@ LARGE: dict[str, Any] = {"script__width": 5900, "script__microbatches": 1, "trai
 """A state of 400 MB: 35M parameters with two moments each."""
 
 
+@pytest.mark.timing  # the kill must arrive during the transfer
 def test_the_donor_of_a_large_state_dies_when_half_of_it_is_sent(tmp_path: Path) -> None:
     run = Launch(tmp_path / "run", 3, checkpoint__enable="false", training__min_unit_ms=200, **LARGE)
     run.wait_step(2)
     for group in range(3):  # on a busy machine, one group may have made the first steps alone
         run.wait_commits(group)
-    killed = run.kill(2)
-    donor = eventually(lambda: run.events("snapshot"), "a donor")[0]
+    killed, killed_at = run.kill(2), time.time()
+    donor = eventually(lambda: [e for e in run.events("snapshot") if e["t"] > killed_at], "a donor")[0]
     pid = run.pid_of(donor["group"])
     eventually(lambda: bytes_sent(pid) > 40e6, "part of the state is sent")
     os.kill(pid, signal.SIGKILL)
     run.wait_back(2, killed)
     run.same_bits(**LARGE)
-    heals = [e for e in run.events("heal") if e["copied"]]  # on a busy machine, any group may replay a missed step
+    # Only a restarted group heals from step 0 by now. On a busy machine, any other may fall behind and heal too.
+    heals = [e for e in run.events("heal") if e["t"] > killed_at and not e["from_step"]]
     assert donor["bytes"] > 400e6 and {e["group"] for e in heals} == {2, donor["group"]}
     assert all({*e["donors"]} - {name_of(donor)} for e in heals), "another donor sent the dead one's share"
 
