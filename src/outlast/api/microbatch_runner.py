@@ -31,7 +31,9 @@ from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.startup_notices import GRADIENT_USED
 
 FIRST_MICROBATCH_WAIT_S = 1.0
-"""How long peers wait for a group that is checking its first microbatch."""
+"""How long peers that are already training wait for a group's first microbatch."""
+FIRST_STEP_WAIT_S = 10.0
+"""How long groups that have started together wait for each other's first microbatch."""
 CLEARED = "outlast.cleared"
 """The key in the first microbatch's `values` that lists the parameters on which it called `zero_grad`."""
 KIND, NO_BATCH, CONTINUED, SUMMED = "outlast.kind", "no batch", "continued", "summed"
@@ -147,8 +149,14 @@ class MicrobatchRunner:
             self._engine.reproducibility.suspect_nondeterminism("a kernel rounds differently each time")
 
     def _computing_first(self) -> AbstractContextManager[Any]:
-        """Return a context manager in which peers wait only briefly, because compilation may take minutes."""
-        return self._engine.coordinator.busy("computing its first microbatch", FIRST_MICROBATCH_WAIT_S)
+        """Return a context manager in which peers wait for a limited time, because compilation may take minutes.
+
+        A group that has neither healed nor applied an update has usually started together with its peers. Their first
+        microbatches are slow too, so they wait longer. If they didn't, all but the fastest would have to heal.
+        """
+        has_started_with_peers = not self._loop.state.is_healed and not self._loop.tracker.num_commits
+        wait_s = FIRST_STEP_WAIT_S if has_started_with_peers else FIRST_MICROBATCH_WAIT_S
+        return self._engine.coordinator.busy("computing its first microbatch", wait_s)
 
     def trial(
         self, slot: int, number: int, before: dict[str, int] | None, is_first: bool = False

@@ -13,7 +13,7 @@ import torch
 from cases import in_full
 from hypothesis import given
 from hypothesis import strategies as st
-from runs import Process, TrainerLaunch, eventually, reference, same_bits, settings
+from runs import Launch, Process, TrainerLaunch, eventually, reference, same_bits, settings
 
 from outlast.config.timeouts import Timeouts
 from outlast.launch.lighthouse import free_port
@@ -106,6 +106,14 @@ def test_a_group_that_recompiles_in_each_incarnation_is_killed_only_once(tmp_pat
     (died, *_) = eventually(lambda: run.events("died"), "the kill")
     run.wait_commits(1, 15, after=died["t"])
     assert kills(run) == [1] and "while another group took over its work" in run.output()
+
+
+@pytest.mark.timing
+def test_groups_that_start_together_wait_for_a_slow_first_microbatch(tmp_path: Path) -> None:
+    trajectory: dict[str, Any] = {"training__steps": 3, "script__microbatches": 1}
+    run = Launch(tmp_path / "run", 2, **trajectory, script__stall_step=1, script__stall_s=1.5)
+    run.same_bits(**trajectory)
+    assert not run.events("retry", "heal")
 
 
 RECOMPILES = """
