@@ -46,11 +46,12 @@ def launch(home: Path, name: str, *args: str) -> Audit:
 
 
 @pytest.mark.parametrize("groups", [1, 4])
+@pytest.mark.timing  # the fixture's killed group must restart before its peers have finished the run
 def test_fewer_or_more_groups_compute_the_same_bits(home: Path, groups: int) -> None:
     killed = audit(read_events(home / "killed"))
     other = launch(home, f"groups{groups}", "train.py", "--data-parallel=3", f"--groups={groups}")
-    assert (killed.groups, killed.shares, other.shares) == (3, (3, 1), (3, 1)) and killed.lives > 3
     assert compare(killed, other).same
+    assert (killed.groups, killed.shares, other.shares) == (3, (3, 1), (3, 1)) and killed.lives > 3
 
 
 def test_the_audit_names_other_shares(home: Path) -> None:

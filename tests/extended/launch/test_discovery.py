@@ -59,6 +59,7 @@ class Hosts:
         return sum(e["group"] == group for e in self.events("commit"))
 
 
+@pytest.mark.timing  # the second host must join, and the first die, before the last step
 def test_training_continues_after_the_lighthouse_host_dies(network: Network, tmp_path: Path) -> None:
     """The first host runs the lighthouse, and later rejoins with its original command."""
     hosts = Hosts(network, tmp_path, training__min_unit_ms=60)
@@ -77,8 +78,8 @@ def test_training_continues_after_the_lighthouse_host_dies(network: Network, tmp
     eventually(lambda: hosts.commits(REPLICA_IDS_PER_LAUNCHER) > before, "the second host continues alone")
     third = hosts.launch("third", 0)
     assert (second.end(), third.end()) == (0, 0), second.output() + third.output()
-    assert "has not responded for" in second.output() and "network partition" not in second.output()
     same_bits(tmp_path / "run", reference(1, training__steps=STEPS))
+    assert "has not responded for" in second.output() and "network partition" not in second.output()
 
 
 def test_both_sides_of_a_network_partition_reach_identical_weights(network: Network, tmp_path: Path) -> None:
@@ -113,6 +114,7 @@ def test_a_partition_is_named_and_moves_the_lighthouse_once(network: Network, tm
     assert [launch.output().count("network partition") for launch in launches] == [1, 1]
 
 
+@pytest.mark.timing  # the partition must end before the run does, and no other group may heal after it
 def test_semi_sync_keeps_the_side_of_a_partition_that_did_more_work(network: Network, tmp_path: Path) -> None:
     """Both sides keep training. When the partition ends, the smaller side adopts the state of the larger."""
     semi_sync = {"fault_tolerance__semi_sync_method": "diloco", "fault_tolerance__sync_steps": 4}

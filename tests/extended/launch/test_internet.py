@@ -93,6 +93,7 @@ def is_loopback(listener: str) -> bool:
     return ipaddress.ip_address(listener.rpartition(":")[0].strip("[]").replace("*", "::")).is_loopback
 
 
+@pytest.mark.timing  # the faults must fit into the run, and a site that is dropped briefly loses inner steps
 def test_three_sites_survive_a_kill_a_late_join_and_an_outage_of_the_store(net: sites.Internet) -> None:
     steps = 320
     first = net.launch(0, *run_settings(**DILOCO, training__steps=steps, checkpoint__interval=20))
@@ -151,6 +152,7 @@ def test_three_sites_survive_a_kill_a_late_join_and_an_outage_of_the_store(net: 
         assert net.unsolicited(site) > 0
 
 
+@pytest.mark.timing  # a heartbeat that a busy machine delays causes a retry too
 def test_sites_outlast_a_saturated_uplink_and_a_gateway_that_forgets_connections(net: sites.Internet) -> None:
     """Each round uploads 15 MB, which takes more than twice the heartbeat timeout. The second site has two ranks."""
     model = {"model__dim": 256, "model__ffn_dim": 4608, "training__global_batch_size": 4, "checkpoint__interval": 1000}

@@ -39,6 +39,7 @@ def test_a_spare_takes_the_place_of_a_dead_host(hosts: Hosts, dead: int, is_late
     assert "this host runs rank" in hosts.launchers[4].output() and hosts.events("heal")
 
 
+@pytest.mark.timing  # the last two hosts must start before the first group has finished the run
 def test_the_hosts_of_two_broken_groups_form_one(hosts: Hosts) -> None:
     hosts.configure(training__steps=40, training__min_unit_ms=30, checkpoint__interval=2)
     hosts.start(0, 1, 2, 3)
@@ -50,6 +51,7 @@ def test_the_hosts_of_two_broken_groups_form_one(hosts: Hosts) -> None:
     assert len(hosts.events("spawn")) == 3
 
 
+@pytest.mark.timing  # both faults must come before the last step, and no slow host may be taken for lost
 def test_a_killed_rank_and_a_disconnected_host_restart_only_their_group(hosts: Hosts) -> None:
     hosts.configure(**GATED | {"training__steps": 40})
     hosts.start(0, 1, 2, 3)
@@ -117,6 +119,7 @@ def test_a_module_gets_the_variables_of_torchrun_and_survives_a_crash(hosts: Hos
     assert launched.finished and launched.final_digest == plain.final_digest
 
 
+@pytest.mark.timing  # only the microbatch that hangs may exceed the timeout of 5 s
 def test_a_rank_that_hangs_on_the_second_host_restarts_its_group(hosts: Hosts) -> None:
     (hosts.directory / "hanging.py").write_text(
         "import pathlib, time\n"
@@ -136,6 +139,7 @@ def test_a_rank_that_hangs_on_the_second_host_restarts_its_group(hosts: Hosts) -
     assert "killed by SIGKILL" in hosts.events("died")[0]["reason"] and any((hosts.run_dir / "hangs").iterdir())
 
 
+@pytest.mark.timing  # the first checkpoint and the host's loss must come before the last step
 def test_a_tensor_parallel_script_survives_the_loss_of_a_host(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("STEPS", "16")
     program, case = f"{PROGRAMS_DIR / 'mesh_loop.py'}", "tp2-noisy"
@@ -148,8 +152,9 @@ def test_a_tensor_parallel_script_survives_the_loss_of_a_host(hosts: Hosts, monk
     command = f"outlast launch {program} --run-dir one-host --groups 1 --ranks-per-group 2 --page off -- {case}"
     assert Shell(hosts.directory / "one-host.out", command, hosts.directory).end() == 0
     spanning, undisturbed = (audit(read_events(hosts.directory / name)) for name in ("run", "one-host"))
-    assert "this host runs rank" in hosts.launchers[4].output() and not spanning.broken
+    assert not spanning.broken
     assert spanning.final_digest and spanning.final_digest == undisturbed.final_digest
+    assert "this host runs rank" in hosts.launchers[4].output()
 
 
 def test_a_paused_launcher_rejoins_and_a_run_resumes_after_all_hosts_were_killed(hosts: Hosts) -> None:

@@ -5,6 +5,7 @@ import shutil
 import signal
 from pathlib import Path
 
+import pytest
 import torch
 from forked import outlast
 from runs import Shell
@@ -87,6 +88,7 @@ def download(directory: Path, name: str, *flags: str, code: int = 0) -> set[str]
     return {str(path.relative_to(directory / name)) for path in (directory / name).rglob("*") if path.is_file()}
 
 
+@pytest.mark.timing  # the launcher must pass the stop on during the script's sleep of 1 s
 def test_exactly_the_runs_files_outlive_two_hosts(tmp_path: Path) -> None:
     outside, script = tmp_path / "outside", LOOP
     first, log = launch(tmp_path / "a", script, str(outside), STOP="6"), f"_root{outside}/steps.csv"

@@ -30,6 +30,7 @@ from tests.system.launch.test_processes import stand_in as stand_in
 # Launch --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing  # 400 processes must start and exit within a minute
 def test_hundreds_of_groups_are_started(launch: Callable[..., Launch]) -> None:
     code, out = launch("--groups=400", "--training.global_batch_size=1600", steps=1).end()
     assert code == 0, out

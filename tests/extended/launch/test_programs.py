@@ -105,6 +105,7 @@ if launch_context.group == 1:  # the leader has no time limit to begin with
     impatient = "import runpy, outlast.launch.supervisor as s; s.FINISH_TIMEOUT_S = 0.2\n"
     (tmp_path / "impatient.py").write_text(impatient + "runpy.run_module('outlast.cli', run_name='__main__')")
     words = ["-m", "impatient", "launch", "train.py", "--groups=2", "--page=off", "--run-dir=run"]
+    words.append("--fault_tolerance.min_replica_size=2")  # so that g0 doesn't finish while g1 is starting
     code = Forked(words, tmp_path / "out", None, os.environ, tmp_path).wait(120)
     assert code == EXIT_OK and (tmp_path / "exported").exists(), (tmp_path / "out").read_text()
 
@@ -219,6 +220,7 @@ def fail(step):
 
 
 @pytest.mark.parametrize("how", ["missing", *in_full("EPERM")])
+@pytest.mark.timing  # g1 must have started, and be killed, before g0 has finished the run
 def test_training_survives_kills_without_pidfd(tmp_path: Path, how: str) -> None:
     (tmp_path / "sitecustomize.py").symlink_to(SUPPORT / "without_pidfd.py")
     (tmp_path / "train.py").write_text(f"{TRAINING}\ntrain(lambda step: time.sleep(0.05), steps=60)")

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from paths import SUPPORT
 from runs import corpus
 
@@ -167,6 +168,7 @@ OPTIONAL = (
 )
 
 
+@pytest.mark.timing  # a group that is slow or dropped briefly causes further lines
 def test_stock_programs_print_only_the_expected_lines(tmp_path: Path) -> None:
     directories, problems = write_programs(tmp_path), list[str]()
     subprocess.run([sys.executable, SUPPORT / "stock_runs.py", *directories], check=True, timeout=900)

@@ -20,6 +20,7 @@ def groups(launch: TrainerLaunch) -> set[int]:
     return {e["group"] for e in launch.events("commit")}
 
 
+@pytest.mark.timing  # the second host must join, and the first die, before the last steps
 def test_restarted_host_keeps_its_group_numbers(tmp_path: Path) -> None:
     hosts = Hosts(tmp_path)
     first = hosts.launch("first")
@@ -63,7 +64,7 @@ def test_joining_host_heals_from_peers_while_the_store_is_unavailable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("s3fs", reason="s3fs isn't installed")
-    hosts = Hosts(tmp_path, training__min_unit_ms=100)
+    hosts = Hosts(tmp_path, training__steps=100_000, training__min_unit_ms=100)
     first = hosts.launch("first")
     first.wait_step(2)
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{free_port()}")

@@ -102,6 +102,7 @@ def run_plainly(directory: Path, script: str, seed: int) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("name", by_check(["lightning"], full=SCRIPTS))
+@pytest.mark.timing  # the launcher's kill must arrive within seven quick steps
 def test_script_survives_kills_and_writes_its_model_once_into_one_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:

@@ -93,6 +93,7 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
 
 
 @pytest.mark.parametrize("dead", [3, *in_full(pytest.param(0, id="the lighthouse's host"))])
+@pytest.mark.timing  # the last two hosts must start before the first group has finished the run
 def test_a_host_dies_for_good_and_the_other_group_finishes(hosts: Hosts, dead: int) -> None:
     alerts = hosts.directory / "alerts.txt"
     args = shlex.quote(f"--alerts.to=sh -c 'cat >> {alerts}'") if dead == 0 else ""

@@ -5,6 +5,7 @@ import signal
 from pathlib import Path
 from typing import Any
 
+import pytest
 from runs import Process, TrainerLaunch, eventually, reference
 
 from outlast.audit import audit, compare
@@ -57,6 +58,7 @@ def kill(launch: TrainerLaunch) -> None:
     launch.end()
 
 
+@pytest.mark.timing  # the first upload and the kills must come before the last step
 def test_new_hosts_resume_from_the_store_after_all_hosts_are_lost(tmp_path: Path) -> None:
     hosts = Hosts(tmp_path, checkpoint__store=tmp_path / "bucket" / "mine", checkpoint__interval=5)
     lost = [hosts.launch(name) for name in ("first", "second")]
