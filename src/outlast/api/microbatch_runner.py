@@ -32,8 +32,6 @@ from outlast.utils.startup_notices import GRADIENT_USED
 
 FIRST_MICROBATCH_WAIT_S = 1.0
 """How long peers that are already training wait for a group's first microbatch."""
-FIRST_STEP_WAIT_S = 10.0
-"""How long groups that have started together wait for each other's first microbatch."""
 CLEARED = "outlast.cleared"
 """The key in the first microbatch's `values` that lists the parameters on which it called `zero_grad`."""
 KIND, NO_BATCH, CONTINUED, SUMMED = "outlast.kind", "no batch", "continued", "summed"
@@ -151,12 +149,14 @@ class MicrobatchRunner:
     def _computing_first(self) -> AbstractContextManager[Any]:
         """Return a context manager in which peers wait for a limited time, because compilation may take minutes.
 
-        A group that has neither healed nor applied an update has usually started together with its peers. Their first
-        microbatches are slow too, so they wait longer. If they didn't, all but the fastest would have to heal.
+        In synchronous training, a group that has neither healed nor applied an update has usually started together with
+        its peers. Their first microbatches are slow too, so they wait for the join timeout. After a brief wait, all but
+        the fastest group would have to heal.
         """
-        has_started_with_peers = not self._loop.state.is_healed and not self._loop.tracker.num_commits
-        wait_s = FIRST_STEP_WAIT_S if has_started_with_peers else FIRST_MICROBATCH_WAIT_S
-        return self._engine.coordinator.busy("computing its first microbatch", wait_s)
+        has_joined_later = self._loop.state.is_healed or self._loop.tracker.num_commits > 0
+        is_brief = has_joined_later or not self._engine.sync.is_synchronous
+        timeout_s = FIRST_MICROBATCH_WAIT_S if is_brief else None
+        return self._engine.coordinator.busy("computing its first microbatch", timeout_s)
 
     def trial(
         self, slot: int, number: int, before: dict[str, int] | None, is_first: bool = False
