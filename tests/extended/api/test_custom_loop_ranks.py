@@ -4,6 +4,7 @@ import os
 import shutil
 from pathlib import Path
 
+import pytest
 from forked import Forked, outlast
 
 from outlast.errors import EXIT_OK
@@ -18,6 +19,7 @@ def digest(run_dir: Path) -> str:
     return done["digest"]
 
 
+@pytest.mark.timing  # if the failure hits g0, it must be back for its kill before the run ends
 def test_results_are_bitwise_identical_for_any_number_of_ranks_and_under_kills(tmp_path: Path) -> None:
     """A run also resumes on a different number of ranks."""
     alone, groups = tmp_path / "alone", tmp_path / "groups"
@@ -27,7 +29,6 @@ def test_results_are_bitwise_identical_for_any_number_of_ranks_and_under_kills(t
     done = outlast("launch", SCRIPT, *options, cwd=tmp_path)
     assert done.returncode == EXIT_OK, done.stdout + done.stderr
     assert (tmp_path / "failed").exists() and "refused" not in done.stdout and "rejected" not in done.stdout
-    assert "kill g0" in done.stdout
     assert digest(groups) == digest(alone)
     audit = outlast("audit", groups, alone)
     assert "same trajectory: 16 steps" in audit.stdout, audit.stdout
@@ -39,3 +40,4 @@ def test_results_are_bitwise_identical_for_any_number_of_ranks_and_under_kills(t
     assert code == EXIT_OK, out
     assert "resumed from step" in out
     assert digest(groups) == digest(alone)
+    assert "kill g0" in done.stdout

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 import torch
 from runs import Shell, end_all
 
@@ -16,6 +17,7 @@ if trainer.is_main:
 """
 
 
+@pytest.mark.timing  # the launcher's kill must arrive within four very short steps
 def test_it_survives_a_kill(tmp_path: Path) -> None:
     (tmp_path / "toy.py").write_text(FRAMEWORK + SCRIPT)
     line = 'outlast launch toy.py --run-dir run --groups 2 --chaos "kill all at step 4" --checkpoint.interval 2'
@@ -25,5 +27,6 @@ def test_it_survives_a_kill(tmp_path: Path) -> None:
         end_all()
     assert "warning" not in launch.output()
     events = read_events(tmp_path / "run")
-    assert any(e["kind"] == "died" for e in events) and not audit(events).broken
-    assert torch.load(tmp_path / "weight.pt").equal(train(tmp_path / "alone").model.weight)
+    assert not audit(events).broken
+    assert torch.equal(torch.load(tmp_path / "weight.pt"), train(tmp_path / "alone").model.weight)
+    assert any(e["kind"] == "died" for e in events)

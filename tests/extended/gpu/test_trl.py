@@ -16,6 +16,7 @@ PRELOAD = ["trl.trainer.sft_trainer"]
 """Imports most of what GRPO needs. GRPO's own module imports bitsandbytes, which initializes the GPU driver."""
 
 
+@pytest.mark.timing  # the run waits only 2 s per step for the killed groups to heal
 @pytest.mark.parametrize("name", ["grpo", *in_full("lora")])
 def test_killed_groups_match_one_process(name: str, gpu: Runner, tmp_path: Path) -> None:
     from trl_programs import save_models

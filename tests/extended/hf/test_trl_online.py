@@ -215,6 +215,7 @@ def heals(run: Path) -> set[int]:
     return {event["group"] for event in read_events(run) if event["kind"] == "heal"}
 
 
+@pytest.mark.timing  # the run waits only 2 s per step for the killed groups to heal
 @pytest.mark.parametrize(
     "name",
     [
@@ -235,6 +236,7 @@ def test_ranks_divide_a_multiplied_generation_batch(model: Path, tmp_path: Path)
     assert audit(read_events(ranks)).final_digest == audit(read_events(alone)).final_digest
 
 
+@pytest.mark.timing  # the run waits only 2 s per step for the killed groups to heal
 @pytest.mark.parametrize(
     ("name", "options"), [("vllm", ()), *in_full(("judge", ("--survive=digest_every=1,reproducible=false",)))]
 )
@@ -243,7 +245,8 @@ def test_groups_stay_equal_with_results_from_outside(
 ) -> None:
     run = launch(tmp_path / "killed", name, model, *KILLS, *options)
     report = audit(read_events(run))
-    assert report.finished and not report.broken and heals(run) >= {0, 1}
+    assert report.finished and not report.broken
+    assert heals(run) >= {0, 1}
     assert "takes results from outside" in (run.parent / "out.txt").read_text()
 
 

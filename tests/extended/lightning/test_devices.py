@@ -66,6 +66,7 @@ def test_weights_and_logs_are_those_of_ddp(runs: Path, tmp_path: Path, program: 
     torch.testing.assert_close(logged(tmp_path), logged(runs / program), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.timing  # a fault needs the previous victim to be back before the run ends
 @pytest.mark.parametrize("how", ["torchrun", *in_full("groups")])
 def test_ranks_and_killed_groups_have_the_bits_of_one_process(runs: Path, tmp_path: Path, how: str) -> None:
     torch.testing.assert_close(outcome_of(runs / how), fit("Model", 2, tmp_path, survive), rtol=0, atol=0)

@@ -60,15 +60,16 @@ def logged(run: Path) -> list[dict[str, str]]:
     return [{name: value for name, value in row.items() if value} for row in lines]
 
 
+@pytest.mark.timing  # a fault needs the previous victim to be back before the run ends
 def test_killed_groups_match_the_weights_and_log_of_one_process(runs: Path) -> None:
     alone, groups = output_of(runs / "alone"), output_of(runs / "groups")
-    assert {f.name for f in (runs / "groups").glob("*:*")} == {*MOMENTS.split()}, "every fault was injected"
     one, several = (
         checkpoint_files.done_marker(runs / "alone/_outlast"),
         checkpoint_files.done_marker(runs / "groups/run"),
     )
     assert one and several and one["step"] == 56
     assert several["digest"] == one["digest"]
+    assert {f.name for f in (runs / "groups").glob("*:*")} == {*MOMENTS.split()}, "every fault was injected"
     last = alone.splitlines()[-1]
     assert last.startswith("fitted: 56 ") and last in groups and groups.count("fitted: ") == 1
     assert re.search(r"^\[g\d\] epoch 1, step \d+: .*held out \d", groups, re.MULTILINE), "in place of a progress bar"

@@ -44,6 +44,7 @@ def test_two_groups_have_the_bits_of_ddp_through_a_kill(case: str, server: JobSe
     assert any(event["kind"] == "heal" for event in read_events(tmp_path / "run"))
 
 
+@pytest.mark.timing  # a retried step adds an exchange
 @pytest.mark.parametrize("case", by_check(["hf-checkpointed"], full=[*CHECKPOINTED, "hf-step-sgd"]))
 def test_the_all_reduce_overlaps_with_the_last_backward_pass(case: str, server: JobServer, tmp_path: Path) -> None:
     launch(server, tmp_path, case, "--data-parallel=2", KILL[1])

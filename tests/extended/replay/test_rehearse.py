@@ -175,6 +175,7 @@ def test_an_unmodified_module(home: Path, framework: str) -> None:
     assert report["verdict"] == "identical"
 
 
+@pytest.mark.timing  # the processes have 2 s to exit
 def test_ctrl_c_leaves_no_process_and_no_file(home: Path) -> None:
     scratch = home.with_name("tmp")
     command = [sys.executable, "-m", "outlast.cli", "rehearse", LOOP, "--groups=2", "--", home]

@@ -112,6 +112,7 @@ def test_malformed_traffic_uses_bounded_memory_and_does_not_disturb_members(serv
     assert peers.meet("a", "b").quorum_id == quorum.quorum_id
 
 
+@pytest.mark.timing  # the first request must arrive within 1 s of the lighthouse's start
 def test_each_launcher_gets_its_own_replica_ids(tmp_path: Path, job: Make) -> None:
     """This also holds after a restart of the lighthouse, with or without its state file."""
 

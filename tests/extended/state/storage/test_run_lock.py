@@ -21,4 +21,5 @@ def test_run_directory_admits_one_run_at_a_time(tmp_path: Path) -> None:
     launched = TrainerLaunch(tmp_path / "run", 1, training__steps=3)
     assert launched.end() == 2 and "in use by an `outlast train`" in launched.output()
     os.kill(first.pid, signal.SIGKILL)
+    first.end()  # it holds the lock until it has exited
     assert Train(tmp_path / "run", training__steps=1, checkpoint__allow_change="training.steps").end() == 0
