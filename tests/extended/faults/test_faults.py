@@ -94,6 +94,7 @@ def test_all_groups_die_before_the_first_checkpoint(tmp_path: Path) -> None:
     assert run.same_bits().twice_committed, "steps were redone"
 
 
+@pytest.mark.timing  # the restart and `outlast leave` must be done before the run ends
 def test_four_groups_shrink_to_two_without_checkpoints(tmp_path: Path) -> None:
     overrides: dict[str, Any] = {"training__steps": 36, "script__microbatches": 2}
     run = Launch(
@@ -162,6 +163,7 @@ def test_the_launcher_gives_up_on_a_group_that_keeps_failing_at_one_step(
 # Foreign groups; stop requests ---------------------------------------------------------------------
 
 
+@pytest.mark.timing  # both foreign groups must start and exit before the run ends
 def test_foreign_groups_are_rejected_and_a_stopped_run_resumes(tmp_path: Path) -> None:
     run = TrainerLaunch(tmp_path / "run", 2, training__min_unit_ms=100, fault_tolerance__detection=3.0)
     run.wait_step(1)

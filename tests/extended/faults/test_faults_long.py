@@ -52,6 +52,7 @@ pytestmark = pytest.mark.timeout(1200)
 # Lighthouse ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing  # each group that reaches a new lighthouse late adds a heal
 def test_the_lighthouse_dies_at_least_ten_times(tmp_path: Path) -> None:
     """The run advances between the kills, because on a busy machine a restart may outlast any fixed period."""
     run = Launch(tmp_path / "run", 3, training__min_unit_ms=100, training__steps=100)
@@ -107,6 +108,7 @@ BIG: dict[str, Any] = {"script__width": 1800, "training__steps": 40}
 
 
 @pytest.mark.parametrize("seed", range(by_check(1, full=3)))
+@pytest.mark.timing  # the run advances during restarts, so slow ones leave room for too few kills
 def test_kills_in_the_middle_of_exchanges_and_heals(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     script_reference(3, 1, **BIG)
@@ -241,6 +243,7 @@ def test_float_accumulation_keeps_samples_and_schedule(tmp_path: Path, groups: i
         assert actual.loss == pytest.approx(wanted.loss, rel=1e-4)
 
 
+@pytest.mark.timing  # six groups must join, one after another, before the run ends
 def test_graceful_stops_lose_no_microbatch(tmp_path: Path) -> None:
     rng = random.Random(1)
     run = Launch(tmp_path / "run", 3, training__min_unit_ms=80)

@@ -22,6 +22,7 @@ def test_single_ranks_and_then_an_entire_group_are_killed(tmp_path: Path) -> Non
     assert len(died) >= 3 and all(e["code"] == -9 for e in died)
 
 
+@pytest.mark.timing  # the kills follow the clock, and g1 must be back in time for the last one
 def test_ranks_are_killed_at_any_moment_and_then_an_entire_group(tmp_path: Path) -> None:
     num_kills = by_check(2, full=10)
     last_kill_step = 13 * num_kills  # a step takes over 200 ms, so the ranks are killed before it

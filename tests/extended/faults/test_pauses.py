@@ -104,6 +104,7 @@ def test_other_groups_train_while_one_warms_up(tmp_path: Path) -> None:
     assert any(groups_of(e) == {0, 1, 2} and e["t"] > back for e in run.events("commit")), "it rejoins eventually"
 
 
+@pytest.mark.timing  # a late heartbeat or rendezvous adds a retry with another cause
 def test_two_mutually_unreachable_groups_keep_one_history(tmp_path: Path) -> None:
     """Each group is on a separate host, and both always reach the lighthouse."""
     star = Star()
@@ -134,5 +135,5 @@ def test_two_mutually_unreachable_groups_keep_one_history(tmp_path: Path) -> Non
         since = time.time()
         eventually(lambda: committed_by(2, since), "both groups commit")
         assert [g.end() for g in groups] == [0, 0], "".join(g.output() for g in groups)
-        assert {e["cause"] for e in events if e["kind"] == "retry"} == {"another group stopped responding"}
         same_bits(run_dir, reference(training__steps=30))
+        assert {e["cause"] for e in events if e["kind"] == "retry"} == {"another group stopped responding"}

@@ -103,6 +103,7 @@ def test_load_step_on_a_new_machine_rolls_back_the_store(tmp_path: Path, branche
     assert events_of(third, "start")[0]["step"] == 3 and weights_of(tmp_path / "third") == branched
 
 
+@pytest.mark.timing  # the checkpoint of step 30 must be written before the kill, six short steps later
 def test_groups_apply_load_step_once_through_kills(tmp_path: Path):
     run_dir = tmp_path / "run"
     TrainerLaunch(run_dir, 1, checkpoint__interval=10, checkpoint__keep_latest_k=0).same_bits()

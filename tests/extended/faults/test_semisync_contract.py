@@ -32,6 +32,8 @@ CASES = [
     if case[1] != "sparseloco" or case[2] == "kill" or case[0] == "loop"
     if (case[0], case[2]) != ("built-in", "early stop")  # it has no early stopping
 ]
+BOTH_GROUPS = "--fault_tolerance.min_replica_size=2"
+"""Keeps a group from making rounds alone while its peer is still starting."""
 
 
 def launch(directory: Path, front_end: str, method: str, fault: str, *more: str, code: int = 0, **env: str) -> str:
@@ -151,7 +153,7 @@ def test_contract(tmp_path: Path, front_end: str, method: str, fault: str) -> No
 
 @pytest.mark.parametrize("front_end", FRONT_ENDS[1:])
 def test_evaluations_see_the_outer_weights_and_leave_training_unchanged(tmp_path: Path, front_end: str) -> None:
-    output = launch(tmp_path, front_end, "diloco", "none", EVALUATES="1")
+    output = launch(tmp_path, front_end, "diloco", "none", BOTH_GROUPS, EVALUATES="1")
     rounds = [
         {name: [*zip(sorted(numbers), RATES[i * SYNC_STEPS :], strict=False)] for name, numbers in c.by.items()}
         for i, c in enumerate(audit(read_events(tmp_path / "run")).rounds.history)
@@ -176,7 +178,8 @@ def test_a_synchronous_run_continues_semi_synchronously(tmp_path: Path, front_en
     launch(tmp_path, front_end, "", "warm-up", code=143)
     rejection = launch(tmp_path, front_end, "diloco", "none", code=2)
     assert "--allow-change fault_tolerance.semi_sync_method\n" in rejection
-    output = launch(tmp_path, front_end, "diloco", "none", "--allow-change=fault_tolerance.semi_sync_method")
+    allow_change = "--allow-change=fault_tolerance.semi_sync_method"
+    output = launch(tmp_path, front_end, "diloco", "none", allow_change, BOTH_GROUPS)
     events = read_events(tmp_path / "run")
     report, (change, *_) = audit(events), (e for e in events if e["kind"] == "change")
     assert report.finished and not report.broken and report.rounds, (report.broken, output)

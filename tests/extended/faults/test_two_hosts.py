@@ -47,6 +47,7 @@ def test_a_group_heals_over_a_slow_link_while_the_other_trains(ipv6_network: Net
 
 
 @pytest.mark.parametrize(("down_s", "num_steps"), [(5, 16), *in_full((20, 24))])
+@pytest.mark.timing  # the disconnected group must be back before its peer finishes
 def test_the_link_goes_down_for_a_while(network: Network, tmp_path: Path, down_s: int, num_steps: int) -> None:
     """The host with the lighthouse keeps training. The other one waits, and then rejoins."""
     job = Job(network, tmp_path, num_steps, training__min_unit_ms=300)
@@ -115,6 +116,7 @@ def test_a_slow_link_is_reported_once_and_a_straggler_never(network: Network, tm
         *in_full(("fp32", 8, (2, 2)), ("int8", 4, (1, 2)), ("fp32", 8, (2, 1))),
     ],
 )
+@pytest.mark.timing  # the number of replayed updates depends on how fast the group catches up
 def test_a_semi_sync_group_rejoins_with_one_copy(
     network: Network, tmp_path: Path, codec: str, sync_steps: int, ranks: tuple[int, int]
 ) -> None:
@@ -135,6 +137,8 @@ def test_a_semi_sync_group_rejoins_with_one_copy(
         os.kill(group.pid, signal.SIGTERM)
     for group in job.groups:
         group.end()
+    report = audit([e for side in (0, 1) for e in read_events(job.run_dir(side))])
+    assert report.broken == () and report.digests_equal
 
     first, *later = [e for e in job.events(1, "heal") if e["t"] > killed_at]
     assert first["copied"] and first["replayed"] >= 1, "the peer must have committed rounds during the copy"
@@ -145,5 +149,3 @@ def test_a_semi_sync_group_rejoins_with_one_copy(
     exchanges = sum(e["t"] < until for e in job.events(1, "commit") if e["t"] > killed_at) + 1
     expected = parameters * (16 + (updates + exchanges) * {"int4": 0.532, "int8": 1.032, "fp32": 4}[codec])
     assert 16 * parameters < received < 1.15 * expected + 200_000, "packet headers and quorums account for the margin"
-    report = audit([e for side in (0, 1) for e in read_events(job.run_dir(side))])
-    assert report.broken == () and report.digests_equal

@@ -61,6 +61,7 @@ def kill_and_restart(run: TrainerLaunch) -> None:
         ),
     ],
 )
+@pytest.mark.timing  # the killed group must be back before its peer finishes
 def test_a_killed_group_catches_up_from_the_log_and_no_group_listens(tmp_path: Path, ranks: int, more: Any) -> None:
     run = launch(tmp_path, ranks=ranks, **more)
     kill_and_restart(run)
