@@ -65,7 +65,6 @@ def test_a_group_that_miscomputes_is_found_and_nothing_wrong_is_committed(tmp_pa
     assert "silent data corruption" in out and digest(tmp_path) == expected, out
 
 
-@pytest.mark.timing  # which faulty microbatch is rechecked first depends on the groups' speeds
 def test_the_unchecked_work_of_a_faulty_group_is_recomputed(tmp_path, flags, expected):
     code, out = launch(tmp_path, "intermittent", groups=3, flags=flags)
     assert code == 0 and digest(tmp_path) == expected, out
@@ -73,7 +72,6 @@ def test_the_unchecked_work_of_a_faulty_group_is_recomputed(tmp_path, flags, exp
     assert "rolling back" in out, out
 
 
-@pytest.mark.timing  # which faulty microbatch is rechecked first depends on the groups' speeds
 def test_the_rollback_budget_applies_to_scripts(tmp_path):
     flags = ["--fault_tolerance.max_rollback_s=0", "--checkpoint.enable=false"]
     code, out = launch(tmp_path, "intermittent", groups=3, flags=flags)
@@ -87,7 +85,6 @@ def test_sharded_groups_recheck_each_other(tmp_path, flags, expected):
     assert code == 0 and digest(tmp_path) == expected and len(checked_steps(tmp_path)) > 3, out
 
 
-@pytest.mark.timing  # if a group is briefly dropped, the other commits step 5 alone
 @pytest.mark.parametrize(
     "options", [pytest.param((), id="exact"), *in_full(pytest.param(("--data-parallel=4",), id="float"))]
 )

@@ -148,7 +148,8 @@ def test_the_donor_of_a_large_state_dies_when_half_of_it_is_sent(tmp_path: Path)
     run.wait_step(2)
     for group in range(3):  # on a busy machine, one group may have made the first steps alone
         run.wait_commits(group)
-    killed, killed_at = run.kill(2), time.time()
+    killed_at = time.time()
+    killed = run.kill(2)
     donor = eventually(lambda: [e for e in run.events("snapshot") if e["t"] > killed_at], "a donor")[0]
     pid = run.pid_of(donor["group"])
     eventually(lambda: bytes_sent(pid) > 40e6, "part of the state is sent")

@@ -38,7 +38,6 @@ torch.save([model.weight, optimizer.state[model.weight]["exp_avg_sq"]], f"end{ru
         ),
     ],
 )
-@pytest.mark.timing  # the run is so short that a briefly dropped group misses the fault or the end
 def test_a_huge_update_is_excluded_and_its_group_heals(tmp_path: Path, method: str, step: int, flag: str) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     (tmp_path / "bucket").mkdir()

@@ -93,7 +93,6 @@ def test_a_healed_group_rejoins(gpu, tmp_path):
     assert "healed from" in result.output
 
 
-@pytest.mark.timing  # the killed group must heal before the run ends
 def test_a_healed_group_with_a_slightly_wrong_scale_is_rejected(gpu, tmp_path):
     result = launch_script(gpu, tmp_path, "steps=100, unsaved_decay=0.997", HEAL[0], HEAL[2])
     assert "after healing" in result.output and OTHER_ROUNDING not in result.output, result.output

@@ -2,7 +2,6 @@
 
 from pathlib import Path
 
-import pytest
 import torch
 from forked import outlast
 
@@ -50,7 +49,6 @@ def launch(directory: Path, *args: str, groups: int = 2, code: int = EXIT_OK) ->
     return done.stdout + done.stderr
 
 
-@pytest.mark.timing  # the batches of a group that is briefly dropped are computed again
 def test_two_groups_train_on_each_batch_once(tmp_path: Path) -> None:
     launch(tmp_path)
     assert sorted(map(int, (tmp_path / "seen").read_text().split())) == list(range(32))
