@@ -132,7 +132,10 @@ class ReplicatedCoordinator(Coordinator):
     def warm_up(self) -> None:
         """Start the heartbeats, and compute a first microbatch, which may be slow, before peers wait for this group."""
         step = max(self.engine.step, self.connection.protocol.rules.floor)
-        if step >= self.engine.total_steps:
+        # Only rank 0 waits until its report of absence has arrived. That of another rank could arrive after the first
+        # quorum and make the step fail, so such a rank sends none unless it has something to compute.
+        is_idle_rank = self.ranks.rank > 0 and not self.engine.workload.warms_up
+        if step >= self.engine.total_steps or is_idle_rank:
             self.heartbeat.start(self.name)
             return
         reason = "the first microbatch is slow here (data, compilation); other groups continue without this group"
