@@ -136,6 +136,7 @@ class ReplicatedCoordinator(Coordinator):
         # quorum and make the step fail, so such a rank sends none unless it has something to compute.
         is_idle_rank = self.ranks.rank > 0 and not self.engine.workload.warms_up
         if step >= self.engine.total_steps or is_idle_rank:
+            self.heartbeat.expect(self.timeouts.phase, math.inf)  # an earlier training's deadline may have passed
             self.heartbeat.start(self.name)
             return
         reason = "the first microbatch is slow here (data, compilation); other groups continue without this group"
