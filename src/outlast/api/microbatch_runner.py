@@ -150,8 +150,8 @@ class MicrobatchRunner:
         """Return a context manager in which peers wait for a limited time, because compilation may take minutes.
 
         In synchronous training, a group that has neither healed nor applied an update has usually started together with
-        its peers. Their first microbatches are slow too, so they wait for the join timeout. After a brief wait, all but
-        the fastest group would have to heal.
+        its peers. Their first microbatches are slow too, so they wait for the join timeout. If they waited only
+        briefly, all but the fastest group would have to heal.
         """
         has_joined_later = self._loop.state.is_healed or self._loop.tracker.num_commits > 0
         is_brief = has_joined_later or not self._engine.sync.is_synchronous
