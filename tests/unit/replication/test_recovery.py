@@ -22,7 +22,7 @@ from outlast.replication.protocol.decisions import Heal, Leave, Replay
 from outlast.replication.protocol.effects import Compute
 from outlast.replication.protocol.member_info import ProtocolRules
 from outlast.replication.protocol.quorum import next_lineage
-from outlast.replication.protocol.replica import Replica
+from outlast.replication.protocol.replica import Replica, ReplicaExit
 from outlast.replication.protocol.state_machine import ROOT_LINEAGE, Action, AwaitQuorum, StepStateMachine
 from outlast.replication.transfer import snapshot_cache
 from outlast.replication.transfer.client import FetchedPayload
@@ -274,10 +274,21 @@ def test_a_failed_heal_restarts_from_a_newer_checkpoint() -> None:
         ),
         AwaitQuorum,
     )
-    action = ScriptedDriver(behind(), FetchState=failed, ScanCheckpoints=effects.CheckpointScan(1, False)).heal(
-        missed(Heal, 1)
-    )
+    newer = effects.CheckpointScan(1, False)
+    driver = ScriptedDriver(behind(), FetchState=failed, ScanCheckpoints=newer, PollStatus=effects.Status(0.0))
+    action = driver.heal(missed(Heal, 1))
     assert isinstance(action, Leave) and action.retryable
+
+
+def test_a_group_exits_after_a_failed_heal_if_its_donor_has_finished_the_run() -> None:
+    driver = ScriptedDriver(
+        behind(),
+        FetchState=effects.Failed("no donor has it"),
+        ScanCheckpoints=effects.CheckpointScan(9, False),
+        PollStatus=effects.Status(0.0, done=True),
+    )
+    with pytest.raises(ReplicaExit):
+        driver.heal(missed(Heal, 9))
 
 
 @pytest.mark.parametrize(("took_s", "expected"), [(1.0, Compute), (100.0, AwaitQuorum)])

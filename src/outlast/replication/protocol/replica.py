@@ -177,6 +177,12 @@ class Replica:
         yield from self._verify_before_stop()
         raise ReplicaExit
 
+    def _leave_if_run_is_done(self, status: effects.Status) -> EffectGenerator:
+        """Raise `ReplicaExit` if the other groups have finished the run without this one."""
+        if status.done and not self.at_end:
+            self.is_leader = False  # its state is stale, so it must not write a checkpoint
+            yield from self._leave()
+
     def _linger(self, action: Action) -> EffectGenerator:
         """Check after the last step whether this group may exit, and raise `ReplicaExit` if so.
 
@@ -202,13 +208,16 @@ class Replica:
     def _check_newer_checkpoint(self, reason: str) -> EffectGenerator:
         """Return `Leave` if a newer checkpoint exists, so that this group restarts from it.
 
-        The groups with the newest state may have written a checkpoint and exited.
+        The groups with the newest state may have written a checkpoint and exited. If they have finished the run, this
+        group exits instead, because a restart would have nothing to train.
         """
         scan: effects.CheckpointScan = yield effects.ScanCheckpoints()
         if scan.in_progress:
             self.protocol.await_checkpoint()
         if not scan.newest:
             return None
+        status: effects.Status = yield effects.PollStatus()
+        yield from self._leave_if_run_is_done(status)
         return Leave(f"{reason}; the checkpoint of step {scan.newest} is newer than this group's state", retryable=True)
 
     def _may_be_overtaken(self, is_alone: bool) -> bool:
@@ -248,9 +257,7 @@ class Replica:
         status = self._status or (yield effects.PollStatus())
         self._status = None
         self._status_before_quorum = status
-        if status.done and not self.at_end:  # the others have finished without this group
-            self.is_leader = False
-            yield from self._leave()
+        yield from self._leave_if_run_is_done(status)
         if self._may_stop(status) and (self.protocol.held or action.pause_s):
             yield from self._leave()
         if action.pause_s >= LONG_PAUSE_S:
@@ -341,8 +348,7 @@ class Replica:
         """All-reduce the step's gradient, check that all groups were in one attempt, and return the next action."""
         if self.protocol.work:  # rounds are long, so the peers may have finished the run meanwhile
             status = yield effects.PollStatus()
-            if status.done and not self.at_end:
-                yield from self._leave()
+            yield from self._leave_if_run_is_done(status)
             self._must_announce_stop = self.protocol.work.closing > 0 and not status.stopping
         result: effects.AllReduced | effects.CannotSplit | Failed = yield action
         if isinstance(result, Failed):
