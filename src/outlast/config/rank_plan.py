@@ -57,9 +57,14 @@ class RankPlan:
         return isinstance(self.placement, SharedStore) and bool(self.placement.holder)
 
     @property
+    def has_single_launcher(self) -> bool:
+        """Whether one launcher runs the lighthouse and all groups, which therefore have one run directory."""
+        return self.placement == Local(has_own_lighthouse=True)
+
+    @property
     def allows_several_trainings(self) -> bool:
         """Whether the program may begin another training after its first."""
-        return self.placement == Local(has_own_lighthouse=True) and self.config.checkpoint.enable
+        return self.has_single_launcher and self.config.checkpoint.enable
 
     def is_during_launch(self, time_s: float) -> bool:
         """Return whether a Unix time is known to lie after the start of this job."""

@@ -4,6 +4,7 @@ import os
 import shutil
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from cases import in_full
@@ -11,8 +12,9 @@ from runs import TrainerLaunch, reference
 from tiny_runs import digests_of, events_of, tiny_config, trained
 
 from outlast.audit import audit
+from outlast.errors import UserError
 from outlast.events import last_commit, read_events, rollback_log
-from outlast.state.checkpoint import state_dict
+from outlast.state.checkpoint import state_dict, store_sync
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.trainer.worker import run_rank
@@ -101,6 +103,20 @@ def test_load_step_on_a_new_machine_rolls_back_the_store(tmp_path: Path, branche
     third = from_step(tmp_path / "third", 2, store=store)
     trained(third)
     assert events_of(third, "start")[0]["step"] == 3 and weights_of(tmp_path / "third") == branched
+
+
+def test_load_step_tells_a_failed_download_from_a_missing_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    store = str(tmp_path / "store")
+    trained(tiny_config(tmp_path / "first", checkpoint={"store": store}))
+    with pytest.raises(UserError, match=r"has no intact checkpoint .* \(2, 4, 6\)"):
+        trained(from_step(tmp_path / "second", 3, store=store))
+
+    trained(tiny_config(tmp_path / "third", checkpoint={"store": store}))  # downloads only the newest checkpoint
+    monkeypatch.setattr(store_sync, "TRIES_S", ())
+    monkeypatch.setattr(CheckpointStore, "fetch", Mock(side_effect=ConnectionResetError))
+    with pytest.raises(UserError, match=r"couldn't be downloaded .* try again, .* \(4, 6\)"):
+        trained(from_step(tmp_path / "third", 2, store=store))
+    assert not CheckpointStore(store).rollbacks()
 
 
 @pytest.mark.timing  # the checkpoint of step 30 must be written before the kill, six short steps later

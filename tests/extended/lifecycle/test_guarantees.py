@@ -38,6 +38,16 @@ def test_a_rollback_withdraws_the_later_outputs(tmp_path: Path) -> None:
     assert [*tmp_path.glob("store/rolled-back/*/outputs/model.pt")]
 
 
+def test_a_rollback_to_a_missing_step_is_rejected_with_the_steps_that_work(tmp_path: Path) -> None:
+    ended(start(tmp_path / "a"))
+    flags = "--data-parallel 1 --checkpoint.load_step {}".format
+    rejected = ended(start(tmp_path / "b", flags(5)), 2)
+    assert "restarting" not in rejected
+    ended(command(tmp_path / "c", f"outlast download {tmp_path}/store result"))
+    step = advice(rejected, r"expected one of its checkpoints \((\d+)")
+    assert f"resumed from step {step}," in ended(start(tmp_path / "b", flags(step)))
+
+
 def test_a_finished_run_says_that_its_script_has_changed(tmp_path: Path) -> None:
     ended(start(host := tmp_path / "a"))
     (host / "train.py").write_text((host / "train.py").read_text() + "print('edited')\n")

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from outlast.config import Settings
+from outlast.config.launch_context import launch_context
 from outlast.config.skipped_batches import check_skip_change
 from outlast.errors import UserError
 from outlast.events import EventLog, rollback_log
@@ -21,6 +22,7 @@ from outlast.state.storage.run_identity import (
     display_name,
     numerics_version,
 )
+from outlast.utils.background import run_briefly
 
 if TYPE_CHECKING:
     from outlast.state.checkpoint.store_sync import StoreSync
@@ -130,7 +132,7 @@ class ResumeRequest:
                 lambda: load_step if self._load_step_key() else None,
             )
         if key := self._load_step_key():
-            self._roll_back(rollback_log.Rollback(key, load_step, began))
+            self._roll_back(rollback_log.Rollback(key, load_step, began), store)
         elif load_step >= 0:
             self.log(f"resuming from the newest checkpoint, because {self._describe_earlier_rollback()}")
         rollback.discard(self._run_dir)
@@ -147,23 +149,43 @@ class ResumeRequest:
             self.config.checkpoint.load_step, self.fingerprint, rollback_log.read_all(self._run_dir)
         )
 
-    def _roll_back(self, request: rollback_log.Rollback) -> None:
+    def _report_missing_checkpoint(self, step: int, store: "StoreSync | None") -> None:
+        """Reject a rollback to a step whose checkpoint isn't on disk, unless this group may heal from one that has it.
+
+        The message lists the available checkpoints, for which this reads the store.
+        """
+        local = checkpoint_files.checkpoint_steps(self._run_dir)
+        stored = run_briefly(store.store.valid_steps) if store else None
+        if store and stored and step in stored:
+            problem = f"its checkpoint couldn't be downloaded from {store.store.address}"
+            remedy = "try again, or use another of the run's checkpoints"
+        else:
+            where = f"the run in {store.store.address}" if store and stored else self._run_dir
+            problem = f"{where} has no intact checkpoint of that step"
+            remedy = "expected one of its checkpoints"
+        others = ", ".join(str(other) for other in sorted({*local, *(stored or ())} - {step})) or "none"
+        message = f"checkpoint.load_step = {step}, but {problem}: {remedy} ({others}), or -1 for the newest"
+
+        if not self.config.fault_tolerance.enable or launch_context.plan.has_single_launcher:
+            raise UserError(message)
+        if local:
+            raise UserError(
+                f"{message}; if another group's run directory has that checkpoint, start this group in an empty run "
+                "directory"
+            )
+        if stored and step not in stored:
+            self.log(
+                f"checkpoint.load_step = {step} isn't among the store's checkpoints ({others}): waiting for a group "
+                "that has it on its own disk"
+            )
+
+    def _roll_back(self, request: rollback_log.Rollback, store: "StoreSync | None") -> None:
         run_dir, step = self._run_dir, request.step
-        steps, is_replicated = checkpoint_files.checkpoint_steps(run_dir), self.config.fault_tolerance.enable
-        if is_replicated and not steps:
-            return  # a group with a separate run directory heals from the groups that have the checkpoint
+        steps = checkpoint_files.checkpoint_steps(run_dir)
         metadata = checkpoint_files.read_metadata(run_dir, step)
         if not metadata or not checkpoint_files.is_valid(run_dir, step):
-            others = ", ".join(str(s) for s in reversed(steps) if s != step) or "none"
-            remedy = (
-                "; if another group's run directory has that checkpoint, start this group in an empty run directory"
-                if is_replicated
-                else ""
-            )
-            raise UserError(
-                f"checkpoint.load_step = {step}, but {run_dir} has no intact checkpoint of that step: expected one "
-                f"of its checkpoints ({others}), or -1 for the newest{remedy}"
-            )
+            self._report_missing_checkpoint(step, store)
+            return  # a group with a separate run directory heals from the groups that have the checkpoint
         if step > (last := self.config.total_steps):
             raise UserError(f"checkpoint.load_step = {step}: expected at most {last}, the run's number of steps")
         self._check(metadata, checkpoint_files.checkpoint_path(run_dir, step))
