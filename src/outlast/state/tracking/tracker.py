@@ -325,6 +325,13 @@ class StateTracker:
         self._digests, self.summary = {record.name: record.digest() for record in state.records}, None
         self.program.ignored |= state.ignored
 
+    def restored_library_names(self) -> list[str]:
+        """Return the names of the loaded values that belong to objects of installed packages, until the next commit."""
+        program, records = self.program, self.loaded.records if self.loaded else ()
+        restored = {record.name for record in records if not record.problem}
+        changes = [change for change in program.changes() if change.name in restored and change.key != "training"]
+        return [c.name for c in changes if program.library_owner(c) or program.is_library_internal(c)]
+
     def forget(self, roots: Collection[str]) -> None:
         """Drop the loaded values under some roots, which then start afresh."""
         if state := self.loaded:
