@@ -18,6 +18,8 @@ from outlast.errors import UserError
 from outlast.lightning.hooks import inherits, is_builtin
 from outlast.lightning.internals import import_for
 from outlast.lightning.state import DeferredState
+from outlast.state.tracking.hook_flags import without_hook_flags
+from outlast.state.tracking.migration import TRANSFORMERS_HOOK_FLAG
 from outlast.state.tracking.objects import (
     MISSING,
     Kind,
@@ -135,12 +137,12 @@ class UserAttributes(DeferredState):
         return self._latest
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Undo all changes since a snapshot.
+        """Undo the changes since a snapshot. New hooks stay, and so do their flags.
 
         Raises:
             UserError: A tensor that is too large to be copied has changed in place.
         """
-        for change in snapshot.changes(exact=True):
+        for change in without_hook_flags(snapshot, snapshot.changes(exact=True)):
             if _needs_thorough_snapshot(change):
                 self._thorough_left = math.inf
             if not change.undo() and change.entry.kind is Kind.ARRAY:
@@ -186,6 +188,8 @@ class UserAttributes(DeferredState):
             if any(resolve(roots, path) is v for v in (None, MISSING))
         }
         for path, action, value in changes:
+            if path[-1] == TRANSFORMERS_HOOK_FLAG:
+                continue
             if action == "append" and isinstance(present := resolve(roots, path), list | deque):
                 action, value = (
                     "fill",
@@ -205,8 +209,8 @@ def _needs_thorough_snapshot(change: Change) -> bool:
 
 
 def batch_changes(since: Snapshot) -> Iterator[tuple[Path, str, Any]]:
-    """Yield the arguments of `apply_change` for what has changed, except for metrics and layers' activations."""
-    for change in since.changes():
+    """Yield the arguments of `apply_change` for what has changed, except for metrics, activations and hooks' flags."""
+    for change in without_hook_flags(since, since.changes()):
         in_metric = any(isinstance(owner.value, METRICS) for owner in change.entry.owners)
         if not (in_metric or change.is_activation or (change.action != "replace" and change.is_equal)):
             yield change.path, *_action(change)

@@ -8,6 +8,7 @@ from torch import Tensor
 
 from outlast.gradients.numerics.rng import GENERATORS
 from outlast.state.object_keys import named_objects
+from outlast.state.tracking.migration import TRANSFORMERS_HOOK_FLAG
 from outlast.state.tracking.objects import MISSING, assign, fill, resolve
 
 
@@ -39,7 +40,7 @@ class EarlierFormat:
     def _assign(self, path: str, value: Any) -> None:
         root = max((name for name in self.owners if path.startswith(f"{name}.")), key=len, default="")
         *parents, name = filter(None, path[len(root) :].split("."))
-        if (owner := resolve(self.owners, (root, *parents))) is not MISSING:
+        if name != TRANSFORMERS_HOOK_FLAG and (owner := resolve(self.owners, (root, *parents))) is not MISSING:
             assign(owner, name, _merged(getattr(owner, name, None), value))
 
 

@@ -18,35 +18,35 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from outlast.config import remedies
 from outlast.errors import UserError
 from outlast.state.object_keys import named_objects
-from outlast.state.tensor_inventory import ModuleTree
+from outlast.state.tensor_inventory import ModuleTree, hook_dicts
 from outlast.state.unregistered_optimizers import holds_reference
 from outlast.utils.log import logger
 from outlast.utils.patching import replaced
+from outlast.utils.user_sources import is_user_module
 
 STRUCTURE = "structure"
 """The entry of `allow_change` that permits resuming without the layers, hooks or schedulers that a run had added."""
-
-_MODULE_HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
-_TENSOR_HOOKS = ("_backward_hooks", "_post_accumulate_grad_hooks")
 
 
 class _WatchedHook:
     """Wraps a hook that was registered during the run, to find out whether it affects training.
 
-    A hook that has run and never returned a value is assumed to only observe, as a logging hook does.
+    A hook that has run and never returned a value is assumed to only observe, as a logging hook does. So is a library's
+    function that has yet to run, such as those with which transformers collects hidden states in an evaluation.
     """
 
     def __init__(self, hook: Callable[..., Any]) -> None:
-        self._hook, self._has_run, self._has_returned = hook, False, False
+        self.__wrapped__, self._has_run, self._has_returned = hook, False, False
+        self._is_from_library = isinstance(hook, FunctionType) and not is_user_module(hook.__module__)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        result = self._hook(*args, **kwargs)
+        result = self.__wrapped__(*args, **kwargs)
         self._has_run, self._has_returned = True, self._has_returned or result is not None
         return result
 
     @property
     def only_observes(self) -> bool:
-        return self._has_run and not self._has_returned
+        return (self._has_run or self._is_from_library) and not self._has_returned
 
 
 class StructureChanges:
@@ -84,7 +84,7 @@ class StructureChanges:
         }
         self._hooks = {
             f"{owner}.{kind}.{i}": (hooks, key, hook)
-            for owner, kind, hooks in _hook_dicts(initial)
+            for owner, kind, hooks in hook_dicts(initial)
             for i, (key, hook) in enumerate(hooks.items())
             if not isinstance(hook, BasePruningMethod)
         }
@@ -191,7 +191,7 @@ class StructureChanges:
                 yield f"{prefix}.{name} was set to {_function_name(value)}"
 
     def _new_hooks(self, modules: Mapping[str, nn.Module]) -> Iterator[str]:
-        for owner, kind, hooks in _hook_dicts(modules):
+        for owner, kind, hooks in hook_dicts(modules):
             for key in hooks.keys() - self._hook_ids:
                 if isinstance(hooks[key], FunctionType | MethodType | partial) and "accumulate" not in kind:
                     hooks[key] = _WatchedHook(hooks[key])
@@ -204,18 +204,6 @@ class StructureChanges:
             is_temporary = step - 1 in self._steps_with_scheduler and step >= self._num_steps - 1
             if not is_temporary and not holds_reference(self._objects, scheduler):
                 yield f"a scheduler {type(scheduler).__name__} was created (last_epoch = {scheduler.last_epoch})"
-
-
-def _hook_dicts(modules: Mapping[str, nn.Module]) -> Iterator[tuple[str, str, dict[int, Any]]]:
-    """Yield `(owner name, hook kind, hook dictionary)` for each module and parameter that has hooks."""
-    for prefix, module in modules.items():
-        for kind in _MODULE_HOOKS:
-            if hooks := vars(module).get(kind):
-                yield prefix, kind, hooks
-        for name, p in module._parameters.items():
-            for kind in _TENSOR_HOOKS:
-                if hooks := getattr(p, kind, None):
-                    yield f"{prefix}.{name}", kind, hooks
 
 
 def _describe(module: nn.Module) -> str:

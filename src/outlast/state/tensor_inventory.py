@@ -1,14 +1,18 @@
 """The parameters and buffers of a script's modules and optimizers, by their names in the state."""
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain
 from operator import is_
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from outlast.utils.module_wrappers import unwrap
+
+_MODULE_HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+_TENSOR_HOOKS = ("_backward_hooks", "_post_accumulate_grad_hooks")
 
 
 class ModuleTree:
@@ -109,6 +113,18 @@ def buffers(modules: Mapping[str, nn.Module]) -> tuple[dict[str, Tensor], dict[s
             if buffer is not None:
                 (others if name in module._non_persistent_buffers_set else persistent)[f"{prefix}.{name}"] = buffer
     return persistent, others
+
+
+def hook_dicts(modules: Mapping[str, nn.Module]) -> Iterator[tuple[str, str, dict[int, Any]]]:
+    """Yield `(owner name, hook kind, hook dictionary)` for each module and parameter that has hooks."""
+    for prefix, module in modules.items():
+        for kind in _MODULE_HOOKS:
+            if hooks := vars(module).get(kind):
+                yield prefix, kind, hooks
+        for name, p in module._parameters.items():
+            for kind in _TENSOR_HOOKS:
+                if hooks := getattr(p, kind, None):
+                    yield f"{prefix}.{name}", kind, hooks
 
 
 def set_modes(modules: Mapping[str, nn.Module], in_eval_mode: Collection[str]) -> None:

@@ -1,4 +1,4 @@
-"""Renames the tracked values of releases up to 0.3.0, which counted the launcher's frames as the program's."""
+"""Corrects the tracked values that earlier releases have stored."""
 
 import json
 import re
@@ -9,10 +9,27 @@ from outlast.config.launch_context import launch_context
 
 _FORK_SERVER_FUNCTIONS = ("main", "serve", "_handle_request", "_run_rank")
 """The functions through which `outlast launch` started a program up to 0.3.0."""
+TRANSFORMERS_HOOK_FLAG = "_output_capturing_hooks_installed"
+"""The flag that transformers sets when it registers the hooks that collect router logits and hidden states.
+
+Releases up to 0.4.0 stored it like any other attribute. A model that gets it back never registers those hooks.
+"""
+
+
+def without_hook_flag(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of an earlier release's `TrackedState`, without `TRANSFORMERS_HOOK_FLAG`."""
+
+    def others(rows: Iterable[Any]) -> list[Any]:
+        return [row for row in rows if not row[0].endswith(f".{TRANSFORMERS_HOOK_FLAG}")]
+
+    epoch_starts = {epoch: others(rows) for epoch, rows in fields["epoch_starts"].items()}
+    return {**fields, "records": others(fields["records"]), "epoch_starts": epoch_starts}
 
 
 def without_launcher_frames(fields: dict[str, Any], functions: Sequence[str]) -> dict[str, Any]:
     """Return the fields of an earlier release's `TrackedState`, with the names that its values have today.
+
+    Releases up to 0.3.0 counted the launcher's frames as the program's.
 
     Args:
         fields: The state's JSON.

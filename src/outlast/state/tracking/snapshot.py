@@ -18,6 +18,7 @@ import torch
 import xxhash
 from torch import Tensor, nn
 from torch.utils.data import Dataset
+from torch.utils.hooks import RemovableHandle
 
 from outlast.data.batch_contents import hash_batch
 from outlast.gradients.numerics.rng import generator_states
@@ -217,6 +218,8 @@ class Snapshot:
         skipped: Collection[int] = (),
     ) -> None:
         self.roots, self.scope, self.limits, self.entries = dict(roots), scope, limits, dict[int, Entry]()
+        self.next_hook_id = RemovableHandle.next_id
+        """The number that PyTorch gives to the first hook that is registered after this snapshot."""
         self._fields: dict[Entry, list[Any]] = {}
         """The fields of all items of each long collection."""
         self._large_hashes: dict[Entry, int] | None = None

@@ -13,7 +13,7 @@ from outlast.gradients.numerics.tensor_hash import tensor_from_bytes
 from outlast.state.checkpoint.serialization import flatten, unflatten
 from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.checkpoint.tensor_specs import Allocator, describe
-from outlast.state.tracking.migration import without_launcher_frames
+from outlast.state.tracking.migration import without_hook_flag, without_launcher_frames
 from outlast.state.tracking.records import Record
 
 KEY = "tracked"
@@ -32,6 +32,7 @@ class TrackedState:
         roots: The names of the roots. Under them, whatever has no record had its initial value.
         ignored: The names that aren't tracked, with the reason.
         guards: A flag -> a value that can't be stored and appeared together with it.
+        hook_flags: A flag -> a hook that was registered together with it, and whether that is the user's.
     """
 
     records: Sequence[Record] = ()
@@ -39,6 +40,7 @@ class TrackedState:
     roots: Sequence[str] = ()
     ignored: Mapping[str, str] = field(default_factory=dict)
     guards: Mapping[str, str] = field(default_factory=dict)
+    hook_flags: Mapping[str, tuple[str, bool]] = field(default_factory=dict)
 
     def export(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return tensors and metadata for `read`. The records' text is a tensor too, because it may be long."""
@@ -70,6 +72,8 @@ class TrackedState:
         fields = json.loads(tensors[KEY].numpy().tobytes())
         if "version" not in stored.facts["plain"][KEY]:
             fields = without_launcher_frames(fields, functions)
+        if "hook_flags" not in fields:
+            fields = without_hook_flag(fields)
         state = cls(**fields)
 
         def records(rows: Iterable[Any]) -> list[Record]:
