@@ -4,8 +4,7 @@ WAY is one of:
     plain        Without outlast. The run also observes whether its steps draw random numbers.
     undisturbed  With `survive`.
     stopped      The same, but the first process in this directory gets SIGTERM.
-    launched     For `outlast launch`.
-    killed       The same, but group 0, the first leader, is killed once, and microbatches are slow enough to be worth dividing.
+    killed       For a launch. The first leader is killed once, and microbatches are slow enough to be worth dividing.
 """
 
 import json
@@ -67,7 +66,7 @@ def main(entry: str, way: str) -> None:
     training = load_kind(kind).build(name)
     observer = Observer(way, training.fault_step)
     initial = weights_of(training.model) if way == "plain" else {}
-    if way in ("undisturbed", "stopped"):
+    if way != "plain":
         training.survive()
     if way == "killed":
         training.model.register_forward_hook(lambda model, *_: time.sleep(MICROBATCH_S * model.training))

@@ -35,12 +35,12 @@ def try_heal(entry: str, directory: Path) -> Verdict:
     """Launch an entry on one group, and on two that split each step's only share, of which one is killed."""
     _preload(entry)
     launch = ["-P", "-m", "outlast.cli", "launch", PROGRAM, "--run-dir=run", "--data-parallel=1", "--page=off"]
-    alone = _run(directory / "alone", *launch, "--", entry, "launched")
+    alone = _run(directory / "alone", *launch, "--", entry, "undisturbed")
     two_groups = ["--groups=2", "--fault_tolerance.min_replica_size=2"]
     healed = _run(directory / "healed", *launch, *two_groups, "--", entry, "killed")
     for outcome in (alone, healed):
         if outcome.code:
-            return Verdict(Status.FAILED, f"a launch failed: {outcome.output[-2000:]}")
+            return Verdict(Status.FAILED, f"a launch failed: {outcome.error}")
         if warnings := warnings_in(outcome.output):
             return Verdict(Status.FAILED, f"false {warnings[0]}")
     if found := difference(healed, alone):
