@@ -2,8 +2,8 @@
 
 import copy
 from collections import defaultdict
-from collections.abc import Generator
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from collections.abc import Generator, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any, Literal
 
@@ -18,9 +18,10 @@ from outlast.api.microbatch_loss import Scaling
 from outlast.api.plain_backward import BackwardWatcher, hook_name
 from outlast.api.step import BATCH, Microbatch
 from outlast.api.workload import CustomLoop
+from outlast.config import remedies
 from outlast.engine.tasks import Task
 from outlast.errors import UserError
-from outlast.gradients.numerics.microbatch_check import check_unchanged, impure_error, module_hashes
+from outlast.gradients.numerics.microbatch_check import check_unchanged, impure_error, module_hashes, parameter_hashes
 from outlast.gradients.numerics.microbatch_summary import lowest_epsilon
 from outlast.gradients.numerics.rounding import Summary, is_gradient_rounding, is_loss_rounding, required_error_suffix
 from outlast.gradients.watcher import PADDING, Expected
@@ -75,6 +76,8 @@ class MicrobatchRunner:
         self._is_loss_divided = False
         self._scalings = defaultdict[int, Scaling](lambda: Scaling(may_be_divided=self._is_loss_divided))
         self._checked_phases = set[int]()
+        self._next_watched_commit: int | None = 1
+        """How many updates this process makes before `_watching_parameters` looks again, unless it has warned."""
         self.trial_batch: int | None = None
         """The hash of the last trial's batch, if it was taken."""
         self.trial_summary: Summary
@@ -190,10 +193,34 @@ class MicrobatchRunner:
         `before` is the result of `check_first`.
         """
         with self._unapplied.watching_clears({} if slot or is_padding else self._loop.gradients.clearable) as cleared:
-            microbatch, factor = yield from self._compute(slot, number, is_padding, is_repeat)
+            with self._watching_parameters(number):
+                microbatch, factor = yield from self._compute(slot, number, is_padding, is_repeat)
         if before is not None and self.check == "buffers":
             check_unchanged(self._loop.objects.modules(), before, f"microbatch {number}")
         return microbatch, factor, microbatch.values | microbatch.records | ({CLEARED: cleared} if cleared else {})
+
+    @contextmanager
+    def _watching_parameters(self, number: int) -> Iterator[None]:
+        """Context manager for a microbatch, which warns if it changes a trained parameter.
+
+        A projection or a clamp may leave the initial weights as they are, and so pass `check_first`. Therefore one
+        microbatch is watched after this process's first update, and again whenever their number has doubled.
+        """
+        num_commits, due = self._loop.tracker.num_commits, self._next_watched_commit
+        if not self.check or due is None or num_commits < due:
+            yield
+            return
+        self._next_watched_commit = 2 * num_commits
+        parameters = {name: p for name, p in self._loop.objects.parameters().items() if p.requires_grad}
+        before = parameter_hashes(parameters)
+        yield
+        if changed := [name for name, found in parameter_hashes(parameters).items() if found != before[name]]:
+            self._next_watched_commit = None
+            self._engine.log(
+                f"warning: {changed[0]} changed during microbatch {number}, so several groups will diverge, and a "
+                "restarted process will reject the run. Change parameters only together with the optimizer step, or "
+                f"train on one group with {remedies.option('check', False)}"
+            )
 
     def accumulate(self, task: Task, number: int, is_repeat: bool) -> Generator[Microbatch, None, None]:
         """Compute a microbatch that the protocol doesn't know of, and add it to slot `task.index` of the sums."""

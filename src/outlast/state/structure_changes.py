@@ -95,6 +95,8 @@ class StructureChanges:
         self._loaded: list[str] | None = None
         self._stale: list[str] = []
         """Changes that this process had made before the load, and that the loaded state doesn't have."""
+        self._left_to_tracker = set[str]()
+        """The changes that set a layer without tensors of its own. The tracker repeats and undoes those, or warns."""
         self._has_warned = False
         self._previous, self._in_microbatches = list[str](), set[str]()
 
@@ -148,13 +150,14 @@ class StructureChanges:
                 "repeat it above the microbatch loop, resume from an earlier step with load_step, or continue "
                 f"without the change with {remedies.allow_change([STRUCTURE])}"
             )
-        stale, self._stale = [change for change in self._stale if change in changes], []
+        stale = [change for change in self._stale if change in changes and change not in self._left_to_tracker]
+        self._stale = []
         if stale and not self._is_allowed:
             raise UserError(
                 f"in this process {stale[0]}, but the state that was loaded afterwards doesn't have that change; make "
                 "such changes before outlast.run, or derive them from the step number above the microbatch loop"
             )
-        earlier = {change.partition(" (")[0] for change in self._previous}
+        earlier = {change.partition(" (")[0] for change in self._previous if change not in self._left_to_tracker}
         lasting = [subject for change in changes if (subject := change.partition(" (")[0]) in earlier]
         if lasting and not self._has_warned:
             self._has_warned = True
@@ -184,7 +187,10 @@ class StructureChanges:
         for name, module in modules.items():
             initial, description = self._layers.get(name, (None, ""))
             if module is not initial and _describe(module) != description:
-                yield f"{name} was set to {_describe(module)}"
+                change = f"{name} was set to {_describe(module)}"
+                if not (module._parameters or module._buffers):
+                    self._left_to_tracker.add(change)
+                yield change
         for (prefix, name), initial in self._functions.items():
             value = vars(modules[prefix]).get(name) if prefix in modules else initial
             if value is not initial and _function_name(value) != _function_name(initial):

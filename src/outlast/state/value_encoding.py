@@ -129,10 +129,14 @@ def split(value: Any, items: Any) -> tuple[list[Any], Iterable[Any]]:
 
 
 def _built_in_base(kind: type) -> Any:
-    """Return the built-in type from which one of the user's classes derives, or None if that isn't all of its state."""
-    if not is_user_module(kind.__module__) or any(vars(cls).get("__slots__") for cls in kind.__mro__):
+    """Return the built-in type from which a class derives, or None if that may not be all of its state.
+
+    Of a library's classes, only strings and floats count, such as the class of `torch.__version__`.
+    """
+    if any(vars(cls).get("__slots__") for cls in kind.__mro__):
         return None
-    return next((cls for cls in kind.__mro__ if cls in (*_IMMUTABLE_BASES, *_MUTABLE_BASES)), None)
+    bases = (*_IMMUTABLE_BASES, *_MUTABLE_BASES) if is_user_module(kind.__module__) else (str, bytes, float)
+    return next((cls for cls in kind.__mro__ if cls in bases), None)
 
 
 def _attributes(value: Any) -> dict[str, Any]:

@@ -183,7 +183,7 @@ def test_a_program_equals_its_plain_version_and_resumes_bitwise(tmp_path: Path, 
         (lambda p: p.others.append(CosineAnnealingLR(p.optimizer, 3)), "a scheduler CosineAnnealingLR was created"),
         *in_release(
             (lambda p: p.model.first.bias.register_hook(torch.neg), "a hook was registered on model.first.bias"),
-            (lambda p: setattr(p.model, "act", nn.ReLU()), "model.act was set to ReLU()"),
+            (lambda p: setattr(p.model.act, "forward", torch.relu), "model.act.forward was set to"),
             (lambda p: p.model.heads.append(nn.Linear(1, 1, bias=False)), "model.heads.2.weight was added"),
             (lambda p: setattr(p.model.first, "bias", None), "model.first.bias was removed"),
         ),

@@ -1,5 +1,6 @@
 """Whatever training changes is saved and restored, or named, and what belongs to the process stays with it."""
 
+import ast
 import re
 import time
 
@@ -239,6 +240,9 @@ RESTORED = {
 }
 
 NAMED = {
+    "an iterator that the loop creates and keeps": {
+        "update": "if step == 1:\n    value = itertools.chain('abc')\nnext(value)",
+    },
     "a large ctypes array": {
         "setup": "import ctypes; value = (ctypes.c_double * 200_000)()",
         "update": "value[step] = 1",
@@ -288,6 +292,59 @@ def test_a_run_that_is_resumed_repeatedly_ends_as_an_undisturbed_one(tmp_path, c
         capsys.readouterr().out,
     )
     assert train(tmp_path / "resumed", RESTORED[name]) == expected, "a finished run restores its last values"
+
+
+WITHOUT_WARNING = {
+    "a new layer without weights": {"update": "if step == 2:\n    model[1] = nn.Sequential(nn.LeakyReLU(0.3))"},
+    "a layer that the forward pass replaces, with the same weights": {
+        "setup": "class Doubled(nn.Sequential):\n    def forward(self, x):\n        return 2 * self[0](x)\n"
+        "model[0] = nn.Sequential(model[0]); model.kind = 'single'\n"
+        "def switch(*_):\n    if model.kind == 'single':\n"
+        "        model.kind, model[0] = 'doubled', Doubled(model[0][0])\n"
+        "model.register_forward_pre_hook(switch)",
+    },
+    "exhausted iterators, iterators of one step, and a library's string": {
+        "setup": "trained, notes = None, {}",
+        "update": "trained = filter(lambda p: p.requires_grad, model.parameters())\n"
+        "nn.utils.clip_grad_norm_(trained, 1); rows = iter(dataset.x); next(rows)\n"
+        "if step == 3:\n    both = itertools.chain(model.parameters(), []); sum(1 for _ in both)\n"
+        "    notes['torch'] = torch.__version__",
+        "result": "type(notes['torch']), notes",
+    },
+}
+
+
+@pytest.mark.parametrize("name", WITHOUT_WARNING)
+def test_a_change_that_cannot_alter_the_result_gets_no_warning(tmp_path, capsys, name):
+    train_until(tmp_path / "resumed", WITHOUT_WARNING[name], 6)
+    assert train(tmp_path / "resumed", WITHOUT_WARNING[name]) == train(tmp_path / "undisturbed", WITHOUT_WARNING[name])
+    assert "warning" not in capsys.readouterr().out
+
+
+def test_what_load_state_dict_replaces_does_not_differ_from_a_peer_that_has_loaded_nothing(tmp_path):
+    lines = {
+        "setup": "mean = Meter(); mean.weights = [torch.zeros(3)]; others = [mean]\n"
+        "Meter.state_dict = lambda o: {'weights': o.weights}\n"
+        "Meter.load_state_dict = lambda o, state: vars(o).update(copy.deepcopy(state))",
+        "top": "if step == 9:\n    (FOLDER / 'summary').write_text(repr(run._loop.tracker.summary))",
+        "update": "mean.weights[0].lerp_(model[0].bias.detach(), 0.1)",
+    }
+    for folder, stop in (("peer", 9), ("loaded", 6), ("loaded", 9)):
+        train_until(tmp_path / folder, lines, stop)
+    summaries = [ast.literal_eval((tmp_path / folder / "summary").read_text()) for folder in ("peer", "loaded")]
+    assert "Meter.weights" in summaries[1]
+    assert "Meter.weights" not in [name for name, *_ in Comparison().differing(summaries)]
+
+
+def test_a_forward_pass_that_changes_only_trained_weights_is_named_and_the_advice_works(tmp_path, capsys):
+    lines = {
+        "setup": "nn.init.zeros_(model[2].bias)\n"
+        "def clamp(layer, _):\n    layer.bias.data.clamp_(-0.01, 0.01)\n"
+        "model[2].register_forward_pre_hook(clamp)"
+    }
+    train_until(tmp_path / "resumed", lines, 2)
+    assert re.search(r"warning: model.2.bias changed during microbatch 1, .*check=False", capsys.readouterr().out)
+    assert train(tmp_path / "resumed", lines, check=False) == train(tmp_path / "undisturbed", lines)
 
 
 def test_the_list_of_saved_values_omits_the_private_attributes_of_a_library(tmp_path, capsys):

@@ -1,6 +1,6 @@
 """Checks that a microbatch of a user's script is a pure function of its number and the weights."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import xxhash
 from torch import Tensor, nn
@@ -22,6 +22,12 @@ def module_hashes(modules: Sequence[nn.Module]) -> dict[str, int]:
     for (key, _), content in zip(values, digest_inputs(value for _, value in values), strict=True):
         hashes[key] = xxhash.xxh3_64_intdigest(content, hashes.get(key, 0))
     return hashes
+
+
+def parameter_hashes(parameters: Mapping[str, Tensor]) -> dict[str, int]:
+    """Return a hash of this rank's shard of each parameter."""
+    contents = digest_inputs(flatten_gradient(p.detach()) for p in parameters.values())
+    return {name: xxhash.xxh3_64_intdigest(content) for name, content in zip(parameters, contents, strict=True)}
 
 
 def check_unchanged(modules: Sequence[nn.Module], before: dict[str, int], where: str) -> None:

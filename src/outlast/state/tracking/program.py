@@ -72,6 +72,8 @@ class TrackedProgram:
         """Drop the references to the program's frames and earlier values."""
         self.frames, self.initial = Frames(self.scope), Snapshot({}, self.scope)
         self._before_load: dict[int, Entry] = {}
+        self._loaded_members = set[tuple[int, Any]]()
+        """What `load_state_dict` has changed, as the id of each object and the key of its member."""
         self.derived = set[Entry]()
 
     @contextmanager
@@ -83,6 +85,11 @@ class TrackedProgram:
             if change.action == "set" and change.is_equal:  # a process that hasn't loaded a state would see no change
                 change.entry.contents[change.key] = change.value
             self._before_load.setdefault(id(change.entry.value), change.entry)
+            self._loaded_members.add((id(change.entry.value), change.key))
+
+    def was_loaded(self, change: Change) -> bool:
+        """Return whether a `load_state_dict` has been seen to assign what has changed."""
+        return (id(change.entry.value), change.key) in self._loaded_members
 
     def begin(self, derived: DerivedTensors) -> None:
         """Take the initial snapshot."""

@@ -42,6 +42,7 @@ from outlast.state.tracking.snapshot import (
     Snapshot,
     array_hash,
     is_equal_array,
+    is_exhausted,
     is_own_iterator,
     is_same,
     member,
@@ -70,7 +71,7 @@ class Record(NamedTuple):
         text: Its path, action and value as JSON, or "" if it isn't stored.
         tensors: The large tensors that the text refers to.
         problem: Why a new process can't rebuild the value, if so. A process that has made a similar one updates it.
-        is_optional: Whether it is a resource, or a variable whose absence Python would report.
+        is_optional: Whether it is a resource, an exhausted iterator, or a variable whose absence Python would report.
         is_in_place: Whether the object with that name has changed, as opposed to being replaced.
     """
 
@@ -189,7 +190,8 @@ class RecordWriter(_References, Encoder):
         if text and not problem and self._seen and (problem := self._round_trip(change, text)):
             self._problems[Kind.OPAQUE] = problem
         is_resource = [*self._problems] == [Kind.RESOURCE] and self._is_resource(value)
-        is_optional = is_resource or (change.is_new_variable and bool(text) and problem != ITERATOR)
+        is_temporary = is_exhausted(value) or (change.is_new_variable and bool(text) and problem != ITERATOR)
+        is_optional = is_resource or is_temporary
         return Record(self._name, text, self.tensors, problem, is_optional, change.key is MISSING)
 
     def _round_trip(self, change: Change, text: str) -> str:
@@ -290,8 +292,13 @@ class RecordWriter(_References, Encoder):
 
     def _can_recreate(self, value: Any) -> bool:
         """Return whether decoding may build an equivalent of an object from its attributes."""
-        has_hooks = isinstance(value, nn.Module) and bool(value._forward_hooks or value._forward_pre_hooks)
-        return self.can_create(type(value)) and id(value) not in self._saved_names and not has_hooks
+        is_saved = id(value) in self._saved_names
+        if isinstance(value, nn.Module):
+            if value._forward_hooks or value._forward_pre_hooks:
+                return False
+            # The model's tensors are loaded before its new layers would be built, so those must have none of their own.
+            is_saved = is_saved and bool(value._parameters or value._buffers)
+        return self.can_create(type(value)) and not is_saved
 
     def _array(self, value: Any) -> Any:
         """Return a tensor or array as an alias of a saved tensor, as a view of another one, or by its elements."""

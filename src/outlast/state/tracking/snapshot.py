@@ -506,6 +506,19 @@ def _position(value: Any, depth: int) -> Any:
     return remaining, [_position(part, depth - 1) for part in parts]
 
 
+def is_exhausted(value: Any) -> bool:
+    """Return whether a value is a built-in iterator that has reached its end, and so has no position to restore."""
+    cls = type(value)
+    if cls is types.GeneratorType:
+        return value.gi_frame is None
+    if cls is itertools.chain:  # which releases its arguments at its end
+        return all(part is cls for part in gc.get_referents(value))
+    if cls in (filter, map, zip, enumerate):
+        sources = (part for held in gc.get_referents(value) for part in (held if type(held) is tuple else [held]))
+        return any(map(is_exhausted, sources))
+    return cls.__module__ == "builtins" and issubclass(cls, Iterator) and operator.length_hint(value, 1) == 0
+
+
 def is_own_iterator(value: Any) -> bool:
     """Return whether a value is one of outlast's iterators, such as `iter(run)`, whose position is the run's."""
     frame = value.gi_frame if type(value) is types.GeneratorType else None

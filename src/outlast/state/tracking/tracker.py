@@ -88,6 +88,7 @@ class StateTracker:
         self._committed: Snapshot | None = None
         """Their state after the last commit, while a peer may ask for it."""
         self._records: list[Record] | None = None
+        self._first_iterators, self._reassigned = dict[str, Any](), set[str]()
         self._may_hash_at = 0.0
         self._optional: dict[str, Callable[[], Any]] = {}
         """References to the optional values that couldn't be stored at the last examination, by name."""
@@ -109,6 +110,7 @@ class StateTracker:
         self.derived.stop()
         self.program.release()
         self._committed = self.loaded = None
+        self._first_iterators = {}
         self._records, self._changing, self._epoch_starts, self._optional = [], {}, {}, {}
 
     def report(self, names: Iterable[str], text: str) -> None:
@@ -237,6 +239,7 @@ class StateTracker:
         program.include_unsaved_optimizers()
         changes = program.changes(at=self._committed)
         records = program.write(changes, self._committed)
+        records = self._mark_reassigned(changes, records)
         self._digests = {record.name: record.digest() for record in records}
         self._changing |= {id(c.entry.value): c.entry.value for c in changes if self._is_copied_in_steps(c.entry)}
         self._library_internals = {change.name for change in changes if program.is_library_internal(change)}
@@ -245,6 +248,21 @@ class StateTracker:
         self._hook_flags.examine(program.initial, changes, earlier)
         self._report_unrestorable(recorded, earlier)
         return records, self._summarize(recorded, earlier)
+
+    def _mark_reassigned(self, changes: Sequence[Change], records: Sequence[Record]) -> list[Record]:
+        """Mark the loop's own variables as optional if each of a process's first two steps assigns a new iterator."""
+        iterators = {
+            change.name: change.value
+            for change, record in zip(changes, records, strict=True)
+            if change.is_new_variable and record.problem == ITERATOR
+        }
+        if self.num_commits <= 1:
+            self._first_iterators = iterators | self._first_iterators
+            self._reassigned = set(self._first_iterators)
+        elif self._first_iterators:
+            first, self._first_iterators = self._first_iterators, {}
+            self._reassigned = {name for name, value in first.items() if iterators.get(name, value) is not value}
+        return [record._replace(is_optional=True) if record.name in self._reassigned else record for record in records]
 
     def _is_copied_in_steps(self, entry: Entry) -> bool:
         """Return whether `open_step` should copy an object that has changed."""
@@ -275,6 +293,8 @@ class StateTracker:
                 name, digest = record.name, self._digests[record.name]
                 is_log = change.action == "append" and program.library_owner(change)  # such as episodes' durations
                 may_differ = is_log or name in program.clocks.names or program.is_per_group(name)
+                # The groups compare a `state_dict()` itself. Only one that has loaded it may see new objects there.
+                may_differ = may_differ or program.was_loaded(change)
                 is_new = earlier.get(name) != digest
                 summary[name] = ["" if may_differ else digest, type(change.value).__name__, is_new, record.is_optional]
         return summary
