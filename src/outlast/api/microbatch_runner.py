@@ -143,7 +143,8 @@ class MicrobatchRunner:
         else:  # a changed value may explain a slightly different loss too, as in a slow warm-up by a counter
             is_near = first[0] == second[0] if changed else is_loss_rounding(*losses, summary.epsilon)
         if not (is_near and is_gradient_rounding(summary, self.trial_summary, at_least=1e-2)):
-            raise impure_error(number, first, second, changed or summarize(sorted(self._loop.side_effects.edited)))
+            effects = self._loop.side_effects
+            raise impure_error(number, first, second, changed or summarize(sorted(effects.edited)), effects.new_layers)
         if not self._engine.reproducibility.allows_rounding:
             raise UserError(f"microbatch {number} was computed twice, and gave two results{required_error_suffix()}")
         if not self._loop.state.is_healed:  # otherwise its peers have passed, so this host may be faulty

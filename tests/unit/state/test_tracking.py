@@ -347,6 +347,16 @@ def test_a_forward_pass_that_changes_only_trained_weights_is_named_and_the_advic
     assert train(tmp_path / "resumed", lines, check=False) == train(tmp_path / "undisturbed", lines)
 
 
+def test_a_layer_whose_creation_shifts_the_first_microbatchs_random_numbers_is_named(tmp_path, capsys):
+    lines = {
+        "setup": "helper = Meter(); helper.probe = None",
+        "microbatch": "helper.probe = helper.probe or nn.Linear(1, 1); loss = loss * torch.rand(())",
+    }
+    with pytest.raises(SystemExit, match="2"):
+        train(tmp_path, lines)
+    assert re.search(r"it created the layer \S*helper.probe", capsys.readouterr().err)
+
+
 def test_the_list_of_saved_values_omits_the_private_attributes_of_a_library(tmp_path, capsys):
     lines = {"setup": "import simulators; scorer, total = simulators.Scorer(), 0", "update": "total += scorer.score(1)"}
     train_until(tmp_path, lines, 4)

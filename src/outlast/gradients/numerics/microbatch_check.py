@@ -65,11 +65,25 @@ def combine_hashes(parts: Sequence[object]) -> int:
     return xxhash.xxh3_64_intdigest(repr(list(parts)).encode()) >> 24
 
 
-def impure_error(number: int, first: tuple[float, int, int], second: tuple[float, int, int], changed: str) -> UserError:
-    """Build the error for a microbatch whose loss, weight or gradient hash varies. It changes the names `changed`."""
+def impure_error(
+    number: int,
+    first: tuple[float, int, int],
+    second: tuple[float, int, int],
+    changed: str,
+    new_layers: Sequence[str] = (),
+) -> UserError:
+    """Build the error for a microbatch whose loss, weight or gradient hash varies.
+
+    It changes the names `changed` each time, and has created `new_layers` the first time.
+    """
     what = "loss" if repr(first[:2]) != repr(second[:2]) else "gradient"
     if changed:
         advice = f"it changes {changed}, which belongs in the update"
+    elif new_layers:
+        advice = (
+            f"the first time, it created the layer {new_layers[0]}, which may have drawn random numbers. Build the "
+            "model with that layer, or run one forward pass before training"
+        )
     else:
         advice = (
             "look for a data iterator, a dataset that keeps its position, or a private RNG. Only if the difference "

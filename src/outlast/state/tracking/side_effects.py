@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
+from torch import nn
+
 from outlast.data.batch_contents import hash_batch
 from outlast.data.batch_source import BatchSource
 from outlast.data.streams.hidden_state import find_generators
@@ -28,12 +30,14 @@ class SideEffects:
     Attributes:
         accumulated: The names that a process's second microbatch has changed again.
         edited: The collections and arrays that it has written in place, even if with equal values.
+        new_layers: The names to which a process's first microbatch has assigned a layer.
         cleanup: Unwraps the signal handlers.
     """
 
     def __init__(self, tracker: StateTracker) -> None:
         self._tracker, self._program, self.accumulated = tracker, tracker.program, set[str]()
         self.edited, self.cleanup = set[str](), ExitStack()
+        self.new_layers = list[str]()
         self._counts, self._reads = dict[int, int](), 0
         self._is_checked, self._has_read_twice = True, False
         self._before_trial: tuple[int, Snapshot] | None = None
@@ -54,6 +58,7 @@ class SideEffects:
         yield
         changes = self._note_changes(before, microbatch)
         if count == 0:
+            self.new_layers += [c.name for c in changes if isinstance(c.value, nn.Module) and not c.is_new_variable]
             return
         if count == 1:
             again = self._note_accumulated(changes)
