@@ -16,6 +16,7 @@ from torch import Tensor
 from outlast.api.gradients import GradientManager
 from outlast.api.rank_agreement import describe_split_optimizer
 from outlast.api.resume_verification import ResumeVerifier
+from outlast.api.round_verification import RoundVerifier
 from outlast.api.unseeded_resume import UnseededResume, unseeded_draw_notices
 from outlast.engine.core import Engine
 from outlast.engine.step_plan import StepPlan
@@ -92,7 +93,8 @@ class CustomLoopState:
         self._is_loaded, self._is_restorable, self._has_updated = False, True, False
         self._initial: StoredState | None = None
         self.tracker = StateTracker(objects, self._saved_tensors, engine.log)
-        self.verifier = ResumeVerifier(engine)
+        verifier_class = RoundVerifier if config.fault_tolerance.semi_sync_method else ResumeVerifier
+        self.verifier: ResumeVerifier = verifier_class(engine, self.tracker)
 
     def _saved_tensors(self) -> dict[str, Tensor]:
         extra = self.objects.extra.newest

@@ -132,6 +132,11 @@ class MicrobatchRunner:
                     self._explain_difference(number, first, second, summary)
         return before
 
+    def check_before_repeat(self, number: int) -> Generator[Microbatch, None, None]:
+        """Run the trials of `check_first` before a repeated microbatch, because they find out what it has to undo."""
+        if self.check is True:
+            yield from self.check_first(0, number)
+
     def _explain_difference(self, number: int, first: Result, second: Result, summary: Summary) -> None:
         """Reject a microbatch that had two results, unless rounding explains them. `summary` is the first one's."""
         changed, losses = (

@@ -21,6 +21,7 @@ from outlast.gradients.numerics.microbatch_summary import num_compilations
 from outlast.gradients.numerics.rounding import OTHER_ROUNDING, is_loss_rounding, required_error_suffix
 from outlast.state.checkpoint.numerics_version import SCRIPT_NUMERICS
 from outlast.state.storage.checkpoint_files import NEXT_LOSSES, checkpoint_steps
+from outlast.state.tracking.tracker import StateTracker
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
 
@@ -29,6 +30,7 @@ DATA, COMPUTATION = "data", "computation"
 MAX_MICROBATCHES = 8
 """How many microbatches of a step are compared."""
 _MAX_RECORDS = 32
+_MAX_NAMES = 8
 TOLERANCE = 1e-6
 
 Record = Mapping[str, Any]
@@ -64,6 +66,15 @@ def differs_by_rounding(recorded: Record, found: Record) -> bool:
     return is_same_data and all(is_loss_rounding(float(old), float(new), epsilon) for old, new in pairs)
 
 
+def list_attributes(names: Sequence[str]) -> str:
+    """Join names for a message. Of an attribute that several objects have, only the first is listed."""
+    by_attribute = dict[str, str]()
+    for name in names:
+        by_attribute.setdefault(name.rpartition(".")[2], name)
+    listed = [*by_attribute.values()][:_MAX_NAMES]
+    return ", ".join(listed) + (f" and {len(names) - len(listed)} more" if len(names) > len(listed) else "")
+
+
 class ResumeVerifier:
     """Records the losses of the step after each checkpoint, and compares them after a resume.
 
@@ -72,7 +83,8 @@ class ResumeVerifier:
         expected: The record that the open step must match, if any.
     """
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, tracker: StateTracker) -> None:
+        self._tracker = tracker
         self._engine, self.is_requested, self._file = engine, False, engine.run_dir / NEXT_LOSSES
         self.expected: Record | None = None
         self._state_id = self._resumed_id = ""
@@ -98,14 +110,16 @@ class ResumeVerifier:
 
     def load_metadata(self, metadata: Mapping[str, Any], is_checkpoint: bool) -> None:
         """Adopt a loaded state's identity, and look up its record. All ranks call this together."""
-        if not self._engine.sync.is_synchronous:  # the checkpoint may be that of a synchronous warm-up
-            return
-        self._state_id, self.expected = metadata.get("state_id", ""), metadata.get("expected")
+        self._adopt(metadata, is_checkpoint)
         if is_checkpoint:
-            self.expected = self._engine.ranks.first(self._read().get(self._state_id))
             self._resumed_id = self._state_id
         self._has_checkpoint = self._is_resumed = bool(self._state_id) and self._state_id == self._resumed_id
         self._engine.microbatch_events.hold(bool(self.expected))
+
+    def _adopt(self, metadata: Mapping[str, Any], is_checkpoint: bool) -> None:
+        self._state_id, self.expected = metadata.get("state_id", ""), metadata.get("expected")
+        if is_checkpoint:
+            self.expected = self._engine.ranks.first(self._read().get(self._state_id))
 
     @property
     def needs_record(self) -> bool:
@@ -127,18 +141,28 @@ class ResumeVerifier:
         engine = self._engine
         if not (self._has_checkpoint or self.expected):
             return
+        found = self._describe(losses, batch)
+        if self.expected:
+            self._verify(self.expected, found)
+        elif self._is_resumed:
+            engine.log(f"notice: this resume can't be verified, because no loss of step {engine.step + 1} was recorded")
+        if self._has_checkpoint:
+            self._write(found)
+
+    def _describe(self, losses: Sequence[float], batch: int | None) -> Record:
+        """Return rank 0's record of some losses."""
+        engine = self._engine
         found = {
             "losses": [*map(repr, losses[:MAX_MICROBATCHES])],
             "batch": batch,
             "epsilon": engine.workload.accumulator.epsilon,
             "kernels": [self._platform, bool(num_compilations())],
         }
-        found = engine.ranks.first(found | {"rollbacks": sorted(engine.checkpoints.loader.rollbacks)})
-        if self.expected:
-            self._verify(self.expected, found)
-        elif self._is_resumed:
-            engine.log(f"notice: this resume can't be verified, because no loss of step {engine.step + 1} was recorded")
-        if self._has_checkpoint and engine.ranks.rank == 0:
+        return engine.ranks.first(found | {"rollbacks": sorted(engine.checkpoints.loader.rollbacks)})
+
+    def _write(self, found: Record) -> None:
+        engine = self._engine
+        if engine.ranks.rank == 0:
             kept = {str(step) for step in checkpoint_steps(engine.run_dir)}  # most interim checkpoints are gone
             records = sorted(self._read().items(), key=lambda pair: pair[0].partition(":")[0] in kept)
             with suppress(OSError):  # the next checkpoint reports a full disk
@@ -160,21 +184,47 @@ class ResumeVerifier:
         }
         if reason := next((reason for reason, applies in reasons.items() if applies), ""):
             engine.log(f"notice: in step {engine.step + 1}, {text}. Continuing, because {reason}")
-            return
+        else:
+            self._on_mismatch(recorded, found, names, text)
+
+    def _on_mismatch(self, recorded: Record, found: Record, names: list[str], text: str) -> None:
+        """Reject the resume, unless rounding explains the difference. `names` and `text` are from `find_mismatch`."""
+        engine = self._engine
         if differs_by_rounding(recorded, found):
             if not engine.reproducibility.allows_rounding:
                 raise UserError(
                     f"in step {engine.step + 1}, {text}{required_error_suffix()}{engine.reproducibility.gpu_difference}"
                 )
-            engine.log(f"notice: in step {engine.step + 1}, {text}. Rounding explains that, but so might a small edit")
+            restored = list_attributes(self._tracker.restored_library_names())
+            engine.log(
+                f"notice: in step {engine.step + 1}, {text}. Rounding explains that, but so might a small edit"
+                + (f", or a library's value that was restored: {restored}" if restored else "")
+            )
             engine.reproducibility.note_nondeterminism(OTHER_ROUNDING, warns=True)
             return
-        raise UserError(
+        raise self._rejection(names, text)
+
+    def _rejection(self, names: list[str], text: str) -> UserError:
+        engine = self._engine
+        return UserError(
             f"the run in {engine.run_dir} doesn't continue as it would have. In step {engine.step + 1}, {text}. "
-            "Look for an edit, for state that a warning has named, and for an order that comes from a set (see "
-            f"PYTHONHASHSEED) or a directory listing; to continue on purpose, pass {remedies.allow_change(names[:1])}"
+            f"{self._advice()}. Only if you have changed the {names[0]} on purpose, pass "
+            f"{remedies.allow_change(names[:1])}; otherwise that trains a wrong model"
             f"{engine.reproducibility.gpu_difference}"
         )
+
+    def _advice(self) -> str:
+        """Return where to look for the cause of a difference."""
+        places = (
+            "for an edit, for state that a warning has named, and for an order that comes from a set (see "
+            "PYTHONHASHSEED) or a directory listing"
+        )
+        if restored := list_attributes(self._tracker.restored_library_names()):
+            return (
+                f"These values of libraries were restored: {restored}. If one stands for something that each process "
+                f"must set up, such as a hook, pass {remedies.option('untracked', ['NAME'])}. Also look {places}"
+            )
+        return f"Look {places}"
 
     @cached_property
     def _platform(self) -> str:

@@ -14,6 +14,7 @@ import xxhash
 from outlast.api.built_in_objects import BuiltInObjects
 from outlast.api.microbatch_runner import CLEARED, CONTINUED, KIND, NO_BATCH, SUMMED, MicrobatchRunner
 from outlast.api.phases import reduce_phase
+from outlast.api.probe import compute_probe
 from outlast.api.resume_verification import is_close
 from outlast.api.schedule_hold import ScheduleHold
 from outlast.api.step import BATCH, Microbatch, Step
@@ -188,6 +189,8 @@ class StepDriver:
     def microbatches(self, step: Step, plan: StepPlan) -> Iterator[Microbatch]:
         """Yield the microbatches that this rank has to compute, until the step's gradient is all-reduced."""
         self.begin_microbatches(step)
+        if plan.is_inner:
+            yield from compute_probe(self._loop, self.runner, step)
         for task in plan:
             yield from self._run_task(task, plan)
 
@@ -216,8 +219,9 @@ class StepDriver:
         data_hash = xxhash.xxh3_64_intdigest(struct.pack("<qdq", number, proxy, microbatch.weight)) % 2**HASH_BITS
         loss, samples = torch.tensor(microbatch.loss, dtype=torch.float64, device="cpu"), range(number, number + 1)
         engine.record(task, MicrobatchResult(loss, microbatch.weight, data_hash, samples, started_at, factor, values))
-        if loop.verifier.expected and runner.check == "buffers" and not slot and engine.ranks.size == 1:
-            yield from self._check_reproducible(microbatch, loop.verifier.expected["losses"][0])
+        expected = None if plan.is_inner else loop.verifier.expected
+        if expected and runner.check == "buffers" and not slot and engine.ranks.size == 1:
+            yield from self._check_reproducible(microbatch, expected["losses"][0])
 
     def _check_reproducible(self, microbatch: Microbatch, expected: str) -> Iterator[Microbatch]:
         """If a resumed microbatch has an unexpected loss, find out whether it has another one each time."""
@@ -230,8 +234,12 @@ class StepDriver:
 
     def record_first_microbatch(self, step: Step) -> Iterator[Microbatch]:
         """Yield a step's first microbatch only to record its loss, against which a resume is verified."""
-        if not self.runner.is_skipping:
-            self.begin_microbatches(step)
+        if self.runner.is_skipping:
+            return
+        self.begin_microbatches(step)
+        if not self._engine.sync.is_synchronous:
+            yield from compute_probe(self._loop, self.runner, step)
+        else:
             loss, weight, _ = yield from self.runner.trial(0, self._loop.microbatch_number(0), None)
             self._loop.verifier.on_losses([loss / max(weight, 1)], self.runner.trial_batch)
 

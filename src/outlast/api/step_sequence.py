@@ -3,7 +3,7 @@
 import time
 from collections.abc import Generator, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, NoReturn, cast
 
 from outlast.api.batch_feed import BatchFeed
 from outlast.api.step import Microbatch, Step
@@ -17,6 +17,7 @@ from outlast.lifecycle.outcome import Ended
 
 if TYPE_CHECKING:
     from outlast.api.data_check import DataCheck
+    from outlast.semisync.strategy import SemiSync
 
 SLOW_STEP_S = 0.1
 """After a faster step, a process without peers doesn't prepare to abandon the next, which would cost too much."""
@@ -144,15 +145,25 @@ class StepSequence:
         engine.finish(mark_done=False)
         if not self._loop.verifier.needs_record or engine.ranks.any(engine.stop.must_abandon_step()):
             return
+        number, tracker = self._num_counted + 1, self._loop.tracker
+        if number > engine.total_steps or (tracker.loaded and tracker.restores_itself):  # only `_open` restores that
+            return
 
         def microbatches() -> Generator[Microbatch, None, None]:
             yield from self._driver.record_first_microbatch(step)
             self._stop()
 
-        self.current = step = Step(engine.step + 1)
+        self.current = step = Step(number)
         self.is_stopping = True
         with suppress(UserError):  # the script has left the step
             yield from self._driver.body(step, microbatches())
+
+    @property
+    def _num_counted(self) -> int:
+        """The number of steps that the script's loop has counted. A semi-synchronous run may have committed others."""
+        sync = self._engine.sync
+        clock = None if sync.is_synchronous else cast("SemiSync", sync).clock
+        return clock.step if clock else self._engine.step
 
     def _record_abandoned_step(self) -> None:
         """Write a stopped run's checkpoint, and record the loss of the open step's first microbatch, if it is known."""

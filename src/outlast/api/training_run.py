@@ -259,7 +259,6 @@ class Run:
     def __enter__(self) -> "Run":
         engine = self._engine
         config = engine.config  # resuming a run that ended early shortens `training.steps`
-        is_verifiable = engine.sync.is_synchronous
         try:
             if not launch_context.holds_run_lock and self._ranks.rank == 0:
                 self._lock_run_dir(config)
@@ -270,7 +269,7 @@ class Run:
             self._until_exit.enter_context(self._loop.side_effects.cleanup)
             if not self.front_end.has_fixed_loop:  # a framework may restore a finished run's values after it
                 self._until_exit.callback(self._loop.tracker.close)
-            self._resume(is_verifiable)
+            self._resume()
             if self._ranks.first(engine.is_done()):
                 self._enter_finished_run(config)
         except BaseException as e:
@@ -279,7 +278,7 @@ class Run:
             if isinstance(e, UserError):
                 raise exit_for_error(e) from None
             raise
-        self._announce_start(config, is_verifiable)
+        self._announce_start(config)
         if not self.front_end.has_fixed_loop:
             self._loop.tracker.derived.start(self._loop.state.tensors().values())
         return self
@@ -311,14 +310,14 @@ class Run:
             until_exit.enter_context(self._runner.watcher.installed())
             until_exit.enter_context(self._runner.overriding_accumulation())
 
-    def _resume(self, is_verifiable: bool) -> None:
+    def _resume(self) -> None:
         """Load the newest checkpoint, if there is one, and check that training can go on from there."""
         engine = self._engine
         saved = engine.resume()
         if self._feed and saved and not (engine.sync.is_synchronous or engine.sync.round):
             self._feed.check_continues_after(saved.step)
         self._loop.state.reject_if_new(describe_split_data(self._loop.objects, self._ranks), not self._runner.check)
-        self._loop.verifier.is_requested = self._verifies and is_verifiable and not engine.is_replay
+        self._loop.verifier.is_requested = self._verifies and not engine.is_replay
         engine.check_disk_space(engine.tensors())
         self._resumed_values = dict(self.state)
 
@@ -336,7 +335,7 @@ class Run:
                 "script can't run again with the trained weights; start over in another --run-dir"
             )
 
-    def _announce_start(self, config: Settings, is_verifiable: bool) -> None:
+    def _announce_start(self, config: Settings) -> None:
         """Emit the start event, and log the notices and warnings about this run's setup."""
         engine = self._engine
         engine.emit_start(SCRIPT_TRAINER, 1, self._loop.gradients.num_elements, config.total_steps)
@@ -345,7 +344,7 @@ class Run:
         if not self._ranks.layout:  # with a mesh, `--data-parallel` counts groups
             modules = self._loop.objects.modules()
             warn_at_start(modules, self._ranks.size, is_custom_loop=not self.front_end.marks_microbatches)
-        if self._runner.check is False and is_verifiable and not (engine.step or self.group):
+        if self._runner.check is False and engine.sync.is_synchronous and not (engine.step or self.group):
             engine.log("notice: the program is declared not to be reproducible, so resumes and heals aren't verified")
         if not self.front_end.multiplies_batch_size:
             self.report_batch_size(self._feed and self._feed.batch_size)

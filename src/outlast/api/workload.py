@@ -86,6 +86,8 @@ class CustomLoop(Workload):
         self.objects = objects
         self.is_inspected = False
         """Whether a replay examines the current step; see `Microbatch.report_own_mean`."""
+        self.is_probing = False
+        """Whether the open microbatch is computed only to verify a semi-synchronous resume; see `probe.py`."""
         self.has_unreproducible_items = False
         """Whether the script has called `step.map` with `reproducible=False`."""
         self._versions: dict[str, int] | None = None

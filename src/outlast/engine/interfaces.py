@@ -122,6 +122,10 @@ class Coordinator:
         """
         return nullcontext()
 
+    def watching_microbatch(self) -> AbstractContextManager[Any]:
+        """Return a context manager that restarts this group if a microbatch outside the step's plan hangs."""
+        return nullcontext()
+
     def metadata(self) -> dict[str, Any]:
         """Return the coordinator's state as JSON, for checkpoints and recovering peers."""
         return {}

@@ -93,9 +93,9 @@ class EpochHooks:
         """Return a context manager for rerunning a callback hook, which undoes its changes to the training state."""
         t = self._trainer
         others = [t.lr_scheduler, *self._counters]
-        return _preserved(t.model, t.optimizer, others, num_groups) if self._has_hook(event) else nullcontext()
+        return _preserved(t.model, t.optimizer, others, num_groups) if self.has_hook(event) else nullcontext()
 
-    def _has_hook(self, event: str) -> bool:
+    def has_hook(self, event: str) -> bool:
         """Return whether any user-defined callback overrides the hook named `event`."""
         default = getattr(TrainerCallback, event)
         return any(
@@ -133,7 +133,7 @@ class EpochHooks:
         rng.restore()
         if steps.source.is_indexed:  # fixes the sample order before later values of the sampler are restored
             steps.available(epoch, range(1))
-        may_change = any(map(self._has_hook, ("on_epoch_begin", "on_epoch_end"))) or hasattr(steps.dataset, "set_epoch")
+        may_change = any(map(self.has_hook, ("on_epoch_begin", "on_epoch_end"))) or hasattr(steps.dataset, "set_epoch")
         if may_change and steps.source.is_indexed and steps.available(epoch, range(1)):
             return batch_digest(steps.source.read(epoch, 0, {}))
         return None

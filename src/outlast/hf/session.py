@@ -161,6 +161,7 @@ class Session:
         self._stack.callback(run.tracker.close)
         run.watch_data(steps.source, [steps.loader])
         run.expect_evaluations(self._next_evaluation)
+        run.declare_step_setup(self._epochs.has_hook("on_step_begin"))
         run.report_batch_size(t.args.per_device_train_batch_size)
         self._clip_grad_norm = self._replace(t.accelerator, "clip_grad_norm_", self._clip)
         self._original_backward = self._replace(t.accelerator, "backward", self._backward)

@@ -55,6 +55,9 @@ class ReplicatedWindow(Window):
         with self._staging.swapped():
             for microbatch in self._microbatches:
                 with self._staging.swapped():
+                    if self._context.run.is_probing:  # the run itself has replaced the weights
+                        self._serve_probe(microbatch)
+                        continue
                     if self.span.leased:
                         self._serve_leased(microbatch, self.span.leased(microbatch.number))
                     else:
@@ -120,6 +123,15 @@ class ReplicatedWindow(Window):
             microbatch.values.get("forward", {}).get("buffers", {}).clear()
             self._take_gradients()
             assign_gradients(earlier)
+
+    def _serve_probe(self, microbatch: Microbatch) -> None:
+        """Compute the batch that verifies a resume, with the same `batch_idx` in an extra step as in any other."""
+        span, first_batch = self.span, self._first_batch
+        assert span.leased
+        index = self._trainer.fit_loop.epoch_loop.batch_progress.current.completed
+        self.span = replace(span, indices=range(index, index + 1))
+        self._serve_leased(microbatch, span.leased(microbatch.number))
+        self.span, self._first_batch = span, first_batch
 
     def _real_forward(self, i: int, step_fn: Callable[[], Any]) -> Callable[[], Any]:
         def forward() -> Any:

@@ -98,6 +98,7 @@ class Session:
         self._run.expect_evaluations(self._next_validation)
         if launch_context.is_semi_sync:
             self._use_shared_weights(cleanup)
+            self._run.declare_step_setup(has_hook(trainer, "on_train_batch_start"))
         self.attributes.attach(self._run.tracker)
         self._run.watch_data(data.source, data.loaders)
         cleanup.callback(self._run.tracker.close)

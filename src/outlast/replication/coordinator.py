@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -306,6 +306,9 @@ class ReplicatedCoordinator(Coordinator):
             if reason:
                 stack.enter_context(self.heartbeat.away(reason, self.timeouts.join if timeout_s is None else timeout_s))
             yield
+
+    def watching_microbatch(self) -> AbstractContextManager[Any]:
+        return self.heartbeat.microbatch(math.inf)
 
     def divide(self, name: str, count: int, results: dict[int, bytes]) -> Generator[int | None]:
         ranks = self.ranks

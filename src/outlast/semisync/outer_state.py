@@ -256,6 +256,25 @@ class OuterState:
             reshard(self._model)
             self._copy_into_model(backup.items())
 
+    @contextmanager
+    def restored_in_model(self) -> Iterator[bool]:
+        """Context manager in which the model has the outer weights, for code that doesn't change them.
+
+        Unlike `swapped_into_model`, it leaves the device enough memory for a backward pass: only the tensors that
+        differ are set aside, on the host. It yields whether there are any.
+        """
+        reshard(self._model)
+        self._refresh_inner_weights()
+        own = {name: _host_copy(t) for name, t in self.inner_weights.items() if not t.equal(self._rounded_weight(name))}
+        self._copy_into_model((name, self.weights[name]) for name in own)
+        torch.clear_autocast_cache()  # it holds casts of the weights, if autocast encloses this block
+        try:
+            yield bool(own)
+        finally:
+            reshard(self._model)
+            self._copy_into_model(own.items())
+            torch.clear_autocast_cache()
+
     # The flat pseudo-gradient ----------------------------------------------------------------------
 
     def _is_sparse(self, name: str) -> bool:

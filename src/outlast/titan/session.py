@@ -126,6 +126,7 @@ class Session:
         options = self._run_options() | self._options
         self._run = self._stack.enter_context(IntegrationRun.open(self._run_dir, self._model, objects, options))
         self._data.attach(self._run)
+        self._run.declare_sequential_data()
         program = self._run.tracker.program
         program.roots["trainer"] = t
         program.scope.filters = {type(t): lambda o, name: name in user_attributes(o) and not callable(vars(o)[name])}

@@ -10,6 +10,7 @@ from torch import nn
 from outlast.api.collectives import Connect
 from outlast.api.integrations.folding import OPTION, FoldingPolicy
 from outlast.api.microbatch_hook import MicrobatchHook
+from outlast.api.round_verification import RoundVerifier
 from outlast.api.run import RUN_CLASS, run
 from outlast.api.shared_weights import SharedWeights
 from outlast.api.step import Microbatch, Step
@@ -209,6 +210,23 @@ class IntegrationRun(Run):
     def shared_weights(self) -> SharedWeights:
         """Gives evaluations the weights that the groups share, with `expect_evaluation` and `swapped_in`."""
         return self._loop.shared_weights
+
+    @property
+    def is_probing(self) -> bool:
+        """Whether the open microbatch only serves to verify a resume. The model then has the checkpoint's weights."""
+        return self._loop.is_probing
+
+    def declare_step_setup(self, has_setup: bool) -> None:
+        """Declare whether user code runs between the start of a step and its microbatches, as is assumed by default.
+
+        Such code may explain why a resume has another loss, which is then only a warning.
+        """
+        if isinstance(verifier := self._loop.verifier, RoundVerifier):
+            verifier.has_step_setup = has_setup
+
+    def declare_sequential_data(self) -> None:
+        """Declare that reading another group's batch is too slow. Semi-synchronous resumes then aren't verified."""
+        self._loop.verifier.is_requested &= self._engine.sync.is_synchronous
 
     @property
     def leased_microbatches(self) -> tuple[int, int]:
