@@ -190,7 +190,8 @@ class DataCheck:
             if not has_drawn or _processor(machine) == _processor(origin["machine"]):
                 raise
             self._on_other_gpu(error, f"{_processor(origin['machine'])}, and this host has {_processor(machine)}")
-        self._driver.begin_update(step, plan.totals)
+        assert plan.totals
+        self._driver.begin_update(step, plan.totals, len(numbers))
 
     def _on_other_gpu(self, error: UserError, devices: str) -> None:
         """Handle other losses on another model of GPU, where the same seed gives other dropout masks and noise."""

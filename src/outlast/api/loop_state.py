@@ -17,6 +17,7 @@ from outlast.api.gradients import GradientManager
 from outlast.api.rank_agreement import describe_split_optimizer
 from outlast.api.resume_verification import ResumeVerifier
 from outlast.api.round_verification import RoundVerifier
+from outlast.api.step_results import RecentResults
 from outlast.api.unseeded_resume import UnseededResume, unseeded_draw_notices
 from outlast.engine.core import Engine
 from outlast.engine.step_plan import StepPlan
@@ -48,6 +49,7 @@ class CustomLoopState:
 
     Attributes:
         loss: The loss of the last step.
+        recent_results: The results of this process's last steps. Peers get them, but checkpoints don't.
         is_ending: The script has called `run.end()`.
         is_healed: The state that was loaded last is a peer's.
         last_rates: The number of a semi-synchronous run's last step -> its learning rates, once it has begun.
@@ -79,7 +81,7 @@ class CustomLoopState:
         self._unseeded = UnseededResume(engine, objects, self._fingerprint, self._make_fingerprint)
         self._is_sharded = is_sharded(objects.model)
         self.gradients = GradientManager(engine, objects, config.fault_tolerance.share_of(microbatches), frees)
-        self.loss = math.nan
+        self.loss, self.recent_results = math.nan, RecentResults()
         self.is_ending = self.is_healed = False
         self.last_rates: dict[str, list[float]] = {}
         self.origin: dict[str, Any] = {}
@@ -211,6 +213,8 @@ class CustomLoopState:
         if for_checkpoint:
             self.verifier.on_checkpoint()
             self.tracker.report_saved()
+        else:
+            layout = {**layout, **self.recent_results.metadata()}
         if for_checkpoint and self.is_ending:
             layout = {**layout, "ended_at": time.time()}
         if for_checkpoint and self._ranks.rank and not self._ranks.layout:

@@ -170,6 +170,8 @@ class Step(LoopNumber):
         microbatch: The microbatch that is being computed.
         is_extra: Whether this is an extra step of semi-synchronous training, which makes up for an absent group. It
             repeats a step number, and schedulers ignore it.
+        is_idle: Whether this is an idle step of semi-synchronous training, whose microbatches other groups have. It has
+            no gradient, and repeats the last known `loss`, `weight`, `values` and `grad_norm`.
     """
 
     loss: float = math.nan
@@ -177,6 +179,7 @@ class Step(LoopNumber):
     norm: float = math.nan
     skipped: str | None = None
     is_extra: bool = False
+    is_idle: bool = False
     settled: bool = False
     has_begun: bool = False
     is_replaced: bool = False
@@ -250,7 +253,7 @@ class Step(LoopNumber):
         """
         grads, ranks = self.grads, self._loop.engine.ranks
         has_grads = ranks.any(bool(grads)) if ranks.layout else grads
-        return clip_by_rows(grads, max_norm, ranks) if has_grads else self.norm
+        return clip_by_rows(grads, max_norm, ranks) if has_grads and not self.skipped else self.norm
 
 
 def clip_by_rows(grads: Sequence[Tensor], max_norm: float, ranks: Ranks) -> float:

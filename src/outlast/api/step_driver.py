@@ -12,12 +12,14 @@ import torch
 import xxhash
 
 from outlast.api.built_in_objects import BuiltInObjects
+from outlast.api.microbatch_hook import MicrobatchHook
 from outlast.api.microbatch_runner import CLEARED, CONTINUED, KIND, NO_BATCH, SUMMED, MicrobatchRunner
 from outlast.api.phases import reduce_phase
 from outlast.api.probe import compute_probe
 from outlast.api.resume_verification import is_close
 from outlast.api.schedule_hold import ScheduleHold
 from outlast.api.step import BATCH, Microbatch, Step
+from outlast.api.step_results import StepResult, find_result
 from outlast.api.variables import ScriptVariables
 from outlast.api.workload import CustomLoop
 from outlast.engine.step_plan import MicrobatchResult, StepPlan
@@ -51,7 +53,8 @@ class StepDriver:
         self._unapplied, self._feed, self._variables = built_in.unapplied, built_in.feed, built_in.variables
         self._forgotten, self._hold = UnregisteredOptimizerCheck(loop.objects), ScheduleHold(loop.objects)
         self._unchecked_schedulers = loop.objects.schedulers()
-        self._last_values: Sequence[dict[str, Any]] = ()
+        self._last_results: dict[int, StepResult] = {}
+        """The result of each phase in the last inner step that had targets."""
         self._until_update_ends = ExitStack()
         self._batch_hash: int | None = None
         self.first_result: tuple[list[float], int | None] | None = None
@@ -246,19 +249,19 @@ class StepDriver:
     def _later_phase(self, step: Step) -> Generator[Microbatch, None, None]:
         """Yield this rank's microbatches of a further loop over a step, then assign the new gradient."""
         loop, engine, runner = self._loop, self._engine, self.runner
+        if step.is_idle:
+            self._begin_later_phase(step)
+            yield from self.begin_idle_update(step)
+            return
         if engine.sync.is_synchronous:
             numbers = [engine.sync.microbatch_number(step, slot) for slot in range(loop.spec.microbatches)]
         else:
             pairs = {slot: number for each in engine.ranks.all([*self._numbers.items()]) for slot, number in each}
             numbers = [pairs[slot] for slot in sorted(pairs)]
-        if not numbers:  # an idle step
+        if not numbers:  # the check of the data, in semi-synchronous training
             return
         loop.shared_weights.begin_later_phase()
-        self._until_update_ends.close()
-        self._end_update(step)
-        loop.accumulator.clear()
-        self._unapplied.assign_kept(loop.objects)
-        is_new, step.settled, done = self._begin_phase(runner.phase + 1), False, set[int]()
+        is_new, done = self._begin_later_phase(step), set[int]()
 
         def compute(task: Task) -> Generator[Microbatch, None, None]:
             yield from runner.check_first(task.index, numbers[task.index])
@@ -267,36 +270,34 @@ class StepDriver:
 
         # Each group computes a new phase alone, so they diverge if it uses what only one group's microbatches left.
         totals = yield from reduce_phase(loop, len(numbers), compute, is_shared=not is_new and not step.is_replaced)
-        self._assign_gradient(step, totals, is_first=is_new)
+        self._assign_gradient(step, totals, len(numbers), is_first=is_new)
         if step.skipped:
             engine.log(f"step {step}: the update after microbatch loop {runner.phase + 1} is skipped: {step.skipped}")
         self._enter_update(step)
 
+    def _begin_later_phase(self, step: Step) -> bool:
+        """End the update of a step's current phase, and begin the next. Return whether no earlier step had that one."""
+        self._until_update_ends.close()
+        self._end_update(step)
+        self._loop.accumulator.clear()
+        self._unapplied.assign_kept(self._loop.objects)
+        step.settled = False
+        return self._begin_phase(self.runner.phase + 1)
+
     # Updates ---------------------------------------------------------------------------------------
 
-    def begin_update(self, step: Step, totals: Totals | None) -> None:
-        """Set each `p.grad` to the all-reduced gradient, and the step's loss and norm, before the optimizer runs.
-
-        `totals` is None if this group left the step to its peers, whose state will replace its own.
-        """
-        if totals:
-            self._assign_gradient(step, totals, is_first=step == 1)
-        else:  # the script may expect gradients
-            self._last_values, step.values, step.is_replaced = self._no_values(), self._no_values(), True
-            self._loop.accumulator.clear()  # which lends its memory to the zeros
-            self._loop.gradients.assign_zeros()
+    def begin_update(self, step: Step, totals: Totals, num_computed: int) -> None:
+        """Set each `p.grad` to the all-reduced gradient of some microbatches, and the step's attributes."""
+        self._assign_gradient(step, totals, num_computed, is_first=step == 1)
         self._enter_update(step)
 
-    def _assign_gradient(self, step: Step, totals: Totals, is_first: bool) -> None:
+    def _assign_gradient(self, step: Step, totals: Totals, num_computed: int, is_first: bool) -> None:
         """Set the gradients and the step's attributes. `is_first` says that no earlier step had this phase."""
         loop, engine, accumulator, scaling = self._loop, self._engine, self._loop.accumulator, self.runner.loss_scaling
         sent = accumulator.side_values()
-        cleared, self._batch_hash = sent[0].pop(CLEARED, {}), sent[0].pop(BATCH, None)
-        for hook in self.runner.hooks:
-            hook.apply([values.pop(hook.key, {}) for values in sent])
-        kinds = [values.pop(KIND, None) for values in sent]
-        kept = (values for values, kind in zip(sent, kinds, strict=True) if values or kind not in (NO_BATCH, CONTINUED))
-        self._last_values = step.values = [*kept]
+        cleared, self._batch_hash = sent[0].get(CLEARED, {}), sent[0].get(BATCH)
+        kinds = [values.get(KIND) for values in sent]
+        step.values = self._script_values(sent, self.runner.hooks)
         if is_first and CONTINUED in kinds and not totals.tokens:
             engine.log(
                 f"warning: a loop over step {step} ran no backward pass. Unless it has skipped its batches on purpose, "
@@ -313,19 +314,36 @@ class StepDriver:
             step.skipped, step.norm, self._overflowed_scale = None, math.inf, scaling.scale
         if step.skipped:
             engine.clear_gradients()  # optimizers skip parameters without a gradient
+        result = StepResult(step.loss, step.weight, step.norm, totals.details["values"], num_computed)
+        if self._engine.plan:
+            self._keep(step, result)
+        else:  # the check of the data, which computes only some of a step's microbatches
+            self._show(step, result)
 
-    def begin_idle_update(self, step: Step) -> None:
-        """Let the script's optimizer and scheduler calls run without gradients, in a step that other groups trained.
+    def _script_values(self, sent: Sequence[dict[str, Any]], applied: Sequence[MicrobatchHook]) -> list[dict[str, Any]]:
+        """Return `step.values`, given the microbatches' side values. The hooks in `applied` get their records."""
+        for hook in self.runner.hooks:
+            records = [values.pop(hook.key, {}) for values in sent]
+            if hook in applied:
+                hook.apply(records)
+        kept = []
+        for values in sent:
+            values.pop(CLEARED, None)
+            values.pop(BATCH, None)
+            if values.pop(KIND, None) not in (NO_BATCH, CONTINUED) or values:
+                kept.append(values)
+        return kept
 
-        This happens only in semi-synchronous training. `step.loss` and `step.values` repeat the last known ones.
-        """
-        self._last_values = step.values = self._last_values or self._no_values()
-        step.loss, step.norm = self._loop.state.loss, 0.0
-        self._engine.clear_gradients()
-        self._enter_update(step)
-
-    def _no_values(self) -> list[dict[str, Any]]:
-        return [{} for _ in range(self._loop.spec.microbatches)]
+    def _keep(self, step: Step, result: StepResult) -> None:
+        """Keep a result for peers that fall behind, or for this group's steps without data."""
+        phase = self.runner.phase
+        if self._engine.sync.is_synchronous:
+            if self._engine.config.fault_tolerance.enable and not phase:
+                self._loop.state.recent_results.add(int(step), result)
+        elif result.weight:
+            self._last_results[phase] = result
+        elif last := self._last_results.get(phase):  # other groups have all batches of an epoch's short last step
+            step.loss, step.norm = last.loss, last.norm
 
     def _enter_update(self, step: Step) -> None:
         loop, phase = self._loop, self.runner.phase
@@ -360,7 +378,8 @@ class StepDriver:
         state, engine = self._loop.state, self._engine
         if state.verifier.hashes_batch:
             engine.reproducibility.share_nondeterminism()
-        state.loss = totals.loss
+        if totals.tokens or not plan.is_inner:
+            state.loss = totals.loss
         skipped = step.skipped if self._overflowed_scale is None else OVERFLOW
         if plan.is_inner:
             plan.skipped = step.skipped or ""
@@ -375,3 +394,61 @@ class StepDriver:
             engine.emit_commit(totals, self._loop.learning_rate(step), step.norm, skipped, fields)
         is_routine = (self._overflowed_scale or 0.0) > 1  # the scaler has yet to find a scale that fits
         engine.count_skip(None if is_routine else skipped)
+
+    # Updates without a gradient --------------------------------------------------------------------
+
+    def begin_idle_update(self, step: Step) -> Iterator[Microbatch]:
+        """Let the script's optimizer and scheduler calls run without gradients, in a step that other groups trained.
+
+        This happens only in semi-synchronous training. The step repeats the last known result. A process that has none
+        first yields the microbatches of one inner step.
+        """
+        loop, phase = self._loop, self.runner.phase
+        result = self._last_results.get(phase) or (yield from self._estimate(step, loop.spec.microbatches))
+        if result:
+            self._show(step, result)
+            self._keep(step, result)
+        if not phase and math.isfinite(loop.state.loss):  # after a round, that is the mean over all groups
+            step.loss = loop.state.loss
+        self._engine.clear_gradients()
+        self._enter_update(step)
+
+    def begin_replaced_update(self, step: Step, plan: StepPlan) -> Iterator[Microbatch]:
+        """Let the script finish a step that this group has left to its peers, whose state will replace its own.
+
+        The step gets their result. If they haven't kept it, one microbatch for each rank is yielded to estimate it.
+        """
+        loop, ranks = self._loop, self._engine.ranks
+        step.is_replaced, result = True, find_result(plan.peer_metadata, int(step))
+        loop.accumulator.clear()  # which lends its memory to the zeros
+        if ranks.any(result is None):
+            result = yield from self._estimate(step, 1 if ranks.layout else min(ranks.size, loop.microbatches))
+        if result:
+            self._show(step, result, [hook for hook in self.runner.hooks if isinstance(hook, ScriptVariables)])
+        loop.gradients.assign_zeros()  # the script may expect gradients
+        self._enter_update(step)
+
+    def _estimate(self, step: Step, count: int) -> Generator[Microbatch, None, StepResult | None]:
+        """Yield a step's first microbatches, and return their result. Their gradient is discarded."""
+        loop, engine, runner = self._loop, self._engine, self.runner
+        if loop.has_sequential_data:
+            return None
+        first = engine.sync.microbatch_number(step, 0) if engine.sync.is_synchronous else (step - 1) * loop.microbatches
+
+        def compute(task: Task) -> Generator[Microbatch, None, None]:
+            with engine.coordinator.watching_microbatch():
+                yield from runner.check_before_repeat(first + task.index)
+                yield from runner.accumulate(task, first + task.index, is_repeat=True)
+
+        totals, norm = (yield from reduce_phase(loop, count, compute, is_shared=False)), math.nan
+        if not totals.bad_units:
+            loop.accumulator.spread()
+            norm = loop.gradients.assign({}) / runner.loss_scaling.scale
+        engine.clear_gradients()
+        loop.accumulator.clear()
+        return StepResult(totals.loss, totals.tokens, norm, totals.details["values"], count)
+
+    def _show(self, step: Step, result: StepResult, applied: Sequence[MicrobatchHook] = ()) -> None:
+        """Set a step's attributes to a result. The hooks in `applied` get their records."""
+        step.loss, step.weight, step.norm = result.loss, result.weight, result.norm
+        step.values = self._script_values(result.side_values(self._loop.spec.microbatches), applied)

@@ -98,7 +98,7 @@ class StepSequence:
             if data_check:
                 data_check.before_step()
             self.current = step = Step(plan.number)
-            step.is_extra = plan.is_extra
+            step.is_extra, step.is_idle = plan.is_extra, plan.is_idle
             self._open(step)
             yield from self._driver.body(step, self._microbatches(step, plan))
             self.current = None
@@ -182,9 +182,9 @@ class StepSequence:
         """Yield this rank's microbatches of a step, then assign its gradient."""
         with self._driver.noting_interruption():
             yield from self._driver.microbatches(step, plan)
-            self._begin_update(step, plan)
+            yield from self._begin_update(step, plan)
 
-    def _begin_update(self, step: Step, plan: StepPlan) -> None:
+    def _begin_update(self, step: Step, plan: StepPlan) -> Iterator[Microbatch]:
         """Assign a step's gradient and report the step, unless this group has abandoned it."""
         if not plan.totals and not plan.skipped:
             self._record_abandoned_step()
@@ -193,10 +193,11 @@ class StepSequence:
         follow_leader(self._engine, self._engine.is_leader())
         step.skipped = plan.skipped or None
         if plan.is_idle:
-            self._driver.begin_idle_update(step)
-            return
-        self._driver.begin_update(step, plan.totals)
-        if plan.totals:
+            yield from self._driver.begin_idle_update(step)
+        elif not plan.totals:
+            yield from self._driver.begin_replaced_update(step, plan)
+        else:
+            self._driver.begin_update(step, plan.totals, self._loop.spec.microbatches)
             self._driver.report(step, plan, plan.totals)
             if self._data_check:
                 self._data_check.record(plan)

@@ -86,6 +86,8 @@ class CustomLoop(Workload):
         self.objects = objects
         self.is_inspected = False
         """Whether a replay examines the current step; see `Microbatch.report_own_mean`."""
+        self.has_sequential_data = False
+        """Whether a batch that wasn't assigned to this group is too slow to read."""
         self.is_probing = False
         """Whether the open microbatch is computed only to verify a semi-synchronous resume; see `probe.py`."""
         self.has_unreproducible_items = False

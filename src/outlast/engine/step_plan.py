@@ -31,6 +31,7 @@ class StepPlan:
         is_redo: The current task was computed before, with another fixed-point range.
         totals: The all-reduced result. None if this group left the step to its peers.
         skipped: Why the update is skipped. Without `totals`: why a peer's state replaces this group's after the step.
+        peer_metadata: The metadata of that state.
         commit_fields: Additional fields of the `commit` event.
         hashed_indices: Training microbatches whose gradient hash is needed, because another group rechecks them.
         gradient_hashes: Set by the front end, for those microbatches and for `RECHECK` tasks.
@@ -50,6 +51,7 @@ class StepPlan:
     is_redo: bool = False
     totals: Totals | None = None
     skipped: str = ""
+    peer_metadata: Mapping[str, Any] = field(default_factory=dict)
     commit_fields: Mapping[str, Any] = field(default_factory=dict)
     hashed_indices: Collection[int] = ()
     gradient_hashes: dict[int, int] = field(default_factory=dict)

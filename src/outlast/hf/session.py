@@ -256,7 +256,7 @@ class Session:
         step = self.steps.current
         if norm_type != 2 or step is None or not step.settled:
             return self._clip_grad_norm(parameters, max_norm, norm_type)
-        if step.skipped:
+        if step.skipped or (launch_context.is_semi_sync and not step.weight):
             return torch.tensor(step.grad_norm, device="cpu")
         if not self.run.is_exact:
             return full_tensor(self._clip_grad_norm(parameters, max_norm, norm_type))
@@ -316,6 +316,8 @@ class Session:
                 return self._trainer.control  # a waiting step may be in any epoch: see `_offer`
             case "on_substep_end":
                 return self._end_substep(control)
+            case "on_pre_optimizer_step" | "on_optimizer_step" if self.steps.current and self.steps.current.is_idle:
+                return control  # there is no gradient to look at
             case "on_step_end":
                 assert self.steps.current
                 epoch, indices = self.steps.locate(self.steps.current)

@@ -72,7 +72,7 @@ class ManualSteps(DeferredState):
             context.attach(microbatch.values, index)
         for p, gradient in gradients.items():
             p.grad = gradient
-        if not step.values[0]:
+        if step.is_replaced:
             raise StateReplaced
         context.reader.receive(step.values)
         context.clock.tick(step.values)

@@ -69,13 +69,11 @@ class ReplicatedWindow(Window):
                             "on_train_batch_end"
                         )
         self._staging.commit()
-        if self.span.leased and self._step.weight:  # the loop replays some batches twice, and others not at all
+        if self.span.leased and not self._step.is_idle:  # the loop replays some batches twice, and others never
             for values in self._step.values:
                 self._context.buffers.apply(values.get("forward", {}).get("buffers", {}))
-        if self._shared and not self._step.values[0]:
-            if not self.span.leased:
-                raise StateReplaced
-            self._record(self._step.values[0], *self._speculate(0, backward=False))  # idle, with no batch to repeat
+        if self._shared and self._step.is_replaced:
+            raise StateReplaced
         self._gradients = self._take_gradients()
 
     def _compute_shared(self, i: int, closure: Any, run: Callable[[], Any]) -> Any:

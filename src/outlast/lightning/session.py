@@ -331,7 +331,9 @@ class Session:
         return self._window.compute(closure, run, index, batch, is_edited)
 
     def _before_update(self, hooks: Callable[..., None], *args: Any) -> None:
-        """Run `on_before_optimizer_step` and gradient clipping."""
+        """Run `on_before_optimizer_step` and gradient clipping, unless the step is idle and so has no gradient."""
+        if self.step and self.step.is_idle:
+            return
         with self._window.zeros_if_skipped() if self._window else nullcontext():
             hooks(*args)
 

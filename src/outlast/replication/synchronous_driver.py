@@ -62,6 +62,7 @@ class SynchronousDriver(ProtocolDriver):
                 return  # a stop was requested, and there is no time to finish the step
             if self._pending_state:
                 plan.skipped = "this group fell too far behind: it continues with a peer's state"
+                plan.peer_metadata = self._pending_state[1].metadata
                 return
         assert isinstance(self.effect, effects.ApplyUpdate)
         self._commit(self.effect, plan)

@@ -225,7 +225,11 @@ class IntegrationRun(Run):
             verifier.has_step_setup = has_setup
 
     def declare_sequential_data(self) -> None:
-        """Declare that reading another group's batch is too slow. Semi-synchronous resumes then aren't verified."""
+        """Declare that a batch which wasn't assigned to this group is too slow to read.
+
+        Semi-synchronous resumes then aren't verified, and a skipped step may have no loss and no values.
+        """
+        self._loop.has_sequential_data = True
         self._loop.verifier.is_requested &= self._engine.sync.is_synchronous
 
     @property
