@@ -1,9 +1,14 @@
 """A resume must continue as the run would have, or say what differs."""
 
+import os
+import re
+from unittest import mock
+
 import pytest
 from cases import in_release
 from tracked_scripts import train, train_until
 
+from outlast.api.round_verification import find_harmless_cause
 from outlast.errors import EXIT_REFUSED
 
 
@@ -38,3 +43,29 @@ def test_a_microbatch_that_takes_other_data_each_time_is_rejected_by_name(tmp_pa
     with pytest.raises(SystemExit, match=str(EXIT_REFUSED)):
         train(tmp_path, {"setup": "batches = iter(loader)", "microbatch": "loss = model(next(batches)).sum()"})
     assert "it changes batches" in capsys.readouterr().err
+
+
+def test_a_rejection_names_the_restored_values_of_libraries_first(tmp_path, capsys):
+    lines = {"update": "model[0]._calls = int(step)\nos.environ['SCALE'] = '2'"}
+    lines |= {"setup": "os.environ['SCALE'] = '1'", "microbatch": "loss = loss * int(os.environ['SCALE'])"}
+    with mock.patch.dict(os.environ):
+        train_until(tmp_path, lines, 6)
+        with pytest.raises(SystemExit, match=str(EXIT_REFUSED)):
+            train(tmp_path, lines)
+    assert re.search(r"libraries were restored: \S+_calls\. .* on purpose, pass allow_change", capsys.readouterr().err)
+
+
+@pytest.mark.parametrize(
+    ("change", "has_step_setup", "cause"),
+    [
+        ({}, True, "^$"),
+        ({"is_extra": True, "has_own_weights": True}, False, "^$"),
+        ({"is_extra": True}, True, "extra step"),
+        ({"has_own_weights": True}, True, "own weights"),
+        ({"batch": 2}, False, "sampler"),
+        ({"losses": ["1.000003"]}, False, "rounding"),
+    ],
+)
+def test_what_may_explain_another_loss_in_semi_synchronous_training(change, has_step_setup, cause):
+    found = {"losses": ["1.0"], "batch": 1, "epsilon": 2**-23, "is_extra": False, "has_own_weights": False}
+    assert re.search(cause, find_harmless_cause(found | {"losses": ["2.0"]} | change, found, has_step_setup))
