@@ -13,9 +13,11 @@ from pathlib import Path
 
 import pytest
 import torch
+from forked import remember_environment
 from hypothesis import HealthCheck, settings
 from paths import PROGRAMS_DIR, SUPPORT
 from runs import ending_processes
+from shared_session import begin_session
 from tiny_runs import tiny_corpus
 
 from outlast.config.launch_context import launch_context
@@ -30,6 +32,9 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ["WANDB_ERROR_REPORTING"] = "false"  # even an offline run would send those
     paths = [*filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep)), str(PROGRAMS_DIR), str(SUPPORT)]
     os.environ["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(paths))
+    if not hasattr(config, "workerinput"):
+        begin_session()
+    remember_environment()
     torch.manual_seed(0)  # before collection draws anything, or the first run would get the notice of a missing seed
     settings.register_profile(
         "outlast",

@@ -2,7 +2,9 @@
 
 They otherwise behave like `python -m …`: each has its own session, environment and working directory, and real signals
 and exit codes. The Python processes that they start, such as the launcher's fork server or torchrun's ranks, are forked
-too. Some tests of commands in the documentation start a real interpreter instead, as users do.
+too. Some tests start a real interpreter instead, as users do, because preloading can hide a fault.
+
+`TORCH` is the default server, and `FRAMEWORKS` has also imported transformers and Lightning.
 """
 
 import contextlib
@@ -10,10 +12,14 @@ import ctypes
 import functools
 import gc
 import inspect
+import json
 import multiprocessing
 import os
 import runpy
+import select
 import signal
+import socket
+import struct
 import subprocess
 import sys
 import tempfile
@@ -21,10 +27,12 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn
 
 from paths import PROGRAMS_DIR, ROOT, SUPPORT
+from shared_session import locked_path
 
 from outlast.launch.fork_safety import is_gpu_driver_initialized
 from outlast.utils.user_program import note_start
@@ -53,7 +61,128 @@ PRELOAD = (
 _NOT_FORKED = {"outlast.tools.alerts.process"}
 """Modules that don't import torch and get a real interpreter. A fork would inherit more than the pipe to its parent."""
 
-multiprocessing.get_context("forkserver").set_forkserver_preload([*PRELOAD])
+OUTLAST = ("-P", "-m", "outlast.cli")
+"""The interpreter's arguments for the `outlast` command."""
+REPLY = struct.Struct("i")
+"""A server's message: a pid or an exit code."""
+_START_TIMEOUT_S = 400.0
+_initial_env: dict[str, str] = {}
+
+
+def remember_environment() -> None:
+    """Start all servers with the present environment, so that no test's variables reach another test's imports."""
+    _initial_env.update({name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")})
+
+
+@dataclass(frozen=True)
+class ForkServer:
+    """A process that imports modules once, and forks a child for each job.
+
+    It starts with its first job. Equal instances are one process, which all of xdist's workers share.
+
+    Attributes:
+        preload: The modules to import besides `PRELOAD`. Missing ones are skipped.
+        env: Additional variables for the server and its jobs. Those that a library reads on import belong here.
+        python: The interpreter.
+    """
+
+    preload: Sequence[str] = ()
+    env: Mapping[str, str] = field(default_factory=dict)
+    python: str = sys.executable
+
+    def run(self, directory: Path, words: Sequence[str | Path | int], **env: str) -> tuple[int, str]:
+        """Run `python WORDS…` in a directory, with additional variables. Return the exit code and output."""
+        directory.mkdir(exist_ok=True)
+        out = directory / f"out{len([*directory.glob('out*.txt')])}.txt"
+        job = Forked([*map(str, words)], out, None, {**os.environ, **self.env, **env}, directory, server=self)
+        try:
+            code = job.wait(400.0)
+        except subprocess.TimeoutExpired:
+            job.kill()
+            code = job.wait(10.0)
+        return code, out.read_text()
+
+    def record(self, directory: Path, words: Sequence[str | Path | int], **env: str) -> int:
+        """Call `run`, and return the exit code. The directory keeps it in `code`, and the output in `out.txt`."""
+        code, output = self.run(directory, words, **env)
+        (directory / "out.txt").write_text(output)
+        (directory / "code").write_text(str(code))
+        return code
+
+    def connect(self) -> socket.socket:
+        """Return a new connection to the server, which is started unless it is running."""
+        client = socket.socket(socket.AF_UNIX)
+        with locked_path("server", (self, sorted(_initial_env.items()))) as address:
+            if client.connect_ex(str(address)):
+                self._start(address)
+                client.connect(str(address))
+        return client
+
+    def _start(self, address: Path) -> None:
+        address.unlink(missing_ok=True)
+        with socket.create_server(str(address), family=socket.AF_UNIX) as listener:
+            with address.with_suffix(".log").open("w") as log:
+                subprocess.Popen(
+                    [self.python, SUPPORT / "fork_server.py", str(listener.fileno()), *self.preload, *PRELOAD],
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
+                    cwd=ROOT,
+                    env={**(_initial_env or os.environ), **self.env},
+                    pass_fds=[listener.fileno()],
+                )
+
+
+TORCH = ForkServer()
+FRAMEWORKS = ForkServer(
+    (
+        "outlast.hf",
+        "transformers.models.gpt2.modeling_gpt2",
+        "transformers.models.llama.modeling_llama",
+        "trl.trainer.sft_trainer",
+        "outlast.lightning",
+        "lightning",
+    ),
+    {"OMP_NUM_THREADS": "1"},
+)
+
+
+class _ServersChild:
+    """A child of a `ForkServer`, with the part of the `multiprocessing.Process` interface that `Forked` uses."""
+
+    def __init__(self, server: ForkServer, args: Sequence[object]) -> None:
+        with server.connect() as client:
+            self._log = Path(client.getpeername()).with_suffix(".log")
+            client.sendall(json.dumps(args, default=str).encode() + b"\n")
+            self._connection = client.detach()  # so that the child outlives this object
+        self._code: int | None = None
+        self.pid = self._receive(_START_TIMEOUT_S)
+
+    @property
+    def exitcode(self) -> int | None:
+        self.join(0.0)
+        return self._code
+
+    def join(self, timeout_s: float | None) -> None:
+        if self._code is None:
+            self._code = self._receive(timeout_s)
+            if self._code is not None:
+                os.close(self._connection)
+
+    def kill(self) -> None:
+        if self.pid and self.exitcode is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, signal.SIGKILL)
+
+    def _receive(self, timeout_s: float | None) -> int | None:
+        poll = select.poll()
+        poll.register(self._connection, select.POLLIN)
+        if not poll.poll(None if timeout_s is None else max(0.0, 1000 * timeout_s)):
+            return None
+        try:
+            return REPLY.unpack(os.read(self._connection, REPLY.size))[0]
+        except (ConnectionError, struct.error):
+            raise AssertionError(f"the fork server has exited:\n{self._log.read_text()}") from None
 
 
 class Forked:
@@ -67,6 +196,7 @@ class Forked:
         cwd: The working directory.
         machine: The network namespace to run in.
         start_method: "fork" if the caller is itself a server that has imported what the process needs.
+        server: Otherwise, the server that forks the process.
     """
 
     def __init__(
@@ -78,13 +208,17 @@ class Forked:
         cwd: Path = ROOT,
         machine: str = "",
         start_method: str = "forkserver",
+        server: ForkServer = TORCH,
     ) -> None:
         for file in (out, err or out):
             file.open("ab").close()
-        args = ([*words], out, err or out, dict(env), cwd, machine)
-        self._process = multiprocessing.get_context(start_method).Process(target=_child_main, args=args)
-        self._process.start()
-        assert self._process.pid
+        args = ([*words], out.absolute(), (err or out).absolute(), dict(env), Path(cwd).absolute(), machine)
+        if start_method == "fork":
+            self._process = multiprocessing.get_context("fork").Process(target=run_child, args=args)
+            self._process.start()
+        else:
+            self._process = _ServersChild(server, args)
+        assert self._process.pid, "the fork server doesn't answer"
         self.pid: int = self._process.pid
 
     def poll(self) -> int | None:
@@ -104,22 +238,31 @@ class Forked:
         self._process.kill()
 
 
-def outlast(*args: str | Path, cwd: Path = ROOT, **env: str) -> subprocess.CompletedProcess[str]:
+def outlast(
+    *args: str | Path, cwd: Path = ROOT, server: ForkServer = TORCH, **env: str
+) -> subprocess.CompletedProcess[str]:
     """Run `outlast ARGS…` to completion.
 
     Args:
         args: The command's arguments.
         cwd: The working directory.
+        server: The server that forks the process.
         env: Additional environment variables.
     """
     with tempfile.TemporaryDirectory() as directory:
         out, err = Path(directory) / "out", Path(directory) / "err"
-        words = ["-P", "-m", "outlast.cli", *map(str, args)]
-        code = Forked(words, out, err, os.environ | env, cwd).wait(300.0)
+        words = [*OUTLAST, *map(str, args)]
+        code = Forked(words, out, err, {**os.environ, **server.env, **env}, cwd, server=server).wait(300.0)
         return subprocess.CompletedProcess(words, code, out.read_text(), err.read_text())
 
 
-def _child_main(words: list[str], out: Path, err: Path, env: dict[str, str], cwd: Path, machine: str) -> NoReturn:
+def start_function(function: Callable[..., object], *args: object) -> Forked:
+    """Start a process that calls a function of a test module. The arguments must be literals."""
+    code = f"from {function.__module__} import {function.__name__} as function; function(*{args!r})"
+    return Forked(["-c", code], Path(os.devnull), Path(f"/proc/{os.getpid()}/fd/2"), os.environ)
+
+
+def run_child(words: list[str], out: Path, err: Path, env: dict[str, str], cwd: Path, machine: str) -> NoReturn:
     """Set up the forked process, and run its command line."""
     from outlast.utils.parent_death import die_with_parent
 
@@ -197,7 +340,7 @@ _parent_streams: list[Any] = []
 def _run_as_interpreter(words: list[str], env: Mapping[str, str]) -> NoReturn:
     """Behave like a new interpreter with this command line, then exit."""
     gc.freeze()
-    multiprocessing.set_start_method(None, force=True)  # a fork server's child would default to "forkserver"
+    multiprocessing.set_start_method(None, force=True)  # the parent may have chosen one
     for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
         if callable(signal.getsignal(number)):
             signal.signal(number, signal.SIG_DFL)
@@ -245,9 +388,10 @@ def _stack(context: int = 1) -> list[inspect.FrameInfo]:
 
 
 def _run(words: list[str]) -> None:
-    at = next(i for i, word in enumerate(words) if word == "-m" or not word.startswith("-"))
-    flags, (target, *args) = words[:at], words[at + (words[at] == "-m") :]
-    paths = [str(Path.cwd()) if words[at] == "-m" else str(Path(target).resolve().parent)] * ("-P" not in flags)
+    at = next(i for i, word in enumerate(words) if word in ("-m", "-c") or not word.startswith("-"))
+    is_file = not words[at].startswith("-")
+    flags, (target, *args) = words[:at], words[at + (not is_file) :]
+    paths = [str(Path(target).resolve().parent if is_file else Path.cwd())] * ("-P" not in flags)
     paths += filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     sys.path[:] = [*paths, *(p for p in sys.path if p not in ("", str(PROGRAMS_DIR), str(SUPPORT), str(ROOT)))]
     sys.argv = [target, *args]
@@ -255,6 +399,8 @@ def _run(words: list[str]) -> None:
     if words[at] == "-m":
         sys.modules.pop(target, None)  # it runs as __main__
         runpy.run_module(target, run_name="__main__", alter_sys=True)
+    elif words[at] == "-c":
+        exec(target, {"__name__": "__main__"})
     else:
         runpy.run_path(target, run_name="__main__")
 

@@ -3,16 +3,13 @@
 Each run has a directory, `CASE/alone` or `CASE/groups`, with its output in `out.txt` and its exit code in `code`.
 """
 
-import os
-import shutil
-import sys
+from functools import partial
 from pathlib import Path
 
-from cases import in_release
-from filelock import FileLock
-from job_server import JobServer
+from forked import FRAMEWORKS
 from manual import code_block
 from paths import PROGRAMS_DIR, ROOT
+from shared_session import shared_directory
 
 from outlast.errors import EXIT_REFUSED
 
@@ -36,48 +33,20 @@ loader = torch.utils.data.DataLoader(rows, 4, shuffle=True)
 
 
 class TrainerJobs:
-    """Runs each case when a test first asks for it, in forks of a server that has imported transformers.
-
-    Args:
-        directory: The directory for the results, which other instances may share, even in other processes.
-    """
-
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        self._server: JobServer | None = None
+    """Runs each case when a test first asks for it, in forks of a server that has imported transformers."""
 
     def run_case(self, case: str) -> Path:
-        """Run a case unless it has run already, and return its directory.
+        """Run a case unless any worker has run it, and return its directory.
 
         Args:
             case: The arguments of `hf_trainer.py`, joined by hyphens. With the word `ranks` each group has two ranks,
                 and with `groups` the run in one process is skipped.
         """
-        directory = self._directory / case
-        with FileLock(self._directory / f"{case}.lock"):
-            if not (directory / "complete").exists():
-                shutil.rmtree(directory, ignore_errors=True)
-                directory.mkdir()
-                self._run_case(case, directory)
-                (directory / "complete").touch()
-        return directory
+        return shared_directory("hf-trainer", case, partial(self._run_case, case))
 
     def run(self, directory: Path, *words: str | Path) -> int:
         """Run `python WORDS…` in a directory, and return the exit code."""
-        if self._server is None:
-            preload = ["outlast.hf", "transformers.models.gpt2.modeling_gpt2"]
-            preload += in_release("peft", "trl.trainer.sft_trainer", "wandb.sdk.launch.inputs.internal")
-            self._server = JobServer(sys.executable, os.environ, preload)
-        directory.mkdir(exist_ok=True)
-        code, output = self._server.run(directory, words)
-        (directory / "out.txt").write_text(output)
-        (directory / "code").write_text(str(code))
-        return code
-
-    def close(self) -> None:
-        """Stop the server."""
-        if self._server is not None:
-            self._server.close()
+        return FRAMEWORKS.record(directory, words)
 
     def _run_case(self, case: str, directory: Path) -> None:
         script, args, chaos = SCRIPT, case.split("-"), "kill g1 at step 6; kill g0 at step 15"

@@ -23,8 +23,9 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import pytest
-from forked import Forked
+from forked import TORCH, Forked, ForkServer
 from paths import PROGRAMS_DIR
+from shared_session import shared_directory
 
 from outlast.audit import Audit, audit, compare
 from outlast.config.script_settings import IGNORED_SETTINGS
@@ -52,7 +53,7 @@ Event = dict[str, Any]
 
 @functools.cache
 def scratch() -> Path:
-    """Return a temporary directory that is removed at the end of the session."""
+    """Return a temporary directory of this worker, which is removed at the end of the session."""
     directory = Path(tempfile.mkdtemp(prefix="outlast-faults-"))
     atexit.register(shutil.rmtree, directory, ignore_errors=True)
     return directory
@@ -61,9 +62,12 @@ def scratch() -> Path:
 @functools.cache
 def corpus() -> Path:
     """Return a corpus of a few thousand bytes."""
-    (scratch() / "text.txt").write_text(" ".join(f"{i * i % 97} squared {i % 13}" for i in range(500)))
-    prepare([scratch() / "text.txt"], scratch() / "corpus")
-    return scratch() / "corpus"
+
+    def write(directory: Path) -> None:
+        (directory / "text.txt").write_text(" ".join(f"{i * i % 97} squared {i % 13}" for i in range(500)))
+        prepare([directory / "text.txt"], directory / "corpus")
+
+    return shared_directory("corpus", None, write) / "corpus"
 
 
 def settings(**overrides: Any) -> list[str]:
@@ -125,31 +129,40 @@ def _flags(values: dict[str, Any]) -> list[str]:
 @functools.cache
 def reference(ranks: int = 1, **trajectory: Any) -> Audit:
     """Return the audit of an uninterrupted run of the built-in trainer, by one process or a group of `ranks` ranks."""
-    run_dir = Path(tempfile.mkdtemp(prefix="plain-", dir=scratch()))
-    plain = Train(run_dir, ranks, **trajectory)
-    code = plain.end()
-    assert code == 0, plain.output()
-    return _finished_audit(run_dir)
+
+    def train(directory: Path) -> None:
+        plain = Train(directory / "run", ranks, **trajectory)
+        assert plain.end() == 0, plain.output()
+
+    return _shared_audit(("plain", ranks), trajectory, train)
 
 
 @functools.cache
 def float_reference(groups: int, ranks: int = 1, **trajectory: Any) -> Audit:
     """Return the audit of an uninterrupted run with float accumulation, which has a term for each of its groups."""
-    run_dir = Path(tempfile.mkdtemp(prefix="float-", dir=scratch()))
-    TrainerLaunch(run_dir, groups, ranks=ranks, training__accumulation="float", **trajectory).end_in_order()
-    return _finished_audit(run_dir)
+
+    def train(directory: Path) -> None:
+        TrainerLaunch(
+            directory / "run", groups, ranks=ranks, training__accumulation="float", **trajectory
+        ).end_in_order()
+
+    return _shared_audit(("float", groups, ranks), trajectory, train)
 
 
 @functools.cache
 def script_reference(data_parallel: int, ranks: int = 1, **trajectory: Any) -> Audit:
     """Return the audit of an uninterrupted run of `SCRIPT` on one group. The arguments are those of `Launch`."""
-    run_dir = Path(tempfile.mkdtemp(prefix="script-", dir=scratch()))
-    Launch(run_dir, 1, ranks=ranks, data_parallel=data_parallel, **trajectory).end_in_order()
-    return _finished_audit(run_dir)
+
+    def train(directory: Path) -> None:
+        Launch(directory / "run", 1, ranks=ranks, data_parallel=data_parallel, **trajectory).end_in_order()
+
+    return _shared_audit(("script", data_parallel, ranks), trajectory, train)
 
 
-def _finished_audit(run_dir: Path) -> Audit:
-    report = audit(read_events(run_dir))
+def _shared_audit(layout: object, trajectory: dict[str, Any], train: Callable[[Path], None]) -> Audit:
+    """Return the audit of a reference run, which the first worker that needs it trains."""
+    directory = shared_directory("reference", (layout, sorted(trajectory.items())), train)
+    report = audit(read_events(directory / "run"))
     assert report.finished and not report.broken
     return report
 
@@ -294,6 +307,7 @@ class Shell(Process):
         env: Additional environment variables.
         machine: The network namespace to run in.
         anew: Whether to start a real interpreter instead of forking.
+        server: The server that forks the interpreter otherwise.
     """
 
     def __init__(
@@ -304,6 +318,7 @@ class Shell(Process):
         env: dict[str, str] | None = None,
         machine: str = "",
         anew: bool = False,
+        server: ForkServer = TORCH,
     ) -> None:
         self.out, parent_pid = out, os.getpid()
         assignments, command = _ASSIGNMENTS.match(line).groups()  # pyright: ignore
@@ -328,7 +343,7 @@ class Shell(Process):
             (pid, *args), variables = (part.split("\0")[:-1] for part in invocation.read_text().split("\n\0", 1))
             assert int(pid) == self.popen.pid, "the shell didn't exec the command, so signals wouldn't reach it"
             env = dict(v.split("=", 1) for v in variables) | {"PATH": path}
-            self.popen = Forked(args, out, None, env, cwd, machine)
+            self.popen = Forked(args, out, None, env, cwd, machine, server=server)
 
 
 _ASSIGNMENTS = re.compile(r"((?:[A-Z_]+=\S+ )*)(.*)", re.DOTALL)

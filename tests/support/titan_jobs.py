@@ -10,8 +10,9 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from job_server import JobServer
+from forked import ForkServer
 from paths import PROGRAMS_DIR, ROOT, SUPPORT
+from shared_session import shared_directory
 from simgpu.device import DEVICE
 from simgpu.monitor import SITE
 
@@ -36,7 +37,7 @@ def is_installed(version: str) -> bool:
 
 
 def interpreter(version: str) -> tuple[str, dict[str, str]]:
-    """Return the Python executable and the environment for torchtitan "0.3", "0.4" or "0.3-new-torch".
+    """Return the Python executable and the additional variables for torchtitan "0.3", "0.4" or "0.3-new-torch".
 
     The last is 0.3 in the environment of 0.4, where its pipeline and its default `spmd_backend` work.
     """
@@ -46,7 +47,7 @@ def interpreter(version: str) -> tuple[str, dict[str, str]]:
     env |= {"TORCHDYNAMO_DISABLE": "1", "HF_HUB_OFFLINE": "1"}
     if DEVICE == "cuda":  # importing torchtitan must not initialize the driver, or the server's forks have no GPU
         env |= {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
-    return sys.executable if version == "0.3" else str(VENV_04 / "bin/python"), os.environ | env
+    return sys.executable if version == "0.3" else str(VENV_04 / "bin/python"), env
 
 
 def write_assets(directory: Path, documents: int = 400, seed: int = 0) -> None:
@@ -59,16 +60,16 @@ def write_assets(directory: Path, documents: int = 400, seed: int = 0) -> None:
     (directory / "tests/assets/c4_test/README.md").write_text(card)
 
 
-class TitanServer(JobServer):
-    """A process that has imported one version of torchtitan, and runs jobs one after the other."""
+class TitanServer:
+    """Runs jobs in forks of a process that has imported one version of torchtitan."""
 
-    def __init__(self, version: str, cache: Path, **more_env: str) -> None:
+    def __init__(self, version: str, **more_env: str) -> None:
         python, env = interpreter(version)
-        super().__init__(python, env | {"HF_HOME": str(cache)} | more_env, PRELOAD)
-        self.version, self.cache = version, cache
+        self.version, self.cache = version, shared_directory("titan-cache", version, lambda _: None)
+        self._server = ForkServer(PRELOAD, env | {"HF_HOME": str(self.cache)} | more_env, python)
 
     def run(self, directory: Path, words: Sequence[str | Path | int], **env: str) -> tuple[int, str]:
         """Run `python WORDS…` in a directory, which gets the assets if it has none. Return the exit code and output."""
         if not (directory / "tests/assets").exists():
             write_assets(directory)
-        return super().run(directory, words, **env)
+        return self._server.run(directory, words, **env)

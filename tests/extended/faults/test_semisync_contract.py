@@ -13,7 +13,7 @@ import pytest
 import semisync_programs as programs
 import torch
 from cases import by_check
-from forked import outlast
+from forked import FRAMEWORKS, TORCH, outlast
 from plain_sparseloco import compress
 from runs import settings
 from safetensors.torch import load_file
@@ -52,7 +52,8 @@ def launch(directory: Path, front_end: str, method: str, fault: str, *more: str,
         words = [*settings(job__trainer="semisync_programs:BigramTrainer", **batch), *flags]
     else:
         words = [programs.__file__, *flags, "--", front_end]
-    done = outlast("launch", *words, cwd=directory, FAULT=fault, **env)
+    server = FRAMEWORKS if front_end in ("transformers", "lightning") else TORCH
+    done = outlast("launch", *words, cwd=directory, server=server, FAULT=fault, **env)
     assert done.returncode == code, done.stdout + done.stderr
     return done.stdout + done.stderr
 

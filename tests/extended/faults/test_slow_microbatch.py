@@ -1,6 +1,5 @@
 """A slow microbatch isn't mistaken for a hang, and a run gets past it however long it takes."""
 
-import multiprocessing
 import os
 import re
 import signal
@@ -11,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 from cases import in_full
+from forked import start_function
 from hypothesis import given
 from hypothesis import strategies as st
 from runs import Launch, Process, TrainerLaunch, eventually, reference, same_bits, settings
@@ -228,10 +228,11 @@ def test_a_group_that_hangs_in_its_first_microbatch_is_named_with_a_remedy_that_
     eventually(lambda: re.search("groups 2(/2| of)", launch.output()[len(before) :]), "both groups train")
 
 
-def waits_for_a_slow_rank(rank: int, port: int, barrier: Any) -> None:
+def waits_for_a_slow_rank(rank: int, port: int, directory: str) -> None:
     rendezvous = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
     os.environ |= {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": "2", **rendezvous}
-    barrier.wait()
+    Path(directory, str(rank)).touch()
+    eventually(Path(directory, str(1 - rank)).exists, "the other rank has started")
     ranks = Ranks(RankEnv.from_env(), wait_s=4.0)
     ranks.extend_timeout(100.0)
     time.sleep(5.0 * rank)
@@ -244,13 +245,7 @@ def waits_for_a_slow_rank(rank: int, port: int, barrier: Any) -> None:
     ranks.close()
 
 
-def test_ranks_wait_for_each_other_beyond_their_initial_timeout() -> None:
+def test_ranks_wait_for_each_other_beyond_their_initial_timeout(tmp_path: Path) -> None:
     port = free_port()
-    context = multiprocessing.get_context("forkserver")
-    barrier = context.Barrier(2)
-    ranks = [context.Process(target=waits_for_a_slow_rank, args=(r, port, barrier), daemon=True) for r in range(2)]
-    for rank in ranks:
-        rank.start()
-    for rank in ranks:
-        rank.join(120)
-    assert [rank.exitcode for rank in ranks] == [0, 0]
+    ranks = [start_function(waits_for_a_slow_rank, rank, port, str(tmp_path)) for rank in range(2)]
+    assert [rank.wait(120) for rank in ranks] == [0, 0]

@@ -11,6 +11,7 @@ import safetensors.torch
 import torch
 import transformers
 from cases import by_check, in_full
+from forked import FRAMEWORKS
 from forked import outlast as command
 from hf_programs import (
     PROGRAMS,
@@ -116,7 +117,20 @@ def test_the_batch_multiplier_multiplies_the_accumulation_of_each_call(
 def test_a_healed_group_is_bitwise_identical(name: str, tmp_path: Path) -> None:
     alone, _ = trained(name, tmp_path / "alone")
     script, chaos = (PROGRAMS_DIR / "hf_program_on_groups.py"), "kill g0 at step 2"
-    done = command("launch", script, "--groups", "2", "--run-dir", "run", "--chaos", chaos, "--", name, cwd=tmp_path)
+    done = command(
+        "launch",
+        script,
+        "--groups",
+        "2",
+        "--run-dir",
+        "run",
+        "--chaos",
+        chaos,
+        "--",
+        name,
+        cwd=tmp_path,
+        server=FRAMEWORKS,
+    )
     assert done.returncode == EXIT_OK, done.stdout + done.stderr
     weights, history = torch.load(tmp_path / "result.pt")
     torch.testing.assert_close(weights, alone.model.state_dict(), rtol=0, atol=0)

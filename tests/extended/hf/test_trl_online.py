@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import vllm_server
 from cases import in_full
+from forked import FRAMEWORKS
 from forked import outlast as command
 from hf_programs import terminate
 from paths import PROGRAMS_DIR
@@ -197,7 +198,7 @@ def launch(directory: Path, name: str, model: Path | str, *options: str, steps: 
         model,
         str(steps),
     )
-    done = command("launch", *words, cwd=directory, **env)
+    done = command("launch", *words, cwd=directory, server=FRAMEWORKS, **env)
     (directory / "out.txt").write_text(output := done.stdout + done.stderr)
     assert done.returncode == EXIT_OK and "Traceback" not in output, output
     return directory / "run"

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 from cases import by_check, in_full
-from forked import outlast
+from forked import FRAMEWORKS, TORCH, outlast
 
 from outlast.errors import EXIT_OK, EXIT_STOPPED
 
@@ -128,9 +128,10 @@ def launch_and_kill_leader(directory: Path, script: str, *options: str) -> str:
     (directory / "train.py").write_text(PRELUDE + script)
     (directory / "preempt").touch()
     env = {"WANDB_MODE": "offline", "WANDB_CACHE_DIR": str(directory / "cache")}
-    env["OUTLAST_PRELOAD"] = "wandb" + ",transformers.trainer" * ("Trainer" in script)
+    env["OUTLAST_PRELOAD"] = "wandb"
+    server = FRAMEWORKS if "Trainer" in script else TORCH
     options += ("--run-dir=run", "--page=off", "--groups=2", "--fault_tolerance.min_replica_size=2")
-    done = outlast("launch", "train.py", *options, cwd=directory, **env)
+    done = outlast("launch", "train.py", *options, cwd=directory, server=server, **env)
     output = done.stdout + done.stderr
     assert done.returncode == 0 and output.count("; restarting") == 1, output
     return output

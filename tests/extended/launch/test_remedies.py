@@ -4,7 +4,7 @@ import shlex
 
 import pytest
 from cases import in_full
-from forked import outlast
+from forked import FRAMEWORKS, outlast
 
 from outlast.errors import EXIT_OK, EXIT_REFUSED
 
@@ -37,7 +37,7 @@ with outlast.run("run", model, optimizer, steps=4, microbatches=2) as run:
 
 def launch(directory, source, *options):
     (directory / "train.py").write_text(source)
-    done = outlast("launch", "train.py", "--run-dir=run", *options, cwd=directory)
+    done = outlast("launch", "train.py", "--run-dir=run", *options, cwd=directory, server=FRAMEWORKS)
     return done.returncode, done.stdout + done.stderr
 
 

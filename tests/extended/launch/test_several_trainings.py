@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from forked import outlast
+from forked import FRAMEWORKS, TORCH, outlast
 
 from outlast.audit import audit
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
@@ -102,7 +102,10 @@ def launch(directory: Path, script: str, *args: str, code: int = EXIT_OK) -> str
     directory.mkdir(exist_ok=True)
     (directory / "train.py").write_text(script)
     run_dir = ["--run-dir=run"] * ("--with-others" not in args)
-    done = outlast("launch", "train.py", *run_dir, "--page=off", *args, cwd=directory, OUTLAST_TOKEN="x" * 32)
+    server = FRAMEWORKS if "Trainer" in script else TORCH
+    done = outlast(
+        "launch", "train.py", *run_dir, "--page=off", *args, cwd=directory, server=server, OUTLAST_TOKEN="x" * 32
+    )
     print(output := done.stdout + done.stderr)
     assert done.returncode == code
     return output
@@ -158,10 +161,7 @@ def test_host_of_a_pool_rejects_a_second_training(tmp_path: Path) -> None:
     assert "a second training begins" in output and (tmp_path / "host/writes").read_text() == "0\n"
 
 
-def test_group_that_restarts_after_the_end_keeps_the_last_trainings_files(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("OUTLAST_PRELOAD", "lightning")
+def test_group_that_restarts_after_the_end_keeps_the_last_trainings_files(tmp_path: Path) -> None:
     late = """
 while Path("struck").exists() and not Path("run/trainings/2/after_training/done.json").exists():
     time.sleep(0.05)
@@ -171,11 +171,8 @@ L.seed_everything"""
     assert len(torch.load(tmp_path / "final.pt")) == 4
 
 
-@pytest.mark.parametrize("name", ["lightning", "transformers.trainer"])
-def test_unmodified_script_trains_twice_through_a_kill(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
-) -> None:
-    monkeypatch.setenv("OUTLAST_PRELOAD", name)
+@pytest.mark.parametrize("name", ["lightning", "transformers"])
+def test_unmodified_script_trains_twice_through_a_kill(tmp_path: Path, name: str) -> None:
     script, calm, struck = LIGHTNING if name == "lightning" else TRANSFORMERS, tmp_path / "calm", tmp_path / "struck"
     assert "1 restart;" in launch(struck, script, *TOGETHER)
     assert (struck / "writes").read_text() == "saved\n"

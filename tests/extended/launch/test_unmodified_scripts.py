@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 from cases import by_check, in_full
-from forked import outlast
+from forked import FRAMEWORKS, outlast
 
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from tests.system.launch.test_unmodified_scripts import PRELUDE, STEP, launch, resume
@@ -97,7 +97,8 @@ def final_weights(directory: Path) -> torch.Tensor:
 def run_plainly(directory: Path, script: str, seed: int) -> torch.Tensor:
     directory.mkdir()
     (directory / "train.py").write_text(f"import torch; torch.manual_seed({seed}){PRELUDE}{script}")
-    subprocess.run([sys.executable, "train.py"], cwd=directory, check=True, timeout=600)
+    code, output = FRAMEWORKS.run(directory, ["train.py"])
+    assert code == EXIT_OK, output
     return final_weights(directory)
 
 

@@ -1,6 +1,6 @@
 """Per-class tables that `training_step` fills count the batches of all groups."""
 
-from forked import outlast
+from forked import FRAMEWORKS, outlast
 
 SCRIPT = """
 import lightning as L, numpy as np, torch
@@ -24,5 +24,7 @@ print("tables:", module.by_class[1], module.confusion.sum())
 
 def test_long_lists_and_large_arrays_see_every_batch(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
-    done = outlast("launch", "train.py", "--groups=2", "--fault_tolerance.min_replica_size=2", cwd=tmp_path)
+    done = outlast(
+        "launch", "train.py", "--groups=2", "--fault_tolerance.min_replica_size=2", cwd=tmp_path, server=FRAMEWORKS
+    )
     assert f"tables: {[*range(20)]} 20.0" in done.stdout, done.stdout + done.stderr

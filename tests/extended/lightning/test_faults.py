@@ -1,14 +1,13 @@
 """`outlast.lightning.survive`: a Lightning Trainer produces the same weights and logs whichever group is killed."""
 
 import csv
-import json
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
-from paths import PROGRAMS_DIR, SUPPORT
+from forked import FRAMEWORKS, OUTLAST
+from paths import PROGRAMS_DIR
+from shared_session import shared_directory
 
 from outlast.errors import EXIT_OK, EXIT_REFUSED
 from outlast.state.storage import checkpoint_files
@@ -21,29 +20,18 @@ REJECTED = {
 """The expected part of the error message for each case."""
 
 
-@pytest.fixture(scope="module")
-def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Run all cases, and return their parent directory."""
-    directory = tmp_path_factory.mktemp("lightning")
-    launch = ["launch", SCRIPT, "--groups=2", "--run-dir=run", "--fault_tolerance.detection=0.2"]
-    fault_env = {"MOMENTS": MOMENTS, "PACE": "0.03", "STRUCK": "."}
-    jobs = {
-        "modules": ["outlast.lightning", "lightning", "torchmetrics.classification"],
-        "runs": {
-            "alone": {"words": [SCRIPT]},
-            "short": {"words": [SCRIPT, "short"]},
-            "groups": {"words": launch, "env": fault_env},
-            **{case: {"words": [SCRIPT, case]} for case in REJECTED},
-        },
-    }
-    done = subprocess.run(
-        [sys.executable, SUPPORT / "preloaded.py", directory, json.dumps(jobs)],
-        capture_output=True,
-        text=True,
-        timeout=500,
-    )
-    assert done.returncode == 0, done.stderr
-    return directory
+def run_cases(directory: Path) -> None:
+    launch = [*OUTLAST, "launch", SCRIPT, "--groups=2", "--run-dir=run", "--fault_tolerance.detection=0.2"]
+    FRAMEWORKS.record(directory / "groups", launch, MOMENTS=MOMENTS, PACE="0.03", STRUCK=".")
+    FRAMEWORKS.record(directory / "alone", [SCRIPT])
+    for case in ("short", *REJECTED):
+        FRAMEWORKS.record(directory / case, [SCRIPT, case])
+
+
+@pytest.fixture
+def runs() -> Path:
+    """Run all cases unless any worker has, and return their parent directory."""
+    return shared_directory("lightning-faults", None, run_cases)
 
 
 def output_of(run: Path, code: int = EXIT_OK) -> str:

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import torch
-from forked import outlast
+from forked import FRAMEWORKS, outlast
 
 from outlast.errors import EXIT_OK, EXIT_REFUSED
 
@@ -44,7 +44,16 @@ def launch(directory: Path, *args: str, groups: int = 2, code: int = EXIT_OK) ->
     """Train the script, and return the output."""
     (directory / "train.py").write_text(SCRIPT)
     options = [f"--groups={groups}", "--fault_tolerance.semi_sync_method=diloco", "--fault_tolerance.sync_steps=4"]
-    done = outlast("launch", directory / "train.py", "--run-dir", directory / "run", *options, *args, cwd=directory)
+    done = outlast(
+        "launch",
+        directory / "train.py",
+        "--run-dir",
+        directory / "run",
+        *options,
+        *args,
+        cwd=directory,
+        server=FRAMEWORKS,
+    )
     assert done.returncode == code, done.stdout + done.stderr
     return done.stdout + done.stderr
 

@@ -1,9 +1,8 @@
 """`training_step` may write to weights, with the result that Lightning has alone."""
 
-import sys
-
 import pytest
 import torch
+from forked import FRAMEWORKS
 from lightning_teacher import Pair, main
 from paths import PROGRAMS_DIR
 from runs import Shell
@@ -36,9 +35,11 @@ def test_a_write_through_an_alias_is_rejected(tmp_path, monkeypatch, capsys):
 def test_a_kill_changes_no_bit(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("NORMALIZES", "1")
-    launch = f"{sys.executable} -m outlast.cli launch {PROGRAMS_DIR / 'lightning_teacher.py'} --page=off --run-dir=run"
+    launch = f"outlast launch {PROGRAMS_DIR / 'lightning_teacher.py'} --page=off --run-dir=run"
     flags = "--data-parallel=1 --groups=2 --fault_tolerance.min_replica_size=2"
-    shell = Shell(tmp_path / "output", f"{launch} {flags} -- 2 weights.pt", tmp_path, {"NORMALIZES": "1"})
+    shell = Shell(
+        tmp_path / "output", f"{launch} {flags} -- 2 weights.pt", tmp_path, {"NORMALIZES": "1"}, server=FRAMEWORKS
+    )
     assert shell.end() == 0 and (tmp_path / "killed").exists(), shell.output()
     weights = torch.load(tmp_path / "weights.pt")
     torch.testing.assert_close(weights, main(2))

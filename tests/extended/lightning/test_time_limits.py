@@ -1,19 +1,18 @@
 """Lightning's decisions by time are the same on all groups, and its time survives a restart."""
 
 import json
-import subprocess
-import sys
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from forked import FRAMEWORKS, OUTLAST
 from lightning.pytorch.callbacks import Timer
 from lightning_programs import PROGRAMS, Interrupts, fit
 from lightning_timed import FakeTime, fake_time, fit_timed
 from parity.healing import InProcessHeal
-from paths import PROGRAMS_DIR, SUPPORT
+from paths import PROGRAMS_DIR
 
 from outlast.errors import EXIT_STOPPED
 
@@ -64,13 +63,10 @@ def test_a_run_without_a_known_length_is_extended(tmp_path: Path, name: str, lim
 
 
 def test_groups_with_different_clocks_and_kills_agree(tmp_path: Path) -> None:
-    words = ["launch", str(PROGRAMS_DIR / "lightning_timed.py"), "--groups=2", "--run-dir=run"]
+    words = [*OUTLAST, "launch", PROGRAMS_DIR / "lightning_timed.py", "--groups=2", "--run-dir=run"]
     words += ["--fault_tolerance.min_replica_size=2"]
-    run = {"words": words, "env": {"MOMENTS": "0:5:reduced 1:10:reduced", "STRUCK": "."}}
-    jobs = {"modules": ["outlast.lightning", "lightning"], "runs": {"groups": run}}
-    subprocess.run([sys.executable, SUPPORT / "preloaded.py", tmp_path, json.dumps(jobs)], check=True, timeout=300)
-    output = (tmp_path / "groups/out.txt").read_text()
-    assert (tmp_path / "groups/code").read_text() == "0" and "Time limit reached" in output, output
+    code, output = FRAMEWORKS.run(tmp_path / "groups", words, MOMENTS="0:5:reduced 1:10:reduced", STRUCK=".")
+    assert code == 0 and "Time limit reached" in output, output
     assert len([*(tmp_path / "groups").glob("*:reduced")]) == 2, "both groups were killed"
     first, second = (json.loads((tmp_path / f"groups/result{group}.json").read_text()) for group in (0, 1))
     assert first == second and len(first["validated at"]) > 3

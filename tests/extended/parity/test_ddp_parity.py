@@ -8,7 +8,7 @@ import pytest
 import torch
 from cases import by_check, in_full
 from ddp_programs import train
-from job_server import JobServer
+from forked import ForkServer
 
 from outlast.audit import audit
 from outlast.errors import EXIT_OK
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 KILL = ("--chaos=kill g0 at step 3", "--fault_tolerance.min_replica_size=2")
 
 
-def launch(server: JobServer, directory: Path, case: str, *flags: str) -> dict[str, Any]:
+def launch(server: ForkServer, directory: Path, case: str, *flags: str) -> dict[str, Any]:
     """Launch a case's unmodified script, check that the run is healthy, and return its outcome."""
     words = ["-m", "outlast.cli", "launch", SCRIPT, "--run-dir=run", "--page=off", *flags, "--", "plain", case]
     code, text = server.run(directory, words)
@@ -39,14 +39,16 @@ def launch(server: JobServer, directory: Path, case: str, *flags: str) -> dict[s
         ["hf-checkpointed"], full=[*CHECKPOINTED, "hf-fp16", "lightning-fp16", "hf-sft-sgd", "hf-step-sgd", "hf-t5-sgd"]
     ),
 )
-def test_two_groups_have_the_bits_of_ddp_through_a_kill(case: str, server: JobServer, ddp: Ddp, tmp_path: Path) -> None:
+def test_two_groups_have_the_bits_of_ddp_through_a_kill(
+    case: str, server: ForkServer, ddp: Ddp, tmp_path: Path
+) -> None:
     assert_equal(launch(server, tmp_path, case, "--data-parallel=2", *KILL), ddp(case))
     assert any(event["kind"] == "heal" for event in read_events(tmp_path / "run"))
 
 
 @pytest.mark.timing  # a retried step adds an exchange
 @pytest.mark.parametrize("case", by_check(["hf-checkpointed"], full=[*CHECKPOINTED, "hf-step-sgd"]))
-def test_the_all_reduce_overlaps_with_the_last_backward_pass(case: str, server: JobServer, tmp_path: Path) -> None:
+def test_the_all_reduce_overlaps_with_the_last_backward_pass(case: str, server: ForkServer, tmp_path: Path) -> None:
     launch(server, tmp_path, case, "--data-parallel=2", KILL[1])
     exchanges = (tmp_path / "exchanges.txt").read_text().split()
     assert len(exchanges) == 6 and exchanges[2:] == ["overlaps"] * 4, exchanges
@@ -54,13 +56,13 @@ def test_the_all_reduce_overlaps_with_the_last_backward_pass(case: str, server: 
 
 @pytest.mark.parametrize("case", by_check(["hf-checkpointed"], full=CHECKPOINTED))
 def test_one_group_has_the_bits_of_the_plain_script_through_a_kill(
-    case: str, server: JobServer, tmp_path: Path
+    case: str, server: ForkServer, tmp_path: Path
 ) -> None:
     assert_equal(launch(server, tmp_path, case, "--data-parallel=1", KILL[0]), train(case, tmp_path / "plain"))
 
 
 @pytest.mark.parametrize("case", ["hf-checkpointed", *in_full(*ON_RANKS)])
-def test_groups_of_two_ranks_equal_ddp_through_a_kill(case: str, server: JobServer, ddp: Ddp, tmp_path: Path) -> None:
+def test_groups_of_two_ranks_equal_ddp_through_a_kill(case: str, server: ForkServer, ddp: Ddp, tmp_path: Path) -> None:
     """FSDP2 adds the ranks' gradients in each backward pass, and Lightning's sequential steps the devices'."""
     found = launch(server, tmp_path, case, "--data-parallel=2", "--ranks-per-group=2", "--groups=2", *KILL)
     assert_equal(found, ddp(case), 1e-5 * ("short" in case))

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import torch
-from job_server import JobServer
+from forked import ForkServer
 from paths import PROGRAMS_DIR
 
 from outlast.errors import EXIT_OK
@@ -18,7 +18,7 @@ def place_of(comment: str) -> str:
     return f"{SCRIPT.name}:{next(number for number, line in enumerate(lines, 1) if line.endswith(comment))}"
 
 
-def launch(server: JobServer, directory: Path, program: str, *flags: str) -> list[str]:
+def launch(server: ForkServer, directory: Path, program: str, *flags: str) -> list[str]:
     """Launch a program with `--data-parallel 2`, and return the lines of its output."""
     directory.mkdir()
     words = ["-m", "outlast.cli", "launch", SCRIPT, "--run-dir=run", "--page=off", "--data-parallel=2", *flags]
@@ -27,7 +27,7 @@ def launch(server: JobServer, directory: Path, program: str, *flags: str) -> lis
     return text.splitlines()
 
 
-def test_a_ported_loop_is_told_of_each_difference_once(server: JobServer, tmp_path: Path) -> None:
+def test_a_ported_loop_is_told_of_each_difference_once(server: ForkServer, tmp_path: Path) -> None:
     lines = launch(server, tmp_path / "groups", "loop")
     rate, count = (line for line in lines if "unlike under DDP" in line)
     assert f"{place_of('scales the rate')} reads get_world_size" in rate
@@ -37,12 +37,12 @@ def test_a_ported_loop_is_told_of_each_difference_once(server: JobServer, tmp_pa
     assert any(line.endswith("size: 2") for line in lines)
 
 
-def test_a_prepared_scheduler_is_named(server: JobServer, tmp_path: Path) -> None:
+def test_a_prepared_scheduler_is_named(server: ForkServer, tmp_path: Path) -> None:
     (warning,) = (line for line in launch(server, tmp_path / "groups", "accelerate") if "unlike under DDP" in line)
     assert "a prepared scheduler" in warning
 
 
-def test_a_trainers_gather_is_named_and_matches_ddp_in_one_group(server: JobServer, tmp_path: Path) -> None:
+def test_a_trainers_gather_is_named_and_matches_ddp_in_one_group(server: ForkServer, tmp_path: Path) -> None:
     (warning,) = (line for line in launch(server, tmp_path / "groups", "trainer") if "warning:" in line)
     assert f"{place_of('counts the tokens')} calls gather" in warning
     advice = warning.partition(": pass ")[2].partition(",")[0].replace(" and ", " ").split()
@@ -56,7 +56,7 @@ def test_a_trainers_gather_is_named_and_matches_ddp_in_one_group(server: JobServ
     torch.testing.assert_close(torch.load(tmp_path / "ranks/weights.pt"), torch.load(tmp_path / "weights.pt"))
 
 
-def test_a_rehearsal_compares_with_the_original_on_real_ranks(server: JobServer, tmp_path: Path) -> None:
+def test_a_rehearsal_compares_with_the_original_on_real_ranks(server: ForkServer, tmp_path: Path) -> None:
     flags = ["--original", SCRIPT, "--data-parallel=2", "--steps=6", "--whole-epochs", "--json"]
     code, text = server.run(tmp_path, ["-m", "outlast.cli", "rehearse", SCRIPT, *flags, "--", "trainer"])
     report = json.loads(text[text.index("{\n") :])

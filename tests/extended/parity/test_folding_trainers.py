@@ -1,43 +1,39 @@
 """Unmodified transformers and Lightning scripts overlap the all-reduce with backward, and survive a kill during it."""
 
-import json
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 from cases import by_check
-from paths import PROGRAMS_DIR, SUPPORT
+from forked import FRAMEWORKS, OUTLAST
+from paths import PROGRAMS_DIR
 
 from outlast.errors import EXIT_OK
 from outlast.state.storage import checkpoint_files
 
-MODULES = {"transformers": ["outlast.hf"], "lightning": ["outlast.lightning", "lightning"]}
+NAMES = ("transformers", "lightning")
 KILL = "1:3:overlap"
 
 
 def launch(*args: str, groups: int = 2, flags: tuple[str, ...] = (), **env: str) -> dict[str, Any]:
-    """Return a job for `preloaded.py`. A survivor waits for its peer, so that a heal needs no timing."""
+    """Return a command and its variables. A survivor waits for its peer, so that a heal needs no timing."""
     sizes = [f"--groups={groups}", f"--fault_tolerance.min_replica_size={groups}"]
     sizes.append("--survive=untracked=folding_probe.freed,untracked=folding_probe._started")
-    words = ["launch", str(PROGRAMS_DIR / "folding_script.py"), "--run-dir=run", *sizes, *flags, "--", *args]
+    words = [*OUTLAST, "launch", str(PROGRAMS_DIR / "folding_script.py"), "--run-dir=run", *sizes, *flags, "--", *args]
     return {"words": words, "env": env}
 
 
-def assert_same_digests(framework: str, jobs: dict[str, Any], directory: Path) -> None:
+def assert_same_digests(jobs: dict[str, Any], directory: Path) -> None:
     """Run some jobs, and assert that all finish with one digest and without a warning."""
-    command = [sys.executable, SUPPORT / "preloaded.py", directory]
-    subprocess.run([*command, json.dumps({"modules": MODULES[framework], "runs": jobs})], check=True, timeout=550)
     digests = {}
-    for name in jobs:
-        output = (directory / name / "out.txt").read_text()
-        assert (directory / name / "code").read_text() == str(EXIT_OK) and "warning" not in output, output
+    for name, job in jobs.items():
+        code, output = FRAMEWORKS.run(directory / name, job["words"], **job["env"])
+        assert code == EXIT_OK and "warning" not in output, output
         digests[name] = (checkpoint_files.done_marker(directory / name / "run") or {})["digest"]
     assert len({*digests.values()}) == 1, digests
 
 
-@pytest.mark.parametrize("framework", by_check(["lightning"], full=MODULES))
+@pytest.mark.parametrize("framework", by_check(["lightning"], full=NAMES))
 def test_a_kill_in_an_overlapped_all_reduce_changes_no_bit(framework: str, tmp_path: Path) -> None:
     jobs = {
         "unfolded": launch(framework, "hooked", groups=1),
@@ -47,14 +43,14 @@ def test_a_kill_in_an_overlapped_all_reduce_changes_no_bit(framework: str, tmp_p
     if framework == "transformers":
         jobs["mixed ranks"] = launch(framework, "hooked", flags=("--ranks-per-group=2",))
         jobs["sharded"] = launch(framework, "sharded", flags=("--ranks-per-group=2",))
-    assert_same_digests(framework, jobs, tmp_path)
+    assert_same_digests(jobs, tmp_path)
     assert {file.name for file in (tmp_path / "killed").glob("*:*")} == {KILL}
     assert len([*(tmp_path / "killed").glob("overlapped.*")]) == 2
     assert "sharded" not in jobs or len([*(tmp_path / "sharded").glob("started.*")]) == 2
 
 
-@pytest.mark.parametrize("framework", by_check(["transformers"], full=MODULES))
+@pytest.mark.parametrize("framework", by_check(["transformers"], full=NAMES))
 def test_folding_changes_no_bit_in_semi_synchronous_training(framework: str, tmp_path: Path) -> None:
     flags = ("--fault_tolerance.semi_sync_method=diloco", "--fault_tolerance.sync_steps=2")
     jobs = {name: launch(framework, name, groups=1, flags=flags) for name in ("hooked", "folded")}
-    assert_same_digests(framework, jobs, tmp_path)
+    assert_same_digests(jobs, tmp_path)

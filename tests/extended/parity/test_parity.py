@@ -10,6 +10,7 @@ from cases import by_check
 from parity.checks import check, check_as_large, for_programs, in_mode
 from parity.plants import PLANTS
 from parity.programs import FRONTENDS, Program
+from parity.real_heals import check_with_a_kill
 from paths import ROOT
 
 from tests.system.parity.test_parity import MODES
@@ -47,9 +48,8 @@ def test_many_programs(frontend: str, batch: int, mode: str) -> None:
 @pytest.mark.parametrize("name", by_check(["run"], full=FRONTENDS))
 @pytest.mark.parametrize("mode", by_check(["exact"], full=MODES))
 def test_real_groups_that_are_killed(name: str, mode: str) -> None:
-    command = [sys.executable, "-m", "parity.real_heals", name, str(by_check(2, full=REAL_HEALS[name])), mode]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=1700)
-    assert done.returncode == 0, done.stderr[-8000:]
+    count = by_check(2, full=REAL_HEALS[name])
+    for_programs(in_mode(check_with_a_kill, mode), count, f"real heals {name}", name, shrinks=False)
 
 
 @pytest.mark.parametrize("plant", by_check(["contiguous gradients"], full=PLANTS))

@@ -1,6 +1,7 @@
 """`outlast launch` for `torchtitan.train`, and for a script that builds a torchtitan trainer."""
 
 import json
+import os
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -96,7 +97,7 @@ def test_config_without_a_gpu_is_told_the_workarounds(tmp_path: Path, version: s
         pytest.skip(f"torchtitan {version} is not installed: run scripts/check --full")
     python, env = interpreter(version)  # the server has imported the workarounds
     program = ("-m", "torchtitan.train", "--groups=2", "--", "--module", module, "--config", "llama3_debugmodel")
-    env |= {"CUDA_VISIBLE_DEVICES": ""}
+    env = os.environ | env | {"CUDA_VISIBLE_DEVICES": ""}
     result = subprocess.run(
         [python, *LAUNCH, *program], cwd=tmp_path, env=env, capture_output=True, text=True, timeout=500
     )

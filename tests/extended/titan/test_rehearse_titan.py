@@ -1,5 +1,6 @@
 """`outlast rehearse` on torchtitan."""
 
+import os
 import subprocess
 
 import pytest
@@ -10,6 +11,7 @@ from titan_jobs import interpreter, is_installed
 def test_the_example_is_identical_and_writes_nothing(tmp_path):
     (python, env), config = interpreter("0.3"), ["--module", "outlast.examples.titan.configs", "--config", "llama"]
     words = [python, "-m", "outlast.cli", "rehearse", "-m", "torchtitan.train", "--groups=2", "--steps=6"]
+    env = os.environ | env
     done = subprocess.run([*words, "--", *config], cwd=tmp_path, env=env, capture_output=True, text=True, timeout=900)
     print(done.stdout, done.stderr)
     assert done.returncode == 0 and not [*tmp_path.iterdir()]

@@ -1,12 +1,7 @@
-"""`python -m parity.real_heals FRONTEND COUNT MODE`: programs on two real groups, one of which is killed and heals.
-
-It is a process of its own, so that its fork server can import the framework once for all groups.
-"""
+"""Generated programs on two real groups, one of which is killed and heals."""
 
 import dataclasses
 import json
-import multiprocessing
-import sys
 import tempfile
 import zlib
 from pathlib import Path
@@ -15,7 +10,7 @@ import forked
 
 from outlast.audit import audit
 from outlast.events import read_events
-from parity.checks import check_parity, for_programs, in_mode
+from parity.checks import check_parity
 from parity.frontend_trainer import flags
 from parity.programs import Program
 from parity.traces import FINAL, assert_same
@@ -40,6 +35,7 @@ def check_with_a_kill(program: Program) -> None:
             "--groups=2",
             "--fault_tolerance.min_replica_size=2",  # the survivor waits, so the heal needs no timing
             cwd=folder,
+            server=forked.FRAMEWORKS,  # a program of any front end may use a scheduler of transformers
             PARITY_PROGRAM=program.to_json(),
             PARITY_FOLDER=name,
             PARITY_VICTIM=str(choice % 2),
@@ -54,10 +50,3 @@ def check_with_a_kill(program: Program) -> None:
         verdict = audit(events)
         assert verdict.finished and not verdict.broken, verdict.broken
         assert any(e["kind"] == "heal" for e in events) and any(folder.glob(f"healed-*-{FINAL}.json")), output
-
-
-if __name__ == "__main__":
-    frontend, count, mode = sys.argv[1], int(sys.argv[2]), sys.argv[3]
-    modules = [*forked.PRELOAD, "parity.checks", "parity.frontend_trainer", f"parity.frontend_{frontend}"]
-    multiprocessing.get_context("forkserver").set_forkserver_preload([*modules, "transformers.optimization"])
-    for_programs(in_mode(check_with_a_kill, mode), count, f"real heals {frontend}", frontend, shrinks=False)

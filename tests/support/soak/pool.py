@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
+from forked import ForkServer
 from hosts import Cluster
 from paths import PROGRAMS_DIR
 from runs import Shell, alive, eventually
@@ -25,6 +26,7 @@ from outlast.events import read_events
 from soak.schedule import STEPS, Fault, Point, Schedule, position
 from soak.store_proxy import PORT, StoreProxy, Write
 
+HOST_SERVER = ForkServer(("s3fs", "outlast.api.run", "outlast.audit.report", "outlast.launch.script_rank"))
 COMMAND = f"outlast launch train.py --data-parallel 2 --checkpoint.store {STORE} --with-others"
 """What every host runs. A third host is a spare."""
 ARGUMENTS = f"--steps {STEPS}"
@@ -329,7 +331,9 @@ class Pool:
         }
         line = f"{COMMAND} -- {OTHER_ARGUMENTS if stale == 'other settings' else self._arguments}"
         started_at, anew = time.monotonic(), bool(os.environ.get("SOAK_NO_FORK"))
-        process = Shell(self.directory / f"{name}.out", line, disk, env, self._cluster.names[machine], anew)
+        process = Shell(
+            self.directory / f"{name}.out", line, disk, env, self._cluster.names[machine], anew, HOST_SERVER
+        )
         self.hosts.append(host := Host(name, machine, disk, process, started_at, "stale" * bool(stale)))
         if len(self.hosts) == 1:  # the first start also waits for the test's fork server
             self.started_at = time.monotonic()

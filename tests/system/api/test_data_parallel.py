@@ -1,16 +1,14 @@
 """`outlast launch --data-parallel N` computes the bits of plain PyTorch on N ranks, on whichever groups are alive."""
 
-import functools
 import json
-import os
 from pathlib import Path
 from typing import Any
 
 import pytest
 from cases import in_full, in_release
-from forked import Forked, outlast
+from forked import TORCH, outlast
 from paths import PROGRAMS_DIR
-from runs import scratch
+from shared_session import shared_directory
 
 from outlast.errors import EXIT_OK
 from outlast.state.storage import checkpoint_files
@@ -22,14 +20,15 @@ def weights(directory: Path) -> Any:
     return json.loads((directory / "weights.json").read_text())
 
 
-@functools.cache
 def plain_weights(ranks: int, option: str) -> Any:
     """Return the weights that the script trains without outlast."""
-    (directory := scratch() / f"plain-{ranks}-{option}").mkdir()
     command = [*["-m", "outlast.torchrun", f"--nproc-per-node={ranks}"] * (ranks > 1), SCRIPT, "plain", option]
-    code = Forked(command, directory / "out", None, os.environ | {"OMP_NUM_THREADS": "1"}, directory).wait(240.0)
-    assert code == EXIT_OK, (directory / "out").read_text()
-    return weights(directory)
+
+    def train(directory: Path) -> None:
+        code, output = TORCH.run(directory, command, OMP_NUM_THREADS="1")
+        assert code == EXIT_OK, output
+
+    return weights(shared_directory("plain-weights", command, train))
 
 
 def launch(directory: Path, shares: int, groups: int, ranks: int = 1, option: str = "", faults: str = "") -> str:

@@ -7,16 +7,12 @@ a pinned library changes its digests. A key may be added if a test shows that a 
 """
 
 import json
-import os
 import platform
-import sys
-from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
-from job_server import JobServer
+from forked import ForkServer
 from paths import DATA_DIR, PROGRAMS_DIR
 from pins import has_pinned_versions
 from runs import settings
@@ -56,14 +52,13 @@ COMMANDS = {
 }
 CERTAIN_EVENTS = {"launch", "spawn", "start", "unit", "commit", "digest", "heal"}
 """The kinds of events that are compared for a launched run. Which others it has depends on timing."""
+SERVER = ForkServer(env=ANY_CPU | {"OMP_NUM_THREADS": "1"})
 
 
-@pytest.fixture(scope="module")
-def server() -> Iterator[JobServer]:
-    env = os.environ | ANY_CPU | {"OMP_NUM_THREADS": "1"}
-    env.pop("PL_GLOBAL_SEED", None)  # Lightning's seed_everything in an earlier test leaves it behind
-    with closing(JobServer(sys.executable, env)) as server:
-        yield server
+@pytest.fixture(autouse=True)
+def no_global_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Remove what Lightning's `seed_everything` in an earlier test has left behind."""
+    monkeypatch.delenv("PL_GLOBAL_SEED", raising=False)
 
 
 def stored(directory: Path) -> dict[str, Any]:
@@ -94,17 +89,17 @@ def assert_matches(name: str, directory: Path, code: int, output: str) -> None:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_script(server: JobServer, tmp_path: Path, name: str) -> None:
-    assert_matches(name, tmp_path, *server.run(tmp_path, COMMANDS[name]))
+def test_script(tmp_path: Path, name: str) -> None:
+    assert_matches(name, tmp_path, *SERVER.run(tmp_path, COMMANDS[name]))
 
 
-def test_builtin_fsdp2(server: JobServer, tmp_path: Path) -> None:
+def test_builtin_fsdp2(tmp_path: Path) -> None:
     command = [*LAUNCH, "--groups=1", "--ranks-per-group=2", *settings(training__steps=6)]
-    assert_matches("builtin_fsdp2", tmp_path, *server.run(tmp_path, command))
+    assert_matches("builtin_fsdp2", tmp_path, *SERVER.run(tmp_path, command))
 
 
-def test_hook_calls(server: JobServer, tmp_path: Path) -> None:
-    code, output = server.run(tmp_path, [SCRIPT, "hook_calls"])
+def test_hook_calls(tmp_path: Path) -> None:
+    code, output = SERVER.run(tmp_path, [SCRIPT, "hook_calls"])
     assert code == 0, output
     assert (tmp_path / "calls.txt").read_text() == GOLDEN["runs"]["hook_calls"]
 
@@ -113,5 +108,5 @@ def test_hook_calls(server: JobServer, tmp_path: Path) -> None:
 def test_torchtitan(tmp_path: Path) -> None:
     command = [*LAUNCH, "-m", "torchtitan.train", "--groups=1", "--survive=digest_every=1"]
     command += ["--", "--module", "titan_configs", "--config", "tiny"]
-    with closing(TitanServer("0.3", tmp_path / "cache", **ANY_CPU)) as server:
-        assert_matches("torchtitan", tmp_path, *server.run(tmp_path, command, CASE="llama-dp2-steps4"))
+    server = TitanServer("0.3", **ANY_CPU)
+    assert_matches("torchtitan", tmp_path, *server.run(tmp_path, command, CASE="llama-dp2-steps4"))

@@ -1,19 +1,18 @@
 """Failure detection: silent, hung and dead groups are detected, and slow ones aren't mistaken for them."""
 
 import math
-import multiprocessing
 import os
 import re
 import signal
 import threading
 from collections.abc import Callable, Sequence
-from multiprocessing.process import BaseProcess
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
+from forked import Forked, start_function
 from runs import BaseLaunch, Launch, eventually, groups_of
 from torch import Tensor
 from torch._C._distributed_c10d import TCPStore
@@ -25,6 +24,8 @@ from outlast.replication.transport.cross_group import CrossGroupTransport, Trans
 from outlast.replication.transport.process_groups import Nccl
 from outlast.trainer.config import FaultTolerance
 from outlast.utils.sockets import TrafficCounter, listen, serve_store
+
+TIMEOUTS = Timeouts.from_config(FaultTolerance(detection=5))
 
 
 @pytest.mark.parametrize(
@@ -69,13 +70,10 @@ def test_a_death_during_the_rendezvous_does_not_block_the_others() -> None:
 
 def test_a_death_in_the_middle_of_a_message_does_not_block_the_others() -> None:
     """Gloo doesn't notify a member that has sent part of a message."""
-    store, timeouts = serve_store(listen("127.0.0.1")), Timeouts.from_config(FaultTolerance(detection=5))
+    store = serve_store(listen("127.0.0.1"))
     address = f"127.0.0.1:{store.port}"
-    peer = multiprocessing.get_context("forkserver").Process(
-        target=stop_during_swap, args=(address, timeouts), daemon=True
-    )
-    peer.start()
-    transport, traffic = CrossGroupTransport("g0:a", timeouts), TrafficCounter()
+    peer = start_function(stop_during_swap, address)
+    transport, traffic = CrossGroupTransport("g0:a", TIMEOUTS), TrafficCounter()
     eventually(lambda: store.check(["here"]), "the peer is ready")
     transport.connect(address, "first", 0, 2, set())
     before = traffic.total()[0]
@@ -99,16 +97,13 @@ class StuckNccl(Nccl):
         )
 
 
-def nccl_transport_and_peer() -> tuple[CrossGroupTransport, TCPStore, BaseProcess]:
+def nccl_transport_and_peer() -> tuple[CrossGroupTransport, TCPStore, Forked]:
     """Return an unconnected NCCL transport, the store, and a peer process that waits for the rendezvous."""
-    store, timeouts = serve_store(listen("127.0.0.1")), Timeouts.from_config(FaultTolerance(detection=5))
+    store = serve_store(listen("127.0.0.1"))
     address = f"127.0.0.1:{store.port}"
-    peer = multiprocessing.get_context("forkserver").Process(
-        target=connect_and_block, args=(address, timeouts), daemon=True
-    )
-    peer.start()
+    peer = start_function(connect_and_block, address)
     eventually(lambda: store.check(["here"]), "the peer is ready")
-    return CrossGroupTransport("g0:a", timeouts, "nccl"), store, peer
+    return CrossGroupTransport("g0:a", TIMEOUTS, "nccl"), store, peer
 
 
 def test_a_death_while_nccl_connects_does_not_block_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -148,11 +143,11 @@ def test_a_death_during_an_nccl_collective_is_detected(monkeypatch: pytest.Monke
         begin_swap(transport)
 
 
-def connect_and_block(address: str, timeouts: Timeouts) -> None:
+def connect_and_block(address: str) -> None:
     """Connect as the peer, then block."""
     host, _, port = address.partition(":")
     TCPStore(host, int(port)).set("here", "")
-    transport = CrossGroupTransport("g1:b", timeouts)
+    transport = CrossGroupTransport("g1:b", TIMEOUTS)
     transport.connect(address, "first", 1, 2, set())
     threading.Event().wait()
 
@@ -174,8 +169,8 @@ class LateCopies:
 
 
 def test_nothing_is_sent_before_its_copy_finishes() -> None:
-    store, timeouts = serve_store(listen("127.0.0.1")), Timeouts.from_config(FaultTolerance(detection=5))
-    transports = [CrossGroupTransport(f"g{rank}:a", timeouts) for rank in range(2)]
+    store = serve_store(listen("127.0.0.1"))
+    transports = [CrossGroupTransport(f"g{rank}:a", TIMEOUTS) for rank in range(2)]
     received = [[torch.zeros(3), torch.zeros(3)] for _ in transports]
 
     def connect_and_swap(rank: int) -> None:
@@ -194,11 +189,11 @@ def test_nothing_is_sent_before_its_copy_finishes() -> None:
         transport.cancel()
 
 
-def stop_during_swap(address: str, timeouts: Timeouts) -> None:
+def stop_during_swap(address: str) -> None:
     """Connect as the peer, start a swap, and stop this process."""
     host, _, port = address.partition(":")
     TCPStore(host, int(port)).set("here", "")
-    transport = CrossGroupTransport("g1:b", timeouts)
+    transport = CrossGroupTransport("g1:b", TIMEOUTS)
     transport.connect(address, "first", 1, 2, set())
     begin_swap(transport)
     os.kill(os.getpid(), signal.SIGSTOP)

@@ -9,7 +9,8 @@ import pytest
 from cases import in_full, in_release
 from forked import Forked, outlast
 from paths import PROGRAMS_DIR
-from runs import name_of, same_bits, scratch
+from runs import name_of, same_bits
+from shared_session import shared_directory
 
 from outlast.audit import Audit, audit
 from outlast.errors import EXIT_OK
@@ -52,13 +53,14 @@ def launch(directory: Path, groups: int, ranks: int, layout: str, faults: str, s
 @functools.cache
 def alone(ranks: int, layout: str, shares: int) -> Audit:
     """Return the audit of one undisturbed group. With exact accumulation, it is a single process."""
-    (directory := scratch() / f"alone-{ranks}-{layout}-{shares}").mkdir()
-    if shares:
-        launch(directory, 1, ranks, layout, "", shares)
-    else:
-        env = dict(os.environ)
-        assert Forked([SCRIPT, "unsharded"], directory / "out", None, env, directory).wait(120.0) == EXIT_OK
-    return audit(read_events(directory / "run"))
+
+    def train(directory: Path) -> None:
+        if shares:
+            launch(directory, 1, ranks, layout, "", shares)
+        else:
+            assert Forked([SCRIPT, "unsharded"], directory / "out", None, os.environ, directory).wait(120.0) == EXIT_OK
+
+    return audit(read_events(shared_directory("one-group", (SCRIPT, ranks, layout, shares), train) / "run"))
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,5 @@
 """Checkpoints by time and with the framework, and stops in the middle of a step, keep the work and change no bit."""
 
-import functools
 import json
 import os
 from pathlib import Path
@@ -8,9 +7,9 @@ from typing import Any
 
 import pytest
 from cases import in_full, in_release
-from forked import Forked, outlast
+from forked import FRAMEWORKS, TORCH, Forked, outlast
 from paths import PROGRAMS_DIR
-from runs import scratch
+from shared_session import shared_directory
 
 from outlast.errors import EXIT_OK, EXIT_STOPPED
 
@@ -22,7 +21,8 @@ def train(directory: Path, program: str, flags: str = "", code: int = EXIT_OK, *
     launcher = ["-m", "outlast.cli", "launch", SCRIPT, "--run-dir=run", "--page=off", *flags.split(), "--"]
     command, out = [*(launcher if flags else [SCRIPT]), *program.split()], directory / "out.txt"
     out.unlink(missing_ok=True)
-    assert Forked(command, out, None, os.environ | env, directory).wait(240.0) == code, out.read_text()
+    server = FRAMEWORKS if program in ("hf", "lightning") else TORCH
+    assert Forked(command, out, None, os.environ | env, directory, server=server).wait(240.0) == code, out.read_text()
     return out.read_text()
 
 
@@ -30,11 +30,8 @@ def weights(directory: Path) -> Any:
     return json.loads((directory / "weights.json").read_text())
 
 
-@functools.cache
 def undisturbed(program: str, flags: str = "") -> Path:
-    (directory := scratch() / f"spot-{program}{flags}".replace(" ", "")).mkdir()
-    train(directory, program, flags)
-    return directory
+    return shared_directory("spot", (program, flags), lambda directory: train(directory, program, flags))
 
 
 @pytest.mark.parametrize(

@@ -1,9 +1,6 @@
 """`outlast.hf.survive`: transformers and TRL trainers produce the same weights and logs whichever group is killed."""
 
 import json
-import os
-from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -21,13 +18,9 @@ MORE_CASES = (
 
 
 @pytest.fixture(scope="module")
-def jobs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TrainerJobs]:
-    """Yield the runner of the cases, whose results all modules and all of xdist's workers share."""
-    base = tmp_path_factory.getbasetemp()
-    directory = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / "hf-trainer-cases"
-    directory.mkdir(exist_ok=True)
-    with closing(TrainerJobs(directory)) as runner:
-        yield runner
+def jobs() -> TrainerJobs:
+    """Return the runner of the cases, whose results all modules and all of xdist's workers share."""
+    return TrainerJobs()
 
 
 def output_of(run: Path) -> str:

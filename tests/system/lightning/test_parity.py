@@ -1,8 +1,5 @@
 """`survive(trainer).fit` matches plain Lightning, and resumes and heals are bitwise identical."""
 
-import json
-import subprocess
-import sys
 from collections import UserDict
 from contextlib import closing
 from functools import partial
@@ -14,11 +11,12 @@ import lightning as L
 import pytest
 import torch
 from cases import by_check
+from forked import FRAMEWORKS, OUTLAST
 from lightning.pytorch.cli import SaveConfigCallback
 from lightning.pytorch.utilities import rank_zero_only, rank_zero_warn
 from lightning_programs import PROGRAMS, Interrupts, ListLogger, Plain, Rows, fit, hook_recorder, outcome
 from parity.healing import InProcessHeal
-from paths import PROGRAMS_DIR, SUPPORT
+from paths import PROGRAMS_DIR
 from torch.utils.data import DataLoader, default_collate
 
 from outlast.config.launch_context import LaunchContext, launch_context
@@ -170,11 +168,9 @@ def test_the_first_leader_writes_the_config_of_lightning_cli(tmp_path: Path, mon
 
 def launch(directory: Path, name: str, k: int) -> None:
     """Train a program on two groups, of which one is killed."""
-    words = ["launch", str(PROGRAMS_DIR / "lightning_programs.py"), "--groups=2", "--run-dir=run"]
+    words = [*OUTLAST, "launch", PROGRAMS_DIR / "lightning_programs.py", "--groups=2", "--run-dir=run"]
     words += ["--fault_tolerance.min_replica_size=2", "--fault_tolerance.detection=0.2", "--", name, str(k)]
-    run = {"words": words, "env": {"MOMENTS": f"0:{8 if k == 3 else 17}:reduced", "STRUCK": "."}}
-    jobs = {"modules": ["outlast.lightning", "lightning"], "runs": {"groups": run}}
-    subprocess.run([sys.executable, SUPPORT / "preloaded.py", directory, json.dumps(jobs)], check=True, timeout=300)
+    FRAMEWORKS.record(directory / "groups", words, MOMENTS=f"0:{8 if k == 3 else 17}:reduced", STRUCK=".")
 
 
 @pytest.mark.parametrize(

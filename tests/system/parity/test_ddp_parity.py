@@ -1,7 +1,5 @@
 """With `--data-parallel 1` a trainer has the bits of the plain script, and with 2 those of DDP on the same shares."""
 
-import os
-import sys
 from collections.abc import Callable, Iterator
 from functools import cache, partial
 from importlib import import_module
@@ -12,7 +10,7 @@ import pytest
 import torch
 from cases import in_full
 from ddp_programs import train
-from job_server import JobServer
+from forked import FRAMEWORKS, ForkServer
 from paths import PROGRAMS_DIR
 
 from outlast.errors import EXIT_OK
@@ -31,15 +29,14 @@ Ddp = Callable[[str], dict[str, Any]]
 
 
 @pytest.fixture(scope="module")
-def server() -> Iterator[JobServer]:
-    preload = ["outlast.hf", "outlast.lightning", "transformers.models.llama.modeling_llama", "lightning"]
-    started = JobServer(sys.executable, os.environ | {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}, preload)
-    yield started
-    started.close()
+def server() -> Iterator[ForkServer]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("GLOO_SOCKET_IFNAME", "lo")
+        yield FRAMEWORKS
 
 
 @pytest.fixture(scope="module")
-def ddp(server: JobServer, tmp_path_factory: pytest.TempPathFactory) -> Ddp:
+def ddp(server: ForkServer, tmp_path_factory: pytest.TempPathFactory) -> Ddp:
     """Return a function that returns a case's outcome under DDP. Cases that are selected together share a job."""
 
     @cache

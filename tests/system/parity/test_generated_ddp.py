@@ -11,7 +11,7 @@ import pytest
 import torch
 from cases import by_check
 from ddp_generated import train
-from job_server import JobServer
+from forked import ForkServer
 from paths import PROGRAMS_DIR
 
 from outlast.errors import EXIT_OK
@@ -24,7 +24,7 @@ NAMES = {ranks: [f"{kind}-{seed}" for kind in ("hf", "trl", "lightning") for see
 Outcome = dict[str, Any]
 
 
-def run_ddp(server: JobServer, directory: Path, names: Sequence[str], ranks: int) -> dict[str, Outcome]:
+def run_ddp(server: ForkServer, directory: Path, names: Sequence[str], ranks: int) -> dict[str, Outcome]:
     """Train programs under torchrun. Return rank 0's outcome of each, with the samples of all ranks."""
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={ranks}"]
     code, text = server.run(directory, [*torchrun, PROGRAMS_DIR / "ddp_generated.py", *names])
@@ -51,7 +51,7 @@ def assert_like_ddp(found: Outcome, expected: Outcome) -> None:
 
 @pytest.mark.parametrize("ranks", [ranks for ranks in NAMES if NAMES[ranks]])
 def test_generated_programs_match_ddp(
-    ranks: int, server: JobServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, subtests
+    ranks: int, server: ForkServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, subtests
 ) -> None:
     (tmp_path / "ddp").mkdir()
     expected = run_ddp(server, tmp_path / "ddp", NAMES[ranks], ranks)

@@ -1,11 +1,11 @@
 """On a fast link, a swap delivers its messages intact over several connections, and fails if any of them does."""
 
-import multiprocessing
 import os
 import signal
 from pathlib import Path
 
 import pytest
+from forked import start_function
 from runs import eventually
 from torch._C._distributed_c10d import TCPStore
 
@@ -31,8 +31,7 @@ def stop_during_swap(port: int) -> None:
 @pytest.mark.parametrize("fault", ["cut", "kill", "interrupt"])
 def test_a_swap_fails_with_any_of_its_connections(fault: str) -> None:
     store = serve_store(listen("127.0.0.1"))
-    peer = multiprocessing.get_context("forkserver").Process(target=stop_during_swap, args=(store.port,), daemon=True)
-    peer.start()
+    peer = start_function(stop_during_swap, store.port)
     try:
         transport, stat = CrossGroupTransport("g0:a", TIMEOUTS), Path(f"/proc/{peer.pid}/stat")
         eventually(lambda: store.check(["here"]), "the peer is ready")
