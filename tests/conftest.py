@@ -23,7 +23,7 @@ from tiny_runs import tiny_corpus
 from outlast.config.launch_context import launch_context
 from outlast.data.private_generators import PrivateGenerators
 
-pytest_plugins = ["cases", "retries", "shards", "titan_servers"]
+pytest_plugins = ["cases", "results", "retries", "shards", "titan_servers"]
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -1,7 +1,7 @@
 """The cases of a parametrized test that only `--release` or `--full` runs, and the pytest plugin for these options.
 
 A test's directory decides which checks run it. The functions here only add seeds and variations to a test that runs
-anyway, so no test is left to the nightly check alone.
+anyway. Only the marker `only_in_full` leaves a test to the nightly check alone.
 """
 
 from typing import TypeVar
@@ -48,3 +48,9 @@ def pytest_configure(config: pytest.Config) -> None:
     global _is_release, _is_full
     _is_full = config.option.full
     _is_release = config.option.release or _is_full
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:
+        if item.get_closest_marker("only_in_full") and not _is_full:
+            item.add_marker(pytest.mark.skip("runs only with --full"))

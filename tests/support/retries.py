@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from results import CHECK_OPTIONS
 
 from outlast.audit import audit
 from outlast.errors import UserError
@@ -109,6 +110,8 @@ def pytest_cmdline_main(config: pytest.Config) -> Generator[None, int, int]:
     if code != pytest.ExitCode.TESTS_FAILED or not failures.to_retry:
         return code
     print("Retrying timing-sensitive tests serially:", *failures.to_retry, sep="\n  ", flush=True)
-    options = [arg for arg in config.invocation_params.args if arg in ("--release", "--full")]  # they add cases
+    options = [arg for arg in config.invocation_params.args if arg in CHECK_OPTIONS]
+    if record := config.getoption("--record", None):
+        options.append(f"--record={record.absolute()}")
     command = [sys.executable, "-m", "pytest", *options, *failures.to_retry]
     return subprocess.call(command, cwd=config.rootpath)

@@ -12,12 +12,11 @@ from typing import Any
 
 import pytest
 import torch
-from cases import by_check, in_full
 from paths import ROOT
 from runs import scratch
 from safetensors.torch import load_file
 
-pytestmark = pytest.mark.timeout(3600)
+pytestmark = [pytest.mark.only_in_full, pytest.mark.timeout(3600)]
 
 ENVIRONMENTS = Path(os.environ.get("OUTLAST_TOOL_VENVS", ROOT / ".venv" / "tools"))
 REQUIREMENTS = {
@@ -151,8 +150,8 @@ def check(tool: str, ranks: int, **settings: Any) -> None:
     torch.testing.assert_close(adapter(alone), adapter(plain), rtol=0, atol=1e-4)
 
 
-@pytest.mark.parametrize("setting", ["simple", *in_full("two_ranks", "packing")])
-@pytest.mark.parametrize("tool", by_check(["llamafactory"], full=PROGRAMS))
+@pytest.mark.parametrize("setting", ["simple", "two_ranks", "packing"])
+@pytest.mark.parametrize("tool", PROGRAMS)
 def test_lora(tool: str, setting: str) -> None:
     if (tool, setting) == ("swift", "packing"):
         pytest.skip("ms-swift packs only with FlashAttention, which needs a GPU")
@@ -161,6 +160,6 @@ def test_lora(tool: str, setting: str) -> None:
     check(tool, ranks=2 if setting == "two_ranks" else 1, packing=setting == "packing")
 
 
-@pytest.mark.parametrize("optim", ["adamw_torch", *in_full("adamw_bnb_8bit")])
+@pytest.mark.parametrize("optim", ["adamw_torch", "adamw_bnb_8bit"])
 def test_qlora(optim: str) -> None:
     check("swift", ranks=1, packing=False, optim=optim, is_quantized=True)

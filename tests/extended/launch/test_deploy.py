@@ -18,7 +18,6 @@ from typing import Any
 import hosts
 import psutil
 import pytest
-from cases import in_full
 from metadata_server import AWS_NOTICE, MetadataServer
 from remote_stores import bucket, server  # noqa: F401 (fixtures)
 from runs import Process, Shell, end_all, eventually
@@ -49,7 +48,7 @@ def wait_for_commit(folder: Path, processes: Sequence[Process], after: int = 0) 
     return eventually(step, f"a commit of {len(processes)} groups after step {after}")
 
 
-BASES = ["with the dependencies", *in_full("empty")]
+BASES = ["with the dependencies", "empty"]
 
 
 def create_environment(directory: Path, base: str) -> None:
@@ -173,6 +172,7 @@ def test_task_trains_until_it_is_preempted(tmp_path: Path, bucket: str) -> None:
 
 
 @pytest.mark.timeout(1800)
+@pytest.mark.only_in_full
 @pytest.mark.parametrize("base", BASES)
 def test_task_installs_from_an_upload_without_symlinks(base: str, tmp_path: Path, bucket: str) -> None:  # noqa: F811
     workdir = copy_clone(tmp_path / "sky_workdir")
@@ -194,6 +194,7 @@ def test_task_installs_from_an_upload_without_symlinks(base: str, tmp_path: Path
     shutil.rmtree(tmp_path / "outlast-env")  # pytest would keep these gigabytes
 
 
+@pytest.mark.only_in_full
 def test_task_matches_the_skypilot_schema(tmp_path: Path) -> None:
     """Install SkyPilot separately, because its pins conflict with ours."""
     venv.create(tmp_path / "env")
@@ -217,6 +218,7 @@ jsonschema.validate(task["resources"], schemas.get_resources_schema())
 
 
 @pytest.mark.timeout(1800)
+@pytest.mark.only_in_full
 @pytest.mark.parametrize("base", BASES)
 def test_dockerfile_installs_from_its_build_context(base: str, tmp_path: Path) -> None:
     """Run the image's pip steps and its default command, with a new virtual environment as the base image."""

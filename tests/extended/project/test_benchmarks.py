@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 from paths import ROOT
 
+pytestmark = pytest.mark.only_in_full
+
 
 def run_benchmark(script: str, *args: str) -> list[dict]:
     """Run a benchmark, and return its JSON lines."""

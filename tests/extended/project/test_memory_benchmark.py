@@ -10,6 +10,7 @@ from paths import ROOT
 BENCHMARK = ROOT / "bench" / "memory.py"
 
 
+@pytest.mark.only_in_full
 def test_the_benchmark_finds_the_memory_of_plain_pytorch_and_each_phase_of_a_run() -> None:
     command = [sys.executable, BENCHMARK, "plain", "run", "run-float", "--dim=96"]
     output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=300).stdout

@@ -136,7 +136,8 @@ def test_the_wheel_prepares_survives_a_kill_and_exports(versions: str, venv: Pat
 
 
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("version", ["0.3", *in_full("0.4")])
+@pytest.mark.only_in_full
+@pytest.mark.parametrize("version", ["0.3", "0.4"])
 def test_the_wheel_runs_the_example_of_the_torchtitan_page(
     version: str, venv: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

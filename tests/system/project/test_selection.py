@@ -15,7 +15,7 @@ def run_pytest(directory: Path, source: str, *options: str) -> str:
     (directory / "tests").mkdir(exist_ok=True)
     (directory / "tests/test_some.py").write_text(source)
     env = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    command = [sys.executable, "-m", "pytest", "-pcases", "-pshards", "-q", *options]
+    command = [sys.executable, "-m", "pytest", "-pcases", "-presults", "-pshards", "-q", *options]
     done = subprocess.run(command, cwd=directory, env=env, capture_output=True, text=True, timeout=60)
     return done.stdout + done.stderr
 
@@ -43,6 +43,12 @@ def test_b(seed): ...
     assert collected(tmp_path, source) == ["a[1]", "b[0]"]
     assert collected(tmp_path, source, "--release") == ["a[1]", "a[2]", "b[0]", "b[1]"]
     assert collected(tmp_path, source, "--full") == ["a[3]", "a[1]", "a[2]", "b[0]", "b[1]"]
+
+
+def test_a_marked_test_runs_only_with_full(tmp_path: Path) -> None:
+    source = "import pytest\n@pytest.mark.only_in_full\ndef test_a(): ..."
+    assert "1 skipped" in run_pytest(tmp_path, source, "--release")
+    assert "1 passed" in run_pytest(tmp_path, source, "--full")
 
 
 def test_a_unit_test_fails_if_it_starts_a_process_or_sleeps(tmp_path: Path) -> None:
