@@ -5,7 +5,6 @@ The main process writes what was trained and logged to outcome.pt. `MOMENTS` inj
 
 import os
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
@@ -43,7 +42,6 @@ class Model(L.LightningModule):
         return DataLoader(rows(24), 4)
 
     def training_step(self, batch: Any, batch_idx: int) -> Any:
-        time.sleep(float(os.environ.get("PACE", 0)))
         predicted = self.net(batch[0])
         loss = F.mse_loss(predicted, batch[1]) * (1 + self.global_rank) / (1 + batch_idx)
         self.error(predicted, batch[1])

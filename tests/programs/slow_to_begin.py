@@ -1,7 +1,7 @@
 """A trainer with a slow warm-up.
 
 When it joins a running job, its first training batch and its first validation batch each last until the other groups
-have committed five more steps.
+have committed five more steps. The files `RUN.warm-up1` and `RUN.warm-up2` say that they have begun.
 """
 
 import time
@@ -23,6 +23,8 @@ class SlowToBegin(Trainer):
         if is_training not in self.warmed_up:
             self.warmed_up |= {is_training}
             first_step, deadline = last_commit(self.run_dir), time.monotonic() + 60.0
+            if first_step:
+                self.run_dir.with_suffix(f".warm-up{len(self.warmed_up)}").touch()
             while first_step and last_commit(self.run_dir) < first_step + 5:
                 assert time.monotonic() < deadline, "the other groups are waiting for this one"
                 time.sleep(0.05)

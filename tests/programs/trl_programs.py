@@ -7,14 +7,13 @@ import json
 import os
 import random
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
 import torch
 from datasets import Dataset
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
-from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast, TrainerCallback
+from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
 os.environ |= {"TRL_EXPERIMENTAL_SILENCE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
 
@@ -181,19 +180,6 @@ SCRIPTS: dict[str, dict[str, Any]] = {
 }
 
 
-class WaitForRestart(TrainerCallback):
-    """Keeps the run from ending before the groups that were killed have restarted and healed."""
-
-    def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        deadline = time.monotonic() + 2.0 * (state.global_step > 3)
-        while time.monotonic() < deadline and self._is_healing():
-            time.sleep(0.05)
-
-    def _is_healing(self) -> bool:
-        logs = [log.read_text() for log in Path("run/events").glob("g*.jsonl")]
-        return len(logs) > 1 and sum('"kind":"heal"' in log for log in logs) < int(os.environ.get("HEALS", 0))
-
-
 def main(name: str, model: str, steps: str = "12") -> None:
     settings = SCRIPTS[name] | {"max_steps": int(steps), "rows": 12}
     if name == "vllm":
@@ -204,7 +190,6 @@ def main(name: str, model: str, steps: str = "12") -> None:
         for module in ("trl.kernels.chunked_logprob", "trl.trainer.utils"):
             vars(importlib.import_module(module))["_use_triton"] = lambda _: False
     trainer = build(model, "out", **settings)
-    trainer.add_callback(WaitForRestart())
     trainer.train()
     Path("history.json").write_text(json.dumps(history(trainer)))
 

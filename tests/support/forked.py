@@ -278,6 +278,10 @@ def run_child(words: list[str], out: Path, err: Path, env: dict[str, str], cwd: 
             assert not ctypes.CDLL(None).setns(f.fileno(), 0)
     if "FORKED_EXECS_CHILDREN" not in env:  # a fork of a process that keeps gRPC's threads would deadlock
         subprocess.Popen.__init__ = _popen_without_exec(subprocess.Popen.__init__)
+    if env.keys() & {"HOLDS", "STEP_LIMIT_FILE"}:
+        from holds import install
+
+        install()
     _run_as_interpreter(words, env)
 
 

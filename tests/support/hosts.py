@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Self
 
 import pytest
+from holds import Hold, StepLimit, hold_env
 from paths import ROOT
 from runs import Event, Shell, end_all, eventually, reference, settings
 
@@ -140,14 +141,22 @@ class Job:
         directory: The test's directory.
         steps: The length of the run.
         ranks: Each group's number of ranks.
+        limit: A limit on the run's steps.
         overrides: Additional settings.
     """
 
     def __init__(
-        self, network: Network, directory: Path, steps: int, ranks: Sequence[int] = (2, 2), **overrides: Any
+        self,
+        network: Network,
+        directory: Path,
+        steps: int,
+        ranks: Sequence[int] = (2, 2),
+        limit: StepLimit | None = None,
+        **overrides: Any,
     ) -> None:
         self._network, self._directory, self._steps, self._overrides = network, directory, steps, overrides
         self._number, self._ranks = 0, ranks
+        self._hold_env = limit.env | hold_env(Hold(0, groups=2)) if limit else {}
         self._shell("lighthouse", 0, LIGHTHOUSE, anew=True)
         self.groups = [self.start(side) for side in (0, 1)]
 
@@ -155,7 +164,7 @@ class Job:
         directory = self._directory / f"machine{side}"
         directory.mkdir(exist_ok=True)
         where = "10.0.0.1:29510", host_port(self._network.hosts[0], 29510)
-        env = {name: value.replace(*where) for name, value in ENV.items()}
+        env = {name: value.replace(*where) for name, value in ENV.items()} | self._hold_env
         return Shell(
             self._directory / f"{name}.out", line.replace(*where), directory, env, self._network.names[side], anew
         )

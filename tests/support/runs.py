@@ -24,6 +24,7 @@ from typing import Any, TypeVar
 
 import pytest
 from forked import TORCH, Forked, ForkServer
+from holds import Hold, StepLimit, hold_env
 from paths import PROGRAMS_DIR
 from shared_session import shared_directory
 
@@ -36,6 +37,8 @@ from outlast.utils.parent_death import die_with_parent
 from outlast.utils.startup_notices import NO_TRITON
 
 STEPS = 50
+SHORT: dict[str, Any] = {"training__steps": 12}
+"""The length of a run that is held, and so needs no spare steps for its faults to land in."""
 UNITS = 6
 """The number of microbatches per step. In the built-in trainer, each has one sequence."""
 TARGETS = UNITS * 16
@@ -372,6 +375,8 @@ class BaseLaunch(Process, abc.ABC):
         chaos_seed: The random seed for the fault schedule.
         out: The directory for the output file. Defaults to the parent of `run_dir`.
         ranks: The number of ranks per group.
+        held: Whether the run advances only as far as the test waits for, until `release` or `same_bits`.
+        holds: The steps at which the run waits for the faults of `chaos`, or for its groups to be back.
         overrides: Additional settings; see `settings`.
     """
 
@@ -383,6 +388,8 @@ class BaseLaunch(Process, abc.ABC):
         chaos_seed: int = 0,
         out: Path | None = None,
         ranks: int = 1,
+        held: bool = False,
+        holds: Sequence[Hold] = (),
         **overrides: Any,
     ) -> None:
         self.run_dir = run_dir
@@ -399,7 +406,9 @@ class BaseLaunch(Process, abc.ABC):
         ]
         names = (f"{run_dir.name}-{number}.out" for number in itertools.count())
         file = next(f for name in names if not (f := (out or run_dir.parent) / name).exists())
-        super().__init__(file, "launch", *self._arguments(args, overrides))
+        self._limit = StepLimit(file.with_suffix(".limit"), 0) if held else None
+        env = hold_env(*holds) | (self._limit.env if self._limit else {})
+        super().__init__(file, "launch", *self._arguments(args, overrides), env=env)
 
     @abc.abstractmethod
     def _arguments(self, options: list[str], overrides: dict[str, Any]) -> list[str]:
@@ -419,8 +428,51 @@ class BaseLaunch(Process, abc.ABC):
         """Return the highest committed step."""
         return max((e["step"] for e in self.events("commit")), default=0)
 
+    def allow(self, step: int) -> None:
+        """Let a held run continue up to a step."""
+        if self._limit:
+            self._limit.allow(step)
+
+    def release(self) -> None:
+        """Let a held run continue to its end."""
+        if self._limit:
+            self._limit.release()
+
+    def wait_ready(self, *groups: int) -> None:
+        """Wait for a quorum in which the newest processes of these groups have the newest state."""
+        since = time.time()
+        eventually(lambda: self._ready_step(groups, since) or self._has_exited(), f"groups {groups} are up to date")
+        assert not self._has_exited(), self.output()
+
+    def _ready_step(self, groups: Collection[int], since: float) -> int | None:
+        """Return the step that the last quorum is for, if that is such a quorum and was requested after `since`."""
+        names = {e["group"]: name_of(e) for e in self.events("start") if alive(e["pid"])}
+        for quorum in self.events("quorum")[-1:]:
+            steps = {name: step for name, (step, _) in quorum["members"].items()}
+            needed = [name_of(quorum), *map(names.get, groups)]
+            if quorum["t"] - quorum["seconds"] > since and all(steps.get(n) == max(steps.values()) for n in needed):
+                return quorum["step"]
+        return None
+
+    def advance_with(self, group: int, condition: Callable[[], object], why: str) -> None:
+        """Wait for a condition. Until then, a held run makes those steps in which the group takes part."""
+        since = time.time()
+
+        def poll() -> bool:
+            has_exited = self._has_exited()
+            step = self._limit and self._ready_step([group], since)  # first, so that `condition` sees its commits
+            if condition():
+                return True
+            assert not has_exited, f"exited while waiting for: {why}\n{self.output()}"
+            if step:
+                self.allow(step)
+            return False
+
+        eventually(poll, why)
+
     def wait_step(self, step: int) -> None:
-        """Wait until a step is committed."""
+        """Wait until a step is committed. A held run may also make the next, so that a fault can strike in it."""
+        self.allow(step + 1)
         eventually(lambda: self.step() >= step or self._has_exited(), f"step {step}, at {self.step()}")
         assert self.step() >= step, self.output()
 
@@ -430,8 +482,7 @@ class BaseLaunch(Process, abc.ABC):
         def made() -> bool:
             return sum(e["group"] == group and e["t"] > after for e in self.events("commit")) >= count
 
-        eventually(lambda: made() or self._has_exited(), f"{count} commits of g{group}")
-        assert made(), self.output()
+        self.advance_with(group, made, f"{count} commits of g{group}")
 
     def wait_back(self, group: int, killed: int) -> None:
         """Wait until a group commits in a later incarnation than the process `killed`."""
@@ -444,8 +495,7 @@ class BaseLaunch(Process, abc.ABC):
             incarnations = {name_of(e) for e in starts if e["pid"] != killed}
             return any(name_of(e) in incarnations for e in self.events("commit"))
 
-        eventually(lambda: back() or self._has_exited(), f"g{group} commits again")
-        assert back(), self.output()
+        self.advance_with(group, back, f"g{group} commits again")
 
     def _has_exited(self) -> bool:
         return self.popen.poll() is not None
@@ -502,7 +552,8 @@ class BaseLaunch(Process, abc.ABC):
         return self.output()
 
     def same_bits(self, timeout_s: float = TIMEOUT_S, **trajectory: Any) -> Audit:
-        """Wait for a clean exit, then check the run against the reference run; see the function `same_bits`."""
+        """Let the run finish cleanly, then check it against the reference run; see the function `same_bits`."""
+        self.release()
         output = self.end_in_order(0, timeout_s)
         assert "Traceback" not in output, output
         return same_bits(self.run_dir, self.reference(**trajectory))

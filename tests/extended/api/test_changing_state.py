@@ -3,8 +3,8 @@
 import os
 from pathlib import Path
 
-import pytest
 from forked import Forked, outlast
+from holds import Hold, hold_env
 from paths import PROGRAMS_DIR
 
 from outlast.errors import EXIT_OK, EXIT_REFUSED
@@ -38,10 +38,10 @@ def has_healed(directory: Path) -> bool:
     return any(event["kind"] == "heal" and not event["replayed"] for event in read_events(directory / "run"))
 
 
-@pytest.mark.timing  # the killed group must heal before the run ends
 def test_groups_that_heal_end_early_and_reopen_match_one_process(tmp_path: Path) -> None:
     """The script always passes `resume=True`, also in the group that is restarted while its peer stops."""
-    launch(tmp_path, "--groups=2", MOMENTS="1:6:unit 0:29:unit", PACE="0.05", END_AT="30")
+    holds = hold_env(Hold(0, groups=2), Hold(23, groups=2))
+    launch(tmp_path, "--groups=2", MOMENTS="1:6:unit 0:29:unit", END_AT="30", **holds)
     healed = has_healed(tmp_path)
     assert checkpoint_files.is_done(tmp_path / "run", 30)
     launch(tmp_path, "--groups=2")
@@ -51,10 +51,10 @@ def test_groups_that_heal_end_early_and_reopen_match_one_process(tmp_path: Path)
     assert healed
 
 
-@pytest.mark.timing  # the killed group must heal before the run ends
 def test_a_sharded_state_heals_and_resumes_on_other_numbers_of_ranks(tmp_path: Path) -> None:
     launch(tmp_path, "--groups=1", case="shard", END_AT="5")
-    launch(tmp_path, "--groups=2", "--ranks-per-group=2", case="shard", MOMENTS="1:8:unit", PACE="0.1", END_AT="32")
+    holds = hold_env(Hold(5, groups=2), Hold(23, groups=2))
+    launch(tmp_path, "--groups=2", "--ranks-per-group=2", case="shard", MOMENTS="1:8:unit", END_AT="32", **holds)
     healed = has_healed(tmp_path)
     launch(tmp_path, "--groups=1", "--ranks-per-group=3", case="shard", END_AT="36")
     launch(tmp_path, "--groups=1", "--ranks-per-group=1", case="shard")

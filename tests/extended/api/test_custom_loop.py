@@ -9,6 +9,7 @@ import skipping_loop
 import torch
 from cases import in_full
 from forked import Forked, outlast
+from holds import Hold, hold_env
 from paths import PROGRAMS_DIR
 
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED
@@ -29,11 +30,11 @@ def digest(run_dir: Path) -> str:
     return done["digest"]
 
 
-@pytest.mark.timing
 def test_groups_killed_at_any_point_match_one_process(tmp_path: Path, reference_run: Path) -> None:
     """Kills at the start of a step, in a microbatch, before and after the update and in the last step, and a pause."""
     faults = "1:4:top 0:7:unit 2:11:reduced 1:15:updated 0:19:end 2:23:unit:1.5 1:60:updated"
-    code, out = launch(tmp_path, "--groups", "3", MOMENTS=faults, PACE="0.03")
+    holds = hold_env(*(Hold(step, groups=3) for step in (0, 6, 10, 14, 18, 22, 30, 40, 50, 59)))
+    code, out = launch(tmp_path, "--groups", "3", MOMENTS=faults, PACE="0.03", **holds)
     assert code == EXIT_OK, out
     assert digest(tmp_path / "run") == digest(reference_run)
     audit = outlast("audit", tmp_path / "run", reference_run)

@@ -4,8 +4,8 @@ import os
 import shutil
 from pathlib import Path
 
-import pytest
 from forked import Forked, outlast
+from holds import Hold, hold_env
 
 from outlast.errors import EXIT_OK
 from outlast.state.storage import checkpoint_files
@@ -19,14 +19,14 @@ def digest(run_dir: Path) -> str:
     return done["digest"]
 
 
-@pytest.mark.timing  # if the failure hits g0, it must be back for its kill before the run ends
 def test_results_are_bitwise_identical_for_any_number_of_ranks_and_under_kills(tmp_path: Path) -> None:
     """A run also resumes on a different number of ranks."""
     alone, groups = tmp_path / "alone", tmp_path / "groups"
     assert Forked([SCRIPT, "unsharded", "alone"], tmp_path / "1.txt", None, os.environ, tmp_path).wait(120.0) == EXIT_OK
     options = ["--groups=2", "--ranks-per-group=2", "--run-dir", groups, "--fault_tolerance.detection=0.2"]
     options += ["--chaos=kill g1 at step 3; kill g0 at step 9", "--", "ddp", "unused", "fails once"]
-    done = outlast("launch", SCRIPT, *options, cwd=tmp_path)
+    holds = hold_env(Hold(0, groups=2), Hold(8, groups=2, deaths=1), Hold(14, groups=2, deaths=3))
+    done = outlast("launch", SCRIPT, *options, cwd=tmp_path, **holds)
     assert done.returncode == EXIT_OK, done.stdout + done.stderr
     assert (tmp_path / "failed").exists() and "refused" not in done.stdout and "rejected" not in done.stdout
     assert digest(groups) == digest(alone)

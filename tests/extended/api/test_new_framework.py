@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-import pytest
 import torch
-from runs import Shell, end_all
+from holds import Hold, hold_env
+from runs import Shell
 
 from outlast.audit import audit
 from outlast.events import read_events
@@ -17,14 +17,11 @@ if trainer.is_main:
 """
 
 
-@pytest.mark.timing  # the launcher's kill must arrive within four very short steps
 def test_it_survives_a_kill(tmp_path: Path) -> None:
     (tmp_path / "toy.py").write_text(FRAMEWORK + SCRIPT)
     line = 'outlast launch toy.py --run-dir run --groups 2 --chaos "kill all at step 4" --checkpoint.interval 2'
-    try:
-        assert (launch := Shell(tmp_path / "out.txt", line, tmp_path)).end() == 0, launch.output()
-    finally:
-        end_all()
+    launch = Shell(tmp_path / "out.txt", line, tmp_path, hold_env(Hold(0, groups=2), Hold(6, deaths=2)))
+    assert launch.end() == 0, launch.output()
     assert "warning" not in launch.output()
     events = read_events(tmp_path / "run")
     assert not audit(events).broken

@@ -3,15 +3,14 @@
 import os
 import re
 
-import pytest
 import torch
 from forked import Forked, outlast
+from holds import Hold, hold_env
 from paths import ROOT
 
 SCRIPT, ARGS = ROOT / "examples" / "images" / "train.py", ["--epochs=3", "--images=600"]
 
 
-@pytest.mark.timing
 def test_the_classifier_learns_and_a_kill_changes_no_bit(tmp_path):
     out, env = tmp_path / "out.txt", os.environ | {"OUTLAST_BATCH_MULTIPLIER": "2"}
     assert Forked([str(SCRIPT), *ARGS], out, None, env, tmp_path).wait(120.0) == 0, out.read_text()
@@ -25,7 +24,7 @@ def test_the_classifier_learns_and_a_kill_changes_no_bit(tmp_path):
         "--fault_tolerance.min_replica_size=2",
         "--chaos=kill g0 at step 4",
     ]
-    done = outlast("launch", SCRIPT, *options, "--", *ARGS, cwd=tmp_path)
+    done = outlast("launch", SCRIPT, *options, "--", *ARGS, cwd=tmp_path, **hold_env(Hold(7, deaths=1)))
     assert done.returncode == 0, done.stdout + done.stderr
     assert "the global batch size is 64" in done.stdout and "healed from" in done.stdout
     torch.testing.assert_close(torch.load(tmp_path / "classifier.pt"), expected, rtol=0, atol=0)

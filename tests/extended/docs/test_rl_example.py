@@ -5,12 +5,12 @@ import re
 
 import pytest
 from forked import Forked, outlast
+from holds import Hold, hold_env
 from paths import ROOT
 
 SCRIPT, ARGS = ROOT / "examples" / "rl" / "grpo.py", ["--steps=60"]
 
 
-@pytest.mark.timing
 @pytest.mark.also_on_gpu
 def test_the_reward_rises_and_a_kill_changes_no_bit(tmp_path):
     out = tmp_path / "out.txt"
@@ -21,6 +21,6 @@ def test_the_reward_rises_and_a_kill_changes_no_bit(tmp_path):
     (tmp_path / "policy.pt").unlink()
 
     options = ["--groups=2", "--fault_tolerance.min_replica_size=2", "--chaos=kill g0 at step 20"]
-    done = outlast("launch", SCRIPT, *options, "--", *ARGS, cwd=tmp_path)
+    done = outlast("launch", SCRIPT, *options, "--", *ARGS, cwd=tmp_path, **hold_env(Hold(23, deaths=1)))
     assert done.returncode == 0 and "healed from" in done.stdout, done.stdout + done.stderr
     assert (tmp_path / "policy.pt").read_bytes() == expected

@@ -14,7 +14,7 @@ from tests.system.faults.test_bucket_rounds import BATCH, STEPS, finish, kill_an
 
 @pytest.mark.parametrize(("ranks", "damage"), [(1, "altered"), *in_full((2, "deleted"))])
 def test_a_group_loads_a_snapshot_if_the_log_is_unusable(tmp_path: Path, ranks: int, damage: str) -> None:
-    run = launch(tmp_path, ranks=ranks, training__steps=2 * STEPS)
+    run = launch(tmp_path, ranks=ranks, held=True)
     run.wait_step(8)
     for directory in (tmp_path / "bucket/rounds").glob("00000000.*"):
         largest = max(directory.iterdir(), key=lambda path: path.stat().st_size)
@@ -26,7 +26,7 @@ def test_a_group_loads_a_snapshot_if_the_log_is_unusable(tmp_path: Path, ranks: 
 
 
 def test_an_outage_changes_no_bit_and_neither_does_the_bucket(tmp_path: Path) -> None:
-    run, rounds = launch(tmp_path, training__steps=32), tmp_path / "bucket/rounds"
+    run, rounds = launch(tmp_path, held=True), tmp_path / "bucket/rounds"
     run.wait_step(8)
     for process in (stopped := [psutil.Process(run.pid_of(group)) for group in (0, 1)]):
         process.suspend()
@@ -34,6 +34,7 @@ def test_an_outage_changes_no_bit_and_neither_does_the_bucket(tmp_path: Path) ->
     rounds.touch()
     for process in stopped:
         process.resume()
+    run.release()
     eventually(lambda: run.output().count("is unavailable") >= 1, "a warning")
     for process in stopped:
         process.suspend()
@@ -43,5 +44,5 @@ def test_an_outage_changes_no_bit_and_neither_does_the_bucket(tmp_path: Path) ->
         process.resume()
     digest = finish(run)
     assert "available again" in run.output()
-    assert sum(len(from_ranges(e["work"])) for e in run.events("commit") if e["group"] == 0) == 32 * BATCH
-    assert digest == finish(launch(tmp_path, "direct", has_bucket=False, training__steps=32))
+    assert sum(len(from_ranges(e["work"])) for e in run.events("commit") if e["group"] == 0) == STEPS * BATCH
+    assert digest == finish(launch(tmp_path, "direct", has_bucket=False))

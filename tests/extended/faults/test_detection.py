@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from holds import Hold
 from runs import Launch, TrainerLaunch, groups_of
 
 from tests.system.faults.test_detection import HANG_TIMING, assert_only_the_hung_group_was_restarted
@@ -47,12 +48,11 @@ def test_the_first_batch_of_a_new_size_may_be_slow(tmp_path: Path) -> None:
     assert [e["group"] for e in run.events("died") if e["code"]] == [2], "only the group that left exited"
 
 
-@pytest.mark.timing
+@pytest.mark.timing  # the others must commit within the 5 s of the evaluation
 def test_other_groups_do_not_wait_for_a_long_evaluation(tmp_path: Path) -> None:
-    overrides: dict[str, Any] = {"job__trainer": "hangs:Evaluates", "training__steps": 30, "metrics__evaluate_every": 5}
-    run = TrainerLaunch(
-        tmp_path / "run", 3, **overrides, training__min_unit_ms=80, fault_tolerance__join_timeout_ms=1000
-    )
+    overrides: dict[str, Any] = {"job__trainer": "hangs:Evaluates", "training__steps": 12, "metrics__evaluate_every": 5}
+    holds = [Hold(4, groups=3), Hold(9, groups=3)]
+    run = TrainerLaunch(tmp_path / "run", 3, holds=holds, **overrides, fault_tolerance__join_timeout_ms=1000)
     run.same_bits(**overrides)
     events = run.events()
     (long,) = (e for e in events if e["kind"] == "evaluation" and e["seconds"] > 4)

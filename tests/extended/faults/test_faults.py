@@ -15,7 +15,9 @@ from typing import Any
 
 import pytest
 from cases import in_full
+from holds import Hold
 from runs import (
+    SHORT,
     Launch,
     Process,
     TrainerLaunch,
@@ -90,18 +92,26 @@ def test_lighthouse_deaths_a_killed_donor_and_a_paused_group(tmp_path: Path) -> 
 def test_all_groups_die_before_the_first_checkpoint(tmp_path: Path) -> None:
     """The run starts over from the same initial weights."""
     both = "kill g0 at step 4; kill g1 at step 4"
-    run = Launch(tmp_path / "run", 2, both, checkpoint__interval=1000, training__min_unit_ms=20)
-    assert run.same_bits().twice_committed, "steps were redone"
-
-
-@pytest.mark.timing  # the restart and `outlast leave` must be done before the run ends
-def test_four_groups_shrink_to_two_without_checkpoints(tmp_path: Path) -> None:
-    overrides: dict[str, Any] = {"training__steps": 36, "script__microbatches": 2}
     run = Launch(
-        tmp_path / "run", 4, "kill g3 at step 5", checkpoint__enable="false", training__min_unit_ms=90, **overrides
+        tmp_path / "run", 2, both, holds=[Hold(0, groups=2), Hold(8, deaths=2)], checkpoint__interval=1000, **SHORT
     )
+    assert run.same_bits(**SHORT).twice_committed, "steps were redone"
+
+
+def test_four_groups_shrink_to_two_without_checkpoints(tmp_path: Path) -> None:
+    overrides: dict[str, Any] = {"training__steps": 16, "script__microbatches": 2}
+    run = Launch(
+        tmp_path / "run",
+        4,
+        "kill g3 at step 5",
+        held=True,
+        checkpoint__enable="false",
+        training__min_unit_ms=20,
+        **overrides,
+    )
+    run.wait_ready(0, 1, 2, 3)
     run.wait_step(6)
-    run.wait_commits(3, after=eventually(lambda: run.events("chaos"), "the kill")[0]["t"])
+    run.wait_back(3, eventually(lambda: run.events("chaos"), "the kill")[0]["pid"])
 
     # Simulate a disk that is full for a while.
     pid, hard_limit = run.pid_of(1), resource.getrlimit(resource.RLIMIT_FSIZE)[1]
@@ -110,8 +120,11 @@ def test_four_groups_shrink_to_two_without_checkpoints(tmp_path: Path) -> None:
     run.wait_commits(2, after=time.time())
     resource.prlimit(pid, resource.RLIMIT_FSIZE, (hard_limit, hard_limit))
 
+    run.wait_ready(0, 1, 2, 3)
+    run.wait_step(run.step() + 1)
     stopped_pids = run.kill(2, signal.SIGTERM), run.pid_of(0)  # one group is preempted, and another is asked to leave
     assert run.leave("g0") == "outlast leave: g0 has left: stopped as asked\n"
+    eventually(lambda: len(run.events("exit")) == 2, "both have left")
     report = run.same_bits(**overrides)
     events = run.events()
     assert not (run.run_dir / "checkpoints").exists(), "no state was loaded from disk"
@@ -163,9 +176,11 @@ def test_the_launcher_gives_up_on_a_group_that_keeps_failing_at_one_step(
 # Foreign groups; stop requests ---------------------------------------------------------------------
 
 
-@pytest.mark.timing  # both foreign groups must start and exit before the run ends
 def test_foreign_groups_are_rejected_and_a_stopped_run_resumes(tmp_path: Path) -> None:
-    run = TrainerLaunch(tmp_path / "run", 2, training__min_unit_ms=100, fault_tolerance__detection=3.0)
+    run = TrainerLaunch(
+        tmp_path / "run", 2, held=True, training__min_unit_ms=20, fault_tolerance__detection=3.0, **SHORT
+    )
+    run.wait_ready(0, 1)
     run.wait_step(1)
     seed = run.stranger("seed", run.job()["token"], training__seed=1)
     job = run.stranger("job", "another job's token", training__steps=3, fault_tolerance__group_size=1)
@@ -188,26 +203,27 @@ def test_foreign_groups_are_rejected_and_a_stopped_run_resumes(tmp_path: Path) -
         assert not wasted(run.events(), incarnation), "no microbatch was wasted"
     stopped_at = run.step()
 
-    again = TrainerLaunch(run.run_dir, 3)
-    again.same_bits()
+    again = TrainerLaunch(run.run_dir, 3, **SHORT)
+    again.same_bits(**SHORT)
     loads = [e["step"] for e in again.events("checkpoint") if e["action"] == "load"]
     assert stopped_at in loads, "no step was lost"
     assert len([e for e in again.events("commit") if e["step"] == stopped_at]) == 2, "no step was redone"
 
 
 def test_a_restarted_group_resumes_from_the_checkpoint_of_the_last_group_to_leave(tmp_path: Path) -> None:
-    run = Launch(tmp_path / "run", 2, training__min_unit_ms=20, checkpoint__interval=1000)
+    run = Launch(tmp_path / "run", 2, held=True, training__min_unit_ms=20, checkpoint__interval=1000, **SHORT)
+    run.wait_ready(0, 1)
     run.wait_step(3)
     run.kill(1)
     run.kill(0, signal.SIGTERM)
-    run.same_bits()
+    run.same_bits(**SHORT)
 
 
 # Bad input at run time -----------------------------------------------------------------------------
 
 
 def test_unrecoverable_errors_are_reported_in_one_line(tmp_path: Path) -> None:
-    lost = Launch(tmp_path / "lost", 2, "kill all at step 3", checkpoint__enable="false", training__min_unit_ms=20)
+    lost = Launch(tmp_path / "lost", 2, "kill all at step 3", holds=[Hold(8, deaths=2)], checkpoint__enable="false")
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         in_use = Launch(tmp_path / "in-use", 2, fault_tolerance__lighthouse=f"http://127.0.0.1:{port}")

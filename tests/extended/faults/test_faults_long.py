@@ -19,7 +19,7 @@ import pytest
 from cases import by_check, in_full
 from paths import ROOT
 from runs import (
-    STEPS,
+    SHORT,
     UNITS,
     Event,
     Launch,
@@ -55,16 +55,18 @@ pytestmark = pytest.mark.timeout(1200)
 @pytest.mark.timing  # each group that reaches a new lighthouse late adds a heal
 def test_the_lighthouse_dies_at_least_ten_times(tmp_path: Path) -> None:
     """The run advances between the kills, because on a busy machine a restart may outlast any fixed period."""
-    run = Launch(tmp_path / "run", 3, training__min_unit_ms=100, training__steps=100)
-    for group in range(3):
-        run.wait_commits(group)
+    run = Launch(tmp_path / "run", 3, held=True, training__min_unit_ms=100)
+    run.wait_ready(0, 1, 2)
+    run.wait_step(1)
     began = time.time()
     for number in range(10):
-        time.sleep(STEADY_S + 0.03 * number)  # an earlier death would count as a failure to start
+        time.sleep(STEADY_S)  # an earlier death would count as a failure to start
+        run.wait_step(run.step() + 1)
+        time.sleep(0.03 * number)  # so that the kills strike in different parts of a step
         os.kill(pid := run.lighthouse_pid(), signal.SIGKILL)
         eventually(lambda pid=pid: run.lighthouse_pid() != pid, "a new lighthouse")
         run.wait_step(run.step() + 1)
-    report = run.same_bits(training__steps=100)
+    report = run.same_bits()
     assert not [e for e in run.events("died") if e["code"]] and report.lives == 3, "the same three processes"
     # On a busy machine a new lighthouse may hear from a group late. That group misses a step and heals, but nothing is
     # computed twice.
@@ -75,18 +77,20 @@ def test_the_lighthouse_dies_at_least_ten_times(tmp_path: Path) -> None:
 def test_a_long_lighthouse_outage(tmp_path: Path, number: signal.Signals) -> None:
     join_timeout_ms = 3000  # which shortens the timeout of a request too
     request_s = Timeouts.from_config(FaultTolerance(join_timeout_ms=join_timeout_ms)).quorum_request
-    run = Launch(tmp_path / "run", 3, training__min_unit_ms=30, fault_tolerance__join_timeout_ms=join_timeout_ms)
-    run.wait_step(10)
+    run = Launch(tmp_path / "run", 3, held=True, fault_tolerance__join_timeout_ms=join_timeout_ms, **SHORT)
+    run.wait_ready(0, 1, 2)
+    run.wait_step(4)
     os.kill(run.pid, signal.SIGSTOP)  # so that the launcher can't restart the lighthouse
     os.kill(run.lighthouse_pid(), number)
+    run.release()
     time.sleep(5.0)  # the current step may still commit
     before = run.step()
     time.sleep(request_s if number == signal.SIGKILL else request_s + 5.0)  # so that a request times out
-    assert run.step() == before < STEPS
+    assert run.step() == before < SHORT["training__steps"]
     if number == signal.SIGSTOP:
         os.kill(run.lighthouse_pid(), signal.SIGCONT)
     os.kill(run.pid, signal.SIGCONT)
-    report = run.same_bits()
+    report = run.same_bits(**SHORT)
     assert report.lives == 3 and not [e for e in run.events("died") if e["code"]]
     assert report.redone_units == 0
 
@@ -138,16 +142,15 @@ def test_kills_in_the_middle_of_exchanges_and_heals(tmp_path: Path, seed: int) -
     assert kills >= 5 and run.events("retry")
 
 
-LARGE: dict[str, Any] = {"script__width": 5900, "script__microbatches": 1, "training__steps": 12}
+LARGE: dict[str, Any] = {"script__width": 5900, "script__microbatches": 1, "training__steps": 7}
 """A state of 400 MB: 35M parameters with two moments each."""
 
 
 @pytest.mark.timing  # the kill must arrive during the transfer
 def test_the_donor_of_a_large_state_dies_when_half_of_it_is_sent(tmp_path: Path) -> None:
-    run = Launch(tmp_path / "run", 3, checkpoint__enable="false", training__min_unit_ms=200, **LARGE)
+    run = Launch(tmp_path / "run", 3, held=True, checkpoint__enable="false", **LARGE)
+    run.wait_ready(0, 1, 2)
     run.wait_step(2)
-    for group in range(3):  # on a busy machine, one group may have made the first steps alone
-        run.wait_commits(group)
     killed_at = time.time()
     killed = run.kill(2)
     donor = eventually(lambda: [e for e in run.events("snapshot") if e["t"] > killed_at], "a donor")[0]
@@ -155,6 +158,7 @@ def test_the_donor_of_a_large_state_dies_when_half_of_it_is_sent(tmp_path: Path)
     eventually(lambda: bytes_sent(pid) > 40e6, "part of the state is sent")
     os.kill(pid, signal.SIGKILL)
     run.wait_back(2, killed)
+    run.wait_back(donor["group"], pid)
     run.same_bits(**LARGE)
     # Only a restarted group heals from step 0 by now. On a busy machine, any other may fall behind and heal too.
     heals = [e for e in run.events("heal") if e["t"] > killed_at and not e["from_step"]]
@@ -195,26 +199,29 @@ def test_pauses_at_any_moment(tmp_path: Path) -> None:
 def test_the_launcher_is_killed_repeatedly(tmp_path: Path) -> None:
     at = 0
     for groups in (2, 3, 1):
-        run = Launch(tmp_path / "run", groups, data_parallel=3, training__min_unit_ms=60, checkpoint__interval=1)
-        run.wait_step(at + 8)
+        run = Launch(tmp_path / "run", groups, data_parallel=3, held=True, checkpoint__interval=1, **SHORT)
+        run.wait_step(at + 2)
         run.popen.kill()
         run.popen.wait()
         eventually(lambda run=run: not run.left(), "no process of the run is left")
         at = run.step()
-    Launch(tmp_path / "run", 3).same_bits()
+    Launch(tmp_path / "run", 3, **SHORT).same_bits(**SHORT)
 
 
 def test_the_fork_server_dies_with_all_its_groups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FORKED_EXECS_CHILDREN", "1")
-    run = Launch(tmp_path / "run", 3, training__min_unit_ms=30, checkpoint__interval=4)
-    for step in (10, 25):
+    run = Launch(tmp_path / "run", 3, held=True, checkpoint__interval=4, **SHORT)
+    for step in (5, 9):
+        run.wait_ready(0, 1, 2)
         run.wait_step(step)
+        eventually(lambda: checkpoint_files.newest_step(run.run_dir), "a checkpoint")
         ranks = [run.pid_of(g) for g in range(3)]
         fork_server = int(Path(f"/proc/{ranks[0]}/stat").read_text().rsplit(")", 1)[1].split()[1])
         assert "outlast.launch.forkserver" in command_line(fork_server)
         os.kill(fork_server, signal.SIGKILL)
         eventually(lambda ranks=ranks: not any(map(alive, ranks)), "its groups exit with it")
-    run.same_bits()
+    run.wait_ready(0, 1, 2)
+    run.same_bits(**SHORT)
     assert len([e for e in run.events("checkpoint") if e["action"] == "load"]) >= 6
 
 
@@ -244,21 +251,26 @@ def test_float_accumulation_keeps_samples_and_schedule(tmp_path: Path, groups: i
         assert actual.loss == pytest.approx(wanted.loss, rel=1e-4)
 
 
-@pytest.mark.timing  # six groups must join, one after another, before the run ends
 def test_graceful_stops_lose_no_microbatch(tmp_path: Path) -> None:
     rng = random.Random(1)
-    run = Launch(tmp_path / "run", 3, training__min_unit_ms=80)
-    for _ in range(6):
-        run.wait_step(run.step() + 3)
-        time.sleep(rng.uniform(0.0, 0.2))
+    run = Launch(tmp_path / "run", 3, held=True, training__steps=24, training__min_unit_ms=80)
+
+    def live_groups() -> list[int]:
+        """Wait until three groups are up to date, and return them, oldest first."""
         gone = {e["pid"] for e in run.events("died")}
-        oldest = next(e for e in run.events("spawn") if e["pid"] not in gone)
-        group = oldest["group"]
-        run.wait_commits(group, after=oldest["t"])  # a group that is still starting writes no exit event
+        eventually(lambda: len(run.events("spawn")) == len(gone) + 3, "three groups have started")
+        run.wait_ready(*(groups := [e["group"] for e in run.events("spawn") if e["pid"] not in gone]))
+        return groups
+
+    for _ in range(6):
+        group = live_groups()[0]
+        run.wait_step(run.step() + 2)
+        time.sleep(rng.uniform(0.0, 0.2))
         pid = run.kill(group, signal.SIGTERM)
-        run.join()
         eventually(lambda pid=pid: [e for e in run.events("died") if e["pid"] == pid], f"g{group} leaves")
-    report = run.same_bits()
+        run.join()
+    live_groups()
+    report = run.same_bits(training__steps=24)
     assert report.redone_units == 0
     assert sorted(e["code"] for e in run.events("exit")) == [0] * 3 + [143] * 6
 

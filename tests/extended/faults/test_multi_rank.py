@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 from cases import by_check
+from holds import Hold
 from runs import Launch, TrainerLaunch, groups_of
 
 STEPS: dict[str, Any] = {"training__steps": 12, "model__n_layers": 2}
@@ -22,13 +23,14 @@ def test_single_ranks_and_then_an_entire_group_are_killed(tmp_path: Path) -> Non
     assert len(died) >= 3 and all(e["code"] == -9 for e in died)
 
 
-@pytest.mark.timing  # the kills follow the clock, and g1 must be back in time for the last one
 def test_ranks_are_killed_at_any_moment_and_then_an_entire_group(tmp_path: Path) -> None:
     num_kills = by_check(2, full=10)
-    last_kill_step = 13 * num_kills  # a step takes over 200 ms, so the ranks are killed before it
+    last_kill_step = 13 * num_kills  # a step takes over 200 ms, so the kills strike while the groups train
     chaos = f"kill rank every 2500ms times {num_kills}; kill g1 at step {last_kill_step}"
-    run = Launch(tmp_path / "run", 3, chaos, ranks=2, training__min_unit_ms=200, training__steps=last_kill_step + 10)
-    run.same_bits(timeout_s=400, training__steps=last_kill_step + 10)
+    holds = [Hold(last_kill_step - 1, groups=3, deaths=num_kills), Hold(last_kill_step + 2, deaths=num_kills + 1)]
+    length: dict[str, Any] = {"training__steps": last_kill_step + 4}
+    run = Launch(tmp_path / "run", 3, chaos, ranks=2, holds=holds, training__min_unit_ms=200, **length)
+    run.same_bits(timeout_s=400, **length)
     assert len(run.events("chaos")) == num_kills + 1
     assert len([e for e in run.events("died") if e["code"] == -9]) >= num_kills + 1
 

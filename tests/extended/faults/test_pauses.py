@@ -92,12 +92,17 @@ def test_one_of_two_mutually_unreachable_groups_continues(
         assert result.violation is None, f"seed {seed}: {result.violation}"
 
 
-@pytest.mark.timing
 def test_other_groups_train_while_one_warms_up(tmp_path: Path) -> None:
     """After a kill, the group warms up with one training and one validation microbatch."""
-    overrides: dict[str, Any] = {"job__trainer": "slow_to_begin:SlowToBegin", "training__steps": 40}
+    overrides: dict[str, Any] = {"job__trainer": "slow_to_begin:SlowToBegin", "training__steps": 24}
     overrides |= {"validation__enable": "true", "validation__interval": 4, "validation__samples": 3}
-    run = TrainerLaunch(tmp_path / "run", 3, "kill g1 at step 5", **overrides, training__min_unit_ms=40)
+    run = TrainerLaunch(tmp_path / "run", 3, "kill g1 at step 5", held=True, **overrides)
+    run.wait_ready(0, 1, 2)
+    run.wait_step(5)
+    for number in (1, 2):
+        eventually(run.run_dir.with_suffix(f".warm-up{number}").exists, "g1 is in a slow microbatch")
+        run.wait_step(run.step() + 5)
+    run.wait_ready(0, 1, 2)
     run.same_bits(**overrides)
     assert [e["group"] for e in run.events("died") if e["code"]] == [1], "it wasn't restarted for being slow"
     back = run.events("heal")[-1]["t"]

@@ -8,7 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 from cases import in_full
-from runs import TrainerLaunch, reference
+from holds import Hold
+from runs import TrainerLaunch, eventually, reference
 from tiny_runs import digests_of, events_of, tiny_config, trained
 
 from outlast.audit import audit
@@ -119,18 +120,22 @@ def test_load_step_tells_a_failed_download_from_a_missing_checkpoint(tmp_path: P
     assert not CheckpointStore(store).rollbacks()
 
 
-@pytest.mark.timing  # the checkpoint of step 30 must be written before the kill, six short steps later
 def test_groups_apply_load_step_once_through_kills(tmp_path: Path):
     run_dir = tmp_path / "run"
     TrainerLaunch(run_dir, 1, checkpoint__interval=10, checkpoint__keep_latest_k=0).same_bits()
     changed: dict[str, Any] = {"optimizer__lr": 1e-4, "checkpoint__allow_change": "optimizer.lr"}
-    rules: dict[str, Any] = {"checkpoint__interval": 10, "checkpoint__load_step": 20, "training__min_unit_ms": 10}
-    run = TrainerLaunch(run_dir, 2, chaos="kill all at step 36", **changed, **rules)
+    rules: dict[str, Any] = {"checkpoint__interval": 10, "checkpoint__load_step": 20}
+    holds = [Hold(38, groups=2, deaths=2)]
+    run = TrainerLaunch(run_dir, 2, chaos="kill all at step 36", held=True, holds=holds, **changed, **rules)
+    run.wait_ready(0, 1)
+    run.allow(35)
+    eventually(lambda: checkpoint_files.newest_step(run_dir) == 30, "the new checkpoint of step 30")
+    run.release()
     run.end_in_order()
     report = audit(read_events(run_dir))
     assert report.finished and report.broken == () and report.final_digest != reference().final_digest
     assert len(run.events("died")) > 2 and len({u.machine for u in rollback_log.read_all(run_dir)}) == 1
-    assert [e["step"] for e in run.events("start")][1:] in ([20, 20, 30, 30], [20, 20, 40, 40])
+    assert [e["step"] for e in run.events("start")][1:] == [20, 20, 30, 30]
     assert last_commit(run_dir) == 50
 
 

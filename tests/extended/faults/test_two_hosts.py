@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from cases import in_full
+from holds import StepLimit
 from hosts import Job, Network
 from runs import eventually
 
@@ -46,20 +47,27 @@ def test_a_group_heals_over_a_slow_link_while_the_other_trains(ipv6_network: Net
     assert job.step(1) == 16
 
 
-@pytest.mark.parametrize(("down_s", "num_steps"), [(5, 16), *in_full((20, 24))])
-@pytest.mark.timing  # the disconnected group must be back before its peer finishes
-def test_the_link_goes_down_for_a_while(network: Network, tmp_path: Path, down_s: int, num_steps: int) -> None:
+@pytest.mark.parametrize("down_s", [5, *in_full(20)])
+def test_the_link_goes_down_for_a_while(network: Network, tmp_path: Path, down_s: int) -> None:
     """The host with the lighthouse keeps training. The other one waits, and then rejoins."""
-    job = Job(network, tmp_path, num_steps, training__min_unit_ms=300)
+    limit = StepLimit(tmp_path / "limit", 5)
+    job = Job(network, tmp_path, 12, limit=limit, training__min_unit_ms=50)
     for side in (0, 1):
         job.wait_step(side, 3)
     network.plug("down")
+    limit.allow(8)
     time.sleep(down_s)
-    eventually(lambda: job.step(0) > job.step(1), "the host with the lighthouse trains alone")
+    eventually(lambda: job.step(0) == 8, "the host with the lighthouse trains alone")
     assert [group.popen.poll() for group in job.groups] == [None, None]
     steps = [job.step(side) for side in (0, 1)]
     assert steps[0] > steps[1], "only the side that reaches the lighthouse keeps training"
     network.plug("up")
+
+    def has_rejoined() -> bool:
+        return [step for step, _ in job.events(0, "quorum")[-1]["members"].values()] == [steps[0]] * 2
+
+    eventually(has_rejoined, "the other host has caught up")
+    limit.release()
     job.wait_step(1, steps[0] + 1)
     job.same_bits()
     assert [e for e in job.events(1, "heal") if e["step"] > steps[1]]

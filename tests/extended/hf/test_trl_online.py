@@ -11,6 +11,7 @@ from cases import in_full
 from forked import FRAMEWORKS
 from forked import outlast as command
 from hf_programs import terminate
+from holds import Hold, hold_env
 from paths import PROGRAMS_DIR
 from PIL import Image
 from runs import same_bits
@@ -186,7 +187,9 @@ FILES = ["config.json", "generation_config.json", "model.safetensors", "tokenize
 def launch(directory: Path, name: str, model: Path | str, *options: str, steps: int = 12) -> Path:
     """Run `trl_programs.py` to its end, and return the run directory."""
     directory.mkdir()
-    env = {"OUTLAST_PRELOAD": "trl.trainer.grpo_trainer", "HEALS": "2" if KILLS[1] in options else "0"}
+    env = {"OUTLAST_PRELOAD": "trl.trainer.grpo_trainer"}
+    if KILLS[1] in options:
+        env |= hold_env(Hold(0, groups=3), Hold(4, groups=3, deaths=1), Hold(steps - 1, groups=3, deaths=2))
     words = (
         PROGRAMS_DIR / "trl_programs.py",
         "--run-dir=run",
@@ -216,7 +219,6 @@ def heals(run: Path) -> set[int]:
     return {event["group"] for event in read_events(run) if event["kind"] == "heal"}
 
 
-@pytest.mark.timing  # the run waits only 2 s per step for the killed groups to heal
 @pytest.mark.parametrize(
     "name",
     [
@@ -237,7 +239,6 @@ def test_ranks_divide_a_multiplied_generation_batch(model: Path, tmp_path: Path)
     assert audit(read_events(ranks)).final_digest == audit(read_events(alone)).final_digest
 
 
-@pytest.mark.timing  # the run waits only 2 s per step for the killed groups to heal
 @pytest.mark.parametrize(
     ("name", "options"), [("vllm", ()), *in_full(("judge", ("--survive=digest_every=1,reproducible=false",)))]
 )
@@ -251,7 +252,6 @@ def test_groups_stay_equal_with_results_from_outside(
     assert "takes results from outside" in (run.parent / "out.txt").read_text()
 
 
-@pytest.mark.timing
 @pytest.mark.timeout(900)
 def test_a_pretrained_model_with_lora_survives_kills(tmp_path: Path) -> None:
     from huggingface_hub import snapshot_download

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 from forked import outlast
+from holds import Hold, hold_env
 from replays import replay_json
 
 from outlast.audit import Audit, audit, compare
@@ -33,12 +34,12 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("data_parallel")
     (directory / "train.py").write_text(SCRIPT)
     flags = "--fault_tolerance.min_replica_size=2", "--chaos=kill g1 at step 3", "--checkpoint.store=store"
-    launch(directory, "killed", "train.py", "--data-parallel=3", *flags)
+    launch(directory, "killed", "train.py", "--data-parallel=3", *flags, **hold_env(Hold(8, groups=3, deaths=1)))
     return directory
 
 
-def launch(home: Path, name: str, *args: str) -> Audit:
-    done = outlast("launch", *args[:1], f"--run-dir={name}", *args[1:], cwd=home)
+def launch(home: Path, name: str, *args: str, **env: str) -> Audit:
+    done = outlast("launch", *args[:1], f"--run-dir={name}", *args[1:], cwd=home, **env)
     assert done.returncode == EXIT_OK and "warning" not in done.stdout + done.stderr, done.stdout + done.stderr
     result = audit(read_events(home / name))
     assert result.finished and not result.broken
@@ -46,7 +47,6 @@ def launch(home: Path, name: str, *args: str) -> Audit:
 
 
 @pytest.mark.parametrize("groups", [1, 4])
-@pytest.mark.timing  # the fixture's killed group must restart before its peers have finished the run
 def test_fewer_or_more_groups_compute_the_same_bits(home: Path, groups: int) -> None:
     killed = audit(read_events(home / "killed"))
     other = launch(home, f"groups{groups}", "train.py", "--data-parallel=3", f"--groups={groups}")

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from holds import Hold, StepLimit, hold_env
 from hosts import Network
 from runs import Event, Shell, end_all, eventually, reference, same_bits, settings
 
@@ -41,12 +42,12 @@ class Hosts:
         self._network, self._directory = network, directory
         self._args = " ".join(settings(**{"training__steps": STEPS} | overrides))
 
-    def launch(self, name: str, side: int) -> Shell:
+    def launch(self, name: str, side: int, **env: str) -> Shell:
         """Start a launcher on host `side`, always with the same command."""
         directory = self._directory / name
         directory.mkdir()
         return Shell(
-            self._directory / f"{name}.out", f"{COMMAND} {self._args}", directory, {}, self._network.names[side]
+            self._directory / f"{name}.out", f"{COMMAND} {self._args}", directory, env, self._network.names[side]
         )
 
     def events(self, kind: str) -> list[Event]:
@@ -59,24 +60,21 @@ class Hosts:
         return sum(e["group"] == group for e in self.events("commit"))
 
 
-@pytest.mark.timing  # the second host must join, and the first die, before the last step
 def test_training_continues_after_the_lighthouse_host_dies(network: Network, tmp_path: Path) -> None:
     """The first host runs the lighthouse, and later rejoins with its original command."""
-    hosts = Hosts(network, tmp_path, training__min_unit_ms=60)
-    first = hosts.launch("first", 0)
+    hosts, limit = Hosts(network, tmp_path), StepLimit(tmp_path / "limit", 12)
+    env = limit.env | hold_env(Hold(2, groups=2), Hold(STEPS - 2, groups=2))
+    first = hosts.launch("first", 0, **env)
     eventually(lambda: hosts.commits(0), "the first host trains")
-    (paused,) = (e["pid"] for e in hosts.events("spawn"))
-    os.kill(paused, signal.SIGSTOP)  # so that the run doesn't end while the second launcher starts
-    second = hosts.launch("second", 1)
-    eventually(lambda: len(hosts.events("spawn")) > 1, "the second host starts its group")
-    os.kill(paused, signal.SIGCONT)
+    second = hosts.launch("second", 1, **env)
     eventually(lambda: [e for e in hosts.events("commit") if len(e["by"]) == 2], "the second one takes part")
     eventually(lambda: hosts.commits(REPLICA_IDS_PER_LAUNCHER), "the second one commits")
     os.kill(first.pid, signal.SIGKILL)
     first.end()
     before = hosts.commits(REPLICA_IDS_PER_LAUNCHER)
+    limit.release()
     eventually(lambda: hosts.commits(REPLICA_IDS_PER_LAUNCHER) > before, "the second host continues alone")
-    third = hosts.launch("third", 0)
+    third = hosts.launch("third", 0, **env)
     assert (second.end(), third.end()) == (0, 0), second.output() + third.output()
     same_bits(tmp_path / "run", reference(1, training__steps=STEPS))
     assert "has not responded for" in second.output() and "network partition" not in second.output()

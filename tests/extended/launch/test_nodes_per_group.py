@@ -39,15 +39,15 @@ def test_a_spare_takes_the_place_of_a_dead_host(hosts: Hosts, dead: int, is_late
     assert "this host runs rank" in hosts.launchers[4].output() and hosts.events("heal")
 
 
-@pytest.mark.timing  # the last two hosts must start before the first group has finished the run
 def test_the_hosts_of_two_broken_groups_form_one(hosts: Hosts) -> None:
-    hosts.configure(training__steps=40, training__min_unit_ms=30, checkpoint__interval=2)
+    hosts.configure(training__steps=STEPS, checkpoint__interval=2)
+    limit = hosts.hold(8)
     hosts.start(0, 1, 2, 3)
-    hosts.wait_until_both_groups_train()
     hosts.wait(lambda: checkpoint_files.checkpoint_steps(hosts.run_dir), "a checkpoint is written")
     for number in (hosts.placed(0)[0], hosts.placed(1)[1]):
         hosts.power_off(number)
-    hosts.finish(40)
+    limit.release()
+    hosts.finish()
     assert len(hosts.events("spawn")) == 3
 
 
@@ -139,14 +139,15 @@ def test_a_rank_that_hangs_on_the_second_host_restarts_its_group(hosts: Hosts) -
     assert "killed by SIGKILL" in hosts.events("died")[0]["reason"] and any((hosts.run_dir / "hangs").iterdir())
 
 
-@pytest.mark.timing  # the first checkpoint and the host's loss must come before the last step
 def test_a_tensor_parallel_script_survives_the_loss_of_a_host(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("STEPS", "16")
     program, case = f"{PROGRAMS_DIR / 'mesh_loop.py'}", "tp2-noisy"
     hosts.configure(program, args=f"--fault_tolerance.min_replica_size=2 -- {case}")
+    limit = hosts.hold(14)
     hosts.start(0, 1, 2, 3)
     hosts.wait(lambda: checkpoint_files.checkpoint_steps(hosts.run_dir), "a checkpoint is written")
     hosts.power_off(hosts.placed(1)[1])
+    limit.release()
     hosts.start(4)  # it reads the checkpoint's config, which has another host's addresses
     hosts.end()
     command = f"outlast launch {program} --run-dir one-host --groups 1 --ranks-per-group 2 --page off -- {case}"

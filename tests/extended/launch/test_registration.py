@@ -1,12 +1,11 @@
 """`outlast launch --lighthouse`: hosts that share only a lighthouse train one run, each in its own run directory."""
 
-import os
-import signal
 from pathlib import Path
 
 import pytest
+from holds import Hold
 from hosts import LIGHTHOUSE, Network
-from runs import Shell, TrainerLaunch, eventually, reference, settings
+from runs import Shell, TrainerLaunch, reference, settings
 
 from outlast.audit import audit
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
@@ -20,24 +19,22 @@ def groups(launch: TrainerLaunch) -> set[int]:
     return {e["group"] for e in launch.events("commit")}
 
 
-@pytest.mark.timing  # the second host must join, and the first die, before the last steps
 def test_restarted_host_keeps_its_group_numbers(tmp_path: Path) -> None:
-    hosts = Hosts(tmp_path)
+    hosts = Hosts(tmp_path, holds=[Hold(1, groups=2), Hold(STEPS - 2, groups=3)])
     first = hosts.launch("first")
     first.wait_step(1)
-    paused = first.kill(0, signal.SIGSTOP)  # so that the run doesn't end while the second launcher starts
-    second = hosts.launch("second")
-    eventually(lambda: second.events("spawn"), "the second host starts its group")
-    os.kill(paused, signal.SIGCONT)
-    eventually(lambda: [e for e in second.events("commit") if len(e["by"]) == 2], "both hosts train")
+    second = hosts.launch("second", held=True)
+    second.wait_step(3)
+    assert [e for e in second.events("commit") if len(e["by"]) == 2], "both hosts train"
     kill(first)
     before = second.step()
     second.wait_step(before + 1)
     hosts.lighthouse.popen.kill()
     hosts.start_lighthouse()
     restarted = hosts.launch("first")
-    second.wait_step(before + 2)
+    second.wait_step(before + 3)
     third = hosts.launch("third")
+    second.release()
     hosts.assert_matches_reference(second, restarted, third)
     assert [groups(launch) for launch in (restarted, second)] == [{0}, {REPLICA_IDS_PER_LAUNCHER}]
     assert groups(third) <= {2 * REPLICA_IDS_PER_LAUNCHER}

@@ -9,6 +9,7 @@ import pytest
 import torch
 from cases import by_check, in_full
 from forked import FRAMEWORKS, outlast
+from holds import Hold, hold_env
 
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from tests.system.launch.test_unmodified_scripts import PRELUDE, STEP, launch, resume
@@ -103,7 +104,6 @@ def run_plainly(directory: Path, script: str, seed: int) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("name", by_check(["lightning"], full=SCRIPTS))
-@pytest.mark.timing  # the launcher's kill must arrive within seven quick steps
 def test_script_survives_kills_and_writes_its_model_once_into_one_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
@@ -111,7 +111,7 @@ def test_script_survives_kills_and_writes_its_model_once_into_one_directory(
     script, preload = SCRIPTS[name]
     monkeypatch.setenv("OUTLAST_PRELOAD", preload)
     faults = ["--fault_tolerance.min_replica_size=2", "--chaos=kill g0 at step 5", "--", "--die-at-end"]
-    code, out = launch(tmp_path, script, "--groups=2", *faults)
+    code, out = launch(tmp_path, script, "--groups=2", *faults, **hold_env(Hold(8, deaths=1)))
     assert code == EXIT_OK and "2 restarts" in out, out
     assert out.count("calling survive") == out.count("sets no seed") == 1, out
     (folder,) = {file.parent.resolve() for file in tmp_path.glob("out/*/*")}

@@ -8,6 +8,7 @@ import pytest
 import torch
 from cases import by_check, in_full
 from forked import FRAMEWORKS, OUTLAST
+from holds import Hold, hold_env
 from lightning_devices import fit
 from lightning_programs import Interrupts
 from paths import PROGRAMS_DIR
@@ -27,7 +28,7 @@ JOBS = {
     "torchrun": ([*TORCHRUN, "-m", "outlast.script", SCRIPT, "--", "Model", "2"], {}),
     "groups": (
         [*LAUNCH, "--groups=2", "--ranks-per-group=2", "--", "Model", "2"],
-        {"MOMENTS": MOMENTS, "STRUCK": ".", "PACE": "1"},
+        {"MOMENTS": MOMENTS, "STRUCK": ".", **hold_env(Hold(0, groups=2), Hold(4, groups=2))},
     ),
     "one rank": ([*LAUNCH, "--groups=1", "--", "Model", "1"], {}),
 }
@@ -59,7 +60,6 @@ def test_weights_and_logs_are_those_of_ddp(tmp_path: Path, program: str) -> None
     torch.testing.assert_close(logged(tmp_path), logged(run_of(program)), rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.timing  # a fault needs the previous victim to be back before the run ends
 @pytest.mark.parametrize("how", ["torchrun", *in_full("groups")])
 def test_ranks_and_killed_groups_have_the_bits_of_one_process(tmp_path: Path, how: str) -> None:
     torch.testing.assert_close(outcome_of(run_of(how)), fit("Model", 2, tmp_path, survive), rtol=0, atol=0)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from forked import FRAMEWORKS, OUTLAST
+from holds import Hold, hold_env
 from paths import PROGRAMS_DIR
 from shared_session import shared_directory
 
@@ -22,7 +23,8 @@ REJECTED = {
 
 def run_cases(directory: Path) -> None:
     launch = [*OUTLAST, "launch", SCRIPT, "--groups=2", "--run-dir=run", "--fault_tolerance.detection=0.2"]
-    FRAMEWORKS.record(directory / "groups", launch, MOMENTS=MOMENTS, PACE="0.03", STRUCK=".")
+    holds = hold_env(*(Hold(step, groups=2) for step in (0, 12, 20, 30, 40)))
+    FRAMEWORKS.record(directory / "groups", launch, MOMENTS=MOMENTS, PACE="0.03", STRUCK=".", **holds)
     FRAMEWORKS.record(directory / "alone", [SCRIPT])
     for case in ("short", *REJECTED):
         FRAMEWORKS.record(directory / case, [SCRIPT, case])
@@ -48,7 +50,6 @@ def logged(run: Path) -> list[dict[str, str]]:
     return [{name: value for name, value in row.items() if value} for row in lines]
 
 
-@pytest.mark.timing  # a fault needs the previous victim to be back before the run ends
 def test_killed_groups_match_the_weights_and_log_of_one_process(runs: Path) -> None:
     alone, groups = output_of(runs / "alone"), output_of(runs / "groups")
     one, several = (

@@ -6,11 +6,11 @@ from typing import Any
 import psutil
 import pytest
 from cases import in_full
-from runs import TrainerLaunch, eventually
+from runs import TrainerLaunch
 
 from outlast.audit import audit
 
-STEPS, BATCH = 96, 4
+STEPS, BATCH = 32, 4
 
 
 def launch(directory: Path, name: str = "run", has_bucket: bool = True, ranks: int = 1, **more: Any) -> TrainerLaunch:
@@ -30,6 +30,7 @@ def launch(directory: Path, name: str = "run", has_bucket: bool = True, ranks: i
 
 def finish(run: TrainerLaunch) -> str:
     """Wait for the run to end, assert that it violated no guarantee, and return its final digest."""
+    run.release()
     assert "Traceback" not in (output := run.end_in_order()), output
     report = audit(run.events())
     assert report.broken == () and report.finished
@@ -37,10 +38,12 @@ def finish(run: TrainerLaunch) -> str:
 
 
 def kill_and_restart(run: TrainerLaunch) -> None:
-    """Kill g1 after the second round, and wait until it is running again."""
+    """Kill g1 of a held run after the second round, and wait until it trains again."""
+    run.wait_ready(0, 1)
     run.wait_step(8)
-    run.kill(1)
-    eventually(lambda: sum(e["group"] == 1 for e in run.events("start")) == 2, "the restart of g1")
+    killed = run.kill(1)
+    run.wait_step(16)
+    run.wait_back(1, killed)
 
 
 @pytest.mark.parametrize(
@@ -61,9 +64,8 @@ def kill_and_restart(run: TrainerLaunch) -> None:
         ),
     ],
 )
-@pytest.mark.timing  # the killed group must be back before its peer finishes
 def test_a_killed_group_catches_up_from_the_log_and_no_group_listens(tmp_path: Path, ranks: int, more: Any) -> None:
-    run = launch(tmp_path, ranks=ranks, **more)
+    run = launch(tmp_path, ranks=ranks, held=True, **more)
     kill_and_restart(run)
     listening = [c for c in psutil.Process(run.pid_of(0)).net_connections() if c.status == psutil.CONN_LISTEN]
     assert ranks > 1 or [c.laddr.ip for c in listening] == ["127.0.0.1"], "only the rendezvous of its own ranks"

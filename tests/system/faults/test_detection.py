@@ -209,7 +209,7 @@ def begin_swap(transport: CrossGroupTransport) -> Wait:
 HANG_TIMING: dict[str, Any] = {"training__min_unit_ms": 80, "fault_tolerance__process_group_timeout_ms": 5000}
 
 
-@pytest.mark.timing
+@pytest.mark.timing  # g1 counts as hung only while the others advance, so the run can't be held
 def test_a_hung_group_is_restarted_while_the_others_train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The hung group's other threads keep running."""
     monkeypatch.setenv("STRUCK", str(tmp_path))

@@ -28,6 +28,8 @@ from outlast.events import from_ranges
 from outlast.launch.lost_time import is_routine_retry
 from outlast.state.storage.checkpoint_files import newest_step
 
+STEPS = 20
+
 
 @pytest.mark.parametrize(
     ("launch", "mode"),
@@ -41,16 +43,16 @@ from outlast.state.storage.checkpoint_files import newest_step
 def test_a_kill_a_pause_a_lost_lighthouse_and_a_stop_change_no_bit(
     tmp_path: Path, launch: type[BaseLaunch], mode: dict[str, Any]
 ) -> None:
-    run = launch(tmp_path / "run", 2, training__min_unit_ms=80, **mode)
+    run = launch(tmp_path / "run", 2, held=True, training__steps=STEPS, training__min_unit_ms=20, **mode)
+    run.wait_ready(0, 1)
     run.wait_step(2)
-    for group in (0, 1):  # on a busy machine, one group may have made the first steps alone
-        run.wait_commits(group)
 
     run.wait_back(1, run.kill(1))
     assert [e for e in run.events("heal") if e["group"] == 1 and e["step"] >= 2], "it copied its peer's state"
 
     survivors = run.pid_of(0), run.pid_of(1)
     paused_at, paused = time.time(), run.kill(0, signal.SIGSTOP)
+    run.wait_step(run.step() + 2)
     eventually(
         lambda: [e for e in run.events("commit") if e["t"] > paused_at and groups_of(e) == {1}],
         "g1 trains without the paused group",
@@ -65,13 +67,14 @@ def test_a_kill_a_pause_a_lost_lighthouse_and_a_stop_change_no_bit(
         run.wait_commits(group, 2, after=restarted_at)
     assert (run.pid_of(0), run.pid_of(1)) == survivors, "neither the pause nor the lighthouse cost a process"
 
+    run.wait_step(run.step() + 1)
     os.kill(run.pid, signal.SIGTERM)
     run.end_in_order(143)
     stopped_at, stopped_step = time.time(), run.step()
     assert newest_step(run.run_dir) == stopped_step, "no step was lost"
 
-    resumed = launch(run.run_dir, 1, **mode)
-    resumed.same_bits()
+    resumed = launch(run.run_dir, 1, training__steps=STEPS, **mode)
+    resumed.same_bits(training__steps=STEPS)
     assert min(e["step"] for e in resumed.events("commit") if e["t"] > stopped_at) == stopped_step + 1
 
 
@@ -82,22 +85,24 @@ def test_a_kill_a_pause_a_lost_lighthouse_and_a_stop_change_no_bit(
         *in_release(pytest.param(TrainerLaunch, {}, id="trainer")),
     ],
 )
-@pytest.mark.timing
+@pytest.mark.timing  # the shares follow measured speeds, and one kill must strike inside a microbatch
 def test_groups_join_fail_and_all_die(tmp_path: Path, launch: type[BaseLaunch], mode: dict[str, Any]) -> None:
-    run = launch(tmp_path / "run", 2, training__min_unit_ms=160, checkpoint__interval=5, **mode)
+    length: dict[str, Any] = {"training__steps": 30}
+    run = launch(tmp_path / "run", 2, held=True, training__min_unit_ms=160, checkpoint__interval=5, **length, **mode)
     run.wait_step(2)
     assert "added g2" in run.join()  # one more than expected
+    run.wait_ready(0, 1, 2)
     thirds = [UNITS // 3] * 3
 
     def is_shared_evenly() -> bool:
         return thirds in [[len(from_ranges(u)) for u in e["by"].values()] for e in run.events("commit")]
 
-    eventually(is_shared_evenly, "the three groups share the work evenly once their speeds are known")
+    run.advance_with(2, is_shared_evenly, "the three groups share the work evenly once their speeds are known")
 
     # Make an attempt fail: kill g2 while it still has a microbatch to compute. A kill that comes late may break the
     # all-reduce instead, whose error names no group.
     for _ in range(5):
-        eventually(lambda: is_in_a_step(run, 2), "g2 begins a step")
+        run.advance_with(2, lambda: is_in_a_step(run, 2), "g2 begins a step")
         since, pid = run.events()[-1]["t"], run.kill(2)
         run.wait_back(2, pid)
         retries = [e for e in run.events("retry") if e["group"] != 2 and e["t"] > since and not is_routine_retry(e)]
@@ -112,7 +117,7 @@ def test_groups_join_fail_and_all_die(tmp_path: Path, launch: type[BaseLaunch], 
         run.wait_back(group, pid)
     assert {e["group"] for e in run.events("died") if e["t"] > since} == {0, 1}, "the third group survived"
 
-    eventually(lambda: newest_step(run.run_dir), "a checkpoint")
+    run.advance_with(2, lambda: newest_step(run.run_dir), "a checkpoint")
     since = run.events()[-1]["t"]  # all groups die at once, and resume from the checkpoint
     for group, pid in [(group, run.kill(group)) for group in (0, 1, 2)]:
         run.wait_back(group, pid)
@@ -120,8 +125,9 @@ def test_groups_join_fail_and_all_die(tmp_path: Path, launch: type[BaseLaunch], 
     assert {e["group"] for e in loads} == {0, 1, 2} and min(e["step"] for e in loads) >= 5
 
     joined = run.join(4)  # more groups than microbatches
+    run.wait_ready(*range(7))
     run.wait_commits(6)
-    run.same_bits()
+    run.same_bits(**length)
     full = [e for e in run.events("commit") if len(groups_of(e)) == 7]
     assert [0, *[1] * UNITS] in [sorted(len(from_ranges(units)) for units in e["by"].values()) for e in full]
     if launch is TrainerLaunch:  # the launcher doesn't know how many microbatches a script has

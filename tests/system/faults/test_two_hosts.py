@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from holds import StepLimit
 from hosts import LIGHTHOUSE, Job, Network
 from paths import ROOT
 from runs import eventually
@@ -34,7 +35,8 @@ def test_the_documentation_shows_the_lighthouse_command() -> None:
 
 def test_a_group_heals_from_another_host(network: Network, tmp_path: Path) -> None:
     # The run can't end before the killed group is back.
-    job = Job(network, tmp_path, 12, training__min_unit_ms=100, fault_tolerance__min_replica_size=2)
+    limit = StepLimit(tmp_path / "limit", 6)
+    job = Job(network, tmp_path, 12, limit=limit, fault_tolerance__min_replica_size=2)
     for side in (0, 1):
         job.wait_step(side, 3)
     for side in (0, 1):
@@ -42,6 +44,7 @@ def test_a_group_heals_from_another_host(network: Network, tmp_path: Path) -> No
             assert address.rpartition(":")[0] in ("127.0.0.1", network.hosts[side]), network.listeners(side)
     os.kill(job.groups[1].pid, signal.SIGKILL)
     job.groups[1].end()
+    limit.release()
     died_at = job.step(1)
     job.groups[1] = job.start(1)
     eventually(lambda: [e for e in job.events(1, "heal") if e["step"] >= died_at], "the group heals")

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from cases import in_full
+from holds import Hold, StepLimit, hold_env
 from hosts import Cluster
 from runs import Event, Shell, eventually, reference, same_bits, settings
 
@@ -27,6 +28,7 @@ class Hosts:
         self.cluster, self.directory, self.run_dir = cluster, directory, directory / "run"
         self.launchers: dict[int, Shell] = {}
         self._command, self._tail, self._events = "", EventTail(self.run_dir), list[Event]()
+        self._env: dict[str, str] = {}
 
     def configure(self, program: str = "", groups: int = 2, args: str = "", **overrides: Any) -> None:
         """Set the command. Without a program, the overrides are settings of the built-in trainer."""
@@ -35,11 +37,17 @@ class Hosts:
             f"outlast launch {program} {options} {'' if program else ' '.join(settings(**overrides))} {args}"
         )
 
+    def hold(self, step: int) -> StepLimit:
+        """Make the run wait for both groups before its first step, and hold it after `step`."""
+        limit = StepLimit(self.directory / "limit", step)
+        self._env = limit.env | hold_env(Hold(0, groups=2))
+        return limit
+
     def start(self, *numbers: int) -> None:
         """Start launchers one after another, so that their order is known."""
         for number in numbers:
             known, out = len(self.events("launch")), self.directory / f"host{number}.out"
-            self.launchers[number] = Shell(out, self._command, self.directory, {}, self.cluster.names[number])
+            self.launchers[number] = Shell(out, self._command, self.directory, self._env, self.cluster.names[number])
             self.wait(lambda known=known: len(self.events("launch")) > known, f"host {number} has started")
 
     def wait(self, condition: Any, why: str) -> None:
@@ -93,14 +101,16 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
 
 
 @pytest.mark.parametrize("dead", [3, *in_full(pytest.param(0, id="the lighthouse's host"))])
-@pytest.mark.timing  # the last two hosts must start before the first group has finished the run
 def test_a_host_dies_for_good_and_the_other_group_finishes(hosts: Hosts, dead: int) -> None:
     alerts = hosts.directory / "alerts.txt"
     args = shlex.quote(f"--alerts.to=sh -c 'cat >> {alerts}'") if dead == 0 else ""
-    hosts.configure(args=args, training__steps=12, training__min_unit_ms=120)
+    hosts.configure(args=args, training__steps=12, training__min_unit_ms=20)
+    limit = hosts.hold(8)
     hosts.start(0, 1, 2, 3)
-    hosts.wait_until_both_groups_train()
+    hosts.wait(lambda: hosts.events("commit"), "both groups train")
     hosts.power_off(dead)
+    hosts.wait(lambda: hosts.events("lost") and hosts.events("died"), "the loss is noticed")
+    limit.release()
     hosts.finish(12)
     assert [e["host"].split()[-1] for e in hosts.events("lost")] == [f"({hosts.cluster.hosts[dead]})"]
     (death,) = [e for e in hosts.events("died") if e["code"]]

@@ -5,7 +5,7 @@ import signal
 from pathlib import Path
 from typing import Any
 
-import pytest
+from holds import Hold
 from runs import Process, TrainerLaunch, eventually, reference
 
 from outlast.audit import audit, compare
@@ -14,7 +14,7 @@ from outlast.audit.verdict import audit_run
 from outlast.events import read_events
 from outlast.launch.lighthouse import free_port
 
-STEPS = 24
+STEPS = 12
 
 
 class Hosts:
@@ -27,7 +27,7 @@ class Hosts:
 
     def __init__(self, directory: Path, **overrides: Any) -> None:
         self._directory, self._port = directory, free_port()
-        self._overrides = {"training__steps": STEPS, "training__min_unit_ms": 40, **overrides}
+        self._overrides = {"training__steps": STEPS, **overrides}
         self._lighthouse_starts = 0
         self.start_lighthouse()
 
@@ -58,14 +58,15 @@ def kill(launch: TrainerLaunch) -> None:
     launch.end()
 
 
-@pytest.mark.timing  # the first upload and the kills must come before the last step
 def test_new_hosts_resume_from_the_store_after_all_hosts_are_lost(tmp_path: Path) -> None:
     hosts = Hosts(tmp_path, checkpoint__store=tmp_path / "bucket" / "mine", checkpoint__interval=5)
-    lost = [hosts.launch(name) for name in ("first", "second")]
+    lost = [hosts.launch(name, held=True) for name in ("first", "second")]
+    for launch in lost:
+        launch.allow(7)
     eventually(lambda: any(e["action"] == "store" for run in lost for e in run.events("checkpoint")), "an upload")
     for launch in lost:
         kill(launch)
-    replacements = [hosts.launch(name) for name in ("third", "fourth")]
+    replacements = [hosts.launch(name, holds=[Hold(10, groups=2)]) for name in ("third", "fourth")]
     hosts.assert_matches_reference(*replacements)
     assert min(e["step"] for launch in replacements for e in launch.events("commit")) > 5
     store = tmp_path / "bucket" / "mine"

@@ -37,15 +37,15 @@ optimizer.step()
 """
 
 
-def launch(directory: Path, script: str, *args: str) -> tuple[int, str]:
+def launch(directory: Path, script: str, *args: str, **env: str) -> tuple[int, str]:
     """Launch `PRELUDE` and a script in a directory, and return the exit code and output."""
     directory.mkdir(exist_ok=True)
     (directory / "train.py").write_text(PRELUDE + script)
-    return resume(directory, "train.py", *args)
+    return resume(directory, "train.py", *args, **env)
 
 
-def resume(directory: Path, *args: str) -> tuple[int, str]:
-    done = outlast("launch", "--run-dir=run", "--page=off", *args, cwd=directory)
+def resume(directory: Path, *args: str, **env: str) -> tuple[int, str]:
+    done = outlast("launch", "--run-dir=run", "--page=off", *args, cwd=directory, **env)
     return done.returncode, done.stdout + done.stderr
 
 
