@@ -17,14 +17,23 @@ _LIBRARIES = {
 def imported_user_files() -> list[Path]:
     """Return the files of the main module and of the other imported modules that aren't installed."""
     modules = {"__main__": sys.modules.get("__main__"), **sys.modules}
-    files = {name: _file_of(module) for name, module in modules.items() if not _is_library(name)}
-    # Thousands of modules are installed, and a `Path` for each would slow every restart.
-    paths = {
-        name: Path(file).absolute()
-        for name, file in files.items()
-        if file and (name == "__main__" or "/site-packages/" not in file)
-    }
-    return [file for name, file in paths.items() if name == "__main__" or not is_installed(file)]
+    found, search_path = list[Path](), tuple(sys.path[1:])
+    for name, module in modules.items():
+        if _is_library(name) or not (file := _file_of(module)):
+            continue
+        if name == "__main__":
+            found.append(Path(file).absolute())
+        elif "/site-packages/" not in file:  # thousands are there, and a `Path` for each would slow every restart
+            absolute = file if file.startswith("/") else str(Path(file).absolute())
+            if path := _path_unless_installed(absolute, search_path):
+                found.append(path)
+    return found
+
+
+@cache
+def _path_unless_installed(file: str, search_path: tuple[str, ...]) -> Path | None:
+    """Return the path of one of the user's files, or None. The answer is cached until `sys.path` changes."""
+    return None if is_installed(path := Path(file)) else path
 
 
 @cache

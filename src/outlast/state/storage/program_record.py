@@ -12,6 +12,7 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from pathlib import Path
 
 import xxhash
@@ -64,13 +65,13 @@ class ProgramRecord:
 def record_program(run_dir: Path) -> str | None:
     """Store how this process was started, and return the record's id. Return None if it can't be written."""
     program, directory = running_program()
-    texts = _source_texts()
-    names = sorted({name.decode() for text in texts.values() for name in _VARIABLE_READ.findall(text)})
+    sources = _imported_sources()
+    names = sorted({name for source in sources.values() for name in source.variables})
     record = {
         "program": program and program.to_dict(),
         "directory": directory,
         "options": replace(launch_context.plan.options, batch_multiplier=batch_multiplier()).to_dict(),
-        "sources": {path: _hash(text) for path, text in texts.items()},
+        "sources": {path: source.hash for path, source in sources.items()},
         "variables": {name: _hash_variable(name) for name in names if not _SET_BY_LAUNCHERS.fullmatch(name)},
         "earlier_runs": next(_runs),
     }
@@ -86,12 +87,31 @@ def record_program(run_dir: Path) -> str | None:
 
 def source_hashes() -> dict[str, str]:
     """Return the path of each of the user's imported files -> a hash of its contents."""
-    return {path: _hash(text) for path, text in _source_texts().items()}
+    return {path: source.hash for path, source in _imported_sources().items()}
 
 
-def _source_texts() -> dict[str, bytes]:
-    paths = sorted(str(file) for file in imported_user_files()[:MAX_FILES] if file.suffix == ".py")
-    return {path: text for path in paths if (text := _read(Path(path)))}
+@dataclass(frozen=True)
+class _Source:
+    """A hash of a source file's contents, and the environment variables that it reads."""
+
+    hash: str
+    variables: frozenset[str]
+
+
+def _imported_sources() -> dict[str, _Source]:
+    sources = dict[str, _Source]()
+    for file in sorted(imported_user_files()[:MAX_FILES], key=str):
+        with suppress(OSError):
+            if file.suffix == ".py" and (status := file.stat()).st_size:
+                sources[str(file)] = _read_source(file, (status.st_ino, status.st_size, status.st_ctime_ns))
+    return sources
+
+
+@lru_cache(maxsize=2 * MAX_FILES)
+def _read_source(file: Path, version: tuple[int, ...]) -> _Source:
+    """Read a source file, unless this process has read the same version of it."""
+    text = file.read_bytes()
+    return _Source(_hash(text), frozenset(name.decode() for name in _VARIABLE_READ.findall(text)))
 
 
 def read_program(run_dir: Path, record_id: str) -> ProgramRecord | None:

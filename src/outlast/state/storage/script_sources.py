@@ -28,9 +28,9 @@ def report_sources(address: str, step: int, is_finished: bool) -> None:
         step: The step at which this process has resumed.
         is_finished: Whether that is the run's last.
     """
-    directory, hashes = Path(running_program()[1]), dict[str, str]()
-    for path, value in source_hashes().items():  # the same script may have another directory on the next host
-        hashes[str(Path(path).relative_to(directory)) if Path(path).is_relative_to(directory) else path] = value
+    # The same script may have another directory on the next host.
+    prefix = str(Path(running_program()[1])).removesuffix("/") + "/"
+    hashes = {path.removeprefix(prefix): value for path, value in source_hashes().items()}
     if not is_finished:
         run_briefly(lambda: _write(address, json.dumps(hashes, indent=1) + "\n"), TIMEOUT_S)
         return
