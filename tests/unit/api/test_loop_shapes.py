@@ -117,6 +117,7 @@ def test_other_data_is_rejected_on_resume(tmp_path, capsys):
         ("STEPS\n  for x, _ in step: model(x).sum().backward()\n  forgotten.step()", "was not passed to outlast.run"),
     ],
 )
+@pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")  # torch notices one of the mistakes too
 def test_porting_mistakes_get_one_line(tmp_path, capsys, body, message):
     model, loader = setup()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
@@ -193,7 +194,7 @@ def test_libraries_take_the_step_for_a_number(tmp_path, capsys):
 
 
 @pytest.mark.parametrize(
-    "code", ['pd.DataFrame({"step": step}, index=[0])', "pd.Series({5: 0, 7: 0, 8: 0}).loc[step] = 0"]
+    "code", ['pd.DataFrame({"step": step}, index=[0])', "losses = pd.Series({5: 0, 7: 0, 8: 0}); losses.loc[step] = 0"]
 )
 def test_a_library_that_goes_by_the_type_of_the_step_fails_with_advice(tmp_path, code):
     import pandas as pd
