@@ -11,7 +11,6 @@ import copy
 import json
 import os
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -329,25 +328,6 @@ CASES: dict[str, Callable[[], Trainer]] = {
 }
 
 
-class WaitForRestart(transformers.TrainerCallback):
-    """Waits before steps 10 and 19 until the killed group has restarted, and then lets it heal before the run ends."""
-
-    def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        for killed, step in (("g1", 9), ("g0", 18)):
-            while state.global_step == step and self.count(killed, "start") == 1:
-                time.sleep(0.02)
-            # A heal needs the donor to take a few steps, so each waits only for a limited time, which grows.
-            deadline = time.monotonic() + 0.1 * 2 ** (state.global_step - step)
-            while step <= state.global_step < step + 6 and time.monotonic() < deadline:
-                if self.count(killed, "start") != 2 or self.count(killed, "heal"):
-                    break
-                time.sleep(0.02)
-
-    def count(self, group: str, kind: str) -> int:
-        """Return how many incarnations of a group have logged an event of one kind; 0 in a single-process run."""
-        return sum(f'"kind":"{kind}"' in log.read_text() for log in Path("run/events").glob(f"{group}.*"))
-
-
 def save_model() -> None:
     """Save a tiny model and its tokenizer in the directory `model`."""
     byte_level_tokenizer().save_pretrained("model")
@@ -368,7 +348,6 @@ def main() -> None:
         for module in model.modules():
             if isinstance(module, torch.nn.Dropout):
                 module.p = 0.0
-    trainer.add_callback(WaitForRestart())
     if "plain" not in sys.argv:
         from outlast.hf import survive
 

@@ -6,7 +6,8 @@ Each run has a directory, `CASE/alone` or `CASE/groups`, with its output in `out
 from functools import partial
 from pathlib import Path
 
-from forked import FRAMEWORKS
+from forked import FRAMEWORKS, OUTLAST
+from holds import Hold, hold_env
 from manual import code_block
 from paths import PROGRAMS_DIR, ROOT
 from shared_session import shared_directory
@@ -50,13 +51,16 @@ class TrainerJobs:
 
     def _run_case(self, case: str, directory: Path) -> None:
         script, args, chaos = SCRIPT, case.split("-"), "kill g1 at step 6; kill g0 at step 15"
+        holds = [Hold(0, groups=2), Hold(9, groups=2, deaths=1), Hold(18, groups=2, deaths=2)]
         if case == "answers":
             self.run(directory, SCRIPT, "model")
             script, args, chaos = EXAMPLE, [str(directory / "model"), "8"], "kill g1 at step 3"
         if case.startswith("accelerate"):
             loop = code_block("accelerate", "accelerator.prepare(")
             (script := directory / "loop.py").write_text(ACCELERATE_PREAMBLE + loop)
-            args, chaos = [], "kill g1 at step 3"  # this script doesn't wait for the restart
+            args, chaos = [], "kill g1 at step 3"
+        if script != SCRIPT:
+            holds = [Hold(6, groups=2, deaths=1)]
 
         if "groups" not in args:
             code = self.run(directory / "alone", script, *args)
@@ -67,4 +71,4 @@ class TrainerJobs:
             return
         ranks = 2 if "ranks" in case else 1
         flags = ("--groups=2", f"--ranks-per-group={ranks}", "--run-dir=run", f"--chaos={chaos}")
-        self.run(directory / "groups", "-P", "-m", "outlast.cli", "launch", script, *flags, "--", *args)
+        FRAMEWORKS.record(directory / "groups", [*OUTLAST, "launch", script, *flags, "--", *args], **hold_env(*holds))

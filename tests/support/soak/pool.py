@@ -26,7 +26,7 @@ from outlast.events import read_events
 from soak.schedule import STEPS, Fault, Point, Schedule, position
 from soak.store_proxy import PORT, StoreProxy, Write
 
-HOST_SERVER = ForkServer(("s3fs", "outlast.api.run", "outlast.audit.report", "outlast.launch.script_rank"))
+HOST_SERVER = ForkServer(["s3fs"])
 COMMAND = f"outlast launch train.py --data-parallel 2 --checkpoint.store {STORE} --with-others"
 """What every host runs. A third host is a spare."""
 ARGUMENTS = f"--steps {STEPS}"

@@ -1,13 +1,13 @@
 """A loop that uses Accelerate trains as it does without outlast, and logs and saves once."""
 
 import runpy
-import sys
 
 import pytest
 import torch
 from accelerate import Accelerator
 from accelerate.state import AcceleratorState
 from accelerate.utils import ProjectConfiguration
+from forked import FRAMEWORKS
 from paths import ROOT
 from runs import Shell
 from safetensors.torch import load_file
@@ -30,8 +30,10 @@ def new_accelerator_state(tmp_path, monkeypatch):
 
 def test_the_example_has_the_weights_of_its_original_and_logs_each_step_once(tmp_path):
     (launched := tmp_path / "launched").mkdir()
-    command = f"{sys.executable} -m outlast.cli launch {EXAMPLE / 'survives.py'} --data-parallel 1 --groups 2"
-    shell = Shell(tmp_path / "output", f"{command} --page=off --fault_tolerance.min_replica_size=2", launched, {})
+    command = f"outlast launch {EXAMPLE / 'survives.py'} --data-parallel 1 --groups 2"
+    shell = Shell(
+        tmp_path / "output", f"{command} --page=off --fault_tolerance.min_replica_size=2", launched, server=FRAMEWORKS
+    )
     plain = runpy.run_path(str(EXAMPLE / "plain.py"))
     assert shell.end() == 0 and "warning" not in shell.output(), shell.output()
     expected = {name: tensor.cpu() for name, tensor in plain["model"].state_dict().items()}

@@ -81,7 +81,7 @@ def plant(monkeypatch: pytest.MonkeyPatch, module: ModuleType, old: str, new: st
     monkeypatch.setattr(function, "__code__", namespace[function.__name__].__code__)
 
 
-@pytest.mark.parametrize("bug", BUGS)
+@pytest.mark.parametrize("bug", by_check(["a failed upload of the last step is ignored"], release=BUGS))
 def test_the_simulator_catches_a_planted_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch, *BUGS[bug])
     with pytest.raises(EndingViolation):
