@@ -16,6 +16,7 @@ from outlast.data.private_generators import PrivateGenerators
 from outlast.data.sample_orders import SampleOrders, derive_seed
 from outlast.errors import DataError, exit_on_user_error
 from outlast.parallel import Ranks
+from outlast.state.tracking.objects import Wrapper
 from outlast.utils.log import logger
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ def batches(data: Any, *, seed: int = 0, **options: Unpack[LoaderOptions]) -> "B
     return result
 
 
-class Batches:
+class Batches(Wrapper):
     """An endless sequence of a loader's batches, indexed by number from 0. Its `len` is that of the first epoch.
 
     Create one with `outlast.batches`.
@@ -91,6 +92,7 @@ class Batches:
         DataError: The loader's batches can't be accessed by number.
     """
 
+    _wrapped_attribute = "_loader"
     __iter__ = None  # otherwise Python would iterate through __getitem__, and never stop
     numbered: ClassVar[WeakSet["Batches"]] = WeakSet()
     """The results of `outlast.batches`, which a run compares between its ranks."""

@@ -24,7 +24,8 @@ LAYERS = (
     ("config",),
     ("events.checks", "state.storage", "parallel"),
     ("gradients.numerics", "state.outputs"),
-    ("state.value_encoding",),
+    ("state.value_encoding", "data.batch_contents", "state.tracking.objects", "state.tracking.ownership"),
+    ("state.tracking.snapshot",),
     ("data",),
     ("state.checkpoint",),
     ("gradients", "state", "lifecycle.last_checkpoint"),
@@ -84,7 +85,7 @@ def sources() -> dict[Path, ast.Module]:
 def component(file: Path) -> str:
     """Return the entry of `LAYERS` that a file belongs to, or else its top-level package or module."""
     parts = file.relative_to(SOURCE).with_suffix("").parts
-    return name if (name := ".".join(parts[:2])) in LEVELS else parts[0]
+    return next((name for depth in (3, 2) if (name := ".".join(parts[:depth])) in LEVELS), parts[0])
 
 
 def imported_names(tree: ast.Module) -> Iterator[str]:

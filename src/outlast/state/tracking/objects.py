@@ -20,7 +20,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from multiprocessing.process import BaseProcess
 from pathlib import PurePath
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 import torch
@@ -29,11 +29,17 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from outlast.data.indexed_loader import Batches
 from outlast.gradients.numerics.rng import GENERATORS, load_generator_states
 from outlast.utils.module_wrappers import unwrap
 from outlast.utils.stored_types import SCALARS, TEXT_TYPES
 from outlast.utils.user_sources import is_user_module
+
+
+class Wrapper:
+    """The base of outlast's objects that hold a user's object. Only the attribute that holds it is inspected."""
+
+    _wrapped_attribute: ClassVar[str]
+
 
 MISSING: Any = object()
 
@@ -41,7 +47,7 @@ _SCALARS = (type(None), int, float, complex, str, bytes, np.generic, Enum)
 _VALUES = (*_SCALARS, range, frozenset, PurePath, torch.dtype, torch.device, datetime.timedelta, *TEXT_TYPES)
 _HANDLES = (io.IOBase, socket.socket, threading.Thread, type(threading.Lock()), type(threading.RLock()))
 _RESOURCES = (*_HANDLES, BaseProcess, logging.Filterer, random.SystemRandom, np.memmap, torch.Stream, torch.Event)
-_OWNERS = (nn.Module, Optimizer, Dataset, Sampler, DataLoader, Batches, types.CellType)
+_OWNERS = (nn.Module, Optimizer, Dataset, Sampler, DataLoader, Wrapper, types.CellType)
 _CODE = (type, types.ModuleType, types.FunctionType)
 _RECORDS = (types.SimpleNamespace, argparse.Namespace, UserDict, UserList, functools.partial, types.MethodType)
 _OPAQUE_PACKAGES = (
@@ -169,8 +175,8 @@ class Scope:
             return _variables(value, is_class=kind is Kind.OBJECT)
         if (memory := c_memory(value)) is not None:
             return {"value": bytes(memory)}
-        if cls is Batches:
-            return {"_loader": value._loader}
+        if issubclass(cls, Wrapper):
+            return {cls._wrapped_attribute: getattr(value, cls._wrapped_attribute)}
         if issubclass(cls, types.ModuleType):
             return {"__dict__": attributes(value)}
         return self._instance_members(value)
@@ -233,7 +239,7 @@ def _variables(value: Any, is_class: bool) -> dict[Any, Any]:
 def kind_of_class(cls: type) -> Kind | None:
     """Return how the instances of a class are tracked, or None if that depends on the instance."""
     is_own = str(cls.__module__).startswith("outlast.") and not is_user_module(cls.__module__)
-    is_resource = (is_own and cls is not Batches) or hasattr(cls, "_outlast_untracked")
+    is_resource = (is_own and not issubclass(cls, Wrapper)) or hasattr(cls, "_outlast_untracked")
     bases = {
         Kind.VALUE: _VALUES,
         Kind.RESOURCE: object if is_resource else _RESOURCES,
