@@ -1,6 +1,7 @@
 """The sample indices of a map-style loader's batches, as a pure function of the sampler, the seed and the epoch."""
 
 import bisect
+import copy
 import itertools
 import struct
 from collections.abc import Iterator, Sequence, Sized
@@ -23,6 +24,7 @@ from torch.utils.data import (
 from outlast.data.batch_contents import hash_batch
 from outlast.data.batch_loading import isolated_rng
 from outlast.data.private_generators import PrivateGenerators
+from outlast.data.sampler_snapshot import SamplerSnapshot
 from outlast.data.streams.state_encoding import decode_state, encode_state
 from outlast.errors import DataError
 from outlast.gradients.numerics.rng import seed_all
@@ -32,6 +34,8 @@ _EPOCH = -1
 """A marker mixed into the seed of each epoch's sample order, so that it differs from the seeds of batches."""
 _EXACT_SAMPLERS = (SequentialSampler, RandomSampler, SubsetRandomSampler, WeightedRandomSampler, DistributedSampler)
 """Samplers whose `len` is known not to be an estimate."""
+_MAX_TRIAL_EPOCHS = 32
+"""A random shuffle of only two items is very unlikely to have one result in so many epochs."""
 
 
 @dataclass(frozen=True)
@@ -102,16 +106,13 @@ class SampleOrders:
             ) from None
         self.added_length = 0
         """The number of batches that the other ranks' shares add to the loader's `len`."""
+        self._shuffles_in_place = False
         self._generators = PrivateGenerators(self._sampler)
         if self._is_builtin:
             first = EpochOrder(seed, 0, 1, 1, range(len(self._inner.data_source)), self._batch_size)
         else:
             self._generators.record_seeds()
-            if (first := self._sampled_order(0)) != self._sampled_order(0):
-                raise DataError(
-                    f"{self._name} gave two orders for the same epoch: expected a sampler that can be seeded; make the "
-                    "order depend only on random number generators and `set_epoch`, and not on earlier iterations"
-                )
+            first = self._first_order()
             if ranks.size > 1 and len({*ranks.all(hash_batch(first.items))}) > 1:
                 self._ranks = ranks
                 first = self._sampled_order(0)
@@ -178,11 +179,51 @@ class SampleOrders:
             items = torch.randperm(count, generator=generator, device="cpu")[: self._inner.num_samples].numpy()
         return EpochOrder(self._seed, epoch, length, length, items, self._batch_size)
 
+    def _first_order(self) -> EpochOrder:
+        """Return a custom sampler's order of epoch 0, and find out whether the sampler shuffles its indices in place.
+
+        Raises:
+            DataError: The order depends on earlier iterations in another way.
+        """
+        initial = SamplerSnapshot(self._inner, self._dataset)
+        if (first := self._seeded_order(0)) == self._seeded_order(0):
+            return first
+        initial.undo_shuffles()
+        self._shuffles_in_place = True
+        if self._shuffles_randomly(initial) and (first := self._sampled_order(0)) == self._sampled_order(0):
+            return first
+        raise DataError(
+            f"{self._name} gave two orders for the same epoch: expected a sampler that can be seeded; make the "
+            "order depend only on random number generators and `set_epoch`, and not on earlier iterations"
+        )
+
+    def _shuffles_randomly(self, initial: SamplerSnapshot) -> bool:
+        """Return whether the order and each shuffled sequence vary by epoch, if all epochs begin in the same state.
+
+        They don't if the sampler rotates a list, or shuffles it for the next epoch, so that must not be undone.
+        """
+        constant = set[tuple[str, int]]()
+        for epoch in range(_MAX_TRIAL_EPOCHS):
+            order = self._seeded_order(epoch)
+            results = {("order", hash_batch(order.items)), *initial.undo_shuffles().items()}
+            constant = constant & results if epoch else results
+            if not constant:
+                return True
+        return False
+
     def _sampled_order(self, epoch: int) -> EpochOrder:
-        """Return one epoch's sample order from a custom sampler, by seeding the sampler and iterating over it."""
-        seed = derive_seed(self._seed, _EPOCH, epoch)
-        own = self._generators.call(lambda: self._iterate(epoch, seed), seed)
+        """Return one epoch's sample order from a custom sampler, and leave the sampler's indices in their order."""
+        before = SamplerSnapshot(self._inner, self._dataset) if self._shuffles_in_place else None
+        own = self._seeded_order(epoch)
+        if before:
+            own = replace(own, items=copy.deepcopy(own.items))  # a batch may be one of the sampler's lists
+            before.undo_shuffles()
         return own if self._ranks.size == 1 else self._merged(own)
+
+    def _seeded_order(self, epoch: int) -> EpochOrder:
+        """Seed the sampler for an epoch, and iterate over it."""
+        seed = derive_seed(self._seed, _EPOCH, epoch)
+        return self._generators.call(lambda: self._iterate(epoch, seed), seed)
 
     def _merged(self, own: EpochOrder) -> EpochOrder:
         """Return the batches of all ranks in turn, or only rank 0's if each rank draws about the entire dataset."""

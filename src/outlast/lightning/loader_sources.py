@@ -21,6 +21,7 @@ from outlast.gradients.numerics.rng import seed_all
 from outlast.lightning.combined_source import MODES, PASS_STRIDE, CombinedSource
 from outlast.lightning.ddp_ranks import deal_to_turns, with_distributed_sampler
 from outlast.lightning.hooks import inherits
+from outlast.state.tracking.objects import Wrapper
 from outlast.utils.patching import replaced
 
 
@@ -151,7 +152,7 @@ def _needs_epoch(loader: Any) -> bool:
     return any(hasattr(s, "set_epoch") for s in samplers) and not any(map(_is_shard, samplers))
 
 
-class _EpochSampler:
+class _EpochSampler(Wrapper):
     """A sampler wrapper that gives one device's batches, and the trainer's epoch in every pass of a loader that cycles.
 
     Args:
@@ -160,6 +161,8 @@ class _EpochSampler:
         device: The `rank` of a distributed sampler.
         num_turns: The number of consecutive batches among which the samples are dealt out.
     """
+
+    _wrapped_attribute = "_samplers"
 
     def __init__(self, sampler: Any, seed: int, device: int | None, num_turns: int = 1) -> None:
         self._samplers, self._seed, self._device, self._epoch = _with_inner(sampler), seed, device, 0
