@@ -33,6 +33,8 @@ from outlast.api.wandb_runs import follow_leader
 from outlast.api.workload import CustomLoop
 from outlast.config import Settings
 from outlast.config.launch_context import launch_context
+from outlast.data.indexed_loader import Batches
+from outlast.data.read_check import UnrepeatableRead
 from outlast.errors import (
     EXIT_OK,
     EXIT_STOPPED,
@@ -52,6 +54,7 @@ from outlast.state.front_end import CUSTOM_LOOP, FrontEnd
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.script_sources import report_sources
 from outlast.utils.batch_multiplier import batch_multiplier, batch_size_notices
+from outlast.utils.patching import assigned
 from outlast.utils.rank_env import UNDER_TORCHRUN, RankEnv, SchedulerTask
 from outlast.utils.signals import install_graceful_stop, program_handlers
 
@@ -101,7 +104,7 @@ class Run:
         self._epochs = None
         if feed:
             self._epochs = EpochLoop(loop, sequence, driver, feed, built_in.epoch_variables, lambda: self.is_leader)
-            loop.side_effects.watch_data(feed.source, [feed.data], is_checked=check is not False)
+            loop.side_effects.watch_data(feed.source, [feed.data])
         self._verifies = bool(check) and (check_data or self.front_end.hashes_data)
         if changes:
             changes.log = loop.engine.log
@@ -297,6 +300,7 @@ class Run:
         until_exit = self._until_exit
         until_exit.enter_context(warning_if_concurrent(self._engine.log))
         until_exit.enter_context(rejecting_cuda_graphs(self._loop.state.reject_if_new))
+        until_exit.enter_context(assigned(Batches, "on_unrepeatable", self._report_unrepeatable))
         self._displaced_handlers = program_handlers()
         until_exit.callback(install_graceful_stop(self._engine.stop))
         until_exit.callback(self._unapplied.watch())
@@ -309,6 +313,10 @@ class Run:
             self._runner.adapt_to_accelerate(steps, keeps_division=self._has_accelerator)
             until_exit.enter_context(self._runner.watcher.installed())
             until_exit.enter_context(self._runner.overriding_accumulation())
+
+    def _report_unrepeatable(self, read: UnrepeatableRead) -> None:
+        only_warns = self._runner.check is False or not read.has_position
+        self._loop.state.reject_if_new(read.describe(), only_warns)
 
     def _resume(self) -> None:
         """Load the newest checkpoint, if there is one, and check that training can go on from there."""

@@ -19,11 +19,13 @@ class BatchRequest(NamedTuple):
         seed: The seed for random augmentation.
         indices: The sample indices, or a single index.
         is_batch: Whether `indices` is a list of samples to collate.
+        checked_epoch: The batch's epoch, if a `ReadCheck` is to observe the read.
     """
 
     seed: int
     indices: Any
     is_batch: bool
+    checked_epoch: int | None = None
 
 
 def load_batch(dataset: Any, collate_fn: Callable[[Any], Any], request: BatchRequest) -> Any:

@@ -13,6 +13,7 @@ from outlast.data.batch_loading import BatchRequest, isolated_rng, load_batch, p
 from outlast.data.custom_iteration import apply_iter, is_per_batch, overrides
 from outlast.data.dataset_snapshot import DatasetSnapshot
 from outlast.data.private_generators import PrivateGenerators
+from outlast.data.read_check import ReadCheck, UnrepeatableRead
 from outlast.data.sample_orders import SampleOrders, derive_seed
 from outlast.errors import DataError, exit_on_user_error
 from outlast.parallel import Ranks
@@ -96,6 +97,8 @@ class Batches(Wrapper):
     __iter__ = None  # otherwise Python would iterate through __getitem__, and never stop
     numbered: ClassVar[WeakSet["Batches"]] = WeakSet()
     """The results of `outlast.batches`, which a run compares between its ranks."""
+    on_unrepeatable: ClassVar[Callable[[UnrepeatableRead], None] | None] = None
+    """Receives a loader's first finding. A run sets it, and outside a run, reads aren't checked."""
 
     def __init__(self, loader: "DataLoader[Any]", seed: int = 0, ranks: Ranks | None = None) -> None:
         self._loader, self._seed, ranks = loader, seed % 2**64, ranks or Ranks()
@@ -106,6 +109,7 @@ class Batches(Wrapper):
         # Persistent workers start now, so that they have the initial dataset in a resumed process too.
         self._pool = self._new_pool() if loader.num_workers and loader.persistent_workers else None
         self._epoch: int | None = None
+        self._is_reported = False
         self._snapshot = DatasetSnapshot(loader)
         self.added_length, self._applies_iter = self._orders.added_length, False
         self._applies_iter = overrides(loader) and is_per_batch(loader, self.peek)
@@ -138,17 +142,23 @@ class Batches(Wrapper):
         self._enter(epoch)
         self._batches.set_collate_fn(self._loader.collate_fn)
         order = self._orders.order(epoch)
+        report = None if self._is_reported else Batches.on_unrepeatable
 
         def request(i: int) -> BatchRequest:
-            return BatchRequest(order.batch_seed(i), order[i], self._loader.batch_sampler is not None)
+            is_batch = self._loader.batch_sampler is not None
+            return BatchRequest(order.batch_seed(i), order[i], is_batch, epoch if report else None)
 
         if self._loader.num_workers:
             self._pool, first = self._pool or self._new_pool(), epoch * order.length
-            batch = self._pool.get(first + index, lambda n: request(n - first), range(first, first + order.length))
+            numbers = range(first, first + order.length)
+            batch, finding = self._pool.get(first + index, lambda n: request(n - first), numbers)
         else:
             with isolated_rng():
-                batch = self._batches[request(index)]
+                batch, finding = self._batches[request(index)]
             batch = pin_batch(batch) if self._loader.pin_memory else batch
+        if finding and report:
+            report(finding)
+            self._is_reported = True
         return apply_iter(self._loader, batch, derive_seed(order.batch_seed(index))) if self._applies_iter else batch
 
     def peek(self, count: int) -> list[Any]:
@@ -213,7 +223,7 @@ class BatchLoader(Dataset[Any]):
     def __init__(self, loader: "DataLoader[Any]", first: BatchRequest, ranks: Ranks) -> None:
         self.dataset, self._collate_fn, self._first = loader.dataset, [loader.collate_fn], first
         self._generators = PrivateGenerators(self.dataset, self._collate_fn)
-        self._is_new_worker = bool(loader.num_workers)
+        self._is_new_worker, self._check = bool(loader.num_workers), ReadCheck()
         if loader.num_workers:
             from outlast.data.loader_workers import load_user_seeds  # only a loader with workers loads their code
 
@@ -229,7 +239,7 @@ class BatchLoader(Dataset[Any]):
         self._collate_fn[0] = collate_fn
 
     def __getitem__(self, request: BatchRequest | None) -> Any:
-        """Return a batch, or for None, the user's seeds."""
+        """Return a batch and the finding of `ReadCheck` if it has one, or for None, the user's seeds."""
         load = partial(load_batch, self.dataset, self._collate_fn[0])
         if request is None:
             return self._generators.record_seeds(partial(load, self._first))
@@ -237,7 +247,11 @@ class BatchLoader(Dataset[Any]):
             self._is_new_worker = False
             with suppress(Exception):  # what a dataset draws at its first use must not depend on the worker's batch
                 self._generators.call(partial(load, self._first), 0)
-        return self._generators.call(partial(load, request), request.seed)
+        seeded_load = partial(self._generators.call, partial(load, request), request.seed)
+        if request.checked_epoch is None:
+            return seeded_load(), None
+        roots = {"dataset": self.dataset, "collate_fn": self._collate_fn[0]}
+        return self._check.read(seeded_load, roots, request.checked_epoch)
 
 
 def _loader(data: Any, options: LoaderOptions) -> "DataLoader[Any]":

@@ -381,7 +381,7 @@ def test_an_unchecked_run_gets_a_warning_for_such_a_dataset_but_not_for_a_counte
     train(tmp_path / "counter", {"setup": QUEUE.format("index")})
     assert "reading changes" not in capsys.readouterr().out
     train(tmp_path / "position", {"setup": QUEUE.format("self.at % 8")}, check=False)
-    assert "warning: the dataset gives other samples each time" in capsys.readouterr().out
+    assert "warning: the dataset gives other samples when" in capsys.readouterr().out
 
 
 DERIVED = """reference = copy.deepcopy(model).to(torch.bfloat16).requires_grad_(False)

@@ -160,7 +160,7 @@ class IntegrationRun(Run):
 
     def watch_data(self, source: BatchSource, loaders: Iterable[Any]) -> None:
         """Track what user code changes in the loaders behind a source, but not what reading them changes."""
-        self._loop.side_effects.watch_data(source, loaders, is_checked=self._runner.check is not False)
+        self._loop.side_effects.watch_data(source, loaders)
 
     # Microbatches ----------------------------------------------------------------------------------
 

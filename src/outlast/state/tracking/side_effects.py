@@ -10,12 +10,11 @@ from typing import Any
 
 from torch import nn
 
-from outlast.data.batch_contents import hash_batch
 from outlast.data.batch_source import BatchSource
+from outlast.data.read_check import NUM_FIRST_READS
 from outlast.data.streams.hidden_state import find_generators
-from outlast.errors import DataError
 from outlast.state.tracking.objects import MISSING, Kind
-from outlast.state.tracking.ownership import prefixes, summarize
+from outlast.state.tracking.ownership import prefixes
 from outlast.state.tracking.snapshot import Change, Limits, Snapshot, is_own_iterator
 from outlast.state.tracking.tracker import PER_STEP, StateTracker
 from outlast.utils.signals import in_main_thread
@@ -39,7 +38,6 @@ class SideEffects:
         self.edited, self.cleanup = set[str](), ExitStack()
         self.new_layers = list[str]()
         self._counts, self._reads = dict[int, int](), 0
-        self._is_checked, self._has_read_twice = True, False
         self._before_trial: tuple[int, Snapshot] | None = None
         """The number of commits, and the snapshot, from before a first microbatch that didn't count."""
 
@@ -119,12 +117,9 @@ class SideEffects:
                 "its values, derive them from the step or epoch number",
             )
 
-    def watch_data(self, source: BatchSource, loaders: Iterable[Any], is_checked: bool) -> None:
-        """Track what the script changes in its loaders, but not what reading them does, which the source restores.
-
-        A map-style dataset that keeps its own position is rejected, or unless `is_checked`, gets a warning.
-        """
-        roots, self._is_checked = dict[str, Any](), is_checked
+    def watch_data(self, source: BatchSource, loaders: Iterable[Any]) -> None:
+        """Track what the script changes in its loaders, but not what reading them does, which the source restores."""
+        roots = dict[str, Any]()
         for i, loader in enumerate(loaders):
             parts = {name: getattr(loader, name, None) for name in _LOADER_PARTS} | {"loader": loader}
             roots |= {f"{name}{i or ''}": part for name, part in parts.items()}
@@ -137,35 +132,17 @@ class SideEffects:
     def _read(
         self, read: Callable[..., Any], roots: dict[str, Any], is_indexed: bool, epoch: int, index: int, *args: Any
     ) -> Any:
-        if not self._program.initial.roots or (is_indexed and self._reads >= 8):
+        if not self._program.initial.roots or (is_indexed and self._reads >= NUM_FIRST_READS):
             return read(epoch, index, *args)
-        self._reads, is_thorough = self._reads + 1, self._reads < 8 or not index
+        self._reads, is_thorough = self._reads + 1, self._reads < NUM_FIRST_READS or not index
         scope = dataclasses.replace(self._program.scope, follows_code=False)
         before = Snapshot(roots, scope, Limits(length=1_000_000) if is_thorough else PER_STEP._replace(objects=32))
         result = read(epoch, index, *args)
-        changes = before.changes()
-        if is_indexed and not self._has_read_twice and (advanced := _advanced_in_dataset(changes)):
-            self._has_read_twice, between = True, Snapshot(roots, scope, before.limits)
-            if hash_batch(result) != hash_batch(read(epoch, index, *args)):
-                self._report_position(advanced & _advanced_in_dataset(between.changes()))
-        for change in changes:
+        for change in before.changes():
             entry = self._program.initial.entries.get(id(change.entry.value))
             if entry and (change.dataset or not is_indexed):
                 self._program.ignored[_container(change._replace(entry=entry))] = _LOADING if is_indexed else ""
         return result
-
-    def _report_position(self, names: set[str]) -> None:
-        """Name the attributes, if any, that a dataset changes with each read, after it has given two results."""
-        if not names:
-            return
-        problem = (
-            f"the dataset gives other samples each time that the same index is read, and reading changes "
-            f"{summarize(sorted(names))}: expected samples that follow from the index, because groups read batches in "
-            "any order and sometimes twice; use the index, or make the dataset an IterableDataset"
-        )
-        if self._is_checked:
-            raise DataError(problem)
-        self._tracker.report(["dataset"], f"warning: {problem}")
 
     def watch_signals(self) -> None:
         """Wrap the script's signal handlers, so that a flag which one of them sets doesn't stop every resumed run."""
@@ -184,17 +161,6 @@ class SideEffects:
             self._program.ignored |= {
                 change.name: "a signal handler set it" for change in self._program.changes(before)
             }
-
-
-def _advanced_in_dataset(changes: Iterable[Change]) -> set[str]:
-    """Return the names of a dataset's integers, queues and iterators that have changed, as a position would."""
-
-    def is_position(change: Change) -> bool:
-        kind = change.entry.kind
-        is_shortened = kind is Kind.SEQUENCE and change.action == "fill"
-        return type(change.value) is int or is_shortened or kind is Kind.ITERATOR
-
-    return {change.name for change in changes if change.dataset and is_position(change)}
 
 
 def _container(change: Change) -> str:
