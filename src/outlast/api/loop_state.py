@@ -36,6 +36,13 @@ from outlast.state.storage.run_identity import FROZEN, INITIAL_STATE, incomparab
 from outlast.state.tracking.stored import KEY
 from outlast.state.tracking.tracker import StateTracker
 from outlast.state.uncompared_transfer import export_uncompared, load_uncompared
+from outlast.state.unsaved_tensors import (
+    ROUNDED_DIFFERENTLY,
+    UNSAVED_TENSORS,
+    Summaries,
+    rounded_differently,
+    summarize_unsaved,
+)
 from outlast.utils.startup_notices import OMITTED_SETTINGS
 
 
@@ -94,6 +101,9 @@ class CustomLoopState:
         """The state after the last commit. Peers may ask for it after the loop body has set the next learning rate."""
         self._is_loaded, self._is_restorable, self._has_updated = False, True, False
         self._initial: StoredState | None = None
+        self.unsaved: Summaries = {}
+        """Describes the tensors that this process has computed for itself, once a synchronous loop has begun."""
+        self._loaded_unsaved: Summaries = {}
         self.tracker = StateTracker(objects, self._saved_tensors, engine.log)
         verifier_class = RoundVerifier if config.fault_tolerance.semi_sync_method else ResumeVerifier
         self.verifier: ResumeVerifier = verifier_class(engine, self.tracker)
@@ -117,6 +127,15 @@ class CustomLoopState:
                 self._engine.log(line)
         self._captured = self.objects.capture()
         self.tracker.begin()
+        if self._engine.sync.is_synchronous:
+            self.unsaved = summarize_unsaved(self.tracker.program.initial)
+            self.compare_unsaved(self._loaded_unsaved)
+
+    def compare_unsaved(self, theirs: Summaries) -> None:
+        """Warn of the unsaved tensors that another process has rounded differently, if the run is reproducible."""
+        if not self._engine.reproducibility.nondeterminism:
+            names = rounded_differently(self.unsaved, theirs)
+            self.tracker.report(filter(self.tracker.program.is_tracked, names), ROUNDED_DIFFERENTLY)
 
     def capture_update(self) -> None:
         """Capture the state after the script has applied an update."""
@@ -210,6 +229,7 @@ class CustomLoopState:
         tensors, layout = export_state(self.objects, self._captured)
         tracked, layout["plain"][KEY] = self.tracker.state().export()
         tensors |= tracked
+        layout["layout"][UNSAVED_TENSORS] = self.unsaved
         if for_checkpoint:
             self.verifier.on_checkpoint()
             self.tracker.report_saved()
@@ -244,6 +264,8 @@ class CustomLoopState:
         with self.tracker.program.loading():
             self.load_objects(stored)
         self.tracker.load(stored)
+        self._loaded_unsaved = stored.facts.get("layout", {}).get(UNSAVED_TENSORS, {})
+        self.compare_unsaved(self._loaded_unsaved)
 
     def load_objects(self, stored: StoredState) -> None:
         """Load a checkpoint, a peer's state or a snapshot into the stateful objects, and verify the result."""

@@ -21,6 +21,7 @@ from outlast.parallel.mesh import SAMPLE_DIMS
 from outlast.state.forward_buffers import running_statistics
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.tracking.side_effects import SideEffects
+from outlast.state.unsaved_tensors import UNSAVED_TENSORS
 from outlast.utils.log import logger
 
 
@@ -132,12 +133,17 @@ class CustomLoop(Workload):
         return self._recheck_rate
 
     def tracked_summary(self) -> Mapping[str, Any] | None:
-        return self._compared.summary
+        summary = self._compared.summary
+        if summary is None or not self.state.unsaved:
+            return summary
+        return {**summary, UNSAVED_TENSORS: ["", self.state.unsaved]}  # the tracker skips a row with an empty hash
 
     def compare_tracked(self, summaries: Sequence[Mapping[str, Any]]) -> None:
         self.tracker.summary = None
         if not self.engine.config.fault_tolerance.mixed_hardware:  # there, a `best_loss` differs by rounding
             self._compared.compare(summaries)
+        for _, unsaved in (summary[UNSAVED_TENSORS] for summary in summaries if UNSAVED_TENSORS in summary):
+            self.state.compare_unsaved(unsaved)
 
     def open_step(self, may_export: bool) -> None:
         """Note that a step begins. `may_export` says whether the last commit's state may be needed during it."""
