@@ -30,6 +30,7 @@ from outlast.state.export_restore import export_state, restore_flags, restore_st
 from outlast.state.fingerprint.custom_loop import script_fingerprint, stage_prefix
 from outlast.state.fingerprint.entries import omitted_settings
 from outlast.state.migration import migrate, with_outer_state
+from outlast.state.release_behavior import ReleaseBehavior
 from outlast.state.stateful_objects import StatefulObjects, numeric_leaves
 from outlast.state.storage.checkpoint_files import check_changes
 from outlast.state.storage.run_identity import FROZEN, INITIAL_STATE, incomparable_entries, is_allowed, rehashed_like
@@ -79,7 +80,8 @@ class CustomLoopState:
         self._engine, self._ranks, self._may_reopen = engine, engine.ranks, may_reopen
         self.objects, objects.ranks, objects.initial_device = objects, engine.ranks, engine.ranks.device
         config = engine.config
-        objects.extra.may_differ = is_allowed(FROZEN, config.checkpoint.allow_change)
+        may_mix_hardware = config.fault_tolerance.mixed_hardware or bool(config.fault_tolerance.semi_sync_method)
+        objects.extra.may_differ = may_mix_hardware or is_allowed(FROZEN, config.checkpoint.allow_change)
         self._make_fingerprint = cache(partial(script_fingerprint, config, microbatches, seed, objects, engine.ranks))
         self._fingerprint = self._make_fingerprint()
         omitted = textwrap.shorten(", ".join(omitted_settings([objects.model, *objects.others])), 300)
@@ -92,8 +94,7 @@ class CustomLoopState:
         self.is_ending = self.is_healed = False
         self.last_rates: dict[str, list[float]] = {}
         self.origin: dict[str, Any] = {}
-        self.omits_cleared_losses = True
-        """See `BackwardWatcher.collecting`. A run of 0.3.0 or earlier keeps the losses that it has recorded."""
+        self.behavior = ReleaseBehavior()
         initial = self._fingerprint.get(INITIAL_STATE)
         self.end_salt = [xxhash.xxh3_64_intdigest(initial.encode()) >> 11] if initial else []
         self.keep_initial: Callable[[Mapping[str, Any]], bool] = lambda _: False
@@ -292,7 +293,7 @@ class CustomLoopState:
         return {
             "ends": self.is_ending,
             "origin": self.origin,
-            "omits_cleared_losses": self.omits_cleared_losses,
+            **self.behavior.metadata(),
             "end_salt": self.end_salt,
             "loss": self.loss if math.isfinite(self.loss) else None,
             "losses": [],
@@ -309,7 +310,7 @@ class CustomLoopState:
             self._captured = self.objects.capture()
         self.origin, self.end_salt = metadata.get("origin", {}), metadata.get("end_salt", [])
         self.loss = math.nan if metadata["loss"] is None else metadata["loss"]
-        self.omits_cleared_losses = metadata.get("omits_cleared_losses", False)
+        self.behavior = ReleaseBehavior.from_metadata(metadata)
         self.last_rates = metadata.get("last_rates", {})
         self.verifier.load_metadata(metadata, _is_checkpoint(metadata))
         self.gradients.load_state_dict(metadata.get("ranges", {}))
@@ -335,7 +336,8 @@ class CustomLoopState:
         engine = self._engine
         self._check_replicas()
         if engine.sync.is_synchronous:
-            return self.objects.digest(capture=self._captured)
+            is_mixed = engine.config.fault_tolerance.mixed_hardware
+            return self.objects.digest(self._captured, is_mixed and self.behavior.omits_frozen_entries)
         num_ranks = engine.coordinator.num_exchanging_ranks if self._is_sharded or self._ranks.layout else 1
         return group_digest(engine.replicated_tensors(), self._ranks, num_ranks, device_independent=True)
 
@@ -364,7 +366,7 @@ class CustomLoopState:
 
         It works once, and only if `keep_initial` asked for a copy of the initial state.
 
-        It does nothing if no checkpoint was loaded. It changes neither `origin` nor `omits_cleared_losses`, so that a
+        It does nothing if no checkpoint was loaded. It changes neither `origin` nor `behavior`, so that a
         loss is computed like those in `origin`. After an exception the state is undefined, and the step is 0 so that
         no checkpoint is written.
         """
@@ -373,9 +375,9 @@ class CustomLoopState:
             yield
             return
         resumed = self.snapshot(initial.facts["layout"]["constants"])
-        origin, omits_cleared_losses = self.origin, self.omits_cleared_losses
+        origin, behavior = self.origin, self.behavior
         self.restore(initial)
-        self.origin, self.omits_cleared_losses = origin, omits_cleared_losses
+        self.origin, self.behavior = origin, behavior
         del initial
         yield
         origin = self.origin

@@ -330,7 +330,7 @@ class MicrobatchRunner:
             self._begin_recording(recording, slot, microbatch, records)
             expected = (lambda: PADDING) if is_padding else partial(self._expected, slot, microbatch, terms)
             microbatch.losses.backward_pass = partial(loop.gradients.backward_pass, expected)
-            clearable = loop.gradients.params if loop.state.omits_cleared_losses else ()
+            clearable = loop.gradients.params if loop.state.behavior.omits_cleared_losses else ()
             with self.watcher.collecting(clearable) as losses, ExitStack() as folding:
                 self._begin_folding(folding, slot, microbatch)
                 yield microbatch

@@ -27,6 +27,7 @@ from outlast.state.optimizer_state import exact_loading, set_groups
 from outlast.state.pruning import apply_masks, match_parameters
 from outlast.state.state_diff import differences
 from outlast.state.stateful_objects import CapturedState, StatefulObjects, display_name
+from outlast.state.storage.run_identity import MIXED_HARDWARE
 from outlast.state.tensor_inventory import buffers, set_modes, submodules, wrappers
 
 _OPTIMIZER_STATE = re.compile(r"(\d+\.\w+)\.state\.(\d+)\.")
@@ -165,7 +166,8 @@ class _Restore:
             if unequal and not (modified or extra.may_differ):
                 raise UserError(
                     f"model.{unequal[0]} of a frozen layer isn't stored, and has other values than when the run "
-                    f"began; build the model as then, or pass {remedies.allow_change(['frozen_parameters'])}"
+                    f"began; build the model as then, or pass {remedies.allow_change(['frozen_parameters'])}, or on "
+                    f"another type of GPU, launch with --{MIXED_HARDWARE}"
                 )
         return modified
 

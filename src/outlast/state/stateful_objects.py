@@ -302,12 +302,13 @@ class StatefulObjects:
         """
         return {key: plain[key] for key, o in self.named.items() if getattr(o, "compared", True)}
 
-    def digest(self, capture: CapturedState) -> str:
+    def digest(self, capture: CapturedState, omits_frozen_entries: bool = False) -> str:
         """Return a hash of the state that all groups share, independent of the rank count. All ranks call this.
 
-        With a mesh, nothing is gathered, and the hash is one of all ranks' parts.
+        With a mesh, nothing is gathered, and the hash is one of all ranks' parts. `omits_frozen_entries` leaves out
+        the extra entries of the frozen layers, such as quantization scales, which another GPU may round differently.
         """
-        capture = self.completed(capture)
+        capture = capture if omits_frozen_entries else self.completed(capture)
         h, tensors = xxhash.xxh3_128(), dict(capture.shared)
         for name, p in self.constants.changed_parameters(capture.constant_parameters, self.ranks).items():
             flatten(p, name, tensors)

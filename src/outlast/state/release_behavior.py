@@ -1,0 +1,28 @@
+"""The behavior that a release has changed, and that a stored run keeps from the release that began it."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from typing import Any
+
+
+@dataclass(frozen=True)
+class ReleaseBehavior:
+    """Each field is true for a new run. Its name is a key in the run's metadata, which earlier releases didn't write.
+
+    Attributes:
+        omits_cleared_losses: See `BackwardWatcher.collecting`. False up to 0.3.0.
+        omits_frozen_entries: With mixed hardware, digests omit the extra entries of frozen layers, such as
+            quantization scales. False up to 0.4.0.
+    """
+
+    omits_cleared_losses: bool = True
+    omits_frozen_entries: bool = True
+
+    @classmethod
+    def from_metadata(cls, metadata: Mapping[str, Any]) -> "ReleaseBehavior":
+        """Return the behavior of the run that a checkpoint or a peer's state belongs to."""
+        return cls(**{field.name: metadata.get(field.name, False) for field in fields(cls)})
+
+    def metadata(self) -> dict[str, bool]:
+        """Return the entries of the run's metadata."""
+        return dict(vars(self))
