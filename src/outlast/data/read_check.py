@@ -71,7 +71,10 @@ class ReadCheck:
         scope = _OwnMemory(follows_code=False, opaque_types=(nn.Module, *GENERATORS))
         before = Snapshot(roots, scope, _THOROUGH if is_thorough else _QUICK)
         batch = load()
-        changes = [change for change in before.changes(exact=True) if in_worker or change.dataset]
+        changes = before.changes(exact=True)
+        if not (in_worker or all(change.dataset for change in changes)):
+            # The run restores a collator's state, so a cache must not be blamed for the effect of that.
+            changes = [change for change in changes if change.dataset and _is_position(change)]
         names = {change.name.partition("[")[0] for change in changes}
         if names <= self._checked:
             return batch, None

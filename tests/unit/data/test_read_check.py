@@ -50,3 +50,14 @@ def test_a_stored_run_continues_with_a_warning(tmp_path: Path, capsys) -> None:
 def test_a_read_that_edits_its_own_sample_gets_a_warning(tmp_path: Path, capsys) -> None:
     train(tmp_path, script("return self.x[index].mul_(0.5 if index > 3 else 1)"))
     assert "reading changes dataset.x:" in capsys.readouterr().out
+
+
+def test_a_cache_is_not_blamed_for_a_collator_that_counts(tmp_path: Path, capsys) -> None:
+    lines = script(HARMLESS["a cache"])
+    lines["setup"] += """
+def collate(self, rows):
+    self.total += 0.1
+    return torch.stack(rows) + self.total
+Meter.__call__, loader.collate_fn = collate, Meter()"""
+    train(tmp_path, lines, check=False)
+    assert "reading changes" not in capsys.readouterr().out
