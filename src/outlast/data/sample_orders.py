@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import Any
 
+import numpy as np
 import torch
 import xxhash
 from torch.utils.data import (
@@ -34,6 +35,7 @@ _EPOCH = -1
 """A marker mixed into the seed of each epoch's sample order, so that it differs from the seeds of batches."""
 _EXACT_SAMPLERS = (SequentialSampler, RandomSampler, SubsetRandomSampler, WeightedRandomSampler, DistributedSampler)
 """Samplers whose `len` is known not to be an estimate."""
+_HASHED_BATCHES = 100
 _MAX_TRIAL_EPOCHS = 32
 """A random shuffle of only two items is very unlikely to have one result in so many epochs."""
 
@@ -205,7 +207,8 @@ class SampleOrders:
         constant = set[tuple[str, int]]()
         for epoch in range(_MAX_TRIAL_EPOCHS):
             order = self._seeded_order(epoch)
-            results = {("order", hash_batch(order.items)), *initial.undo_shuffles().items()}
+            some_batches = order.items[:: order.length // _HASHED_BATCHES + 1]
+            results = {("order", hash_batch(some_batches)), *initial.undo_shuffles().items()}
             constant = constant & results if epoch else results
             if not constant:
                 return True
@@ -216,7 +219,7 @@ class SampleOrders:
         before = SamplerSnapshot(self._inner, self._dataset) if self._shuffles_in_place else None
         own = self._seeded_order(epoch)
         if before:
-            own = replace(own, items=copy.deepcopy(own.items))  # a batch may be one of the sampler's lists
+            own = replace(own, items=_copy_indices(own.items))  # a batch may be one of the sampler's lists
             before.undo_shuffles()
         return own if self._ranks.size == 1 else self._merged(own)
 
@@ -267,6 +270,13 @@ def has_exact_length(loader: "DataLoader[Any]") -> bool:
     """Return whether a map-style loader's `len` is known to be the number of batches in every epoch."""
     sampler: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
     return type(sampler.sampler if type(sampler) is BatchSampler else sampler) in _EXACT_SAMPLERS
+
+
+def _copy_indices(indices: Any) -> Any:
+    """Return a deep copy, without `deepcopy`'s cost for each number, or for a view of a large tensor."""
+    if type(indices) is list:
+        return [each if isinstance(each, (int, np.integer)) else _copy_indices(each) for each in indices]
+    return indices.clone() if isinstance(indices, torch.Tensor) else copy.deepcopy(indices)
 
 
 def _num_samples(indices: Any) -> int:

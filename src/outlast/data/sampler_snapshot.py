@@ -8,7 +8,6 @@ import numpy as np
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from outlast.data.batch_contents import hash_batch
 from outlast.gradients.numerics.rng import GENERATORS
 from outlast.state.tracking.objects import MISSING, Scope
 from outlast.state.tracking.snapshot import MAX_OBJECTS, Limits, Snapshot
@@ -41,7 +40,7 @@ class SamplerSnapshot:
             for change in self._snapshot.changes(exact=True)
             if _has_same_items(change.entry.contents if change.key is MISSING else change.old, change.value)
         ]
-        orders = {change.name: _hash_order(change.value) for change in shuffles if not change.is_equal}
+        orders = {change.name: hash(tuple(_items(change.value))) for change in shuffles if not change.is_equal}
         for change in shuffles:
             change.undo()
         return orders
@@ -50,11 +49,9 @@ class SamplerSnapshot:
 def _has_same_items(old: Any, new: Any) -> bool:
     """Return whether two values are sequences that differ at most in the order of their items."""
     sequences = list | tuple | deque | range | np.ndarray | Tensor
-    return isinstance(old, sequences) and isinstance(new, sequences) and Counter(_items(old)) == Counter(_items(new))
-
-
-def _hash_order(sequence: Any) -> int:
-    return hash_batch(_items(sequence))
+    if not (isinstance(old, sequences) and isinstance(new, sequences)):
+        return False
+    return Counter(_items(old)).items() == Counter(_items(new)).items()  # much faster than comparing the counters
 
 
 def _items(sequence: Any) -> list[Any]:
