@@ -4,7 +4,8 @@ WAY is one of:
     plain        Without outlast. The run also observes whether its steps draw random numbers.
     undisturbed  With `survive`.
     stopped      The same, but the first process in this directory gets SIGTERM.
-    killed       For a launch. The first leader is killed once, and microbatches are slow enough to be worth dividing.
+    launched     With `survive` and more steps.
+    killed       The same, but the first leader is killed, and microbatches are slow enough to be worth dividing.
 """
 
 import json
@@ -66,12 +67,16 @@ def main(entry: str, way: str) -> None:
     training = load_kind(kind).build(name)
     observer = Observer(way, training.fault_step)
     initial = weights_of(training.model) if way == "plain" else {}
+    if way in ("launched", "killed"):
+        training.extend()
     if way != "plain":
         training.survive()
     if way == "killed":
         training.model.register_forward_hook(lambda model, *_: time.sleep(MICROBATCH_S * model.training))
 
     logs = training.train(observer)
+    if not training.is_leader():
+        return
 
     weights = weights_of(training.model)
     if way == "plain":  # or the comparisons would prove nothing

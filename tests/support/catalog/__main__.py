@@ -2,6 +2,7 @@
 
 import argparse
 import contextlib
+import gc
 import importlib
 import os
 import random
@@ -63,6 +64,7 @@ def print_counts(counts: dict[str, Counter[Status]]) -> None:
 def main() -> int:
     os.environ.update(ENVIRONMENT)  # before the catalogs import their libraries
     torch.set_num_threads(1)
+    gc.set_threshold(100_000)  # the imports create millions of objects, and hardly any garbage
     args = parse_arguments()
     for module in (*forked.PRELOAD, *LAZY_IMPORTS):
         with contextlib.suppress(ImportError):  # another release lacks it

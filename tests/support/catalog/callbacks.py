@@ -110,6 +110,12 @@ class CallbackTraining:
             enable_model_summary=False,
         )
 
+    def is_leader(self) -> bool:
+        return self.trainer.is_global_zero
+
+    def extend(self) -> None:
+        self.trainer.fit_loop.max_epochs += 1
+
     def survive(self) -> None:
         survive(self.trainer, exact=False)
 

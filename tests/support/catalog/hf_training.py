@@ -52,6 +52,12 @@ class HfTraining:
     def model(self) -> nn.Module:
         return self.trainer.model
 
+    def is_leader(self) -> bool:
+        return self.trainer.is_world_process_zero()
+
+    def extend(self) -> None:
+        self.trainer.args.max_steps += STEPS
+
     def survive(self) -> None:
         survive(self.trainer, exact=False)
 

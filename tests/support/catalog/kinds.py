@@ -44,6 +44,14 @@ class Training(Protocol):
     model: nn.Module
     fault_step: int
 
+    def is_leader(self) -> bool:
+        """Return whether this process writes the results."""
+        ...
+
+    def extend(self) -> None:
+        """Add steps, so that the groups have time to measure their speeds and divide the work after a heal."""
+        ...
+
     def survive(self) -> None:
         """Put the trainer under outlast, with float accumulation."""
         ...

@@ -35,12 +35,12 @@ def try_heal(entry: str, directory: Path) -> Verdict:
     """Launch an entry on one group, and on two that split each step's only share, of which one is killed."""
     _preload(entry)
     launch = ["-P", "-m", "outlast.cli", "launch", PROGRAM, "--run-dir=run", "--data-parallel=1", "--page=off"]
-    alone = _run(directory / "alone", *launch, "--", entry, "undisturbed")
-    two_groups = ["--groups=2", "--fault_tolerance.min_replica_size=2"]
+    alone = _run(directory / "alone", *launch, "--", entry, "launched")
+    two_groups = ["--groups=2", "--fault_tolerance.min_replica_size=2", "--checkpoint.interval_s=0"]
     healed = _run(directory / "healed", *launch, *two_groups, "--", entry, "killed")
     for outcome in (alone, healed):
-        if outcome.code:
-            return Verdict(Status.FAILED, f"a launch failed: {outcome.error}")
+        if outcome.code or "Traceback" in outcome.output:
+            return Verdict(Status.FAILED, f"a group failed: {outcome.error}")
         if warnings := warnings_in(outcome.output):
             return Verdict(Status.FAILED, f"false {warnings[0]}")
     if found := difference(healed, alone):
@@ -52,7 +52,7 @@ def try_heal(entry: str, directory: Path) -> Verdict:
 
 def _has_split_after_heal(run_dir: Path) -> bool:
     events = list(read_events(run_dir))
-    healed = {f"g{e['group']}:{e['life']}" for e in events if e["kind"] == "heal" and e["copied"] and e["step"]}
+    healed = {f"g{e['group']}:{e['life']}" for e in events if e["kind"] == "heal" and e["step"]}
     workers = [{name for name, units in e["by"].items() if units} for e in events if e["kind"] == "commit"]
     return any(len(names) == 2 and names & healed for names in workers)
 
