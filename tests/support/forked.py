@@ -149,7 +149,7 @@ FRAMEWORKS = ForkServer(
         "outlast.lightning",
         "lightning",
     ),
-    {"OMP_NUM_THREADS": "1"},
+    {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"},
 )
 
 
