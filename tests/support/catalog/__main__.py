@@ -27,7 +27,7 @@ ENVIRONMENT = {
     "TRL_EXPERIMENTAL_SILENCE": "1",
     "CUDA_VISIBLE_DEVICES": "",
 }
-LAZY_IMPORTS = ("outlast.api.run", "torchdata.stateful_dataloader")
+LAZY_IMPORTS = ("torchdata.stateful_dataloader",)
 """Modules that each run would otherwise import for itself."""
 
 

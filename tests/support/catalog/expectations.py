@@ -3,6 +3,7 @@
 import re
 
 EXCEPTIONS = {
+    "adapter/CPT": "delta_embedding.weight",
     "callback/GradientAccumulationScheduler": "GradientAccumulationScheduler",
     "callback/ModelPruning": "ModelPruning",
 }

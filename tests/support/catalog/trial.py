@@ -6,7 +6,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from forked import Forked
+from forked import OUTLAST, Forked
 from paths import PROGRAMS_DIR
 from safetensors.torch import load
 
@@ -34,7 +34,7 @@ def try_restart(entry: str, directory: Path) -> Verdict:
 def try_heal(entry: str, directory: Path) -> Verdict:
     """Launch an entry on one group, and on two that split each step's only share, of which one is killed."""
     _preload(entry)
-    launch = ["-P", "-m", "outlast.cli", "launch", PROGRAM, "--run-dir=run", "--data-parallel=1", "--page=off"]
+    launch = [*OUTLAST, "launch", PROGRAM, "--run-dir=run", "--data-parallel=1", "--page=off"]
     alone = _run(directory / "alone", *launch, "--", entry, "launched")
     two_groups = ["--groups=2", "--fault_tolerance.min_replica_size=2", "--checkpoint.interval_s=0"]
     healed = _run(directory / "healed", *launch, *two_groups, "--", entry, "killed")
