@@ -2,6 +2,7 @@
 
 SURVIVE_APPLIED = "outlast: calling survive"
 DEFAULT_SEED = "outlast: the script sets no seed other than the default"
+RANDOM_SEED = "outlast: the script asks for a random seed"
 PLAIN_LOOP = "warning: the script made an optimizer step outside outlast.run"
 MULTIPLIED_BATCH = "--data-parallel", "--batch-multiplier"
 OMITTED_SETTINGS = "notice: a resume doesn't compare"
@@ -34,9 +35,10 @@ SEE_STATE = "; see `outlast docs state`"
 
 def is_startup_notice(line: str) -> bool:
     """Return whether a line of a rank's output is one of these notices."""
-    starts = SURVIVE_APPLIED, DEFAULT_SEED, PLAIN_LOOP, *MULTIPLIED_BATCH, IDLE_GROUPS, OMITTED_SETTINGS, UNUSED_SEED
+    starts = SURVIVE_APPLIED, PLAIN_LOOP, *MULTIPLIED_BATCH, IDLE_GROUPS, OMITTED_SETTINGS
+    seeds = DEFAULT_SEED, RANDOM_SEED, UNUSED_SEED
     warnings = UNTESTED_VERSION, NOT_REPRODUCIBLE, MIXED_HARDWARE_NOTICE, NO_TRITON, OTHER_ARGUMENTS, UNSEEN_GPU
     rounding = NO_SHARES, OTHER_SHARES, WHOLE_SHARES, LARGE_SUMS, OTHER_KERNELS, NO_BENCHMARK
     resumes = ALREADY_FINISHED, EDITED_SINCE_FINISHED, MISSING_OUTPUTS
     ddp = FEWER_RANKS, EARLIER_SAMPLING, GRADIENT_USED
-    return line.endswith(SEE_STATE) or line.startswith((*starts, *warnings, *rounding, *resumes, *ddp))
+    return line.endswith(SEE_STATE) or line.startswith((*starts, *seeds, *warnings, *rounding, *resumes, *ddp))

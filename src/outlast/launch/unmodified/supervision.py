@@ -13,7 +13,7 @@ from outlast.config.launch_context import launch_context
 from outlast.config.rank_plan import RankPlan
 from outlast.config.torchtitan_args import is_torchtitan_train
 from outlast.launch.unmodified.after_training import AfterTraining
-from outlast.launch.unmodified.default_seed import use_default_seed
+from outlast.launch.unmodified.default_seed import RandomSeeds, use_default_seed
 from outlast.launch.unmodified.detection import imports_outlast
 from outlast.launch.unmodified.output_dirs import OutputDirs
 from outlast.launch.unmodified.plain_loop import supervise_training
@@ -36,6 +36,7 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
     is_first_rank, is_replicated = RankEnv.from_env().rank == 0, config.fault_tolerance.enable
     if options.default_seed is not None:
         use_default_seed(options.default_seed, announces=is_first_rank)
+        RandomSeeds(options.default_seed, announces=is_first_rank).install()
     if (options.data_parallel or 1) > 1 and not config.fault_tolerance.semi_sync_method:
         watch_collectives()
     when_imported("torchft.manager", reject_managers)
