@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import gc
+import inspect
 import signal
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -109,7 +110,7 @@ class SideEffects:
         recent = () if self._tracker.num_commits else (*gc.get_objects(0), *gc.get_objects(1))
         for wrapper in (o for o in recent if type(o) in (enumerate, zip)):
             parts = [p for held in gc.get_referents(wrapper) for p in (held if type(held) is tuple else [held])]
-            if not any(map(is_own_iterator, parts)):
+            if not any(is_own_iterator(part) or _forwards_loop(part) for part in parts):
                 continue
             self._tracker.report(
                 [type(wrapper).__name__],
@@ -166,3 +167,9 @@ class SideEffects:
 def _container(change: Change) -> str:
     """Return the name of what has changed, or for a new item of a dictionary, of the dictionary."""
     return change.entry.name if change.entry.kind is Kind.DICT and change.old is MISSING else change.name
+
+
+def _forwards_loop(value: Any) -> bool:
+    """Return whether a value is a running generator that holds a run or one of its loops, as a progress bar's does."""
+    variables = inspect.getgeneratorlocals(value) if inspect.isgenerator(value) and value.gi_running else {}
+    return any(str(type(each).__module__).startswith("outlast.api.") for each in variables.values())
