@@ -1,9 +1,11 @@
 """Warnings and advice on mistakes in the script around a run."""
 
+import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
+from typing import Any
 
 import torch
 
@@ -53,6 +55,23 @@ def rejecting_cuda_graphs(reject: Callable[[str], None]) -> AbstractContextManag
     return replaced(torch.cuda.CUDAGraph, "replay", replay)
 
 
+def rejecting_compiled_autograd(reject: Callable[[str], None]) -> AbstractContextManager[None]:
+    """Return a context manager that calls `reject` once if compiled autograd captures a backward pass."""
+    if not (module := sys.modules.get("torch._dynamo.compiled_autograd")):  # slow to import, and needed to enable it
+        return nullcontext()
+    original, reject = module.AutogradCompilerInstance.__init__, cache(reject)
+
+    @torch.compiler.disable
+    def initialize(*args: Any, **kwargs: Any) -> None:
+        reject(
+            "a backward pass uses compiled autograd, which can't trace the hooks with which outlast collects "
+            "gradients: set torch._dynamo.config.compiled_autograd = False; torch.compile works without it"
+        )
+        original(*args, **kwargs)
+
+    return replaced(module.AutogradCompilerInstance, "__init__", initialize)
+
+
 def unused_seed_notices() -> list[str]:
     """Return the notice for a run with the default `seed`, if the script has given PyTorch another one."""
     if (seed := torch.initial_seed()) in (0, launch_context.plan.options.default_seed) or seed >= MIN_RANDOM_SEED:
@@ -72,6 +91,8 @@ def hint_for(error: BaseException, loop: CustomLoop, step: Step | None, phase: i
         return "with accumulate_in_backward=True, p.grad is None until the loop over the microbatches has ended"
     if isinstance(error, TypeError) and "'Step' object" in str(error):
         return "pass int(step) where a library expects a number"
+    if isinstance(error, TypeError) and "'Step' has no len()" in str(error):
+        return "a group's share of a step isn't known in advance; run.microbatches counts those of all groups"
     if isinstance(error, NameError) and step is not None and step.settled:
         return (
             "a group may get no microbatch in a step. After the microbatch loop, use step.loss, or list the "

@@ -5,11 +5,13 @@ and the tail is the end of its last update. A process that loads a state from th
 a head, and perhaps a tail, that the state already includes. Their changes to the training state are undone.
 """
 
-from collections.abc import Callable, Iterator
+import math
+from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
 from typing import Any
 
 from outlast.api.batch_feed import BatchFeed
+from outlast.api.sized_iterator import SizedIterator
 from outlast.api.step import Step
 from outlast.api.step_driver import EPOCH, TOP, StepDriver
 from outlast.api.step_sequence import StepSequence
@@ -25,14 +27,16 @@ class Epoch(LoopNumber):
 
     _loop: "EpochLoop"
 
-    def steps(self, variables: Callable[[], Any] | None = None) -> Iterator[tuple[int, Step]]:
+    def steps(self, variables: Callable[[], Any] | None = None) -> SizedIterator[tuple[int, Step]]:
         """Yield the epoch's remaining steps, each with its index in the epoch, which counts from 0.
+
+        The `len` of the result is the number of steps in a whole epoch, also after a restart in mid-epoch.
 
         Args:
             variables: Like `variables` of `outlast.run`, for variables that the script initializes in each epoch:
                 `lambda: (hidden, total_loss)`.
         """
-        return self._loop.steps(variables)
+        return SizedIterator(self._loop.steps(variables), self._loop.steps_per_epoch)
 
     def __iter__(self) -> Iterator[Any]:
         raise UserError("an epoch can't be iterated: expected `for i, step in epoch.steps()`")
@@ -102,7 +106,11 @@ class EpochLoop:
         self.restore()
         tracker.restore()
 
-    def steps(self, variables: Callable[[], Any] | None) -> Iterator[tuple[int, Step]]:
+    def steps_per_epoch(self) -> int:
+        """Return the number of steps that `len(loader)` implies. Like that, raise `TypeError` if it is unknown."""
+        return self._feed.epoch_steps or math.ceil(len(self._feed.data) / self._feed.microbatches)
+
+    def steps(self, variables: Callable[[], Any] | None) -> Generator[tuple[int, Step], None, None]:
         """Yield the remaining steps of the current epoch, each with its index."""
         feed, sequence = self._feed, self._sequence
         if not self._has_steps:

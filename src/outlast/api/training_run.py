@@ -1,10 +1,11 @@
 """The object that `outlast.run` returns: its loops, and what happens when it is entered and left."""
 
 import inspect
+import math
 import os
 import signal
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -17,7 +18,7 @@ from torch import Tensor
 from outlast.api import accelerate_loops
 from outlast.api.built_in_objects import BuiltInObjects
 from outlast.api.collectives import warn_at_start
-from outlast.api.diagnostics import hint_for, rejecting_cuda_graphs, warning_if_concurrent
+from outlast.api.diagnostics import hint_for, rejecting_compiled_autograd, rejecting_cuda_graphs, warning_if_concurrent
 from outlast.api.epochs import Epoch, EpochLoop
 from outlast.api.items import ItemMapper
 from outlast.api.microbatch_runner import Check, MicrobatchRunner
@@ -25,6 +26,7 @@ from outlast.api.rank_agreement import (
     describe_split_data,
     device_of,
 )
+from outlast.api.sized_iterator import SizedIterator
 from outlast.api.step import Evaluation, Step
 from outlast.api.step_driver import EVALUATION, StepDriver
 from outlast.api.step_sequence import StepSequence
@@ -65,6 +67,8 @@ MAX_EVALUATION_MICROBATCHES = 10_000_000
 class Run:
     """A training run, as `outlast.run` returns it. Enter it as a context manager, and iterate over it for the steps.
 
+    `len(run)` is the planned number of steps, including those before a restart.
+
     Attributes:
         group: This replica group's id.
         microbatches: The number of microbatches per step, including the factor of `--data-parallel`.
@@ -101,6 +105,7 @@ class Run:
             data_check = DataCheck(loop, driver, self.state, is_pure=check is True)
         self._sequence = sequence = StepSequence(loop, driver, data_check, feed, epochs)
         self._items = driver.map = ItemMapper(loop, sequence, checks=check is True)
+        self._num_steps, self._num_epochs = known_steps(loop.engine.total_steps), epochs
         self._epochs = None
         if feed:
             self._epochs = EpochLoop(loop, sequence, driver, feed, built_in.epoch_variables, lambda: self.is_leader)
@@ -212,8 +217,20 @@ class Run:
         while (step := self._sequence.advance()) is not None:
             yield step
 
-    def epochs(self, start: int = 0) -> Iterator[Epoch]:
+    def __len__(self) -> int:
+        if self._num_steps:
+            return self._num_steps
+        if self._epochs and self._num_epochs:
+            return self._num_epochs * self._epochs.steps_per_epoch()
+        raise TypeError("an open-ended run has no len()")
+
+    def __bool__(self) -> bool:
+        return True  # even if the length is unknown
+
+    def epochs(self, start: int = 0) -> SizedIterator[Epoch]:
         """Yield the remaining epochs of a run that has `data`, numbered from `start`.
+
+        The `len` of the result is the planned number of epochs, including those before a restart.
 
         Example:
             ```python
@@ -227,10 +244,17 @@ class Run:
         """
         if not self._epochs:
             raise ConfigError("run.epochs() has no data to count epochs of: call outlast.run(…, data=loader, epochs=N)")
+        return SizedIterator(self._remaining_epochs(start), self._count_epochs)
+
+    def _remaining_epochs(self, start: int) -> Generator[Epoch, None, None]:
+        assert self._feed and self._epochs
         self._begin_loop()
-        assert self._feed
         self._engine.checkpoints.interim.expect_evaluations(self._feed.last_step_of_epoch)
-        return self._epochs.epochs(start)
+        yield from self._epochs.epochs(start)
+
+    def _count_epochs(self) -> int:
+        assert self._epochs
+        return self._num_epochs or math.ceil(len(self) / self._epochs.steps_per_epoch())
 
     def _begin_loop(self) -> None:
         self.state.update(self._resumed_values)  # what the script has set by now are the values of a new run
@@ -301,6 +325,7 @@ class Run:
         until_exit.enter_context(warning_if_concurrent(self._engine.log))
         until_exit.enter_context(rejecting_cuda_graphs(self._loop.state.reject_if_new))
         until_exit.enter_context(assigned(Batches, "on_unrepeatable", self._report_unrepeatable))
+        until_exit.enter_context(rejecting_compiled_autograd(self._loop.state.reject_if_new))
         self._displaced_handlers = program_handlers()
         until_exit.callback(install_graceful_stop(self._engine.stop))
         until_exit.callback(self._unapplied.watch())
