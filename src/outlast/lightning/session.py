@@ -31,6 +31,7 @@ from outlast.lightning.hooks import Phase, find_gradient_access, has_hook, inher
 from outlast.lightning.leader import LeaderRole
 from outlast.lightning.limits import count_steps, other_limits
 from outlast.lightning.logged_metrics import LoggedMetrics
+from outlast.lightning.logger_history import LoggerHistories
 from outlast.lightning.manual_optimization import NOTICE, ManualSteps
 from outlast.lightning.multiplied_batches import device_multiplier, loss_factor
 from outlast.lightning.replicated_window import ReplicatedWindow
@@ -100,6 +101,7 @@ class Session:
             self._use_shared_weights(cleanup)
             self._run.declare_step_setup(has_hook(trainer, "on_train_batch_start"))
         self.attributes.attach(self._run.tracker)
+        self._histories = LoggerHistories(trainer, self._run.tracker)
         self._run.watch_data(data.source, data.loaders)
         cleanup.callback(self._run.tracker.close)
         effects, buffers = BatchEffects(trainer, self.attributes), BatchBuffers(self._run.take_buffer_recorder())
@@ -195,6 +197,7 @@ class Session:
         for state in self._states:
             state.commit()
         self._next_step()
+        self._histories.after_commit()
         if self.is_loaded:
             raise StateReplaced
 
@@ -245,6 +248,7 @@ class Session:
             self.commit()
             self._make_extra_steps()
             self.step = None
+        self._histories.examine()
         self._run_context.close()
         self._run.seed_end()  # a finished run has repeated its start hooks since
         self._leader_role.update(self._run)
