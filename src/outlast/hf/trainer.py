@@ -10,15 +10,16 @@ evaluation, saving) is the update, which every group makes. The trainer and its 
 process.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
+from functools import partial
 from typing import Any, TypeVar, cast
 
 import torch
 from torch import nn
 from transformers import Trainer
 
-from outlast.api.integrations.mixins import mix_in
+from outlast.api.integrations.mixins import mix_in, remove_mixin
 from outlast.api.integrations.rejection import reject_unsupported
 from outlast.api.integrations.run_options import with_current_names
 from outlast.errors import ConfigError, UserError, exit_for_error, exit_on_user_error
@@ -31,6 +32,7 @@ from outlast.hf.sharding import FsdpSharding
 from outlast.hf.starting_point import StartingPoint, choose_run_dir
 from outlast.parallel.shards import reshard
 from outlast.utils.batch_multiplier import batch_multiplier
+from outlast.utils.rank_env import RankEnv
 
 T = TypeVar("T", bound=Trainer)
 
@@ -57,12 +59,29 @@ def survive(trainer: T, **options: Any) -> T:
         trl.check_supported(trainer, options)
         embedding_trainers.check_supported(trainer)
         sharding = FsdpSharding.of(trainer)
-    mix_in(trainer, FaultTolerantMixin)
-    cast(FaultTolerantMixin, trainer)._disable_distributed()
-    vars(trainer).update(_run_options=with_current_names(options), _sharding=sharding, _num_runs=0)
-    vars(trainer)["_evaluator_metrics"] = embedding_trainers.EvaluatorMetrics()
-    vars(trainer)["_instance_train"] = vars(trainer).pop("train", None)
+    attributes = {"_run_options": with_current_names(options), "_sharding": sharding, "_num_runs": 0}
+    _attach(trainer, attributes | {"_evaluator_metrics": embedding_trainers.EvaluatorMetrics()})
     return trainer
+
+
+def detach(trainer: Any) -> Callable[[Any], None] | None:
+    """Give a trainer its own class back, and return a function that takes the trainer and undoes that.
+
+    Followers, sharded models and groups of several ranks need the mixin to evaluate and to save. For those, do nothing
+    and return None.
+    """
+    if trainer.args.process_index or trainer._sharding or RankEnv.from_env().size > 1:
+        return None
+    attributes = remove_mixin(trainer)
+    if train := attributes.pop("_instance_train"):
+        trainer.train = train
+    return partial(_attach, attributes=attributes)
+
+
+def _attach(trainer: Any, attributes: Mapping[str, Any]) -> None:
+    mix_in(trainer, FaultTolerantMixin)
+    trainer._disable_distributed()
+    vars(trainer).update(attributes, _instance_train=vars(trainer).pop("train", None))
 
 
 def _check_supported(trainer: Any) -> None:

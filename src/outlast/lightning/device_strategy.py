@@ -20,6 +20,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from outlast.api.collectives import COLLECTIVES
+from outlast.api.integrations.mixins import mix_in
 from outlast.api.rank_agreement import broadcast_weights
 from outlast.errors import ConfigError, UserError, exit_on_user_error
 from outlast.lightning.internals import Mixin
@@ -99,25 +100,16 @@ class DeviceStrategy(ABC, Mixin):
             disable_metric_sync()
         _ = self.seed
         trainer = self.lightning_module.trainer
-        if "_prepare_dataloader" not in vars(trainer._data_connector):
+        if not isinstance(trainer._data_connector, _DataConnector):
             self._adapt(trainer)
 
     def _adapt(self, trainer: Any) -> None:
-        data, signals = trainer._data_connector, trainer._signal_connector
-        data._prepare_dataloader = functools.partial(self._prepare_loader, data._prepare_dataloader)
+        mix_in(trainer._data_connector, _DataConnector)
+        mix_in(trainer._signal_connector, _SignalConnector)
         # These count one device's batches, and each process evaluates those of all devices.
         for name in ("limit_val_batches", "limit_test_batches"):
             if isinstance(limit := getattr(trainer, name), int):
                 setattr(trainer, name, limit * self.world_size)
-        # outlast decides when the ranks stop. Lightning would run collectives for that, even in a signal handler.
-        trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = _do_nothing
-        signals._sigterm_notifier_fn = functools.partial(_note_sigterm, signals)
-
-    def _prepare_loader(self, prepare: Callable[..., Any], loader: Any, shuffle: bool, mode: Any) -> Any:
-        """Let Lightning inject its sampler, and undo a script's own sharding of a validation or test loader."""
-        with replaced(self, "_loader_stage", mode.value):
-            whole = loader if mode.value in ("train", "predict") else unsharded(loader)
-            return prepare(loader, shuffle=shuffle, mode=mode) if whole is loader else whole
 
     def setup(self, trainer: Any) -> None:
         """Set up the module without wrapping it in `DistributedDataParallel`, and give it rank 0's weights."""
@@ -203,6 +195,24 @@ class DeviceStrategy(ABC, Mixin):
             raise _collective_error(name)
 
 
+class _DataConnector(Mixin):
+    """A mixin for the data connector of a trainer with several devices."""
+
+    def _prepare_dataloader(self, loader: Any, shuffle: bool, mode: Any) -> Any:
+        """Let Lightning inject its sampler, and undo a script's own sharding of a validation or test loader."""
+        with replaced(self.trainer.strategy, "_loader_stage", mode.value):
+            whole = loader if mode.value in ("train", "predict") else unsharded(loader)
+            return super()._prepare_dataloader(loader, shuffle=shuffle, mode=mode) if whole is loader else whole
+
+
+class _SignalConnector(Mixin):
+    """A mixin for the signal connector of a trainer with several devices."""
+
+    def _sigterm_notifier_fn(self, *_: Any) -> None:
+        """Note the signal without Lightning's collective, because outlast decides when the ranks stop."""
+        self.received_sigterm = True
+
+
 def disable_metric_sync() -> None:
     """Keep torchmetrics from combining the ranks' states, because every process updates a metric with all samples."""
     import_module("torchmetrics").Metric.sync = _do_nothing
@@ -210,10 +220,6 @@ def disable_metric_sync() -> None:
 
 def _do_nothing(*_: Any, **__: Any) -> None:
     pass
-
-
-def _note_sigterm(signals: Any, *_: Any) -> None:
-    signals.received_sigterm = True
 
 
 @functools.cache

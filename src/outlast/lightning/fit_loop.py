@@ -23,9 +23,11 @@ class FitLoop(Mixin):
     """The options passed to `survive`."""
     leader_role: LeaderRole
     session: Session | None = None
-    """The session of the current `fit` call. None outside of `fit`, when the loops behave as Lightning's."""
-    continues_epoch = False
+    """The session of the current `fit` call. While it is None, the loops behave as Lightning's."""
+    continues_epoch: bool = False
     """Whether the loop is about to enter an epoch that has already begun."""
+    _has_started: bool
+    _started_epochs: set[int]
 
     @property
     def _data_fetcher(self) -> Any:

@@ -13,6 +13,7 @@ from lightning_utilities.core import rank_zero
 from lightning_utilities.core.rank_zero import rank_zero_only
 
 from outlast.api.integrations.interface import IntegrationRun
+from outlast.api.integrations.mixins import mix_in, remove_mixin
 from outlast.config.launch_context import launch_context
 from outlast.lightning.hooks import inherits
 from outlast.lightning.internals import import_for, package_of
@@ -24,12 +25,19 @@ from outlast.utils.rank_env import RankEnv
 class StrategyMixin(ABC):  # noqa: B024 - Lightning's strategies are ABCs, and `__class__` assignment needs the same base
     """A mixin for the class of Lightning's strategy, which makes the leader global rank zero."""
 
-    is_leader = True
+    is_leader: bool = True
 
     @property
     def is_global_zero(self) -> bool:
         """Whether this is the main process."""
         return self.is_leader
+
+
+def make_follower(strategy: Any) -> None:
+    """Keep this process from counting as the main process, until a `LeaderRole` decides otherwise."""
+    if not isinstance(strategy, StrategyMixin):
+        mix_in(strategy, StrategyMixin)
+    strategy.is_leader = False
 
 
 class LeaderRole:
@@ -41,7 +49,7 @@ class LeaderRole:
     another group has.
 
     Args:
-        trainer: Lightning's trainer, whose strategy has the `StrategyMixin`.
+        trainer: Lightning's trainer, before one call of `fit`.
     """
 
     _outlast_label = "Leading"
@@ -56,31 +64,46 @@ class LeaderRole:
         """Logger index -> the directory that this `fit` creates for it."""
         self._earlier_logs: list[Callable[[], bool]] = []
         """For each logger, restores the file that it had before this `fit`, and returns whether there was one."""
-        self._is_leader = trainer.strategy.is_leader = RankEnv.from_env().rank == 0
+        self._is_leader = RankEnv.from_env().rank == 0
         self._is_leader_group = not launch_context.is_launched
-        self._until_elected = ExitStack()
+        self._until_elected, self._until_fit_ends = ExitStack(), ExitStack()
+        self._earlier_saves = [*map(_last_save, trainer.checkpoint_callbacks)]
         self._leader_name: str | None = None
         """The process that has led the previous step, or "" if this group has only replayed that."""
 
     @contextmanager
     def during_fit(self) -> Iterator[None]:
-        """Context manager for `trainer.fit`. No group logs until the leader is known, or each would start a new log."""
+        """Context manager for `trainer.fit`. A process that ends as a follower stays one, and so writes no files."""
+        strategy = self._trainer.strategy
+        make_follower(strategy)
+        strategy.is_leader = self._is_leader
+        try:
+            with self._until_fit_ends as stack:
+                if launch_context.is_launched:
+                    self._defer_logging(stack)
+                else:
+                    self._note_local_logs()
+                yield
+        finally:
+            if self._is_leader:
+                remove_mixin(strategy)
+
+    def _defer_logging(self, stack: ExitStack) -> None:
+        """Keep this process from logging until the leader is known, because each group would start a new log."""
+        share_versions(self._trainer.loggers)
+        for logger in self._trainer.loggers:
+            stack.enter_context(replaced(logger, "log_metrics", self._buffering(logger.log_metrics)))
+        self._set_leader(is_leader=False)
+        _replace_rank_zero_warn()
+        stack.enter_context(self._until_elected).enter_context(replaced(LeaderRole, "is_undecided", True))
+        stack.callback(lambda: self._set_leader(is_leader=self._is_leader))
+
+    def _note_local_logs(self) -> None:
+        """Record the directories that Lightning is about to create and the logs that it will delete, for a resume."""
         loggers = self._trainer.loggers
-        if not launch_context.is_launched:
-            local = {i: Path(logger.log_dir) for i, logger in enumerate(loggers) if inherits(logger, LOCAL_LOGGERS)}
-            self._new_dirs = {i: log_dir for i, log_dir in local.items() if not log_dir.exists()}
-            self._earlier_logs = [*map(csv_restorer, loggers)]
-            yield
-            return
-        share_versions(loggers)
-        with ExitStack() as stack:
-            for logger in loggers:
-                stack.enter_context(replaced(logger, "log_metrics", self._buffering(logger.log_metrics)))
-            self._set_leader(is_leader=False)
-            _replace_rank_zero_warn()
-            stack.enter_context(self._until_elected).enter_context(replaced(LeaderRole, "is_undecided", True))
-            stack.callback(lambda: self._set_leader(is_leader=self._is_leader))
-            yield
+        local = {i: Path(logger.log_dir) for i, logger in enumerate(loggers) if inherits(logger, LOCAL_LOGGERS)}
+        self._new_dirs = {i: log_dir for i, log_dir in local.items() if not log_dir.exists()}
+        self._earlier_logs = [*map(csv_restorer, loggers)]
 
     @contextmanager
     def muted(self) -> Iterator[None]:
@@ -93,7 +116,7 @@ class LeaderRole:
     def overwrite_checkpoints(self) -> None:
         """Have checkpoint callbacks replace files, which a resumed run writes again, instead of adding versions."""
         for callback in self._trainer.checkpoint_callbacks:
-            callback.file_exists = lambda *_: False
+            self._until_fit_ends.enter_context(replaced(callback, "_enable_version_counter", False))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the loggers' versions."""
@@ -150,8 +173,8 @@ class LeaderRole:
         was_leader_group, self._is_leader_group = self._is_leader_group, run.is_leader_group
         if run.is_leader_group and not was_leader_group:  # on all ranks, because checkpoint hooks may communicate
             for callback in self._trainer.checkpoint_callbacks:
-                path = getattr(callback, "_last_checkpoint_saved", "")
-                if path and callback._last_global_step_saved == self._trainer.global_step:
+                path, step = _last_save(callback)
+                if path and step == self._trainer.global_step and (path, step) not in self._earlier_saves:
                     self._trainer.save_checkpoint(path, callback.save_weights_only)
         self._buffered.clear()
 
@@ -163,6 +186,11 @@ class LeaderRole:
                 callback.overwrite = True  # an earlier leader may have written it
                 with replaced(trainer.strategy, "broadcast", lambda value, src=0: value):  # the other ranks don't call
                     callback.setup(trainer, trainer.lightning_module, "fit")
+
+
+def _last_save(callback: Any) -> tuple[str, int]:
+    """Return the path and the step of a checkpoint callback's last file. The path is empty if there is none."""
+    return getattr(callback, "_last_checkpoint_saved", ""), getattr(callback, "_last_global_step_saved", 0)
 
 
 def _rank_zero_warn(message: str | Warning, stacklevel: int = 4, **kwargs: Any) -> None:

@@ -69,6 +69,9 @@ class EpochLoop(Mixin):
         with self._counting_global_batches():  # for a scheduler's `frequency`
             super()._update_learning_rates(*args, **kwargs)
 
+    def _broadcast_sigterm_tensor(self) -> None:
+        """Skip Lightning's collective, because outlast decides when the ranks stop."""
+
     def on_advance_end(self, *args: Any) -> None:
         """Validate if that is due, and note which actions with a time interval have followed the batch."""
         super().on_advance_end(*args)

@@ -51,6 +51,7 @@ class SharedClock:
     def driving_timers(self) -> Iterator[None]:
         """Context manager in which Lightning's `Timer` callbacks report the shared training time."""
         with ExitStack() as stack:
+            stack.callback(self._restart_intervals)
             for timer in self.timers:
                 stack.callback(self._hand_back, timer)
                 stack.enter_context(replaced(timer, "time_elapsed", partial(self._time_elapsed, timer.time_elapsed)))
@@ -61,6 +62,10 @@ class SharedClock:
 
     def _hand_back(self, timer: Any) -> None:
         timer._start_time["train"] = time.monotonic() - self._elapsed_s + timer._offset
+
+    def _restart_intervals(self) -> None:
+        for _, owner, name in self._intervals.values():
+            setattr(owner, name, time.monotonic())
 
     def begin_step(self) -> None:
         """Note when a step begins."""

@@ -10,9 +10,11 @@ many groups can share the work.
 
 import functools
 import os
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from typing import Any, TypeVar, cast
 
-from outlast.api.integrations.mixins import mix_in
+from outlast.api.integrations.mixins import mix_in, remove_mixin
 from outlast.api.integrations.rejection import reject_unsupported
 from outlast.api.integrations.run_options import with_current_names
 from outlast.config.launch_context import launch_context
@@ -21,11 +23,13 @@ from outlast.lightning.device_setup import use_group_ranks
 from outlast.lightning.device_strategy import DeviceStrategy
 from outlast.lightning.fit_loop import FitLoop
 from outlast.lightning.internals import check_private_api, package_of
-from outlast.lightning.leader import LeaderRole, StrategyMixin
+from outlast.lightning.leader import LeaderRole, make_follower
 from outlast.lightning.loop_mixins import EpochLoop, LoggerConnector, Optimization
 from outlast.lightning.multiplied_batches import multiplied_accumulation, multiply_evaluation_limits
-from outlast.lightning.progress_bar import make_metrics_printer
+from outlast.lightning.progress_bar import printing_metrics
 from outlast.lightning.run_selection import sampling_of, select_checkpoint
+from outlast.utils.patching import replaced
+from outlast.utils.rank_env import RankEnv
 from outlast.utils.signals import NOTICE_SIGNALS, program_handlers
 
 T = TypeVar("T")
@@ -46,8 +50,10 @@ def survive(trainer: T, *, sequential: bool | None = None, **options: Any) -> T:
         SystemExit: The trainer has a setting that isn't supported. One line names it.
     """
     with exit_on_user_error():
-        if not isinstance(cast(Any, trainer).strategy, StrategyMixin):
-            _install(trainer)
+        if isinstance(getattr(trainer, "fit", None), _FaultTolerantFit):
+            detach(trainer)
+        else:
+            _prepare(trainer)
             if sampling_of(trainer, options).num_ranks > 1:
                 multiply_evaluation_limits(trainer)
         strategy = cast(Any, trainer).strategy
@@ -55,12 +61,52 @@ def survive(trainer: T, *, sequential: bool | None = None, **options: Any) -> T:
         options = with_current_names(options)
         fixed = {"sequential": sequential, "allow_change": ["steps", *options.get("allow_change", ())]}
         defaults = {"check": "buffers"} | ({"seed": seed} if seed else {})
-        cast(Any, trainer).fit_loop.options = {**defaults, **options, **fixed}
+        _attach(trainer, {**defaults, **options, **fixed})
     return trainer
 
 
-def _install(trainer: Any) -> None:
-    """Add the mixins that make a trainer's loops take steps of `outlast.run`.
+def detach(trainer: Any) -> Callable[[Any], None]:
+    """Give a trainer its own `fit` back, and return a function that takes the trainer and undoes that."""
+    fit = vars(trainer).pop("fit")
+    if trainer.fit != fit.__wrapped__:  # the script had assigned one to the object
+        trainer.fit = fit.__wrapped__
+    return functools.partial(_attach, options=fit.options)
+
+
+def _attach(trainer: Any, options: Mapping[str, Any]) -> None:
+    trainer.fit = _FaultTolerantFit(trainer, options)
+
+
+class _FaultTolerantFit:
+    """Replaces a trainer's `fit`, and adapts the trainer for the duration of each call."""
+
+    __wrapped__: Callable[..., Any]
+
+    def __init__(self, trainer: Any, options: Mapping[str, Any]) -> None:
+        functools.update_wrapper(self, trainer.fit)
+        self._trainer, self.options = trainer, options
+
+    def __call__(self, model: Any, *args: Any, **kwargs: Any) -> Any:
+        trainer = self._trainer
+        if isinstance(trainer.fit_loop, FitLoop):  # a subclass's `fit` calls itself
+            return self.__wrapped__(model, *args, **kwargs)
+        if trainer.world_size > 1 and not getattr(model, "automatic_optimization", True):
+            raise exit_for_error(
+                ConfigError(
+                    f"{type(model).__name__}.automatic_optimization = False on {trainer.world_size} devices: expected "
+                    "devices=1, because training_step applies each batch's gradient itself"
+                )
+            )
+        with _adapted(trainer, self.options), multiplied_accumulation(trainer, model):
+            return self.__wrapped__(model, *args, **kwargs)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Give a copy or a pickle of the trainer the original `fit`."""
+        return functools.partial, (self.__wrapped__,)
+
+
+def _prepare(trainer: Any) -> None:
+    """Check a trainer, and give it this process's rank and device.
 
     Raises:
         ConfigError: The trainer isn't supported.
@@ -71,36 +117,36 @@ def _install(trainer: Any) -> None:
     check_private_api(root)
     _check_supported(trainer)
     use_group_ranks(trainer)
-    fit = trainer.fit_loop
-    mix_in(fit, FitLoop)
-    mix_in(fit.epoch_loop, EpochLoop)
-    mix_in(fit.epoch_loop.automatic_optimization, Optimization)
-    mix_in(trainer._logger_connector, LoggerConnector)
-    mix_in(trainer.strategy, StrategyMixin)
-    connector = trainer._checkpoint_connector
-    connector._select_ckpt_path = functools.partial(select_checkpoint, trainer, connector._select_ckpt_path)
-    has_handler = trainer._signal_connector._has_already_handler  # outlast's own mustn't keep it from requeueing
-    trainer._signal_connector._has_already_handler = lambda n: (
-        n in program_handlers() if n in NOTICE_SIGNALS else has_handler(n)
-    )
-    if launch_context.is_launched and trainer.progress_bar_callback:
-        trainer.callbacks.insert(0, make_metrics_printer(trainer))
-    leader_role, original_fit = LeaderRole(trainer), trainer.fit
-    fit.leader_role = leader_role
+    if RankEnv.from_env().rank > 0:
+        make_follower(trainer.strategy)
 
-    @functools.wraps(original_fit)
-    def fit_with_leader(model: Any, *args: Any, **kwargs: Any) -> Any:
-        if trainer.world_size > 1 and not getattr(model, "automatic_optimization", True):
-            raise exit_for_error(
-                ConfigError(
-                    f"{type(model).__name__}.automatic_optimization = False on {trainer.world_size} devices: expected "
-                    "devices=1, because training_step applies each batch's gradient itself"
-                )
-            )
-        with leader_role.during_fit(), multiplied_accumulation(trainer, model):
-            return original_fit(model, *args, **kwargs)
 
-    trainer.fit = fit_with_leader
+@contextmanager
+def _adapted(trainer: Any, options: Mapping[str, Any]) -> Iterator[None]:
+    """Context manager in which a trainer's loops take steps of `outlast.run`."""
+    loop, checkpoints, signals = trainer.fit_loop, trainer._checkpoint_connector, trainer._signal_connector
+    has_handler = signals._has_already_handler
+
+    def has_program_handler(number: int) -> bool:  # outlast's own mustn't keep Lightning from requeueing
+        return number in program_handlers() if number in NOTICE_SIGNALS else has_handler(number)
+
+    with ExitStack() as stack:
+        for part, mixin in (
+            (loop, FitLoop),
+            (loop.epoch_loop, EpochLoop),
+            (loop.epoch_loop.automatic_optimization, Optimization),
+            (trainer._logger_connector, LoggerConnector),
+        ):
+            mix_in(part, mixin)
+            stack.callback(remove_mixin, part)
+        select = functools.partial(select_checkpoint, trainer, checkpoints._select_ckpt_path)
+        stack.enter_context(replaced(checkpoints, "_select_ckpt_path", select))
+        stack.enter_context(replaced(signals, "_has_already_handler", has_program_handler))
+        if launch_context.is_launched and trainer.progress_bar_callback:
+            stack.enter_context(printing_metrics(trainer))
+        loop.options, loop.leader_role = options, LeaderRole(trainer)
+        stack.enter_context(loop.leader_role.during_fit())
+        yield
 
 
 def _check_supported(trainer: Any) -> None:

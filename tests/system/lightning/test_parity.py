@@ -130,7 +130,7 @@ def test_a_module_without_an_optimizer_is_fitted(tmp_path: Path, caplog: pytest.
 def test_a_group_warns_until_the_leader_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(launch_context, "plan", RankPlan(incarnation="launched"))
     monkeypatch.setattr(rank_zero_only, "rank", 0)
-    leading = LeaderRole(Mock(loggers=[]))
+    leading = LeaderRole(L.Trainer(accelerator="cpu", logger=False))
     with pytest.warns(UserWarning) as caught, leading.during_fit():
         rank_zero_warn("before")
         leading.update(Mock(leadership=("", ()), is_leader=False, is_leader_group=False))
@@ -158,11 +158,12 @@ def test_the_first_leader_writes_the_config_of_lightning_cli(tmp_path: Path, mon
     monkeypatch.setattr(rank_zero_only, "rank", 0)
     parser = Mock(save=lambda config, path, **_: Path(path).write_text(config))
     callback = SaveConfigCallback(parser, cast(Any, "seed: 1"))
-    trainer: Any = survive(L.Trainer(default_root_dir=tmp_path, accelerator="cpu", logger=False, callbacks=[callback]))
-    with trainer.fit_loop.leader_role.during_fit():
+    trainer = L.Trainer(default_root_dir=tmp_path, accelerator="cpu", logger=False, callbacks=[callback])
+    role = LeaderRole(trainer)
+    with role.during_fit():
         callback.setup(trainer, Plain(), "fit")
         assert not (tmp_path / "config.yaml").exists()
-        trainer.fit_loop.leader_role.update(Mock(leadership=("", ()), is_leader=True))
+        role.update(Mock(leadership=("", ()), is_leader=True))
     assert (tmp_path / "config.yaml").read_text() == "seed: 1"
 
 

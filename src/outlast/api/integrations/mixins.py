@@ -1,5 +1,10 @@
-"""Mixins that override the methods of a framework's objects after they were constructed."""
+"""Mixins that override the methods of a framework's objects after they were constructed.
 
+A mixin annotates the attributes that it keeps on an object. `remove_mixin` deletes those. A copy or a pickle of the
+object has neither them nor the mixin, so it can be loaded without outlast.
+"""
+
+import inspect
 from abc import ABCMeta
 from functools import cache
 from typing import Any
@@ -12,6 +17,13 @@ def mix_in(instance: Any, mixin: type) -> None:
     object.__setattr__(instance, "__class__", with_mixin(type(instance), mixin))  # a dataclass may be frozen
 
 
+def remove_mixin(instance: Any) -> dict[str, Any]:
+    """Undo the last `mix_in` on an object, and return the attributes that the mixin had kept on it."""
+    names = _mixin_attributes(type(instance)) & vars(instance).keys()
+    object.__setattr__(instance, "__class__", original_class(instance))
+    return {name: vars(instance).pop(name) for name in names}
+
+
 @cache
 def with_mixin(kind: type, mixin: type) -> type:
     """Return a subclass of `kind` that has its name, and in which `mixin` overrides its methods."""
@@ -21,7 +33,7 @@ def with_mixin(kind: type, mixin: type) -> type:
         layout = _subclass(kind, (kind,))
         # Python would put the mixin's own bases after `kind`, unless they are listed before it.
         mixins = [base for base in mixin.__mro__ if base not in kind.__mro__]
-        return _subclass(kind, (layout, *mixins, kind))
+        return _subclass(kind, (layout, *mixins, kind), __reduce__=_reduce_without_mixins)
 
 
 def original_class(instance: Any) -> type:
@@ -34,9 +46,24 @@ def without_mixin(instance: Any) -> Any:
     return super(type(instance).__bases__[1], instance)
 
 
-def _subclass(kind: type, bases: tuple[type, ...]) -> type:
+def _mixin_attributes(mixed: type) -> set[str]:
+    return {name for mixin in mixed.__bases__[1:-1] for name in inspect.get_annotations(mixin)}
+
+
+def _reduce_without_mixins(instance: Any) -> tuple[Any, ...]:
+    """Tell `copy` and `pickle` how to rebuild an object with its original class and attributes."""
+    kind, state = type(instance), instance.__getstate__()
+    while vars(kind).get("__reduce__") is _reduce_without_mixins:
+        added = _mixin_attributes(kind)
+        if isinstance(state, dict):
+            state = {name: value for name, value in state.items() if name not in added}
+        kind = kind.__bases__[-1]
+    return object.__new__, (kind,), state
+
+
+def _subclass(kind: type, bases: tuple[type, ...], **members: Any) -> type:
     """Create a class that looks like `kind`. A custom metaclass doesn't run, since it may register or reject it."""
-    namespace = {"__module__": kind.__module__, "__doc__": kind.__doc__, "__slots__": ()}
+    namespace = {"__module__": kind.__module__, "__doc__": kind.__doc__, "__slots__": (), **members}
     metaclass: Any = type(kind)
     base_metaclass = ABCMeta if issubclass(metaclass, ABCMeta) else type
     return base_metaclass.__new__(metaclass, kind.__name__, bases, namespace)

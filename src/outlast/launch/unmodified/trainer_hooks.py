@@ -7,6 +7,8 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
+from torch.utils.weak import WeakIdKeyDictionary
+
 from outlast.api.integrations.subclasses import is_from
 from outlast.config import Settings
 from outlast.config.launch_context import launch_context
@@ -31,6 +33,8 @@ _LIBRARY_OPTIONS = (
 class TrainerHooks:
     """Calls `survive` on each trainer that trains, unless the script has imported outlast itself.
 
+    When the training method returns, a transformers or Lightning trainer is detached until its next call.
+
     Args:
         config: This process's config.
         arguments: Keyword arguments for `survive`.
@@ -50,6 +54,8 @@ class TrainerHooks:
         self._patches = ExitStack()
         """Holds what stays replaced for the life of the process."""
         self._titan_builds = TitanBuilds(config)
+        self._detached = WeakIdKeyDictionary()
+        """Each trainer that has trained -> the function that makes it fault-tolerant again, with the same options."""
         self.trainer: Any = None
 
     def install(self) -> None:
@@ -85,10 +91,17 @@ class TrainerHooks:
         def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
             if _is_fault_tolerant(trainer) or _is_tuning(trainer) or (self.trainer is None and imports_outlast()):
                 return method(trainer, *args, **kwargs)
-            self._survive(trainer, name, integration)
-            # A `train` that was assigned to the object is this call's caller, and must not run twice.
-            with replaced(trainer, "_instance_train", None) if integration == _HF else nullcontext():
-                return getattr(trainer, name)(*args, **kwargs)
+            if attach := self._detached.pop(trainer, None):
+                attach(trainer)
+            else:
+                self._survive(trainer, name, integration)
+            try:
+                # A `train` that was assigned to the object is this call's caller, and must not run twice.
+                with replaced(trainer, "_instance_train", None) if integration == _HF else nullcontext():
+                    return getattr(trainer, name)(*args, **kwargs)
+            finally:
+                if integration != _TITAN:
+                    self._detached[trainer] = import_module(f"{integration}.trainer").detach(trainer)
 
         self._wrappers.add(train)
         return train
