@@ -10,6 +10,7 @@ from outlast.lightning.accumulation_window import StateReplaced
 from outlast.lightning.hooks import Phase, has_hook, reseed
 from outlast.lightning.internals import Mixin, import_for
 from outlast.lightning.leader import LeaderRole
+from outlast.lightning.loader_sources import snapshot_unseeded_samplers
 from outlast.lightning.loop_mixins import Fetcher
 from outlast.lightning.multiplied_batches import set_up_multiplied
 from outlast.lightning.session import Session
@@ -37,11 +38,14 @@ class FitLoop(Mixin):
     def _data_fetcher(self, fetcher: Any) -> None:
         if hasattr(fetcher, "prefetch_batches"):  # the fetcher is replaced, and must not take a stream's first batch
             fetcher.prefetch_batches = 0
+            self._unseeded_samplers = snapshot_unseeded_samplers(self._combined_loader.flattened)
         self.__dict__["_data_fetcher"] = fetcher
 
     def setup_data(self) -> None:
         """Set up the training loader, and the limits that count its batches."""
         set_up_multiplied(self, super().setup_data)
+        for snapshot in self.__dict__.pop("_unseeded_samplers", ()):
+            snapshot.undo_shuffles()  # Lightning has begun to iterate, which shuffles differently in each process
 
     def run(self) -> None:
         """Run Lightning's fit loop inside `outlast.run`, reentering it whenever a saved or peer state is loaded."""

@@ -16,6 +16,9 @@ from outlast.config.launch_context import launch_context
 from outlast.data.batch_loading import isolated_rng
 from outlast.data.batch_source import BatchSource
 from outlast.data.open_source import open_source, was_read_by_index
+from outlast.data.private_generators import PrivateGenerators
+from outlast.data.sample_orders import has_exact_length
+from outlast.data.sampler_snapshot import SamplerSnapshot
 from outlast.errors import ConfigError
 from outlast.gradients.numerics.rng import seed_all
 from outlast.lightning.combined_source import MODES, PASS_STRIDE, CombinedSource
@@ -68,6 +71,16 @@ def open_loaders(loop: Any, loaders: Sequence[Any], seed: int, num_turns: int = 
     for loader in loaders:
         _check_sharded(loader, strategy.world_size)
     return _DeviceSources([open_device(device) for device in range(strategy.world_size)], strategy)
+
+
+def snapshot_unseeded_samplers(loaders: Sequence[Any]) -> list[SamplerSnapshot]:
+    """Return a snapshot of each sampler that has a generator which the operating system has seeded."""
+    return [
+        SamplerSnapshot(_sampler(loader), loader.dataset)
+        for loader in loaders
+        if isinstance(loader, DataLoader) and not has_exact_length(loader)
+        if None in PrivateGenerators(_sampler(loader)).record_seeds().values()
+    ]
 
 
 def _was_read_by_index(trainer: Any) -> bool:
