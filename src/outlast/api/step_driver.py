@@ -450,5 +450,6 @@ class StepDriver:
 
     def _show(self, step: Step, result: StepResult, applied: Sequence[MicrobatchHook] = ()) -> None:
         """Set a step's attributes to a result. The hooks in `applied` get their records."""
-        step.loss, step.weight, step.norm = result.loss, result.weight, result.norm
-        step.values = self._script_values(result.side_values(self._loop.spec.microbatches), applied)
+        count = self._loop.spec.microbatches
+        step.loss, step.weight, step.norm = result.loss, result.weight * count // result.num_computed, result.norm
+        step.values = self._script_values(result.side_values(count), applied)

@@ -26,6 +26,6 @@ def test_the_step_that_checks_the_data_has_values_for_all_microbatches(tmp_path)
                 for microbatch in step:
                     model.weight.sum().backward()
                     microbatch.values["count"] = 1
-                yield sum(values["count"] for values in step.values)
+                yield sum(values["count"] for values in step.values), step.weight
 
-    assert [*train(), *train()] == [10, 10]
+    assert [*train(), *train()] == [(10, 10), (10, 10)]
