@@ -1,4 +1,4 @@
-"""LLaMA-Factory, Axolotl and ms-swift, each in an environment of its own, fine-tune as they do without outlast."""
+"""LLaMA-Factory, Axolotl, ms-swift and Unsloth, each in its own environment, fine-tune as they do without outlast."""
 
 import functools
 import json
@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import torch
-from paths import ROOT
+from paths import PROGRAMS_DIR, ROOT
 from runs import scratch
 from safetensors.torch import load_file
 
@@ -23,12 +23,15 @@ REQUIREMENTS = {
     "llamafactory": ["llamafactory==0.9.5"],
     "axolotl": ["axolotl==0.19.0"],
     "swift": ["ms-swift==4.6.0", "bitsandbytes==0.51.0"],
+    "unsloth": ["unsloth==2026.10.9", "unsloth-zoo==2026.12.13"],
 }
 PROGRAMS = {"llamafactory": "llamafactory-cli", "axolotl": "-m axolotl.cli.train", "swift": "-m swift.cli.sft"}
+PROGRAMS["unsloth"] = str(PROGRAMS_DIR / "unsloth_lora.py")
 TRAINING_MODULES = {"llamafactory": "llamafactory.train.tuner", "swift": "swift.pipelines.train.sft"}
 """What the run with a kill preloads, which saves two imports. The run on one group imports the tool in its rank."""
 OFFLINE = dict.fromkeys(["HF_HUB_OFFLINE", "HF_HUB_DISABLE_TELEMETRY", "DO_NOT_TRACK", "DISABLE_VERSION_CHECK"], "1")
 OFFLINE |= {"AXOLOTL_DO_NOT_TRACK": "1", "USE_HF": "1", "WANDB_MODE": "disabled", "GRADIO_ANALYTICS_ENABLED": "False"}
+OFFLINE |= {"UNSLOTH_DISABLE_STATISTICS": "1", "UNSLOTH_OFFLINE": "1", "UNSLOTH_AUTO_INSTALL": "0"}
 STEPS, SEED = 24, 0
 KILL = ("--groups=2", "--fault_tolerance.min_replica_size=2", "--chaos=kill g0 at step 6")
 
@@ -89,7 +92,8 @@ def arguments(tool: str, directory: Path, packing: bool, optim: str, is_quantize
         config |= {f"lora_{part}_kernel": False for part in ("mlp", "qkv", "o", "embedding")}  # they need a GPU
     else:
         config |= {"per_device_train_batch_size": 1, "optim": optim, "packing": packing}
-        config |= {"template": "default", "use_cpu": True, "report_to": "none"}
+        config |= {"use_cpu": True, "report_to": "none"}
+        config |= {"model": model, "dataset": data} if tool == "unsloth" else {"template": "default"}
     if tool == "swift":
         config |= {"model": model, "model_type": "llama", "dataset": data, "max_length": 128, "check_model": False}
         config |= {"torch_dtype": "float32"} | ({"quant_method": "bnb", "quant_bits": 4} if is_quantized else {})
@@ -111,10 +115,16 @@ def train(tool: str, *launch: str, packing: bool, optim: str = "adamw_torch", is
     elif program[0] == "-m":  # Axolotl draws the adapter before it applies its seed
         code = f"import runpy, torch; torch.manual_seed({SEED}); runpy.run_module('{program[1]}', None, '__main__')"
         program = ["python", "-c", code]
+    elif tool == "unsloth":
+        program = ["python", *program]
     command = program + arguments(tool, directory, packing, optim, is_quantized)
     env = os.environ | OFFLINE | {"PATH": f"{python.parent}:{os.environ['PATH']}", "CUDA_VISIBLE_DEVICES": ""}
     env |= {"HF_HOME": f"{directory}/cache", "MODELSCOPE_CACHE": f"{directory}/cache"}
-    env["OUTLAST_PRELOAD"] = "transformers.trainer,peft,datasets"
+    if tool == "unsloth":
+        env["UNSLOTH_CPU_COMPILE"] = "0"  # otherwise each process decides by its own timings
+        env["OUTLAST_PRELOAD"] = "unsloth" if KILL[-1] in launch else ""  # it must come before transformers
+    else:
+        env["OUTLAST_PRELOAD"] = "transformers.trainer,peft,datasets"
     if KILL[-1] in launch and tool in TRAINING_MODULES:
         env["OUTLAST_PRELOAD"] += f",{TRAINING_MODULES[tool]}"
     with (directory / "log").open("w") as log:
@@ -131,7 +141,7 @@ def adapter(out: Path) -> dict[str, torch.Tensor]:
 
 def logged_losses(tool: str, out: Path) -> dict[str, float]:
     """Return the loss of each step in a tool's own log."""
-    if tool == "axolotl":
+    if tool in ("axolotl", "unsloth"):
         key, rows = "step", json.loads((out / f"checkpoint-{STEPS}/trainer_state.json").read_text())["log_history"]
     else:
         name, key = ("logging", "global_step/max_steps") if tool == "swift" else ("trainer_log", "current_steps")
@@ -151,13 +161,17 @@ def check(tool: str, ranks: int, **settings: Any) -> None:
 
 
 @pytest.mark.parametrize("setting", ["simple", "two_ranks", "packing"])
-@pytest.mark.parametrize("tool", PROGRAMS)
+@pytest.mark.parametrize("tool", ["llamafactory", "axolotl", "swift"])
 def test_lora(tool: str, setting: str) -> None:
     if (tool, setting) == ("swift", "packing"):
         pytest.skip("ms-swift packs only with FlashAttention, which needs a GPU")
     if (tool, setting) == ("axolotl", "two_ranks"):
         pytest.skip("with several ranks, Axolotl loads the model onto a GPU")
     check(tool, ranks=2 if setting == "two_ranks" else 1, packing=setting == "packing")
+
+
+def test_lora_with_unsloth() -> None:
+    check("unsloth", ranks=1, packing=False)
 
 
 @pytest.mark.parametrize("optim", ["adamw_torch", "adamw_bnb_8bit"])
