@@ -224,7 +224,7 @@ class MicrobatchRunner:
             self._next_watched_commit = None
             self._engine.log(
                 f"warning: {changed[0]} changed during microbatch {number}, so several groups will diverge, and a "
-                "restarted process will reject the run. Change parameters only together with the optimizer step, or "
+                "restarted process may reject the run. Change parameters only together with the optimizer step, or "
                 f"train on one group with {remedies.option('check', False)}"
             )
 

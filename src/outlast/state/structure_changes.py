@@ -18,7 +18,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from outlast.config import remedies
 from outlast.errors import UserError
 from outlast.state.object_keys import named_objects
-from outlast.state.tensor_inventory import ModuleTree, hook_dicts
+from outlast.state.tensor_inventory import ModuleTree, has_own_tensors, hook_dicts
 from outlast.state.unregistered_optimizers import holds_reference
 from outlast.utils.log import logger
 from outlast.utils.patching import replaced
@@ -96,7 +96,7 @@ class StructureChanges:
         self._stale: list[str] = []
         """Changes that this process had made before the load, and that the loaded state doesn't have."""
         self._left_to_tracker = set[str]()
-        """The changes that set a layer without tensors of its own. The tracker repeats and undoes those, or warns."""
+        """The changes to layers without tensors of their own. The tracker repeats and undoes those, or warns."""
         self._has_warned = False
         self._previous, self._in_microbatches = list[str](), set[str]()
 
@@ -183,14 +183,13 @@ class StructureChanges:
         return [change for change in changes if change not in self._in_microbatches]
 
     def _changed_layers(self, modules: Mapping[str, nn.Module]) -> Iterator[str]:
-        yield from (f"{name} was removed" for name in self._layers if name not in modules)
+        layers = {f"{name} was removed": module for name, (module, _) in self._layers.items() if name not in modules}
         for name, module in modules.items():
             initial, description = self._layers.get(name, (None, ""))
             if module is not initial and _describe(module) != description:
-                change = f"{name} was set to {_describe(module)}"
-                if not (module._parameters or module._buffers):
-                    self._left_to_tracker.add(change)
-                yield change
+                layers[f"{name} was set to {_describe(module)}"] = module
+        self._left_to_tracker |= {change for change, module in layers.items() if not has_own_tensors(module)}
+        yield from layers
         for (prefix, name), initial in self._functions.items():
             value = vars(modules[prefix]).get(name) if prefix in modules else initial
             if value is not initial and _function_name(value) != _function_name(initial):

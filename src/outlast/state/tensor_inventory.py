@@ -115,6 +115,11 @@ def buffers(modules: Mapping[str, nn.Module]) -> tuple[dict[str, Tensor], dict[s
     return persistent, others
 
 
+def has_own_tensors(module: nn.Module) -> bool:
+    """Return whether a module has a parameter or a buffer, apart from those of its children."""
+    return any(t is not None for t in chain(module._parameters.values(), module._buffers.values()))
+
+
 def hook_dicts(modules: Mapping[str, nn.Module]) -> Iterator[tuple[str, str, dict[int, Any]]]:
     """Yield `(owner name, hook kind, hook dictionary)` for each module and parameter that has hooks."""
     for prefix, module in modules.items():

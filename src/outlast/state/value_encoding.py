@@ -131,7 +131,7 @@ def split(value: Any, items: Any) -> tuple[list[Any], Iterable[Any]]:
 def _built_in_base(kind: type) -> Any:
     """Return the built-in type from which a class derives, or None if that may not be all of its state.
 
-    Of a library's classes, only strings and floats count, such as the class of `torch.__version__`.
+    Of a library's classes, only strings, bytes and floats count, such as the class of `torch.__version__`.
     """
     if any(vars(cls).get("__slots__") for cls in kind.__mro__):
         return None

@@ -46,7 +46,9 @@ class Outcome:
     @property
     def error(self) -> str:
         """The line that says why the run has failed."""
-        lines = re.findall(r"^(?:\[g\d\] )?(?:outlast: |[\w.]+(?:Error|Exception)\b(?:: \n)?).*", self.output, re.MULTILINE)
+        lines = re.findall(
+            r"^(?:\[g\d\] )?(?:outlast: |[\w.]+(?:Error|Exception)\b(?:: \n)?).*", self.output, re.MULTILINE
+        )
         return lines[-1].replace("\n", "") if lines else f"exit code {self.code}"
 
     @property

@@ -1,13 +1,10 @@
 """A flag that says that a hook is registered stays with the process that has the hook."""
 
-import json
+import re
 
 import pytest
-from cases import by_check
+from cases import by_check, in_release
 from tracked_scripts import train, train_until
-
-from outlast.gradients.numerics.tensor_hash import tensor_from_bytes
-from outlast.state.tracking.stored import KEY, TrackedState
 
 LIBRARY = """
 from torch import nn
@@ -42,30 +39,12 @@ SCRIPTS = {
     "the user's flags on the library's layer": {
         "setup": RECORDER,
         "microbatch": AUXILIARY_LOSS,
-        "update": "if step == 1:\n    model[1].is_warm = True",
-        "result": "model[1].is_warm",
+        "update": "if step == 1:\n    model[1]._is_warm = True",
+        "result": "model[1]._is_warm",
     },
-    "a variable, and another that an earlier step has set": {
-        "setup": "is_hooked = is_warm = False",
-        "top": f"if step >= 6 and not is_hooked:\n    is_hooked = True; optimizer.register_step_post_hook({DECAY})",
-        "update": "if step == 5:\n    is_warm = True",
-        "result": "is_warm",
-    },
-    "a helper whose method is a parameter's hook": {
-        "setup": "helper, other = Meter(), Meter(); helper.is_new = other.is_new = True\n"
-        "Meter.halve = lambda self, grad: grad / 2",
+    "the user's hook in a microbatch": {
+        "setup": "helper = Meter(); helper.is_new = True\nMeter.halve = lambda self, grad: grad / 2",
         "microbatch": "if helper.is_new:\n    model[0].bias.register_hook(helper.halve); helper.is_new = False",
-        "update": "if step == 1:\n    other.is_new = False",
-        "result": "other.is_new",
-    },
-    "the start of an epoch": {
-        "setup": "is_hooked = False",
-        "head": f"if not is_hooked:\n    is_hooked = True; optimizer.register_step_post_hook({DECAY})",
-    },
-    "a hook that was removed again": {
-        "setup": "has_begun = False",
-        "top": f"if not has_begun:\n    has_begun = True; optimizer.register_step_post_hook({DECAY})",
-        "update": "if step == 3:\n    optimizer._optimizer_step_post_hooks.clear()",
     },
 }
 
@@ -93,26 +72,31 @@ def test_a_resumed_process_registers_the_hook_again(tmp_path, capsys, name):
     assert "warning" not in out and "_output_capturing" not in out
 
 
-def test_a_flag_that_the_script_does_not_set_again_is_named(tmp_path, capsys):
+@pytest.mark.parametrize("place", ["top", *in_release("head")])
+def test_a_flag_outside_the_microbatches_is_named_and_the_advice_works(tmp_path, capsys, place):
     lines = {
-        "setup": "is_logging = False",
-        "top": "if step == 2:\n    is_logging = True; model.register_forward_hook(lambda *_: None)",
+        "setup": "is_hooked = False",
+        place: f"if not is_hooked:\n    is_hooked = True; optimizer.register_step_post_hook({DECAY})",
     }
-    train_with_stops(tmp_path, lines, [6])
-    assert "warning: is_logging was set together with a hook" in capsys.readouterr().out
+    expected = train(tmp_path / "undisturbed", lines)
+    assert re.search(r"warning: is_hooked has changed .* a hook .*untracked=", capsys.readouterr().out)
+    train_until(tmp_path / "resumed", lines, 6)
+    assert train(tmp_path / "resumed", lines, untracked=["is_hooked"]) == expected
+
+
+def test_code_that_does_more_than_register_a_hook_is_not_repeated(tmp_path):
+    lines = {
+        "setup": "has_decayed = False",
+        "update": "if not has_decayed:\n    has_decayed = True; optimizer.param_groups[0]['lr'] *= 0.1\n"
+        "    model.register_forward_hook(lambda *_: None)",
+    }
+    assert train_with_stops(tmp_path / "resumed", lines, [6]) == train(tmp_path / "undisturbed", lines)
 
 
 def test_the_flag_of_transformers_is_dropped_from_an_earlier_releases_checkpoint(tmp_path, monkeypatch):
-    export, lines = TrackedState.export, SCRIPTS["a library's hook in training"]
-
-    def export_without_hook_flags(state):
-        tensors, metadata = export(state)
-        text = tensors[KEY].numpy().tobytes()
-        fields = json.loads(text)
-        assert fields.pop("hook_flags")
-        return tensors | {KEY: tensor_from_bytes(json.dumps(fields).encode().ljust(len(text)))}, metadata
-
-    with monkeypatch.context() as patch:
-        patch.setattr(TrackedState, "export", export_without_hook_flags)
+    lines = SCRIPTS["a library's hook in training"]
+    with monkeypatch.context() as as_in_0_4_0:
+        as_in_0_4_0.setattr("outlast.state.tracking.stored._VERSION", 2)
+        as_in_0_4_0.setattr("outlast.state.tracking.hook_flags.HookFlags.examine", lambda *_: [])
         train_until(tmp_path / "resumed", lines, 6)
     assert train_with_stops(tmp_path / "resumed", lines, [9]) == train(tmp_path / "undisturbed", lines)

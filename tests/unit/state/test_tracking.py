@@ -295,7 +295,10 @@ def test_a_run_that_is_resumed_repeatedly_ends_as_an_undisturbed_one(tmp_path, c
 
 
 WITHOUT_WARNING = {
-    "a new layer without weights": {"update": "if step == 2:\n    model[1] = nn.Sequential(nn.LeakyReLU(0.3))"},
+    "a new layer without weights": {
+        "setup": "model[1] = nn.Sequential(nn.Tanh(), nn.Tanh())",
+        "update": "if step == 2:\n    model[1] = nn.Sequential(nn.LayerNorm(3, elementwise_affine=False))",
+    },
     "a layer that the forward pass replaces, with the same weights": {
         "setup": "class Doubled(nn.Sequential):\n    def forward(self, x):\n        return 2 * self[0](x)\n"
         "model[0] = nn.Sequential(model[0]); model.kind = 'single'\n"

@@ -16,7 +16,7 @@ Releases up to 0.4.0 stored it like any other attribute. A model that gets it ba
 """
 
 
-def without_hook_flag(fields: Mapping[str, Any]) -> dict[str, Any]:
+def without_transformers_flag(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields of an earlier release's `TrackedState`, without `TRANSFORMERS_HOOK_FLAG`."""
 
     def others(rows: Iterable[Any]) -> list[Any]:

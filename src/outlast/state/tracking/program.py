@@ -235,16 +235,16 @@ class TrackedProgram:
         is_helper = is_new and record.problem not in ("", ITERATOR) and is_librarys
         return is_helper or self.is_cache(change) or change.entry in self.derived
 
-    def apply(self, records: Sequence[Record], roots: Collection[str], kept: Collection[str]) -> list[Record]:
+    def apply(self, records: Sequence[Record], roots: Collection[str]) -> list[Record]:
         """Make the recorded changes, and undo all others under `roots`. Return the records that couldn't be applied.
 
-        New variables and attributes stay, and so do the names in `kept`, and what couldn't have been recorded.
+        New variables and attributes stay, and so does what couldn't have been recorded.
         """
         recorded = {record.subject for record in records}
         others = [
             change
             for change in self.changes()
-            if change.subject not in recorded and change.name not in self.clocks.names and change.name not in kept
+            if change.subject not in recorded and change.name not in self.clocks.names
             if change.entry.owners[0].key in roots
             if change.key is MISSING or change.old is not MISSING or change.entry.kind is Kind.DICT
             if id(change.entry.value) not in self._before_load

@@ -32,6 +32,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from outlast.errors import UserError
 from outlast.parallel.devices import encode_device
 from outlast.state.checkpoint.serialization import flatten, memory_of
+from outlast.state.tensor_inventory import has_own_tensors
 from outlast.state.tracking import record_types
 from outlast.state.tracking.objects import MISSING, Kind, assign, attributes, fill, holds_resource
 from outlast.state.tracking.ownership import ClockReadings
@@ -297,7 +298,7 @@ class RecordWriter(_References, Encoder):
             if value._forward_hooks or value._forward_pre_hooks:
                 return False
             # The model's tensors are loaded before its new layers would be built, so those must have none of their own.
-            is_saved = is_saved and bool(value._parameters or value._buffers)
+            is_saved = is_saved and has_own_tensors(value)
         return self.can_create(type(value)) and not is_saved
 
     def _array(self, value: Any) -> Any:

@@ -13,13 +13,13 @@ from outlast.gradients.numerics.tensor_hash import tensor_from_bytes
 from outlast.state.checkpoint.serialization import flatten, unflatten
 from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.checkpoint.tensor_specs import Allocator, describe
-from outlast.state.tracking.migration import without_hook_flag, without_launcher_frames
+from outlast.state.tracking.migration import without_launcher_frames, without_transformers_flag
 from outlast.state.tracking.records import Record
 
 KEY = "tracked"
 """The entry of a state's `plain` metadata, and the prefix of its tensors."""
-_VERSION = 2
-"""Marks that entry as newer than 0.3.0, which wrote no version, and counted the launcher's frames as the program's."""
+_VERSION = 3
+"""The version of that entry, by which `migration.py` is applied. 0.4.0 wrote 2, and earlier releases none."""
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,6 @@ class TrackedState:
         roots: The names of the roots. Under them, whatever has no record had its initial value.
         ignored: The names that aren't tracked, with the reason.
         guards: A flag -> a value that can't be stored and appeared together with it.
-        hook_flags: A flag -> a hook that was registered together with it, and whether that is the user's.
     """
 
     records: Sequence[Record] = ()
@@ -40,7 +39,6 @@ class TrackedState:
     roots: Sequence[str] = ()
     ignored: Mapping[str, str] = field(default_factory=dict)
     guards: Mapping[str, str] = field(default_factory=dict)
-    hook_flags: Mapping[str, tuple[str, bool]] = field(default_factory=dict)
 
     def export(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return tensors and metadata for `read`. The records' text is a tensor too, because it may be long."""
@@ -70,10 +68,11 @@ class TrackedState:
         stored.read_into(tensors := {spec["name"]: allocator.allocate(spec, torch.device("cpu")) for spec in specs})
         tensors |= {alias: tensors[spec["name"]] for spec in specs for alias in spec.get("aliases", ())}
         fields = json.loads(tensors[KEY].numpy().tobytes())
-        if "version" not in stored.facts["plain"][KEY]:
+        version = stored.facts["plain"][KEY].get("version", 1)
+        if version < 2:
             fields = without_launcher_frames(fields, functions)
-        if "hook_flags" not in fields:
-            fields = without_hook_flag(fields)
+        if version < 3:
+            fields = without_transformers_flag(fields)
         state = cls(**fields)
 
         def records(rows: Iterable[Any]) -> list[Record]:

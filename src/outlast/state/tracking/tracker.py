@@ -5,7 +5,7 @@ import io
 import time
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from enum import Enum
 from typing import Any
 
@@ -19,7 +19,7 @@ from outlast.state.earlier_attributes import EarlierFormat
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.tracking.derived_tensors import DerivedTensors
 from outlast.state.tracking.frames import user_frames
-from outlast.state.tracking.hook_flags import HookFlags, find_hooks
+from outlast.state.tracking.hook_flags import HookFlags
 from outlast.state.tracking.objects import MISSING, Kind, holds_resource, is_native_or_process
 from outlast.state.tracking.ownership import Comparison, is_listed, summarize
 from outlast.state.tracking.program import TrackedProgram
@@ -35,10 +35,6 @@ _MAX_COMPARED, _MAX_CHANGING = 500, 2000
 _DERIVED = (
     "warning: {} was computed from the training state inside `with outlast.run` and isn't saved, so a restart computes "
     "it from trained weights. If training depends on it, compute it above `outlast.run`"
-)
-_HOOK_NOT_REPEATED = (
-    "warning: {} was set together with a hook before the restart, and this process has neither so far. If training "
-    "depends on them, register the hook in any step that finds it missing, or before training"
 )
 _HASHING_SHARE = 0.01
 """The share of the run's time that may go to hashing large arrays. Only the start and exported states may exceed it."""
@@ -78,9 +74,7 @@ class StateTracker:
         self._earlier = [o for o in objects.others if isinstance(o, EarlierFormat)]
         self._comparisons, self._digests = {"groups": Comparison(), "ranks": Comparison()}, dict[str, str]()
         self._epoch_starts, self._guards = dict[str, Sequence[Record]](), dict[str, str]()
-        self._hook_flags = HookFlags()
-        self._awaited_flags = list[str]()
-        """The flags of the user's hooks that weren't restored, and that the next step is expected to set again."""
+        self._hook_flags = HookFlags(self.program)
         self._library_internals = set[str]()
         self._unrestored, self._reported = list[Record](), set[tuple[str, str]]()
         self._changing: dict[int, Any] = {}
@@ -97,8 +91,6 @@ class StateTracker:
         """Take the snapshot from which changes are counted."""
         self.derived.stop()
         self.program.begin(self.derived)
-        self._hook_flags.read(self.program.initial)
-        self._hook_flags.mark_examined()
         self._compare_large_arrays(is_required=True)
         generators = [e.value for e in self.program.initial.entries.values() if e.kind is Kind.GENERATOR]
         # An RNG may first draw in an open step, as when an environment's episode ends.
@@ -125,7 +117,6 @@ class StateTracker:
         """Copy the values that are known to change, if a peer or a stop may need them after the step has begun."""
         program, frames, self._records = self.program, self.program.frames, None
         program.read_frames()
-        self._hook_flags.read(program.initial)
         if may_export and not self.loaded:
             roots = {id(each): each for each in (*frames.mirrors.values(), *frames.globals.values())} | self._changing
             limits = PER_STEP._replace(objects=PER_STEP.objects + min(len(self._changing), _MAX_CHANGING))
@@ -161,8 +152,6 @@ class StateTracker:
             records, self.summary = self._examine()
             self._records = records if is_complete else None
             self._hook_flags.mark_examined()
-            self.report([flag for flag in self._awaited_flags if flag not in self._digests], _HOOK_NOT_REPEATED)
-            self._awaited_flags = []
             self.compare([] if ranks.layout else ranks.all(self.summary), "ranks")  # each rank of a mesh saves its own
         self.program.clocks.is_starting = self.num_commits < 2
         return is_due
@@ -202,7 +191,8 @@ class StateTracker:
         """
         changes = self.program.changes() if epoch is None else self.begin_epoch(epoch, kept)
         before = {change.subject: _parts(change) for change in changes}
-        yield (found := [])
+        with self._hook_flags.starting() if epoch is None else nullcontext():
+            yield (found := [])
         new = [c for c in self.program.changes() if not is_same(before.get(c.subject), _parts(c))]
         found += [change for change, record in zip(new, self.program.write(new), strict=True) if record.problem]
         self._recreated_in_epoch = {change.name for change in found}
@@ -219,13 +209,12 @@ class StateTracker:
             self._compare_large_arrays(is_required=True)
             self._records, _ = self._examine()
         records = [record for record in self._records if program.is_tracked(record.name)]
-        roots = [*program.initial.roots]
-        return TrackedState(records, self._epoch_starts, roots, program.ignored, self._guards, self._hook_flags.hooks)
+        return TrackedState(records, self._epoch_starts, [*program.initial.roots], program.ignored, self._guards)
 
     def report_saved(self) -> None:
         """List what a checkpoint holds for the first time, and what it leaves to each process."""
         names = [r.name for r in self.state().records if not r.problem and (r.tensors or not r.is_optional)]
-        names = [name for name in names if name not in self._library_internals and name not in self._hook_flags.hooks]
+        names = [name for name in names if name not in self._library_internals]
         reasons = {name: "a reading of this process's clock" for name in names if name in self.program.clocks.names}
         saved = [name for name in names if name not in reasons]
         self.report(saved, f"also saving what training has changed: {{}}. To exclude a name, pass {_untracked()}")
@@ -245,9 +234,16 @@ class StateTracker:
         self._library_internals = {change.name for change in changes if program.is_library_internal(change)}
         recorded = [*zip(changes, records, strict=True)]
         self._update_guards([(change, record) for change, record in recorded if change.name not in earlier], earlier)
-        self._hook_flags.examine(program.initial, changes, earlier)
+        self._examine_hook_flags([c for c in changes if earlier.get(c.name) != self._digests[c.name]])
         self._report_unrestorable(recorded, earlier)
         return records, self._summarize(recorded, earlier)
+
+    def _examine_hook_flags(self, new: Sequence[Change]) -> None:
+        self.report(
+            [name for name in self._hook_flags.examine(new) if name not in self._guards],
+            "warning: {} has changed at about the time that a hook was registered, and a restart restores values but "
+            f"not hooks. If it says that the hook is there, pass {_untracked()}, or register the hook before training",
+        )
 
     def _mark_reassigned(self, changes: Sequence[Change], records: Sequence[Record]) -> list[Record]:
         """Mark the loop's own variables as optional if each of a process's first two steps assigns a new iterator."""
@@ -356,12 +352,11 @@ class StateTracker:
     def load(self, stored: StoredState) -> None:
         """Read a state's tracked values, for `restore`. All ranks call this together."""
         if self.program.initial.roots and not self.loaded:  # this process keeps its hooks, and so their flags
-            self._hook_flags.examine(self.program.initial, self.program.changes(), self._digests)
+            self._hook_flags.examine(self.program.changes())
         functions = [frame.f_code.co_name for frame in user_frames(self.program.scope)]
         self.loaded = state = TrackedState.read(stored, self._objects.parameters().values(), functions)
         self._epoch_starts, self._guards = dict(state.epoch_starts), dict(state.guards)
         self._digests, self.summary = {record.name: record.digest() for record in state.records}, None
-        self._hook_flags.hooks = {**state.hook_flags, **self._hook_flags.hooks}
         self.program.ignored |= state.ignored
 
     def restored_library_names(self) -> list[str]:
@@ -389,30 +384,18 @@ class StateTracker:
         for each in self._earlier:
             each.apply()
         program = self.program
-        flags, kept = self._flags_of_missing(state), self._hook_flags.hooks
+        made = {change.name for change in program.changes()} if state.guards else ()
+        flags = [flag for flag, guarded in state.guards.items() if guarded not in made]
         records = [record for record in state.records if record.name not in flags and program.is_tracked(record.name)]
-        self._unrestored = [record for record in program.apply(records, state.roots, kept) if not record.is_optional]
+        self._unrestored = [record for record in program.apply(records, state.roots) if not record.is_optional]
         if self._objects.trained_names & self._objects.initially_frozen:  # the first process didn't follow those
             self.report(sorted({e.name for e in program.derived} - {record.name for record in records}), _DERIVED)
         if (start := state.epoch_starts.get(str(epoch))) is not None:
-            program.apply([record for record in start if record.name not in flags], state.roots, kept)
+            program.apply([record for record in start if record.name not in flags], state.roots)
         else:
-            of_libraries = {flag for flag, (_, is_users) in state.hook_flags.items() if not is_users}
-            named = [flag for flag in flags if flag not in of_libraries]
-            self._awaited_flags = [flag for flag in named if flag in state.hook_flags and program.is_tracked(flag)]
-            self.report(named, "not restoring {}: it was set together with something that this process must set up")
+            self.report(flags, "not restoring {}: it was set together with something that this process must set up")
         if names := summarize(record.name for record in records if not (record.problem or record.is_optional)):
             self.hint = f"these were just restored: {names}. If one belongs to the process, pass {_untracked()}"
-
-    def _flags_of_missing(self, state: TrackedState) -> list[str]:
-        """Return the names of a state's flags that stand for a value or a hook which this process lacks."""
-        present = set[str]()
-        if state.guards:
-            present |= {change.name for change in self.program.changes()}
-        if state.hook_flags:
-            present |= {hook.name for hook in find_hooks(self.program.initial)}
-        flags = [flag for flag, value in state.guards.items() if value not in present]
-        return flags + [flag for flag, (hook, _) in state.hook_flags.items() if hook not in present]
 
 
 def _untracked() -> str:
