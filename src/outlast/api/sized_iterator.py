@@ -23,6 +23,10 @@ class SizedIterator(Generic[T]):
     def __next__(self) -> T:
         return next(self._items)
 
+    def close(self) -> None:
+        """End the loop, like the `close` of a generator."""
+        self._items.close()
+
     def __len__(self) -> int:
         return self._length()
 

@@ -29,6 +29,7 @@ PRIVATE_NAMES: Mapping[str, tuple[str, ...]] = {
         *("_last_checkpoint_saved", "_last_global_step_saved", "_enable_version_counter", "_last_time_checked"),
     ),
     "trainer.connectors.checkpoint_connector": ("_select_ckpt_path", "hpc_save_path"),
+    "trainer.trainer": ("_fit_impl",),
     "trainer.connectors.accelerator_connector": ("_set_devices_flag_if_auto_passed", "_devices_flag"),
     "trainer.connectors.data_connector": ("_prepare_dataloader",),
     "trainer.connectors.signal_connector": ("_sigterm_notifier_fn", "_has_already_handler"),

@@ -67,6 +67,7 @@ def survive(trainer: T, *, sequential: bool | None = None, **options: Any) -> T:
 
 def detach(trainer: Any) -> Callable[[Any], None]:
     """Give a trainer its own `fit` back, and return a function that takes the trainer and undoes that."""
+    del trainer._fit_impl
     fit = vars(trainer).pop("fit")
     if trainer.fit != fit.__wrapped__:  # the script had assigned one to the object
         trainer.fit = fit.__wrapped__
@@ -74,7 +75,9 @@ def detach(trainer: Any) -> Callable[[Any], None]:
 
 
 def _attach(trainer: Any, options: Mapping[str, Any]) -> None:
-    trainer.fit = _FaultTolerantFit(trainer, options)
+    trainer.fit = _FaultTolerantFit(trainer, trainer.fit, options)
+    # `super().fit()` in a subclass doesn't go through the object's `fit`.
+    trainer._fit_impl = _FaultTolerantFit(trainer, trainer._fit_impl, options)
 
 
 class _FaultTolerantFit:
@@ -82,13 +85,13 @@ class _FaultTolerantFit:
 
     __wrapped__: Callable[..., Any]
 
-    def __init__(self, trainer: Any, options: Mapping[str, Any]) -> None:
-        functools.update_wrapper(self, trainer.fit)
+    def __init__(self, trainer: Any, fit: Callable[..., Any], options: Mapping[str, Any]) -> None:
+        functools.update_wrapper(self, fit)
         self._trainer, self.options = trainer, options
 
     def __call__(self, model: Any, *args: Any, **kwargs: Any) -> Any:
         trainer = self._trainer
-        if isinstance(trainer.fit_loop, FitLoop):  # a subclass's `fit` calls itself
+        if isinstance(trainer.fit_loop, FitLoop):  # an enclosing call has adapted it
             return self.__wrapped__(model, *args, **kwargs)
         if trainer.world_size > 1 and not getattr(model, "automatic_optimization", True):
             raise exit_for_error(

@@ -19,7 +19,10 @@ VARYING = ("*._fs_token_", "*.logging_dir", "*._signature_columns.*")
 ITERATION = ("*._dataloader_references_ref.*", "*.train_dataloader.end_of_dataloader", "*.train_dataloader.remainder")
 """accelerate sets these when its loader is iterated, whereas outlast reads batches by index."""
 OPTIONS = ("_run_options", "_sharding", "_num_runs", "_evaluator_metrics", "_instance_train", "_session")
-KEPT_BY_SURVIVE = {"lightning": ("trainer.fit", "trainer.fit.*"), "hf": ("trainer", *(f"trainer.{n}" for n in OPTIONS))}
+KEPT_BY_SURVIVE = {
+    "lightning": ("trainer.fit", "trainer.fit.*", "trainer._fit_impl*"),
+    "hf": ("trainer", *(f"trainer.{n}" for n in OPTIONS)),
+}
 """What makes the next training fault-tolerant in a script that has called `survive`."""
 
 
