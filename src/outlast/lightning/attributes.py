@@ -37,7 +37,7 @@ from outlast.state.value_encoding import decode, encode
 
 METRICS = (Metric, MetricCollection)
 _LOCAL_CALLBACKS = ("ProgressBar", "Checkpoint", "LearningRateMonitor", "ModelSummary", "ThroughputMonitor")
-_TRACKED_BUILTINS = ("StochasticWeightAveraging", "WeightAveraging", "BaseFinetuning")
+_TRACKED_BUILTINS = ("StochasticWeightAveraging", "WeightAveraging", "BaseFinetuning", "SpikeDetection")
 _INTERNALS = {
     "_trainer",
     "trainer",

@@ -16,6 +16,8 @@ _PATIENCE = "configured patience"
 _CLOCK = "shared clock"
 _LIMITS = "limits"
 _LAST_SAVED = "last saved"
+_UNUSED_STATE_DICTS = ("Callback.state_dict", "SpikeDetection.state_dict")
+"""The first is empty. Lightning fails to load the second, so that callback's attributes are tracked instead."""
 
 
 class DeferredState:
@@ -93,7 +95,7 @@ class CallbackStates(DeferredState):
 
     def __init__(self, trainer: Any, clock: SharedClock, limits: Mapping[str, float]) -> None:
         self._clock, self._limits = clock, dict(limits)
-        self._callbacks = [c for c in trainer.callbacks if type(c).state_dict.__qualname__ != "Callback.state_dict"]
+        self._callbacks = [c for c in trainer.callbacks if type(c).state_dict.__qualname__ not in _UNUSED_STATE_DICTS]
         self._patience = {c.state_key: c.patience for c in trainer.early_stopping_callbacks}
         """The configured patience by callback. If a resumed run changes it, it replaces the one in the state dict."""
         super().__init__()
