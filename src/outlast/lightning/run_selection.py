@@ -102,17 +102,30 @@ def _start_record() -> Path | None:
     return (run_dir := launch_context.run_dir) and run_dir / "trainer" / "start.json"
 
 
-def select_checkpoint(trainer: Any, select: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Return the checkpoint from which a launched run has started, or for a new run, the one that `select` returns."""
-    selected, file = select(*args, **kwargs), _start_record()
+def select_checkpoint(trainer: Any, select: Callable[..., Any], stage: Any, requested: Any, **kwargs: Any) -> Any:
+    """Return the checkpoint from which an existing run has started, or for a new run, the one that `select` returns."""
+    selected, file = select(stage, requested, **kwargs), _start_record()
     is_tuning = any(getattr(callback, "_early_exit", False) for callback in trainer.callbacks)
-    if trainer.state.fn != "fit" or is_tuning or not (file and file.exists()):
+    if trainer.state.fn != "fit" or is_tuning:
+        return selected
+    if not launch_context.is_launched:
+        is_automatic = selected and not requested and not trainer.ckpt_path  # as with `OnExceptionCheckpoint`
+        return None if is_automatic and _continues_first_run(trainer, selected) else selected
+    if not (file and file.exists()):
         return selected
     with exit_on_user_error():
         first = first_values(file, {"checkpoint": None})["checkpoint"]
     if selected and str(selected) != first:
         logger.info(f"outlast: continuing the existing run; to start from {selected}, use another run directory")
     return copied_checkpoint(file) or first
+
+
+def _continues_first_run(trainer: Any, selected: str | Path) -> bool:
+    """Return whether a run that began without a checkpoint can be resumed, and none has begun at the selected one."""
+    root = trainer.default_root_dir
+    if trainer.global_step or run_dir_in(root, Path(selected).stem).exists():
+        return False
+    return checkpoint_files.newest_unverified_step(run_dir_in(root)) > 0
 
 
 def _record_start(trainer: Any) -> None:
