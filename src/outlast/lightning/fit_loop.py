@@ -51,6 +51,7 @@ class FitLoop(Mixin):
         """Run Lightning's fit loop inside `outlast.run`, reentering it whenever a saved or peer state is loaded."""
         if self.trainer.lightning_module._current_fx_name == "on_fit_start":  # a tuner's trial, which is undone
             super().run()
+            _unmark_optimizers(self.trainer)
             return
         self.setup_data()
         if self.skip:
@@ -181,6 +182,13 @@ class FitLoop(Mixin):
             if (is_stopping or is_at_limit) and not self.epoch_loop._num_ready_batches_reached():
                 session.end()
         super().on_advance_end()
+
+
+def _unmark_optimizers(trainer: Any) -> None:
+    """Clear the mark that a trial's scheduler leaves, which `outlast.run` would take for a scheduler that it lacks."""
+    for optimizer in trainer.optimizers:
+        if hasattr(optimizer.step, "_wrapped_by_lr_sched"):
+            optimizer.step._wrapped_by_lr_sched = False  # PyTorch warns if the attribute is missing
 
 
 def _reopen_epoch(loop: Any, session: Session) -> None:

@@ -28,7 +28,7 @@ PRIVATE_NAMES: Mapping[str, tuple[str, ...]] = {
     "callbacks.model_checkpoint": (
         *("_last_checkpoint_saved", "_last_global_step_saved", "_enable_version_counter", "_last_time_checked"),
     ),
-    "trainer.connectors.checkpoint_connector": ("_select_ckpt_path", "hpc_save_path"),
+    "trainer.connectors.checkpoint_connector": ("_ckpt_path", "_select_ckpt_path", "hpc_save_path"),
     "trainer.trainer": ("_fit_impl",),
     "trainer.connectors.accelerator_connector": ("_set_devices_flag_if_auto_passed", "_devices_flag"),
     "trainer.connectors.data_connector": ("_prepare_dataloader",),

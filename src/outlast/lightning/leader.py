@@ -81,6 +81,7 @@ class LeaderRole:
             with self._until_fit_ends as stack:
                 if launch_context.is_launched:
                     self._defer_logging(stack)
+                    self._wrap_tuners(stack)
                 else:
                     self._note_local_logs()
                 yield
@@ -97,6 +98,22 @@ class LeaderRole:
         _replace_rank_zero_warn()
         stack.enter_context(self._until_elected).enter_context(replaced(LeaderRole, "is_undecided", True))
         stack.callback(lambda: self._set_leader(is_leader=self._is_leader))
+
+    def _wrap_tuners(self, stack: ExitStack) -> None:
+        for callback in self._trainer.callbacks:
+            if inherits(callback, ["BatchSizeFinder", "LearningRateFinder"]):
+                stack.enter_context(replaced(callback, "on_fit_start", self._tuning()(callback.on_fit_start)))
+
+    @contextmanager
+    def _tuning(self) -> Iterator[None]:
+        """Context manager for a tuner's trial, which each group undoes with a temporary checkpoint of its own.
+
+        That checkpoint must not remain the trainer's `ckpt_path`, or a restarted process would start from it.
+        """
+        trainer = self._trainer
+        with replaced(trainer.strategy, "is_leader", RankEnv.from_env().rank == 0):
+            with replaced(trainer._checkpoint_connector, "_ckpt_path", trainer.ckpt_path):
+                yield
 
     def _note_local_logs(self) -> None:
         """Record the directories that Lightning is about to create and the logs that it will delete, for a resume."""
@@ -168,6 +185,7 @@ class LeaderRole:
                 continue_csv(package_of(self._trainer), logger)
             import_for(self._trainer, "loggers.utilities")._log_hyperparams(self._trainer)
             self._save_cli_config()
+            self._start_throughput_monitors()
             for log in self._buffered:
                 log()
         was_leader_group, self._is_leader_group = self._is_leader_group, run.is_leader_group
@@ -177,6 +195,13 @@ class LeaderRole:
                 if path and step == self._trainer.global_step and (path, step) not in self._earlier_saves:
                     self._trainer.save_checkpoint(path, callback.save_weights_only)
         self._buffered.clear()
+
+    def _start_throughput_monitors(self) -> None:
+        """Start the measurements of `ThroughputMonitor`, which skips `on_train_start` in a group that doesn't lead."""
+        monitor_class = import_for(self._trainer, "callbacks").ThroughputMonitor
+        for callback in self._trainer.callbacks:
+            if isinstance(callback, monitor_class):
+                monitor_class.on_train_start(callback, self._trainer)
 
     def _save_cli_config(self) -> None:
         """Write `LightningCLI`'s config file, which its callback skips in `setup` because no group leads yet."""

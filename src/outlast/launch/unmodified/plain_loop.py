@@ -35,7 +35,11 @@ TRAINER_MODULES = {
 _CONTEXT_MODULE = "outlast.config.launch_context"
 """Importing it would slow down the processes that never train."""
 _FABRIC_OPTIMIZERS = {"lightning.fabric.wrappers", "lightning_fabric.wrappers"}
-_TUNERS = {"lightning.pytorch.tuner.tuning", "pytorch_lightning.tuner.tuning"}
+_TUNERS = {
+    f"{package}.tuner.{module}"
+    for package in ("lightning.pytorch", "pytorch_lightning")
+    for module in ("lr_finder", "batch_size_scaling")
+}
 """Modules that undo the steps of their trials."""
 _WRAP = "wrap the loop in `with outlast.run(…) as run:`, as `outlast docs own-loop` shows"
 _TIMEOUT_S = 30.0
