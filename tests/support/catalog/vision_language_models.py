@@ -32,7 +32,9 @@ def _image(model: PreTrainedModel) -> Row:
     size = first_setting(vision, "image_size", default=IMAGE_SIZE)
     has_tiles = hasattr(model.config, "image_grid_pinpoints") or model.config.model_type in _TAKE_TILES
     pixels = torch.randn(1, 2, 3, size, size) if has_tiles else torch.randn(1, 3, size, size)
-    others = {"image_sizes": torch.tensor([[size, size]]), "high_res_pixel_values": pixels}
+    others = {"high_res_pixel_values": pixels}
+    if model.config.model_type != "llava":  # which takes sizes only with Pixtral's vision tower
+        others["image_sizes"] = torch.tensor([[size, size]])
     return {"pixel_values": pixels} | accepted_by(model.forward, others)
 
 
