@@ -1,6 +1,7 @@
 """Follows docs/spot.md with a tiny model. The bucket and the cloud's metadata service are stand-ins on loopback."""
 
 import json
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,8 +16,11 @@ from outlast.events import read_events
 STEPS, MICROBATCHES, TIMEOUT_S = 8, 16, 600.0
 PACE = """import os, time
 trainer.model.register_forward_hook(lambda *_: time.sleep(float(os.environ["PAUSE_S"])))
+hangs = lambda: str(trainer.state.global_step) == os.environ["HANG_AFTER"]
+trainer.model.register_forward_hook(lambda *_: time.sleep(1000 * hangs()))
 trainer.train()"""
-"""Slows the first machine down, so that its notice arrives before the last step."""
+"""Slows a machine down or makes it hang, so that it is preempted or lost before the last step."""
+ADAPTER = "out/adapter_model.safetensors"
 
 
 class Reader:
@@ -25,7 +29,7 @@ class Reader:
     def __init__(self, directory: Path, cloud: MetadataServer) -> None:
         self.directory, self.cloud, self.count = directory, cloud, 0
 
-    def start(self, machine: str, marker: str, prefix: str = "mine", flags: str = "") -> Shell:
+    def start(self, machine: str, marker: str, prefix: str = "mine", flags: str = "", hang_after: int = -1) -> Shell:
         disk = self.directory / machine
         if not disk.exists():
             disk.mkdir()
@@ -39,22 +43,32 @@ class Reader:
         self.count += 1
         env = {"OUTLAST_TOKEN": "secret", "HF_HUB_OFFLINE": "1", "HF_HOME": str(self.directory / "hf")}
         env["PAUSE_S"] = "0.1" if machine == "first" else "0"
+        env["HANG_AFTER"] = str(hang_after)
         return Shell(self.directory / f"{self.count}-{machine}.out", line, disk, env)
 
+    def save_model(self, model_type: str, **settings: int) -> None:
+        from hf_trainer import byte_level_tokenizer
+        from transformers import AutoConfig, AutoModelForCausalLM
+
+        sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
+        tokens = {"vocab_size": 257, "bos_token_id": None, "eos_token_id": 256, "pad_token_id": 256}
+        config = AutoConfig.for_model(model_type, **sizes, **tokens, **settings)
+        AutoModelForCausalLM.from_config(config).save_pretrained(self.directory / "model")
+        byte_level_tokenizer().save_pretrained(self.directory / "model")
+
     def commits(self, machine: str) -> list[dict]:
+        return self.events(machine, "commit")
+
+    def checkpoints(self, machine: str, action: str) -> list[int]:
+        return [event["step"] for event in self.events(machine, "checkpoint") if event["action"] == action]
+
+    def events(self, machine: str, kind: str) -> list[dict]:
         runs = [events.parent for events in (self.directory / machine).glob("runs/*/events")]
-        return [event for run in runs for event in read_events(run) if event["kind"] == "commit"]
+        return [event for run in runs for event in read_events(run) if event["kind"] == kind]
 
 
 @pytest.fixture
 def reader(tmp_path: Path, bucket: str) -> Iterator[Reader]:  # noqa: F811
-    from hf_trainer import byte_level_tokenizer
-    from transformers import LlamaConfig, LlamaForCausalLM
-
-    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
-    config = LlamaConfig(vocab_size=257, bos_token_id=None, eos_token_id=256, pad_token_id=256, **sizes)
-    LlamaForCausalLM(config).save_pretrained(tmp_path / "model")
-    byte_level_tokenizer().save_pretrained(tmp_path / "model")
     with MetadataServer() as cloud:
         yield Reader(tmp_path, cloud)
         end_all()
@@ -68,6 +82,7 @@ def succeeds(shell: Shell) -> str:
 def test_a_preempted_machine_and_then_a_pool_train_the_undisturbed_adapter(
     reader: Reader, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    reader.save_model("llama")
     succeeds(reader.start("undisturbed", "outlast launch", prefix="undisturbed"))
 
     first = reader.start("first", "outlast launch")
@@ -89,8 +104,32 @@ def test_a_preempted_machine_and_then_a_pool_train_the_undisturbed_adapter(
 
     assert "all checks passed" in succeeds(reader.start("laptop", "outlast audit"))
     succeeds(reader.start("laptop", "outlast download"))
-    adapter = "out/adapter_model.safetensors"
-    assert (tmp_path / "laptop/result" / adapter).read_bytes() == (tmp_path / "undisturbed" / adapter).read_bytes()
+    assert (tmp_path / "laptop/result" / ADAPTER).read_bytes() == (tmp_path / "undisturbed" / ADAPTER).read_bytes()
     monkeypatch.chdir(tmp_path / "laptop")
     exec(code_block("spot", "merge_and_unload"), {})
     assert {"model.safetensors", "tokenizer.json"} <= {file.name for file in (tmp_path / "laptop/merged").iterdir()}
+
+
+def test_a_mixture_of_experts_keeps_its_bits_over_two_lost_machines(reader: Reader, tmp_path: Path) -> None:
+    reader.save_model(
+        "qwen3_moe", num_key_value_heads=2, num_experts=4, num_experts_per_tok=2, moe_intermediate_size=16
+    )
+    flags = "--checkpoint.interval=3"  # the whole run is shorter than the default of two minutes
+    assert "aux_loss" in succeeds(reader.start("undisturbed", "outlast launch", prefix="undisturbed"))
+
+    def lose(machine: str, stored_step: int) -> None:
+        shell = reader.start(machine, "outlast launch", flags=flags, hang_after=stored_step + 1)
+        eventually(
+            lambda: stored_step in reader.checkpoints(machine, "store") or shell.popen.poll() is not None,
+            "an upload ends",
+            TIMEOUT_S,
+        )
+        shell.popen.kill()  # its other processes die with it
+        assert shell.end() == -signal.SIGKILL and "warning:" not in shell.output(), shell.output()
+
+    lose("lost-early", 3)
+    lose("lost-late", 6)
+    assert "warning:" not in succeeds(reader.start("last", "outlast launch", flags=flags))
+    assert [reader.checkpoints(machine, "load") for machine in ("lost-late", "last")] == [[3], [6]]
+    succeeds(reader.start("laptop", "outlast download"))
+    assert (tmp_path / "laptop/result" / ADAPTER).read_bytes() == (tmp_path / "undisturbed" / ADAPTER).read_bytes()
