@@ -29,6 +29,10 @@ OVERRIDES: dict[str, dict[str, Any]] = {
     "gemma4": {"vision_config": {"pooling_kernel_size": 2}},
     "gemma4_unified": {"vision_config": {"pooling_kernel_size": 1}},
     "llama4_vision_model": {"intermediate_size": 128},
+    "mllama": {
+        "text_config": {"cross_attention_layers": [1]},
+        "vision_config": {"intermediate_layers_indices": [0], "vision_output_dim": 64},
+    },
     "llava_(next|next_video|onevision)": {"image_grid_pinpoints": [[64, 64]]},
     "whisper": {"max_source_positions": 32},
     "codegen": {"n_head": 4},

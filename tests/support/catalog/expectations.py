@@ -11,7 +11,7 @@ EXCEPTIONS = {
 
 _REQUIRED = (
     r"causal/(llama|qwen|gemma|mistral|ministral|mixtral|deepseek|glm|phi|gpt_oss).*",
-    r"vision-language/(clip|llava|llama|qwen|gemma|mistral|deepseek|glm).*",
+    r"vision-language/(clip|llava|m?llama|qwen|gemma|mistral|deepseek|glm).*",
     r"speech/whisper",
     r"image/(vit|clip)",
     r"(trainer|scheduler)/.*",

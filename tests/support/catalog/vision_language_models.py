@@ -30,6 +30,9 @@ def _image(model: PreTrainedModel) -> Row:
     if grid := accepted_by(model.forward, {"image_position_ids": positions[None]}):
         return grid | {"pixel_values": torch.randn(1, GRID_SIZE**2, patch_values)}
     size = first_setting(vision, "image_size", default=IMAGE_SIZE)
+    tiling = {"aspect_ratio_ids": torch.tensor([[1]]), "aspect_ratio_mask": torch.tensor([[[1, 0, 0, 0]]])}
+    if accepted_by(model.forward, tiling):
+        return tiling | {"pixel_values": torch.randn(1, 1, 4, 3, size, size)}
     has_tiles = hasattr(model.config, "image_grid_pinpoints") or model.config.model_type in _TAKE_TILES
     pixels = torch.randn(1, 2, 3, size, size) if has_tiles else torch.randn(1, 3, size, size)
     others = {"high_res_pixel_values": pixels}
@@ -41,7 +44,7 @@ def _image(model: PreTrainedModel) -> Row:
 def _placeholders(model: PreTrainedModel) -> list[int]:
     """Return the tokens that stand for an image in the text. A copy counts them, so that the model stays unused."""
     token = getattr(model.config, "image_token_id", None)
-    if token is None:
+    if token is None or model.config.model_type == "mllama":  # which uses cross-attention instead
         return []
     encoder = copy.deepcopy(model if hasattr(model, "get_image_features") else model.base_model)
     with torch.no_grad():
