@@ -6,7 +6,6 @@ import signal
 from pathlib import Path
 from typing import Any
 
-import pytest
 from runs import TrainerLaunch, eventually
 
 from tests.system.faults.test_semisync import SEMI_SYNC, assert_finished
@@ -70,7 +69,6 @@ def test_a_group_dies_while_stopped_groups_drain_their_fragments(tmp_path: Path)
     assert_finished(TrainerLaunch(tmp_path / "run", 2, **settings))
 
 
-@pytest.mark.timing
 def test_a_group_that_was_paused_until_the_others_finished_exits_too(tmp_path: Path) -> None:
     """Its uncommitted inner steps are no longer needed."""
     timeouts: dict[str, Any] = {
@@ -79,9 +77,12 @@ def test_a_group_that_was_paused_until_the_others_finished_exits_too(tmp_path: P
         "fault_tolerance__join_timeout_ms": 1000,
         "training__min_unit_ms": 20,
     }
-    run = TrainerLaunch(tmp_path / "run", 2, **SEMI_SYNC | timeouts)
+    run = TrainerLaunch(tmp_path / "run", 2, held=True, **SEMI_SYNC | timeouts)
+    run.wait_ready(0, 1)
+    run.wait_step(SEMI_SYNC["fault_tolerance__sync_steps"])
     run.wait_commits(0)  # it has the state
     paused = run.kill(1, signal.SIGSTOP)
+    run.release()
     eventually(lambda: run.events("exit"), "g0 has finished")
     with contextlib.suppress(ProcessLookupError):  # the launcher may have resumed it, and it has exited
         os.kill(paused, signal.SIGCONT)

@@ -173,7 +173,6 @@ def site(tmp_path):
             site.ray.close()
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize(
     "script", [pytest.param(LOOP, id="loop"), *in_full(pytest.param(TRANSFORMERS, id="transformers"))]
 )
@@ -205,7 +204,6 @@ def test_a_run_is_bitwise_identical_after_a_node_is_killed_and_another_added(sit
     assert local.finished and not local.broken and stored["final_digest"] == local.final_digest
 
 
-@pytest.mark.timing
 def test_the_same_command_resumes_after_ctrl_c_a_lost_driver_and_the_loss_of_all_nodes(site):
     site.start()
     site.launch()
@@ -234,7 +232,6 @@ def test_the_same_command_resumes_after_ctrl_c_a_lost_driver_and_the_loss_of_all
     site.check_final_model()
 
 
-@pytest.mark.timing
 def test_a_group_on_a_draining_node_checkpoints_and_moves(site):
     site.start(nodes=[1])
     site.launch(f"--checkpoint.store {STORE} --groups 1")
@@ -259,7 +256,6 @@ ray.scripts.scripts.drain_node.callback("{site.ray.address}", node, "DRAIN_NODE_
     site.check_final_model()
 
 
-@pytest.mark.timing
 def test_work_that_is_lost_with_a_node_fails_the_launch(site):
     site.start(nodes=[1])
     site.launch(f"--checkpoint.store {STORE} --checkpoint.stop_grace_s 3")
@@ -282,7 +278,6 @@ def test_work_that_is_lost_with_a_node_fails_the_launch(site):
     site.check_final_model()
 
 
-@pytest.mark.timing
 def test_mistakes_on_a_cluster_end_the_launch_with_their_exit_codes(site):
     site.start("raise KeyError('no such layer')")
     site.launch("")
@@ -298,7 +293,6 @@ def test_mistakes_on_a_cluster_end_the_launch_with_their_exit_codes(site):
     site.wait_until_nodes_are_clean()
 
 
-@pytest.mark.timing
 def test_ranks_get_the_drivers_variables_and_nothing_records_a_secret(site):
     endpoint, secret = site.ray.env.pop("AWS_ENDPOINT_URL"), os.urandom(16).hex()
     site.ray.env["OWN"] = "node"
@@ -328,7 +322,6 @@ assert hashlib.sha256(os.environ["HF_TOKEN"].encode()).hexdigest() == "{hashlib.
     assert not found.stdout
 
 
-@pytest.mark.timing
 def test_the_built_in_trainer_survives_chaos_with_two_ranks_per_group_in_a_shared_directory(site):
     site.start(nodes=[])
     for host in (1, 2):
@@ -340,7 +333,6 @@ def test_the_built_in_trainer_survives_chaos_with_two_ranks_per_group_in_a_share
     same_bits(site.run_dir(), reference(2))
 
 
-@pytest.mark.timing
 def test_a_submitted_job_is_stopped_and_resumed(site):
     site.start(head=())
     submit = f"ray job submit --address {DASHBOARD} --working-dir ."
@@ -363,7 +355,6 @@ def test_a_submitted_job_is_stopped_and_resumed(site):
     site.check_final_model()
 
 
-@pytest.mark.timing
 def test_the_job_of_the_kuberay_manifest_trains_without_a_working_directory(site):
     site.start(nodes=[], head=())
     site.ray.add_node(1, "--num-cpus=2")
@@ -376,7 +367,6 @@ def test_the_job_of_the_kuberay_manifest_trains_without_a_working_directory(site
     site.check_final_model(flags=["--data-parallel=4"])
 
 
-@pytest.mark.timing
 def test_the_autoscaler_provides_nodes_and_replaces_a_lost_one(site):
     head_id = "f" * 51 + "00000"  # the provider's
     worker = {"resources": {"CPU": 1, "object_store_memory": 80_000_000}, "node_config": {}, "max_workers": 3}
