@@ -177,7 +177,7 @@ BUGS = {
 }
 
 
-@pytest.mark.parametrize("name", by_check(["heals by step number only"], release=BUGS))
+@pytest.mark.parametrize("name", by_check(["commits without the reduction"], release=BUGS))
 def test_a_planted_bug_violates_an_invariant(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     bug = BUGS[name]
     bug.plant(monkeypatch)
