@@ -4,6 +4,7 @@ Nothing here replaces code of outlast, so a test that trains in this process run
 what earlier tests have left in the process, or spare libraries repeated work.
 """
 
+import atexit
 import functools
 import gc
 import os
@@ -60,7 +61,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
 def pytest_unconfigure() -> None:
     """Remove the corpus, and let the libraries be freed, or Triton would report leaks."""
-    gc.unfreeze()
+    atexit.register(gc.unfreeze)  # only then, because pytest is about to collect garbage several times
     if tiny_corpus.cache_info().currsize:
         shutil.rmtree(tiny_corpus().parent, ignore_errors=True)
 
