@@ -6,6 +6,7 @@ EXCEPTIONS = {
     "adapter/CPT": "delta_embedding.weight",
     "callback/GradientAccumulationScheduler": "GradientAccumulationScheduler",
     "callback/ModelPruning": "ModelPruning",
+    "masked/ibert": "embeddings_act1.x_min",
 }
 """An entry that doesn't survive -> what its warning or error must name. docs/supported.md lists these entries."""
 
