@@ -146,6 +146,7 @@ class StepDriver:
         for step.microbatch in microbatches:
             if self._feed:
                 step.microbatch.report_batch(batch := self._feed.read(step.microbatch.number))
+                self._loop.side_effects.batch_id = id(batch)
                 yield batch
             else:
                 yield step.microbatch

@@ -295,6 +295,12 @@ def test_a_run_that_is_resumed_repeatedly_ends_as_an_undisturbed_one(tmp_path, c
 
 
 WITHOUT_WARNING = {
+    "a batch of graphs in a variable that existed before the loop": {
+        "setup": "import weakref\ndef collate(rows):\n    graph = Meter()\n"
+        "    graph.nodes, graph.parent = torch.stack(rows), weakref.ref(graph)\n    return graph\n"
+        "loader = DataLoader(dataset, 2, collate_fn=collate); x = next(iter(loader))\n"
+        "model.register_forward_pre_hook(lambda _, args: args[0].nodes)",
+    },
     "a new layer without weights": {
         "setup": "model[1] = nn.Sequential(nn.Tanh(), nn.Tanh())",
         "update": "if step == 2:\n    model[1] = nn.Sequential(nn.LayerNorm(3, elementwise_affine=False))",

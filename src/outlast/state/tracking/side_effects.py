@@ -31,13 +31,14 @@ class SideEffects:
         accumulated: The names that a process's second microbatch has changed again.
         edited: The collections and arrays that it has written in place, even if with equal values.
         new_layers: The names to which a process's first microbatch has assigned a layer.
+        batch_id: The id of the batch that the run has yielded last.
         cleanup: Unwraps the signal handlers.
     """
 
     def __init__(self, tracker: StateTracker) -> None:
         self._tracker, self._program, self.accumulated = tracker, tracker.program, set[str]()
         self.edited, self.cleanup = set[str](), ExitStack()
-        self.new_layers = list[str]()
+        self.new_layers, self.batch_id = list[str](), 0
         self._counts, self._reads = dict[int, int](), 0
         self._before_trial: tuple[int, Snapshot] | None = None
         """The number of commits, and the snapshot, from before a first microbatch that didn't count."""
@@ -60,7 +61,7 @@ class SideEffects:
             self.new_layers += [c.name for c in changes if isinstance(c.value, nn.Module) and not c.is_new_variable]
             return
         if count == 1:
-            again = self._note_accumulated(changes)
+            again = self._note_accumulated(self._without_batch_variables(changes) if is_repeat else changes)
             if is_repeat and trial and trial[0] == tracker.num_commits:
                 changes = program.changes(trial[1])  # those of both trials
                 tracker.report(
@@ -85,6 +86,16 @@ class SideEffects:
         changes = [change for change in changes if change.value is not microbatch]
         program.per_group |= set(map(_container, changes))
         return changes
+
+    def _without_batch_variables(self, changes: list[Change]) -> list[Change]:
+        """Stop tracking the variables to which a repeated microbatch has assigned its batch, and return the rest.
+
+        That concerns batches which can't be compared, such as graphs, because those would seem to accumulate.
+        """
+        variables = [change for change in changes if change.entry.kind is Kind.VARIABLES]
+        names = {change.name for change in variables if id(change.value) == self.batch_id and not change.is_equal}
+        self._program.ignored |= dict.fromkeys(names, "")
+        return [change for change in changes if change.name not in names]
 
     def _note_accumulated(self, changes: list[Change]) -> list[Change]:
         """Add a second microbatch's changes to `accumulated` and `edited`, and return those that accumulate."""
