@@ -26,12 +26,17 @@ def _log_metrics(trainer: Any) -> None:
         logger.info(f"epoch {trainer.current_epoch}, step {trainer.global_step}: {text}")
 
 
+def make_metrics_printer(trainer: Any) -> Any:
+    """Return a callback that prints the progress bar's metrics, of the `Callback` class that a trainer expects."""
+    return type("MetricsPrinter", (_MetricsPrinter, import_for(trainer).Callback), {})()
+
+
 @contextmanager
 def printing_metrics(trainer: Any) -> Iterator[None]:
     """Context manager in which a trainer has a callback that prints the progress bar's metrics."""
     bar = trainer.progress_bar_callback
     was_enabled = getattr(bar, "is_enabled", False)
-    printer = type("MetricsPrinter", (_MetricsPrinter, import_for(trainer).Callback), {})()
+    printer = make_metrics_printer(trainer)
     trainer.callbacks = [printer, *trainer.callbacks]
     try:
         yield

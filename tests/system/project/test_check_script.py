@@ -41,8 +41,8 @@ def test_the_pass_on_the_simulated_gpu_may_be_empty(on_cpu: int, on_gpu: int, ex
     [
         ("", "tests/unit tests/system"),
         ("--quick", "tests/unit"),
-        ("--release", "tests --release"),
-        ("--full", "tests --full"),
+        ("--release", "tests --release --record=build/check.jsonl"),
+        ("--full", "tests --full --record=build/check.jsonl"),
     ],
 )
 def test_each_check_selects_its_tiers_and_only_the_full_one_has_a_second_pass(

@@ -19,7 +19,7 @@ def test_a_source_file_is_read_again_only_after_an_edit(tmp_path: Path, monkeypa
     assert source_hashes()[str(script)] == first.sources[str(script)]
     assert reads.count(script) == 1
 
-    script.write_text(f"lr = os.environ[{'RATE'!r}]")
+    script.write_text(f"lr = os.environ[{'RATE_OF_THE_EDIT'!r}]")
     second = read_program(tmp_path, record_program(tmp_path))
     assert str(script) in first.changed_sources() and str(script) not in second.changed_sources()
-    assert second.variables.keys() - first.variables.keys() == {"RATE"}
+    assert second.variables.keys() - first.variables.keys() == {"RATE_OF_THE_EDIT"}
