@@ -93,6 +93,16 @@ def test_code_that_does_more_than_register_a_hook_is_not_repeated(tmp_path):
     assert train_with_stops(tmp_path / "resumed", lines, [6]) == train(tmp_path / "undisturbed", lines)
 
 
+def test_a_microbatchs_flag_is_restored_if_other_code_has_registered_the_hook(tmp_path):
+    lines = {
+        "setup": "model.has_scale = False",
+        "head": "model.register_forward_hook(lambda *_: None)",
+        "microbatch": "if not model.has_scale:\n    model.has_scale, model.scale = True, x.std().item()\n"
+        "loss = loss * model.scale",
+    }
+    assert train_with_stops(tmp_path / "resumed", lines, [6]) == train(tmp_path / "undisturbed", lines)
+
+
 def test_the_flag_of_transformers_is_dropped_from_an_earlier_releases_checkpoint(tmp_path, monkeypatch):
     lines = SCRIPTS["a library's hook in training"]
     with monkeypatch.context() as as_in_0_4_0:

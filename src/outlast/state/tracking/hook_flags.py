@@ -37,7 +37,7 @@ class Hook(NamedTuple):
 class HookFlags:
     """Leaves a flag that stands for a hook to each process, where that is known to be safe.
 
-    It is safe for a library's own flag, and for one that a microbatch sets, because each group does that for itself.
+    It is safe for a library's own flag, and for the flag of a microbatch's own hook, which `SideEffects` finds.
     Other code behind a flag may do more than register the hook, such as lower a learning rate, so it can't run twice.
     """
 
@@ -60,7 +60,7 @@ class HookFlags:
         has_users_hook = any(program.scope.is_users(h.module) and h.id not in self._repeated_ids for h in hooks)
         uncertain = list[str]()
         for flag in flags:
-            if _is_library_flag(flag, hooks, program.scope) or (has_users_hook and program.is_per_group(flag.name)):
+            if _is_library_flag(flag, hooks, program.scope):
                 program.ignored[flag.name] = ""
             elif has_users_hook:
                 uncertain.append(flag.name)

@@ -14,6 +14,7 @@ from torch import nn
 from outlast.data.batch_source import BatchSource
 from outlast.data.read_check import NUM_FIRST_READS
 from outlast.data.streams.hidden_state import find_generators
+from outlast.state.tracking.hook_flags import without_hook_flags
 from outlast.state.tracking.objects import MISSING, Kind
 from outlast.state.tracking.ownership import prefixes
 from outlast.state.tracking.snapshot import Change, Limits, Snapshot, is_own_iterator
@@ -78,23 +79,27 @@ class SideEffects:
     def _note_changes(self, before: Snapshot, microbatch: object) -> list[Change]:
         """Return what a microbatch has changed, and mark that as differing between groups.
 
-        New variables, and those that hold the microbatch itself, are no longer tracked.
+        New variables, those that hold the microbatch itself, and the flags of its new hooks are no longer tracked.
         """
         program = self._program
         changes = program.changes(before)
         program.ignored |= {c.name: "" for c in changes if c.is_new_variable or c.value is microbatch}
+        hook_flags = {c.name for c in changes} - {c.name for c in without_hook_flags(before, changes)}
+        program.ignored |= dict.fromkeys(hook_flags, "")
         changes = [change for change in changes if change.value is not microbatch]
         program.per_group |= set(map(_container, changes))
         return changes
 
     def _without_batch_variables(self, changes: list[Change]) -> list[Change]:
-        """Stop tracking the variables to which a repeated microbatch has assigned its batch, and return the rest.
+        """Return a repeated microbatch's changes, without the variables to which it has assigned its batch.
 
-        That concerns batches which can't be compared, such as graphs, because those would seem to accumulate.
+        That concerns batches which can't be compared, such as graphs, because those would seem to accumulate. If
+        such a batch can't be stored either, its variables are no longer tracked.
         """
         variables = [change for change in changes if change.entry.kind is Kind.VARIABLES]
-        names = {change.name for change in variables if id(change.value) == self.batch_id and not change.is_equal}
-        self._program.ignored |= dict.fromkeys(names, "")
+        records = self._program.write([c for c in variables if id(c.value) == self.batch_id and not c.is_equal])
+        self._program.ignored |= {record.name: "it holds a batch" for record in records if record.problem}
+        names = {record.name for record in records}
         return [change for change in changes if change.name not in names]
 
     def _note_accumulated(self, changes: list[Change]) -> list[Change]:
