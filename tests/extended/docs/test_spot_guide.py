@@ -37,6 +37,7 @@ class Reader:
             rows = ({"prompt": f"{i} times two is", "completion": f" {2 * i}."} for i in range(MICROBATCHES * STEPS))
             (disk / "train.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
         line = command("spot", marker).replace("Qwen/Qwen2.5-7B", str(self.directory / "model"))
+        prefix = f"{self.directory.name}/{prefix}"  # the tests share a bucket
         line = line.replace("bucket/mine", f"bucket/{prefix}").replace(" -- ", f" {flags} -- ")
         line = line.replace("--preemption-notice aws", f"--preemption-notice aws={self.cloud.url}")
         assert line.count("--preemption-notice") == line.count(self.cloud.url), "only the stand-in may be asked"
