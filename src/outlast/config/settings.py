@@ -110,6 +110,13 @@ class CheckpointSettings:
     load_step: int = -1
     """Resume from the checkpoint of this step, and move later ones to rolled-back/. It takes effect once, so restarts
     of the same command keep their progress. -1: the newest checkpoint."""
+    upload_trainer_checkpoints: Literal["best", "all"] = "best"
+    """Which of the checkpoints that transformers or Lightning writes are uploaded to the store's outputs. "best": the
+    best ones, and the last one if the script saves no other weights. "all": all that the trainer keeps, with their
+    optimizer states.
+    """
+    max_restore_gb: float | None = None
+    """Gigabytes of the run's earlier outputs that a new host downloads, newest first. Unset: no limit."""
 
     def check(self) -> None:
         """Check these settings against each other.

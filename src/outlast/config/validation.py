@@ -24,7 +24,7 @@ _BOUNDS: Mapping[Bound, Sequence[str]] = {
         *(f"fault_tolerance.{key}" for key in ("group_size", "min_replica_size", "sync_steps", "num_fragments")),
     ),
     NON_NEGATIVE: (
-        *("training.threads", "checkpoint.interval_s"),
+        *("training.threads", "checkpoint.interval_s", "checkpoint.max_restore_gb"),
         *(f"checkpoint.{key}" for key in ("keep_latest_k", "keep_every", "max_unsaved_steps", "stop_grace_s")),
         *(f"fault_tolerance.{key}" for key in ("replica_id", "max_rollback_s", "sync_seconds", "fragment_sync_delay")),
     ),
