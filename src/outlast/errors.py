@@ -29,6 +29,8 @@ EXIT_CORRUPTION = 5
 """Silent data corruption was detected on this host."""
 EXIT_STOPPED = 143
 """Stopped by SIGTERM or Ctrl-C. No committed step is lost."""
+PEER_FAILED = "another rank of this group exited or hangs"
+"""Begins the error of a rank that has failed only because of another, and so isn't its group's root cause."""
 _TEMPORARY_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.ENOMEM, errno.EADDRINUSE, errno.EIO, errno.ESTALE)
 
 

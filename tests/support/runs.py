@@ -34,7 +34,6 @@ from outlast.events import EventTail, from_ranges, read_events
 from outlast.state.storage import checkpoint_files
 from outlast.trainer.corpus import prepare
 from outlast.utils.parent_death import die_with_parent
-from outlast.utils.startup_notices import NO_TRITON
 
 STEPS = 50
 SHORT: dict[str, Any] = {"training__steps": 12}
@@ -241,7 +240,7 @@ class Process:
     def refusal(self, expected: int = 2) -> str:
         """Wait for the process to exit with that code and a one-line error, and return that line."""
         code = self.end()
-        notices = ("run directory ", f"{STEPS} steps are ", NO_TRITON)
+        notices = ("run directory ", f"{STEPS} steps are ", "outlast: Triton can't run here")
         lines = [line for line in self.output().splitlines() if not line.startswith(notices)]
         assert (code, len(lines)) == (expected, 1), self.output()
         assert lines[0].startswith("outlast: "), lines

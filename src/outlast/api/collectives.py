@@ -22,7 +22,7 @@ from outlast.config import remedies
 from outlast.config.launch_context import launch_context
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.log import logger
-from outlast.utils.startup_notices import FEWER_RANKS
+from outlast.utils.startup_notices import StartupNotice
 from outlast.utils.user_sources import is_user_module
 
 COLLECTIVES = (
@@ -279,4 +279,5 @@ def _remedy(can_connect: bool) -> str:
 def _warn(text: str) -> None:
     if text not in _warned:
         _warned.add(text)
-        logger.warning(f"{FEWER_RANKS} {text}")
+        message = f"warning: unlike under DDP, {text}"
+        logger.warning(StartupNotice("fewer_ranks", message))

@@ -15,7 +15,7 @@ from outlast.config import remedies
 from outlast.config.launch_context import launch_context
 from outlast.config.script_options import MIN_RANDOM_SEED
 from outlast.utils.patching import replaced
-from outlast.utils.startup_notices import UNUSED_SEED
+from outlast.utils.startup_notices import StartupNotice
 
 _threads: list[threading.Thread] = []
 """The threads that are inside a run now."""
@@ -77,7 +77,11 @@ def unused_seed_notices() -> list[str]:
     if (seed := torch.initial_seed()) in (0, launch_context.plan.options.default_seed) or seed >= MIN_RANDOM_SEED:
         return []
     option = remedies.option("seed", seed)
-    return [f"{UNUSED_SEED} torch.manual_seed({seed}): to change that, pass {option} to outlast in a new run directory"]
+    message = (
+        f"notice: shuffling and dropout use seed 0, not torch.manual_seed({seed}): to change that, pass {option} to "
+        "outlast in a new run directory"
+    )
+    return [StartupNotice("unused_seed", message)]
 
 
 def hint_for(error: BaseException, loop: CustomLoop, step: Step | None, phase: int) -> str:

@@ -27,7 +27,7 @@ from outlast.parallel import Ranks
 from outlast.parallel.shards import is_sharded, local
 from outlast.state.checkpoint.serialization import memory_of
 from outlast.state.stateful_objects import StatefulObjects
-from outlast.utils.startup_notices import LARGE_SUMS
+from outlast.utils.startup_notices import StartupNotice
 
 NOMINAL_TARGETS = 4096
 """The nominal number of targets in a microbatch, which sets `microbatch.scale` and the initial fixed-point range."""
@@ -138,7 +138,11 @@ class GradientManager:
         num_bytes = 8 * sum(local(p).numel() for p in self.params)
         if not self.is_exact or num_bytes <= LARGE_SUM_BYTES:
             return []
-        return [f"{LARGE_SUMS} {num_bytes / 1e9:.1f} GB, which --data-parallel saves; see `outlast docs costs`"]
+        message = (
+            f"notice: exact accumulation takes {num_bytes / 1e9:.1f} GB, which --data-parallel saves; "
+            "see `outlast docs costs`"
+        )
+        return [StartupNotice("large_sums", message)]
 
     def _stop_folding(self) -> None:
         self._folds = False

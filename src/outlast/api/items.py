@@ -16,7 +16,7 @@ from outlast.errors import UserError
 from outlast.gradients import side_values
 from outlast.gradients.numerics.microbatch_check import check_unchanged, module_hashes
 from outlast.parallel.shards import reshard
-from outlast.utils.startup_notices import NOT_REPRODUCIBLE
+from outlast.utils.startup_notices import StartupNotice
 
 MAX_ITEMS = 100_000
 MAX_RESULT_BYTES = 256 << 20
@@ -80,10 +80,11 @@ class ItemMapper:
         self._loop.has_unreproducible_items, reason = True, "it takes results from outside, such as from a server"
         if not self._engine.reproducibility.nondeterminism:
             self._engine.reproducibility.note_nondeterminism(reason)
-            self._engine.log(
-                f"{NOT_REPRODUCIBLE}: {reason}. The groups stay equal, but a restart may change the result, and "
-                "rechecks are off; see `outlast docs rl`"
+            message = (
+                f"warning: this program isn't reproducible: {reason}. The groups stay equal, but a restart may change "
+                "the result, and rechecks are off; see `outlast docs rl`"
             )
+            self._engine.log(StartupNotice("not_reproducible", message))
 
     @contextmanager
     def _resharding(self) -> Iterator[None]:

@@ -44,7 +44,7 @@ from outlast.state.unsaved_tensors import (
     rounded_differently,
     summarize_unsaved,
 )
-from outlast.utils.startup_notices import OMITTED_SETTINGS
+from outlast.utils.startup_notices import StartupNotice
 
 
 class CustomLoopState:
@@ -85,7 +85,8 @@ class CustomLoopState:
         self._make_fingerprint = cache(partial(script_fingerprint, config, microbatches, seed, objects, engine.ranks))
         self._fingerprint = self._make_fingerprint()
         omitted = textwrap.shorten(", ".join(omitted_settings([objects.model, *objects.others])), 300)
-        self.notices = [f"{OMITTED_SETTINGS} {omitted}"] if omitted else []
+        message = f"notice: a resume doesn't compare {omitted}"
+        self.notices: list[str] = [StartupNotice("omitted_settings", message)] if omitted else []
         self.notices += unseeded_draw_notices()
         self._unseeded = UnseededResume(engine, objects, self._fingerprint, self._make_fingerprint)
         self._is_sharded = is_sharded(objects.model)

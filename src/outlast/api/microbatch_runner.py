@@ -19,17 +19,24 @@ from outlast.api.plain_backward import BackwardWatcher, hook_name
 from outlast.api.step import BATCH, Microbatch
 from outlast.api.workload import CustomLoop
 from outlast.config import remedies
+from outlast.engine.interfaces import FIRST_MICROBATCH
 from outlast.engine.tasks import Task
 from outlast.errors import UserError
 from outlast.gradients.numerics.microbatch_check import check_unchanged, impure_error, module_hashes, parameter_hashes
 from outlast.gradients.numerics.microbatch_summary import lowest_epsilon
-from outlast.gradients.numerics.rounding import Summary, is_gradient_rounding, is_loss_rounding, required_error_suffix
+from outlast.gradients.numerics.rounding import (
+    VARYING_ROUNDING,
+    Summary,
+    is_gradient_rounding,
+    is_loss_rounding,
+    required_error_suffix,
+)
 from outlast.gradients.watcher import PADDING, Expected
 from outlast.parallel.determinism import nondeterministic_operation
 from outlast.state.forward_buffers import BufferRecorder
 from outlast.state.tracking.ownership import summarize
 from outlast.utils.batch_multiplier import batch_multiplier
-from outlast.utils.startup_notices import GRADIENT_USED
+from outlast.utils.startup_notices import StartupNotice
 
 FIRST_MICROBATCH_WAIT_S = 1.0
 """How long peers that are already training wait for a group's first microbatch."""
@@ -153,7 +160,7 @@ class MicrobatchRunner:
         if not self._engine.reproducibility.allows_rounding:
             raise UserError(f"microbatch {number} was computed twice, and gave two results{required_error_suffix()}")
         if not self._loop.state.is_healed:  # otherwise its peers have passed, so this host may be faulty
-            self._engine.reproducibility.suspect_nondeterminism("a kernel rounds differently each time")
+            self._engine.reproducibility.suspect_nondeterminism(VARYING_ROUNDING)
 
     def _computing_first(self) -> AbstractContextManager[Any]:
         """Return a context manager in which peers wait for a limited time, because compilation may take minutes.
@@ -165,7 +172,7 @@ class MicrobatchRunner:
         has_joined_later = self._loop.state.is_healed or self._loop.tracker.num_commits > 0
         is_brief = has_joined_later or not self._engine.sync.is_synchronous
         timeout_s = FIRST_MICROBATCH_WAIT_S if is_brief else None
-        return self._engine.coordinator.busy("computing its first microbatch", timeout_s)
+        return self._engine.coordinator.busy(FIRST_MICROBATCH, timeout_s)
 
     def trial(
         self, slot: int, number: int, before: dict[str, int] | None, is_first: bool = False
@@ -266,10 +273,12 @@ class MicrobatchRunner:
         if not self._front_end.marks_microbatches and not slot and self._scalings[self.phase].reports_losses:
             self._warn_of_hooks(microbatch)
         if loop.accumulator.has_used_gradient:
-            loop.log_once(
-                f"{GRADIENT_USED}, so there it holds only that microbatch's gradient from now on, and not the sum so "
-                "far. Use p.grad after the loop over the microbatches to get the step's gradient"
+            message = (
+                "notice: the script uses p.grad in a microbatch, so there it holds only that microbatch's gradient "
+                "from now on, and not the sum so far. Use p.grad after the loop over the microbatches to get the "
+                "step's gradient"
             )
+            loop.log_once(StartupNotice("gradient_used", message))
         if any(grad.requires_grad for grad in loop.gradients.assigned()):
             loop.log_once(
                 "warning: backward ran with create_graph=True, but p.grad has no graph after the microbatch loop: "

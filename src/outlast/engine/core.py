@@ -55,8 +55,8 @@ from outlast.state.checkpoint.schedule import passes_multiple
 from outlast.state.checkpoint.state_dict import SavedCheckpoint, StoredState
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.program_record import record_program
-from outlast.utils.log import logger
-from outlast.utils.startup_notices import MIXED_HARDWARE_NOTICE
+from outlast.utils.log import logger, split_label
+from outlast.utils.startup_notices import StartupNotice
 from outlast.utils.stop_token import StopToken
 from outlast.utils.tested_versions import warn_if_untested
 
@@ -138,7 +138,7 @@ class Engine:
     def log(self, text: str) -> None:
         """Log a line, on rank 0 only."""
         if self.ranks.rank == 0:
-            (logger.warning if text.startswith("warning:") else logger.info)(text)
+            (logger.warning if split_label(text)[0] == "warning" else logger.info)(text)
 
     # Start -----------------------------------------------------------------------------------------
 
@@ -193,7 +193,11 @@ class Engine:
             self.reproducibility.note_nondeterminism(ALL_KERNELS_ALLOWED)
         if self.config.fault_tolerance.mixed_hardware:
             self.reproducibility.note_nondeterminism("its groups may have different hardware")
-            self.log(MIXED_HARDWARE_NOTICE)
+            message = (
+                "notice: with mixed hardware, all groups hold identical weights, but not those of a run without "
+                "faults, and rechecks are off; see `outlast docs gpus`"
+            )
+            self.log(StartupNotice("mixed_hardware", message))
         self.shares.on_start()
         if launch_context.plan.outputs:
             from outlast.state.outputs.hooks import on_start  # only a run with a store loads its code

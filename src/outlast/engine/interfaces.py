@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+FIRST_MICROBATCH = "computing its first microbatch"
+"""The reason that a starting group passes to `Coordinator.busy`. The lighthouse sends this value to its peers."""
+
 
 class Coordinator:
     """Decides which microbatches this group computes, and connects it to its peers.

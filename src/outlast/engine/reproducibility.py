@@ -7,10 +7,10 @@ import torch
 from outlast.config import Settings
 from outlast.events import EventLog
 from outlast.gradients.numerics.host_description import gpu_differences
-from outlast.gradients.numerics.rounding import likely_kernels
+from outlast.gradients.numerics.rounding import OTHER_ROUNDING, VARYING_ROUNDING, likely_kernels
 from outlast.parallel import Ranks
 from outlast.parallel.determinism import nondeterministic_operation
-from outlast.utils.startup_notices import NOT_REPRODUCIBLE, OTHER_KERNELS
+from outlast.utils.startup_notices import StartupNotice
 
 
 class Reproducibility:
@@ -61,11 +61,12 @@ class Reproducibility:
             self.nondeterminism = reason
             self._event_log().emit("nondeterminism", reason=reason)
             if warns:
-                self._log(
-                    f"{NOT_REPRODUCIBLE}: {reason}{likely_kernels() if 'rounds differently' in reason else ''}. It "
-                    "trains and resumes, but a restart may change the result, and rechecks are off; see "
-                    f"`outlast docs gpus`{self.gpu_difference}"
+                kernels = likely_kernels() if reason in (OTHER_ROUNDING, VARYING_ROUNDING) else ""
+                message = (
+                    f"warning: this program isn't reproducible: {reason}{kernels}. It trains and resumes, but a "
+                    f"restart may change the result, and rechecks are off; see `outlast docs gpus`{self.gpu_difference}"
                 )
+                self._log(StartupNotice("not_reproducible", message))
 
     @property
     def allows_rounding(self) -> bool:
@@ -78,4 +79,7 @@ class Reproducibility:
             self.gpu_difference = f". Note that {subjects} differ in {found}"
             ft = self._config().fault_tolerance
             if not (ft.semi_sync_method or ft.mixed_hardware):
-                self._log(f"{OTHER_KERNELS}: {subjects} differ in {found}; see `outlast docs gpus`")
+                message = (
+                    f"notice: kernels may round differently: {subjects} differ in {found}; see `outlast docs gpus`"
+                )
+                self._log(StartupNotice("other_kernels", message))

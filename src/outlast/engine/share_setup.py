@@ -11,7 +11,7 @@ from outlast.events import EventLog
 from outlast.gradients.shares import Shares, divide
 from outlast.parallel import Ranks
 from outlast.utils.batch_multiplier import data_parallel
-from outlast.utils.startup_notices import NO_SHARES, OTHER_SHARES
+from outlast.utils.startup_notices import StartupNotice
 
 
 class ShareSetup:
@@ -82,7 +82,11 @@ class ShareSetup:
         """Log a notice if the run has no shares, although faults can move its microbatches."""
         self._has_started = True
         if self._obstacle and self._has_peers and not self.counts:
-            self._log(f"{NO_SHARES} {self._obstacle}; a new run with --data-parallel is reproducible")
+            message = (
+                f"notice: faults can change the rounding of this run's float accumulation, because {self._obstacle}; a "
+                "new run with --data-parallel is reproducible"
+            )
+            self._log(StartupNotice("no_shares", message))
 
     def metadata(self) -> dict[str, Any]:
         """Return the shares as JSON, for checkpoints and recovering peers."""
@@ -102,9 +106,11 @@ class ShareSetup:
             microbatches, count = self._workload.spec.microbatches, stored[0] * stored[1]
             accumulator.shares = divide(microbatches, count, self._per_term) or self._initial
             if self.counts and self.counts != stored:
-                self._log(
-                    f"{OTHER_SHARES} {_describe(self.counts)} instead of {_describe(stored)}, so rounding differs"
+                message = (
+                    f"notice: from now on, gradients are added as by {_describe(self.counts)} instead of "
+                    f"{_describe(stored)}, so rounding differs"
                 )
+                self._log(StartupNotice("other_shares", message))
         if self._has_started and self.counts != before:
             self._event_log.emit("shares", **(self.event_fields() or {"shares": None}))
             self.on_start()

@@ -12,7 +12,7 @@ from outlast.errors import ConfigError
 from outlast.parallel import Ranks
 from outlast.utils.log import logger
 from outlast.utils.rank_env import RankEnv
-from outlast.utils.startup_notices import FEWER_RANKS
+from outlast.utils.startup_notices import StartupNotice
 
 _LIBRARY = "sentence_transformers"
 
@@ -32,7 +32,10 @@ def check_supported(trainer: Any) -> None:
             f"batches: expected independent microbatches; {remedy}"
         )
     if (launch_context.ddp_ranks or 1) > 1:
-        logger.warning(f"{FEWER_RANKS} gather_across_devices=True gathers no negatives from other ranks: {remedy}")
+        message = (
+            f"warning: unlike under DDP, gather_across_devices=True gathers no negatives from other ranks: {remedy}"
+        )
+        logger.warning(StartupNotice("fewer_ranks", message))
 
 
 class EvaluatorMetrics:

@@ -16,7 +16,7 @@ from outlast.state.storage.run_identity import PADDING
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.log import logger
 from outlast.utils.patching import assigned, replaced
-from outlast.utils.startup_notices import FEWER_RANKS
+from outlast.utils.startup_notices import StartupNotice
 
 OPTIONS = ("reproducible", "prompts_per_item")
 """The options of `survive` that aren't arguments of `outlast.run`."""
@@ -48,10 +48,11 @@ def check_supported(trainer: Any, options: Mapping[str, Any] | None = None) -> N
     _check_private_attributes(trainer)
     reject_unsupported(trainer, _unsupported_settings(trainer))
     if getattr(trainer, "calculate_KL", False) and (launch_context.ddp_ranks or 1) > 1:
-        logger.warning(
-            f"{FEWER_RANKS} {name} estimates its KL term from one rank's batch instead of all: use "
+        message = (
+            f"warning: unlike under DDP, {name} estimates its KL term from one rank's batch instead of all: use "
             "--data-parallel 1 with the combined batch size"
         )
+        logger.warning(StartupNotice("fewer_ranks", message))
 
 
 def _check_private_attributes(trainer: Any) -> None:

@@ -51,6 +51,7 @@ from outlast.utils.rank_env import STORE_FD
 from outlast.utils.safe_stdout import fast_exit
 from outlast.utils.shutdown import shut_down
 from outlast.utils.signals import reset_stop_signals
+from outlast.utils.startup_notices import NoticeAnnouncer
 from outlast.utils.user_program import print_program_traceback
 
 
@@ -160,7 +161,8 @@ def _set_up_rank(message: dict[str, Any], fds: list[int], parent: int) -> None:
     output, *store = fds
     for fd in (1, 2):
         os.dup2(output, fd)
-    os.close(output)
+    os.set_inheritable(output, False)
+    logger.addFilter(NoticeAnnouncer(output))
     os.environ.update(message["env"])
     if store:
         os.environ[STORE_FD] = str(store[0])

@@ -13,10 +13,9 @@ from typing import Any, NamedTuple
 
 from outlast.errors import EXIT_OK, EXIT_STOPPED
 from outlast.events.checks import group_number
+from outlast.events.reason_codes import ReasonCode, reason_code
 from outlast.utils.formatting import format_duration
 
-PREEMPTION_NOTICE = "preemption notice"
-"""The words in the reason of an `end` event that tell a preemption from a stop that the user asked for."""
 MIN_LOST_S = 0.1
 """The least lost time that is shown."""
 
@@ -59,7 +58,7 @@ class Interruptions:
                 self.retried_steps.add(event["step"])
             case "leave":
                 self._leaves += [(event["t"], group) for group in event["groups"]]
-            case "end" if event["code"] in (EXIT_OK, EXIT_STOPPED) and PREEMPTION_NOTICE not in event["reason"]:
+            case "end" if event["code"] in (EXIT_OK, EXIT_STOPPED) and reason_code(event) != ReasonCode.PREEMPTION:
                 self._stops.append(event["t"])
 
     def lost_time_s(self, commits: Sequence[StepCommit], max_groups: int) -> float:
@@ -113,7 +112,7 @@ class Interruptions:
 
 def is_routine_retry(event: Mapping[str, Any]) -> bool:
     """Return whether a `retry` event only says that a group is still starting."""
-    return event["cause"].endswith("computing its first microbatch")
+    return reason_code(event) == ReasonCode.PEER_STARTING
 
 
 def format_lost_time(seconds: float) -> str:

@@ -29,6 +29,7 @@ from outlast.replication.lighthouse.hang_limits import KILLED_BY_WATCHDOG, longe
 from outlast.utils.process_handle import ProcessHandle
 from outlast.utils.rank_env import torchrun_variables
 from outlast.utils.sockets import listen
+from outlast.utils.startup_notices import NoticeDeduplicator
 
 MAX_PENDING_FORKS = 32
 """Limit on pending fork requests. With hundreds, the launcher and the fork server would deadlock on full sockets."""
@@ -78,7 +79,7 @@ class ReplicaPool:
         self._fork_server, self._exit_notifier = job.fork_server, job.exit_notifier
         self._threads = threads_per_rank(job.options.config, job.options.local_ranks)
         self._shown_errors: list[ExceptionInfo] = []
-        self._shown_notices: set[str] = set()
+        self._shown_notices = NoticeDeduplicator()
         self._fork_server_output = ProcessOutput(
             "forkserver", job.run_dir.log_path("template"), loop.screen.print_line, self._shown_errors
         )

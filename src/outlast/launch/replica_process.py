@@ -13,7 +13,7 @@ from outlast.launch.output_lines import LineSplitter
 from outlast.launch.restart_policy import FailureStreak, Outcome
 from outlast.launch.traceback_dedup import ExceptionInfo, TracebackDeduplicator
 from outlast.utils.process_handle import ProcessHandle
-from outlast.utils.startup_notices import is_startup_notice
+from outlast.utils.startup_notices import NoticeDeduplicator
 
 MAX_CAUSE_CHARS = 200
 """Maximum number of characters of a process's last line that are quoted as the cause of its failure."""
@@ -36,7 +36,7 @@ class ProcessOutput:
         log: Path,
         print_line: Callable[[str], None] | None,
         shown: list[ExceptionInfo],
-        notices: set[str] | None = None,
+        notices: NoticeDeduplicator | None = None,
     ) -> None:
         self.name = name
         self.log = log
@@ -45,7 +45,7 @@ class ProcessOutput:
         self.last = ""
         """The current process's last line, which after a failure is the error message."""
         self._print_line = print_line
-        self._notices = set[str]() if notices is None else notices
+        self._notices = notices or NoticeDeduplicator()
         self._lines = LineSplitter()
         self._tracebacks = TracebackDeduplicator(shown)
 
@@ -94,6 +94,7 @@ class ProcessOutput:
         self._show(self._tracebacks.end())
 
     def _write(self, lines: list[str]) -> None:
+        lines = self._notices.take_announcements(lines)
         if not lines:
             return
         self.last = lines[-1].removeprefix("outlast: ")[:MAX_CAUSE_CHARS]
@@ -106,10 +107,8 @@ class ProcessOutput:
         if self._print_line:
             for line in lines:
                 # torch 2.9 announces each of Gloo's connections, which the log still has.
-                if line not in self._notices and "number of connected peer ranks" not in line:
+                if not self._notices.is_repeated(line) and "number of connected peer ranks" not in line:
                     self._print_line(f"[{self.name}] {line}")
-                if is_startup_notice(line):
-                    self._notices.add(line)
 
 
 @dataclass

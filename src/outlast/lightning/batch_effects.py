@@ -27,6 +27,7 @@ class Recording:
 
     Attributes:
         obstacle: Why they can't be replayed, or an empty string.
+        has_metric_obstacle: Whether that obstacle is the input of a torchmetrics object.
         reads: The list attributes of the module that were read, and not only appended to.
         buffers: For a forward pass, the batch's writes to buffers, which `BatchBuffers` applies.
     """
@@ -34,6 +35,7 @@ class Recording:
     def __init__(self) -> None:
         self._events: list[Encoded] = []
         self.obstacle = ""
+        self.has_metric_obstacle = False
         self.reads: set[str] = set()
         self.buffers: dict[str, Any] = {}
 
@@ -47,11 +49,12 @@ class Recording:
             if sum(t.nbytes for t in encoded.tensors) <= MAX_BYTES:
                 self._events.append(encoded)
                 return
-        self.add_obstacle(name)
+        self.add_obstacle(name, is_metric_input=event[0] == "metric")
 
-    def add_obstacle(self, name: str) -> None:
+    def add_obstacle(self, name: str, is_metric_input: bool = False) -> None:
         """Note an effect that can't be replayed, so that every group has to run the batch itself."""
-        self.obstacle = self.obstacle or name
+        if not self.obstacle:
+            self.obstacle, self.has_metric_obstacle = name, is_metric_input
 
     def side_values(self) -> dict[str, Any]:
         """Return the recorded side effects as a dict that is sent to other groups for `BatchEffects.replay`."""

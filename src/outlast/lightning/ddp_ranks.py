@@ -24,7 +24,7 @@ from torch.utils.data import (
 from outlast.lightning.internals import import_for
 from outlast.utils.log import logger
 from outlast.utils.patching import replaced
-from outlast.utils.startup_notices import FEWER_RANKS
+from outlast.utils.startup_notices import StartupNotice
 
 _UNDIVIDED_SAMPLERS = (RandomSampler, SequentialSampler, SubsetRandomSampler, WeightedRandomSampler)
 
@@ -42,9 +42,11 @@ def with_distributed_sampler(trainer: Any, loader: Any, seed: int) -> Any:
     try:
         return connector._update_dataloader(loader, sampler)
     except (TypeError, connector.MisconfigurationException):  # DDP would fail
-        logger.warning(
-            f"{FEWER_RANKS} {type(loader).__name__} isn't shuffled, because Lightning can't replace its sampler"
+        message = (
+            f"warning: unlike under DDP, {type(loader).__name__} isn't shuffled, because Lightning can't replace its "
+            "sampler"
         )
+        logger.warning(StartupNotice("fewer_ranks", message))
         return loader
 
 

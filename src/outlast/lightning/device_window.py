@@ -162,7 +162,7 @@ class DeviceWindow(ReplicatedWindow):
         """Return those of a batch's side effects that DDP would synchronize, and notices about the rest."""
         events: list[Any] = []
         for recording in recordings.values():
-            if recording.obstacle.startswith("the input of"):
+            if recording.has_metric_obstacle:
                 events.append(("notice", f"{recording.obstacle} can't be sent, so only device 0's batches update it"))
             for encoded in recording._events:
                 match event := decode(encoded):

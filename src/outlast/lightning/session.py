@@ -41,7 +41,7 @@ from outlast.lightning.state import CallbackStates, KeptGradients, LoopProgress,
 from outlast.lightning.weight_changes import StagedWeights, Weights
 from outlast.utils.log import logger
 from outlast.utils.patching import replaced
-from outlast.utils.startup_notices import FEWER_RANKS
+from outlast.utils.startup_notices import StartupNotice
 
 
 class Session:
@@ -129,7 +129,8 @@ class Session:
         if sampling.num_ranks > trainer.world_size:
             cleanup.enter_context(reducing_turns(trainer, device_multiplier(trainer)))
             for text in describe_differences(trainer, data.loaders):
-                self._run.notify(f"{FEWER_RANKS} {text}")
+                message = f"warning: unlike under DDP, {text}"
+                self._run.notify(StartupNotice("fewer_ranks", message))
         plugin = trainer.precision_plugin
         cleanup.enter_context(replaced(plugin, "_after_closure", partial(self._before_update, plugin._after_closure)))
         if self._is_replicated or self.is_loaded:

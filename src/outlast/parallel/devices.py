@@ -14,7 +14,7 @@ from outlast.errors import ConfigError
 from outlast.utils.gpus import count_gpus, gpu_shortage_error, has_driver
 from outlast.utils.log import logger
 from outlast.utils.rank_env import RankEnv
-from outlast.utils.startup_notices import NO_BENCHMARK, UNSEEN_GPU
+from outlast.utils.startup_notices import StartupNotice
 
 
 def pick_device(requested: str, local_rank: int, nccl: bool = False, count: int = 1) -> torch.device:
@@ -52,7 +52,11 @@ def warn_if_gpu_is_unseen() -> None:
         if torch.backends.cuda.is_built()
         else f"replace torch {torch.__version__} with a build for GPUs"
     )
-    logger.warning(f"{UNSEEN_GPU}, so training uses the CPU: {remedy}; or set CUDA_VISIBLE_DEVICES= to use the CPU")
+    message = (
+        f"warning: this host has a GPU driver, but torch sees no GPU, so training uses the CPU: {remedy}; or set "
+        "CUDA_VISIBLE_DEVICES= to use the CPU"
+    )
+    logger.warning(StartupNotice("unseen_gpu", message))
 
 
 def set_numerics(training: TrainingSettings, tf32: bool = False) -> ExitStack:
@@ -94,7 +98,11 @@ def use_script_device(
         stack.enter_context(torch.cuda.device(device))
     if deterministic and torch.cuda.is_initialized():
         if torch.backends.cudnn.benchmark and os.environ.get("RANK", "0") == "0":
-            logger.info(f"{NO_BENCHMARK}, because it picks kernels by timing; --training.deterministic=false keeps it")
+            message = (
+                "notice: cudnn.benchmark is turned off during the run, because it picks kernels by timing; "
+                "--training.deterministic=false keeps it"
+            )
+            logger.info(StartupNotice("no_benchmark", message))
         from outlast.parallel.kernel_selection import deterministic_kernels  # only a GPU needs it
 
         stack.enter_context(deterministic_kernels(is_required, modules))

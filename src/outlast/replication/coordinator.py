@@ -22,7 +22,7 @@ from outlast.config import lighthouse_address
 from outlast.config.launch_context import launch_context
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
-from outlast.engine.interfaces import Coordinator
+from outlast.engine.interfaces import FIRST_MICROBATCH, Coordinator
 from outlast.engine.step_plan import StepPlan
 from outlast.events import is_progress_lost, last_commit
 from outlast.gradients import side_values
@@ -143,7 +143,7 @@ class ReplicatedCoordinator(Coordinator):
         notice = threading.Timer(self.timeouts.join, self.connection.quorums.log_waiting, [reason])
         notice.start()
         try:
-            with self.heartbeat.away("computing its first microbatch"):
+            with self.heartbeat.away(FIRST_MICROBATCH):
                 with self.heartbeat.microbatch(self.timeouts.first_microbatch):
                     self.heartbeat.start(self.name)
                     self.engine.workload.warm_up(step + 1)

@@ -7,7 +7,9 @@ from itertools import compress
 from typing import TYPE_CHECKING, Any, cast
 
 from outlast.engine.core import Engine
+from outlast.engine.interfaces import FIRST_MICROBATCH
 from outlast.events import has_events, rollback_log, seconds_since
+from outlast.events.reason_codes import ReasonCode
 from outlast.gradients.exchange import AttemptInfo
 from outlast.gradients.interface import Totals, mean_gradient_hash
 from outlast.gradients.pieces import CannotSplitError
@@ -192,7 +194,9 @@ class EffectHandler:
                 engine.events.emit(kind, step=engine.step + 1, **fields)
             case "retry":
                 seconds = seconds_since(self._connection.quorums.requested_at)
-                engine.events.emit(kind, step=engine.step + 1, seconds=seconds, **fields)
+                is_routine = self._connection.links.membership.departure_reasons() == {FIRST_MICROBATCH}
+                code = ReasonCode.PEER_STARTING if is_routine else ReasonCode.OTHER
+                engine.events.emit(kind, step=engine.step + 1, seconds=seconds, reason_code=code, **fields)
             case "heal":
                 engine.events.emit(kind, **fields)
                 engine.log(_describe_heal(fields, engine.step))

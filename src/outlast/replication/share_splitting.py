@@ -14,7 +14,7 @@ from outlast.replication.protocol.decisions import Attempt
 from outlast.replication.protocol.effects import Compute
 from outlast.replication.protocol.splitting import SplitInfo
 from outlast.utils.memory import available_memory
-from outlast.utils.startup_notices import WHOLE_SHARES
+from outlast.utils.startup_notices import StartupNotice
 
 PIECE_LATENCY_US = 1000
 """The cost of a piece that doesn't depend on its size."""
@@ -79,7 +79,11 @@ class ShareSplitting:
         if plan.split_obstacle and not self._has_logged:
             self._has_logged = True
             self.reject(plan.split_obstacle)
-            self._log(f"{WHOLE_SHARES} {plan.split_obstacle}; see `outlast docs costs`")
+            message = (
+                "notice: steps could be faster, but groups can't divide a share's microbatches, because "
+                f"{plan.split_obstacle}; see `outlast docs costs`"
+            )
+            self._log(StartupNotice("whole_shares", message))
             self._shares.keep_whole()
 
     def compute_out_of_order(self, effect: Compute, plan: StepPlan) -> Iterator[Task]:

@@ -127,7 +127,8 @@ class StructureChanges:
     def load_state_dict(self, state: Mapping[str, list[str]]) -> None:
         """Remove the hooks that the stored run had removed, and record the changes that the script has to repeat."""
         self._loaded = state["changes"]
-        self._stale = [c for c in self._changes() if c not in self._loaded and not c.startswith("a hook")]
+        allowed = {*self._loaded, *self._new_hooks(self._modules())}
+        self._stale = [change for change in self._changes() if change not in allowed]
         for name, (hooks, key, hook) in self._hooks.items():
             if name in state["removed_hooks"]:
                 hooks.pop(key, None)

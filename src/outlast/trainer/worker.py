@@ -16,6 +16,7 @@ from outlast.errors import (
     EXIT_OK,
     EXIT_REFUSED,
     EXIT_STOPPED,
+    PEER_FAILED,
     HurriedError,
     UserError,
     report_exit,
@@ -75,7 +76,7 @@ def run_rank(config: Config, incarnation: str, may_have_threads: Callable[[], No
         report_exit(reason, code)
     except RuntimeError as e:
         if is_collective_error(e):
-            code, reason = EXIT_FAILED, f"another rank of this group exited or hangs: {first_line(e)}"
+            code, reason = EXIT_FAILED, f"{PEER_FAILED}: {first_line(e)}"
         elif reason := nondeterminism_message(e):
             code = EXIT_REFUSED
         else:

@@ -3,7 +3,7 @@
 import os
 
 from outlast.errors import ConfigError
-from outlast.utils.startup_notices import IDLE_GROUPS
+from outlast.utils.startup_notices import StartupNotice
 
 BATCH_MULTIPLIER = "OUTLAST_BATCH_MULTIPLIER"
 """Environment variable that holds the multiplier in a rank and its child processes."""
@@ -72,12 +72,14 @@ def batch_size_notices(microbatches: int, samples: int | None, workers: int, epo
             if epoch_steps
             else ""
         )
-        lines.append(f"{multiplier_flag()}: each step has {microbatches} microbatches{size}")
+        message = f"{multiplier_flag()}: each step has {microbatches} microbatches{size}"
+        lines.append(StartupNotice("multiplied_batch", message))
     if microbatches < workers and not data_parallel():  # with that option, the user has chosen the batch
         noun = "microbatches" if microbatches > 1 else "microbatch"
-        lines.append(
-            f"{IDLE_GROUPS} {microbatches} {noun} for {workers} processes, so "
-            f"{workers - microbatches} of them will be idle; to use all, start a new run with "
-            f"--data-parallel {workers}, which multiplies the global batch size as DDP does"
+        message = (
+            f"warning: a step has {microbatches} {noun} for {workers} processes, so {workers - microbatches} of them "
+            f"will be idle; to use all, start a new run with --data-parallel {workers}, which multiplies the global "
+            "batch size as DDP does"
         )
+        lines.append(StartupNotice("idle_groups", message))
     return lines

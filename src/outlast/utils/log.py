@@ -5,12 +5,21 @@ replace the handlers of `logging.getLogger("outlast")` or set its `propagate`.
 """
 
 import logging
+import re
 import sys
 
 from outlast.utils.plain_text import escape_controls
 
 STDERR = {"outlast_stderr": True}
 """Pass as `extra=` to print a record on stderr, for commands whose stdout is their result."""
+_LABEL = re.compile(r"(?:outlast(?: launch)?: )?(?:(warning|notice): )?")
+
+
+def split_label(line: str) -> tuple[str, str]:
+    """Return the severity with which a line is labeled ("warning", "notice" or ""), and the message after the label."""
+    match = _LABEL.match(line)
+    assert match
+    return match[1] or "", line[match.end() :]
 
 
 class _ConsoleHandler(logging.Handler):

@@ -1,44 +1,109 @@
-"""The lines that every start of every group prints alike, and that the launcher shows only once."""
+"""The lines that every start of every group logs alike, and that the launcher shows only once.
 
-SURVIVE_APPLIED = "outlast: calling survive"
-DEFAULT_SEED = "outlast: the script sets no seed other than the default"
-RANDOM_SEED = "outlast: the script asks for a random seed"
-PLAIN_LOOP = "warning: the script made an optimizer step outside outlast.run"
-MULTIPLIED_BATCH = "--data-parallel", "--batch-multiplier"
-OMITTED_SETTINGS = "notice: a resume doesn't compare"
-UNUSED_SEED = "notice: shuffling and dropout use seed 0, not"
-IDLE_GROUPS = "warning: a step has"
-UNTESTED_VERSION = "warning: outlast was tested with"
-UNSEEN_GPU = "warning: this host has a GPU driver, but torch sees no GPU"
-NOT_REPRODUCIBLE = "warning: this program isn't reproducible"
-MIXED_HARDWARE_NOTICE = (
-    "notice: with mixed hardware, all groups hold identical weights, but not those of a run without faults, and "
-    "rechecks are off; see `outlast docs gpus`"
-)
-OTHER_KERNELS = "notice: kernels may round differently"
-NO_BENCHMARK = "notice: cudnn.benchmark is turned off during the run"
-NO_SHARES = "notice: faults can change the rounding of this run's float accumulation, because"
-OTHER_SHARES = "notice: from now on, gradients are added as by"
-WHOLE_SHARES = "notice: steps could be faster, but groups can't divide a share's microbatches, because"
-LARGE_SUMS = "notice: exact accumulation takes"
-NO_TRITON = "outlast: Triton can't run here"
-OTHER_ARGUMENTS = "warning: the script's arguments differ from the run's in"
-ALREADY_FINISHED = "notice: the run is already finished"
-EDITED_SINCE_FINISHED = "warning: the code in"
-MISSING_OUTPUTS = "warning: the store lacks the newest version of"
-FEWER_RANKS = "warning: unlike under DDP,"
-EARLIER_SAMPLING = "notice: as when this run began, --data-parallel"
-GRADIENT_USED = "notice: the script uses p.grad in a microbatch"
+The launcher sees only a rank's output, in which the script's lines and outlast's look the same. So before a rank logs
+such a notice, it announces the notice on the same pipe, in a line that the launcher neither shows nor stores.
+"""
+
+import contextlib
+import logging
+import os
+import zlib
+from typing import Literal, Self
+
+from outlast.utils.plain_text import escape_controls
+
+NoticeCode = Literal[
+    "already_finished",
+    "default_seed",
+    "earlier_sampling",
+    "edited_since_finished",
+    "fewer_ranks",
+    "gradient_used",
+    "idle_groups",
+    "large_sums",
+    "missing_outputs",
+    "mixed_hardware",
+    "multiplied_batch",
+    "no_benchmark",
+    "no_shares",
+    "no_triton",
+    "not_reproducible",
+    "omitted_settings",
+    "other_arguments",
+    "other_kernels",
+    "other_shares",
+    "plain_loop",
+    "random_seed",
+    "saved_values",
+    "survive_applied",
+    "tracking_problem",
+    "unseen_gpu",
+    "untested_version",
+    "unused_seed",
+    "whole_shares",
+]
 SEE_STATE = "; see `outlast docs state`"
 """The end of each line about tracked values."""
+_ANNOUNCEMENT = "\0outlast-notice:"
 
 
-def is_startup_notice(line: str) -> bool:
-    """Return whether a line of a rank's output is one of these notices."""
-    starts = SURVIVE_APPLIED, PLAIN_LOOP, *MULTIPLIED_BATCH, IDLE_GROUPS, OMITTED_SETTINGS
-    seeds = DEFAULT_SEED, RANDOM_SEED, UNUSED_SEED
-    warnings = UNTESTED_VERSION, NOT_REPRODUCIBLE, MIXED_HARDWARE_NOTICE, NO_TRITON, OTHER_ARGUMENTS, UNSEEN_GPU
-    rounding = NO_SHARES, OTHER_SHARES, WHOLE_SHARES, LARGE_SUMS, OTHER_KERNELS, NO_BENCHMARK
-    resumes = ALREADY_FINISHED, EDITED_SINCE_FINISHED, MISSING_OUTPUTS
-    ddp = FEWER_RANKS, EARLIER_SAMPLING, GRADIENT_USED
-    return line.endswith(SEE_STATE) or line.startswith((*starts, *seeds, *warnings, *rounding, *resumes, *ddp))
+class StartupNotice(str):
+    """A line to log, with a code that identifies it whatever its wording. Log the object itself, not a copy."""
+
+    code: NoticeCode
+
+    def __new__(cls, code: NoticeCode, text: str) -> Self:
+        """Return the text as a notice."""
+        notice = super().__new__(cls, text)
+        notice.code = code
+        return notice
+
+
+class NoticeAnnouncer(logging.Filter):
+    """Announces each `StartupNotice` that a rank logs.
+
+    Args:
+        fd: The pipe to the launcher. `sys.stdout` isn't used, because a script may copy that to a log of its own.
+    """
+
+    def __init__(self, fd: int) -> None:
+        super().__init__()
+        self._fd = fd
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Announce the record if it is a notice, and let every record pass."""
+        if isinstance(record.msg, StartupNotice):
+            with contextlib.suppress(OSError):
+                os.write(self._fd, f"{_ANNOUNCEMENT}{_checksum(escape_controls(record.msg))}\n".encode())
+        return True
+
+
+class NoticeDeduplicator:
+    """Tells the launcher which lines repeat a notice. All ranks on one console share an instance."""
+
+    def __init__(self) -> None:
+        self._announced: set[str] = set()
+        self._shown: set[str] = set()
+
+    def take_announcements(self, lines: list[str]) -> list[str]:
+        """Record the announcements in a rank's output, and return the output without them."""
+        remaining: list[str] = []
+        for line in lines:
+            text, marker, checksum = line.partition(_ANNOUNCEMENT)  # the script may have left a line unfinished
+            if marker:
+                self._announced.add(checksum)
+            if text or not marker:
+                remaining.append(text)
+        return remaining
+
+    def is_repeated(self, line: str) -> bool:
+        """Return whether a line is a notice that has been passed to this method before."""
+        if line in self._shown:
+            return True
+        if _checksum(line) in self._announced:
+            self._shown.add(line)
+        return False
+
+
+def _checksum(line: str) -> str:
+    return f"{zlib.crc32(line.encode()):08x}"

@@ -4,7 +4,7 @@ import re
 from functools import cache
 
 from outlast.utils.log import logger
-from outlast.utils.startup_notices import UNTESTED_VERSION
+from outlast.utils.startup_notices import StartupNotice
 
 NEWEST_TESTED = {"torch": "2.16", "lightning": "2.6", "transformers": "5.27", "torchtitan": "0.4"}
 """Raise these once `scripts/newest`, or for torchtitan `scripts/check --full`, passes with a newer release."""
@@ -15,10 +15,11 @@ def warn_if_untested(library: str, version: str) -> None:
     """Warn, once per process, if a library's major or minor version is newer than any that was tested."""
     tested = NEWEST_TESTED[library]
     if release_numbers(version)[:2] > release_numbers(tested):
-        logger.warning(
-            f"{UNTESTED_VERSION} {library} up to {tested}, but {version} is installed: compare a short run with one "
-            f"without outlast, or run `pip install '{library}=={tested}.*'`"
+        message = (
+            f"warning: outlast was tested with {library} up to {tested}, but {version} is installed: compare a short "
+            f"run with one without outlast, or run `pip install '{library}=={tested}.*'`"
         )
+        logger.warning(StartupNotice("untested_version", message))
 
 
 def release_numbers(version: str) -> list[int]:

@@ -44,7 +44,6 @@ from outlast.events import from_ranges, read_events
 from outlast.launch.restart_policy import STEADY_S
 from outlast.state.storage import checkpoint_files
 from outlast.trainer.config import FaultTolerance
-from outlast.utils.startup_notices import NO_SHARES
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -240,7 +239,7 @@ def test_float_accumulation_keeps_samples_and_schedule(tmp_path: Path, groups: i
     expected = reference(**floats)
     chaos = "kill every 1700ms times 4; stop g1 for 1s at step 15; kill lighthouse at step 20"
     run = TrainerLaunch(tmp_path / "run", groups, chaos, training__min_unit_ms=40, **floats)
-    assert (NO_SHARES in run.end_in_order(0)) == bool(UNITS % groups)
+    assert ("faults can change the rounding" in run.end_in_order(0)) == bool(UNITS % groups)
     if not UNITS % groups:
         same_bits(run.run_dir, float_reference(groups))
     report = audit(run.events())

@@ -8,7 +8,6 @@ import torch.nn.functional as F
 
 import outlast
 from outlast.errors import EXIT_REFUSED
-from outlast.utils.startup_notices import NOT_REPRODUCIBLE
 
 requests = []
 """Whether each backward pass of the kernel was asked to be deterministic."""
@@ -53,7 +52,7 @@ def train(head_size, options):
 def test_determinism_is_requested_where_the_kernel_has_it(gpu, tmp_path, head_size, is_deterministic):
     result = gpu.call(train, head_size, {}, cwd=tmp_path)
     assert result.value == [2, is_deterministic, None]
-    warning = f"{NOT_REPRODUCIBLE}: the backward pass of flash_attention_3 with a head size of 256"
+    warning = "warning: this program isn't reproducible: the backward pass of flash_attention_3 with a head size of 256"
     assert (warning in result.output) != is_deterministic, result.output
 
 

@@ -6,8 +6,6 @@ import pytest
 from cases import in_full
 from simgpu.runner import Runner
 
-from outlast.utils.startup_notices import OTHER_KERNELS
-
 SCRIPT = """
 import os, sys, types, torch, outlast
 
@@ -27,7 +25,7 @@ GPUS = "GPU (Simulated H100 SXM with 132 multiprocessors vs. Simulated H100 PCIe
 
 
 def notices(output: str) -> list[str]:
-    return [line for line in output.splitlines() if OTHER_KERNELS in line]
+    return [line for line in output.splitlines() if "notice: kernels may round differently" in line]
 
 
 def test_a_resume_names_what_differs_from_the_checkpoint(gpu: Runner, tmp_path: Path) -> None:

@@ -6,7 +6,6 @@ import pytest
 from cases import in_full
 from simgpu.runner import Runner
 
-from outlast.utils.startup_notices import NO_BENCHMARK
 from tests.system.gpu.test_nccl_binding import NCCL2
 
 SCRIPT = """
@@ -35,4 +34,4 @@ def test_ranks_with_two_gpus_bind_their_first(gpu: Runner, tmp_path: Path, optio
     flags += ["--fault_tolerance.min_replica_size=2", "--fault_tolerance.process_group=nccl"]
     result = gpu.outlast("launch", "train.py", *flags, "--", option, cwd=tmp_path, gpus=8, env=NCCL2, timeout_s=150)
     assert result.code == 0 and "is bound to" not in result.output, result.output
-    assert result.output.count(NO_BENCHMARK) == (option == "benchmark")
+    assert result.output.count("notice: cudnn.benchmark is turned off during the run") == (option == "benchmark")

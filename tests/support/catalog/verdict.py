@@ -10,7 +10,6 @@ from typing import Any
 import torch
 
 from catalog.expectations import EXCEPTIONS
-from outlast.utils.startup_notices import UNTESTED_VERSION
 
 ROUNDING = {"rtol": 1e-4, "atol": 1e-5}
 """How far a run may be from the plain one. An update changes a weight by about 1e-2."""
@@ -95,7 +94,7 @@ def _restart_problem(undisturbed: Outcome, stopped: Outcome, resumed: Outcome) -
 
 def warnings_in(output: str) -> list[str]:
     """Return outlast's warnings, except for that of a library's new release, which `scripts/newest` must get."""
-    lines = (line for line in output.splitlines() if UNTESTED_VERSION not in line)
+    lines = (line for line in output.splitlines() if "warning: outlast was tested with" not in line)
     return [match[0] for line in lines if (match := re.search(r"\bwarning: .*", line))]
 
 

@@ -7,7 +7,6 @@ from runs import Launch
 
 from outlast.audit import audit
 from outlast.events import read_events
-from outlast.utils.startup_notices import WHOLE_SHARES
 
 SCRIPT = """
 import time, torch, outlast
@@ -44,7 +43,9 @@ def test_three_groups_divide_one_share_and_a_kill_changes_no_bit(tmp_path):
     run.wait_step(6)
     run.wait_back(1, run.kill(1))
     run.same_bits(training__steps=14)
-    assert max(map(num_working, run.events("commit"))) == 3 and WHOLE_SHARES not in run.output()
+    assert (
+        max(map(num_working, run.events("commit"))) == 3 and "can't divide a share's microbatches" not in run.output()
+    )
     assert {event["max_groups"] for event in run.events("start")} == {6}
 
 
@@ -55,7 +56,7 @@ def test_a_share_that_would_have_other_bits_stays_whole_with_one_notice(tmp_path
         flags = "--data-parallel=1", f"--groups={groups}", f"--fault_tolerance.min_replica_size={groups}"
         done = outlast("launch", "train.py", *flags, f"--run-dir={groups}", "--page=off", cwd=tmp_path)
         assert done.returncode == 0, done.stdout + done.stderr
-        notices = [line for line in done.stdout.splitlines() if WHOLE_SHARES in line]
+        notices = [line for line in done.stdout.splitlines() if "can't divide a share's microbatches" in line]
         assert [reason in line for line in notices] == [True] * (groups - 1), done.stdout
     events = read_events(tmp_path / "2")
     one, two = audit(read_events(tmp_path / "1")), audit(events)

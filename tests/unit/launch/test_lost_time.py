@@ -63,17 +63,33 @@ def test_a_retry_counts_although_no_group_is_lost(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("reason", "expected_s"),
-    [(None, 600 + 2 * 6), ("stopped as asked (preemption notice)", 600 + 2 * 6), ("stopped as asked (SIGINT)", 0)],
+    ("end", "expected_s"),
+    [
+        ({}, 600 + 2 * 6),
+        ({"reason": "any words", "reason_code": "preemption"}, 600 + 2 * 6),
+        ({"reason": "no preemption notice", "reason_code": "other"}, 0),
+        ({"reason": "stopped as asked (preemption notice)"}, 600 + 2 * 6),  # as 0.4.0 wrote it
+        ({"reason": "stopped as asked (SIGINT)"}, 0),
+    ],
 )
-def test_a_resume_costs_the_wait_and_the_repeated_steps(tmp_path: Path, reason: str | None, expected_s: int) -> None:
+def test_a_resume_costs_the_wait_and_the_repeated_steps(tmp_path: Path, end: dict[str, str], expected_s: int) -> None:
     run = five_steps(1)
-    if reason:
-        run.emit("end", code=143, reason=reason)
+    if end:
+        run.emit("end", code=143, **end)
     run.t += 600
     run.step = 3
     run.start(0, step=3)
     assert lost_time_s(run.run(10), tmp_path) == expected_s
+
+
+@pytest.mark.parametrize(
+    "fields", [{"cause": "any words", "reason_code": "peer_starting"}, {"cause": "g1: computing its first microbatch"}]
+)
+def test_a_retry_for_a_starting_peer_is_no_failure(tmp_path: Path, fields: dict[str, str]) -> None:
+    run = five_steps(2)
+    run.emit("retry", 0, step=6, held="", **fields)
+    run.t += 7
+    assert lost_time_s(run.run(10), tmp_path) == 0
 
 
 def test_joins_leaves_and_slow_steps_are_no_failures(tmp_path: Path) -> None:

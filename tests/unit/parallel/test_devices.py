@@ -31,7 +31,6 @@ from outlast.state.checkpoint.tensor_files import CheckpointTensors
 from outlast.state.checkpoint.writer import WriterThread
 from outlast.trainer.commands.launch import read_options
 from outlast.trainer.config import Training
-from outlast.utils.startup_notices import UNSEEN_GPU, is_startup_notice
 
 DEVICE_COUNT, IS_AVAILABLE = torch.cuda.device_count, torch.cuda.is_available
 
@@ -73,7 +72,7 @@ def test_a_driver_without_a_gpu_is_reported_once(
     for _ in range(2):
         warn_if_gpu_is_unseen()
     (line,) = capsys.readouterr().out.splitlines()
-    assert remedy in line and is_startup_notice(line)
+    assert remedy in line
 
 
 @pytest.mark.usefixtures("driver")
@@ -97,7 +96,9 @@ def test_the_trainer_reports_an_unseen_gpu_unless_the_cpu_is_chosen(
     trainer = tiny_trainer(tiny_config(tmp_path, training={"device": device}))
     trainer.begin()
     trainer.finish()
-    assert (UNSEEN_GPU in capsys.readouterr().out) == (device == "auto")
+    assert ("warning: this host has a GPU driver, but torch sees no GPU" in capsys.readouterr().out) == (
+        device == "auto"
+    )
 
 
 @pytest.mark.usefixtures("driver")
@@ -109,7 +110,7 @@ def test_a_custom_loop_reports_an_unseen_gpu(tmp_path: Path, capsys: pytest.Capt
                 model(torch.ones(1)).sum().backward()
             optimizer.step()
             optimizer.zero_grad()
-    assert capsys.readouterr().out.count(UNSEEN_GPU) == 1
+    assert capsys.readouterr().out.count("warning: this host has a GPU driver, but torch sees no GPU") == 1
 
 
 def test_nccl_ranks_cannot_share_a_gpu(two_gpus: list[torch.device]) -> None:

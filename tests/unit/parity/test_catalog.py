@@ -8,8 +8,6 @@ from catalog.expectations import EXCEPTIONS
 from catalog.verdict import FAULT_STEP_LINE, Outcome, Status, judge
 from paths import ROOT
 
-from outlast.utils.startup_notices import UNTESTED_VERSION
-
 WHOLE = Outcome(0, FAULT_STEP_LINE, {"weight": torch.ones(2)}, [{"loss": 1.0, "step": 1}])
 RESUMED = replace(WHOLE, output="resumed from step 3")
 HEALTHY = {"plain": WHOLE, "undisturbed": WHOLE, "stopped": Outcome(143), "resumed": RESUMED}
@@ -40,7 +38,7 @@ def test_an_entry_that_survives_must_get_no_warning(run: str) -> None:
         return status(**{run: replace(HEALTHY[run], output=f"\n{line}\n{HEALTHY[run].output}")})
 
     assert after("warning: ModelPruning") == Status.FAILED
-    assert after(UNTESTED_VERSION) == Status.SURVIVES
+    assert after("warning: outlast was tested with") == Status.SURVIVES
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,6 @@ from packaging.version import Version
 from paths import ROOT
 from pins import PINS, parse_pins
 
-from outlast.utils.startup_notices import is_startup_notice
 from outlast.utils.tested_versions import NEWEST_TESTED, warn_if_untested
 
 
@@ -28,4 +27,4 @@ def test_a_newer_minor_version_is_reported_once(
         warn_if_untested("library", version)
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) == warns
-    assert all(f"library up to 2.6, but {version} is installed" in line and is_startup_notice(line) for line in lines)
+    assert all(f"library up to 2.6, but {version} is installed" in line for line in lines)

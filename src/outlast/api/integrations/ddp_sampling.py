@@ -9,7 +9,7 @@ from pathlib import Path
 from outlast.config.launch_context import launch_context
 from outlast.data.open_source import stored_metadata
 from outlast.state.storage.run_identity import display_name
-from outlast.utils.startup_notices import EARLIER_SAMPLING
+from outlast.utils.startup_notices import StartupNotice
 
 _ENTRY = "sampling"
 
@@ -44,4 +44,8 @@ class DdpSampling:
     @property
     def notice(self) -> str:
         """The line to log for an outdated run."""
-        return f"{EARLIER_SAMPLING} takes consecutive batches of the script's loader, and not those of DDP's ranks"
+        message = (
+            "notice: as when this run began, --data-parallel takes consecutive batches of the script's loader, and "
+            "not those of DDP's ranks"
+        )
+        return StartupNotice("earlier_sampling", message)

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from outlast.parallel import first_line
 from outlast.utils.log import STDERR, logger
-from outlast.utils.startup_notices import NO_TRITON
+from outlast.utils.startup_notices import StartupNotice
 
 _CHUNK = {"cpu": 1 << 18}  # elements converted at a time, few enough to stay in cache
 _ACCELERATOR_CHUNK = 1 << 24
@@ -39,12 +39,12 @@ def triton_kernels() -> ModuleType | None:
 
         kernels.load_driver()
     except (ImportError, OSError, RuntimeError, AssertionError, subprocess.CalledProcessError) as e:
-        logger.warning(
-            f"{NO_TRITON} ({first_line(e)}): falling back to eager PyTorch to sum and hash "
+        message = (
+            f"outlast: Triton can't run here ({first_line(e)}): falling back to eager PyTorch to sum and hash "
             "gradients, which is bitwise identical but slower; for full speed install triton, a C compiler and the "
-            "Python headers",
-            extra=STDERR,
+            "Python headers"
         )
+        logger.warning(StartupNotice("no_triton", message), extra=STDERR)
         return None
     return kernels
 

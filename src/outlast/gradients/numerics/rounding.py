@@ -8,6 +8,7 @@ from typing import NamedTuple
 NUM_SUMS = 61
 """A prime, so that each sum takes from all rows and columns of a matrix."""
 OTHER_ROUNDING = "a kernel rounds differently in another process"
+VARYING_ROUNDING = "a kernel rounds differently each time"
 _KERNELS = {"triton": "Triton's autotuner", "torch._inductor.compile_fx": "Inductor", "flash_attn": "flash-attn"}
 _KERNELS |= {"liger_kernel": "Liger", "fla": "flash-linear-attention"}
 

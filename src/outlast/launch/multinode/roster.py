@@ -13,12 +13,10 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_REFUSED, EXIT_UNSAVED
+from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_REFUSED, EXIT_UNSAVED, PEER_FAILED
 from outlast.launch import restart_policy
 from outlast.launch.restart_policy import FailureStreak, LaunchResult, RestartDecision
 
-PEER_FAILED = "another rank of this group exited or hangs"
-"""The start of the last line of a rank that failed only because another one did."""
 MAX_EJECTED_HOSTS = 2
 """If a group still fails after this many hosts have given up, no host is to blame, and the others give up too."""
 

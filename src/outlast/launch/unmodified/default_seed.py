@@ -18,7 +18,7 @@ from outlast.config.launch_context import launch_context
 from outlast.config.script_options import MIN_RANDOM_SEED
 from outlast.utils.log import logger
 from outlast.utils.script_seeds import ScriptSeeds
-from outlast.utils.startup_notices import DEFAULT_SEED, RANDOM_SEED
+from outlast.utils.startup_notices import StartupNotice
 
 
 def use_default_seed(seed: int, announces: bool) -> None:
@@ -33,7 +33,11 @@ def use_default_seed(seed: int, announces: bool) -> None:
         is_unchanged = is_pending and ScriptSeeds.num_calls == num_calls and torch.initial_seed() == seed
         is_pending = False
         if is_unchanged:
-            logger.info(f"{DEFAULT_SEED} before it builds its model: all groups and restarts use --default-seed {seed}")
+            message = (
+                "outlast: the script sets no seed other than the default before it builds its model: all groups and "
+                f"restarts use --default-seed {seed}"
+            )
+            logger.info(StartupNotice("default_seed", message))
 
     register_module_parameter_registration_hook(on_parameter)
 
@@ -90,6 +94,10 @@ class RandomSeeds:
     def _seed_torch(self, seed: int) -> int:
         if self._announces:
             self._announces = False
-            logger.info(f"{RANDOM_SEED}: all groups and restarts derive it from --default-seed {self._seed}")
+            message = (
+                "outlast: the script asks for a random seed: all groups and restarts derive it from --default-seed "
+                f"{self._seed}"
+            )
+            logger.info(StartupNotice("random_seed", message))
         inspect.unwrap(torch.manual_seed)(seed)  # `ScriptSeeds` counts only the script's own calls
         return seed

@@ -20,7 +20,7 @@ from outlast.errors import EXIT_REFUSED, report_exit
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.log import logger
 from outlast.utils.rank_env import STORE, UNDER_TORCHRUN
-from outlast.utils.startup_notices import PLAIN_LOOP
+from outlast.utils.startup_notices import StartupNotice
 from outlast.utils.user_program import running_program
 
 RANK_SOCKET = "OUTLAST_RANK_SOCKET"
@@ -81,11 +81,13 @@ def _serve(listener: socket.socket, may_warm_up: Callable[[], bool]) -> None:
             if evidence == "hang" or (is_training and not _has_run()):
                 _reject(message)
             if not _has_run():
-                logger.warning(
-                    f"{PLAIN_LOOP}, so each group trains its own model. Unless this is a warm-up, {_WRAP}, in the "
-                    "launched process; --ranks-per-group replaces torch.multiprocessing.spawn. A script that imports "
-                    "outlast must call survive on its trainer itself"
+                warning = (
+                    "warning: the script made an optimizer step outside outlast.run, so each group trains its own "
+                    f"model. Unless this is a warm-up, {_WRAP}, in the launched process; --ranks-per-group replaces "
+                    "torch.multiprocessing.spawn. A script that imports outlast must call survive on its trainer "
+                    "itself"
                 )
+                logger.warning(StartupNotice("plain_loop", warning))
             peer.send(b".")
 
 

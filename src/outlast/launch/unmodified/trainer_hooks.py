@@ -19,7 +19,7 @@ from outlast.launch.unmodified.titan_builds import TitanBuilds
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.log import logger
 from outlast.utils.patching import replaced
-from outlast.utils.startup_notices import SURVIVE_APPLIED
+from outlast.utils.startup_notices import StartupNotice
 from outlast.utils.stored_types import all_subclasses
 
 _HF, _LIGHTNING, _TITAN = "outlast.hf", "outlast.lightning", "outlast.titan"
@@ -116,7 +116,8 @@ class TrainerHooks:
         if interval := self._config.checkpoint.interval:  # otherwise save_steps would win
             arguments["checkpoint_every"] = interval
         if self._announces and self.trainer is None:
-            logger.info(f"{SURVIVE_APPLIED} to make {label} fault-tolerant; --no-survive turns that off")
+            message = f"outlast: calling survive to make {label} fault-tolerant; --no-survive turns that off"
+            logger.info(StartupNotice("survive_applied", message))
         self.trainer, launch_context.is_unmodified = trainer, True
         with exit_on_user_error():
             self._before_training(trainer)

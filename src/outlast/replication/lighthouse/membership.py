@@ -79,6 +79,11 @@ class MembershipWatcher:
             self._changed.wait_for(first, wait_s)
             return first()
 
+    def departure_reasons(self) -> set[str]:
+        """Return the reasons for which watched members have left since the quorum request."""
+        with self._changed:
+            return {reason for name, (reason, _) in self._departed.items() if name in self._watched}
+
     def has_left(self, member: str) -> bool:
         """Return whether a member has left since the quorum request."""
         return member in self._departed

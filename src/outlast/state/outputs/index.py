@@ -26,7 +26,7 @@ from outlast.state.storage.remote_fs import RemoteFS
 from outlast.state.storage.rollback import archive_of
 from outlast.utils import bounded_json
 from outlast.utils.formatting import join_some
-from outlast.utils.startup_notices import MISSING_OUTPUTS
+from outlast.utils.startup_notices import StartupNotice
 
 INDEX = "output-index"
 _MAX_INDEX_BYTES = 256 << 20
@@ -131,9 +131,11 @@ class OutputIndex:
 
 def describe_lost(names: list[str]) -> str:
     """Return the warning about outputs that have never reached the store."""
-    return (
-        f"{MISSING_OUTPUTS} {join_some(names)}: a host wrote that before a checkpoint, but didn't finish uploading it"
+    message = (
+        f"warning: the store lacks the newest version of {join_some(names)}: a host wrote that before a checkpoint, "
+        "but didn't finish uploading it"
     )
+    return StartupNotice("missing_outputs", message)
 
 
 def write_index(

@@ -15,7 +15,7 @@ from outlast.state.storage.remote_fs import RemoteFS
 from outlast.utils import bounded_json
 from outlast.utils.background import run_briefly
 from outlast.utils.log import logger
-from outlast.utils.startup_notices import OTHER_ARGUMENTS
+from outlast.utils.startup_notices import StartupNotice
 
 NAME = "arguments.json"
 _POSITIONAL = "the positional arguments"
@@ -43,10 +43,12 @@ def warn_of_other_arguments(address: str, args: Sequence[str], step: int, is_mea
     if changed and is_meant:
         logger.info(f"notice: the run continues with other values of the script's {', '.join(changed)}")
     elif changed:
-        logger.warning(
-            f"{OTHER_ARGUMENTS} {', '.join(changed)}, but this job continues the run in {address} with the weights of "
-            f"its step {step}; to train another model, give it another store or run directory"
+        message = (
+            f"warning: the script's arguments differ from the run's in {', '.join(changed)}, but this job continues "
+            f"the run in {address} with the weights of its step {step}; to train another model, give it another store "
+            "or run directory"
         )
+        logger.warning(StartupNotice("other_arguments", message))
 
 
 def changed_arguments(address: str, args: Sequence[str], is_new: bool, replaces: bool) -> list[str]:

@@ -13,7 +13,7 @@ from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
 from outlast.utils.background import run_briefly
 from outlast.utils.log import logger
-from outlast.utils.startup_notices import ALREADY_FINISHED, EDITED_SINCE_FINISHED
+from outlast.utils.startup_notices import StartupNotice
 from outlast.utils.user_program import running_program
 
 NAME = "sources.json"
@@ -37,14 +37,16 @@ def report_sources(address: str, step: int, is_finished: bool) -> None:
     stored = run_briefly(lambda: _read(address), TIMEOUT_S) or {}
     comparable = sorted(hashes.keys() & stored.keys())
     if edited := [name for name in comparable if hashes[name] != stored[name]]:
-        logger.warning(
-            f"{EDITED_SINCE_FINISHED} {', '.join(edited)} has changed since the run in {address} finished at step "
-            f"{step}, so this job trains nothing and has the earlier code's weights; to train again, give it another "
-            "store or run directory"
+        message = (
+            f"warning: the code in {', '.join(edited)} has changed since the run in {address} finished at step {step}, "
+            "so this job trains nothing and has the earlier code's weights; to train again, give it another store or "
+            "run directory"
         )
+        logger.warning(StartupNotice("edited_since_finished", message))
     else:
         sources = "the script is unchanged" if comparable else "it isn't known whether the script has changed"
-        logger.info(f"{ALREADY_FINISHED} at step {step}, so this job trains nothing; {sources}")
+        message = f"notice: the run is already finished at step {step}, so this job trains nothing; {sources}"
+        logger.info(StartupNotice("already_finished", message))
 
 
 def _write(address: str, text: str) -> None:

@@ -26,7 +26,7 @@ from outlast.state.tracking.program import TrackedProgram
 from outlast.state.tracking.records import ITERATOR, Record
 from outlast.state.tracking.snapshot import Change, Entry, Limits, Snapshot, is_same
 from outlast.state.tracking.stored import TrackedState
-from outlast.utils.startup_notices import SEE_STATE
+from outlast.utils.startup_notices import SEE_STATE, NoticeCode, StartupNotice
 
 PER_STEP = Limits(objects=200, items=4, length=10_000, elements=256, hashed_bytes=None)
 """The limits of the snapshots that are taken in every step."""
@@ -105,11 +105,11 @@ class StateTracker:
         self._first_iterators = {}
         self._records, self._changing, self._epoch_starts, self._optional = [], {}, {}, {}
 
-    def report(self, names: Iterable[str], text: str) -> None:
+    def report(self, names: Iterable[str], text: str, code: NoticeCode = "tracking_problem") -> None:
         """Log a line about those of the names that it hasn't been logged for. `{}` stands for them."""
         if new := [name for name in names if (text, summarize([name])) not in self._reported]:
             self._reported |= {(text, summarize([name])) for name in new}
-            self._log(text.replace("{}", summarize(new)) + SEE_STATE)
+            self._log(StartupNotice(code, text.replace("{}", summarize(new)) + SEE_STATE))
 
     # Steps -----------------------------------------------------------------------------------------
 
@@ -217,7 +217,8 @@ class StateTracker:
         names = [name for name in names if name not in self._library_internals]
         reasons = {name: "a reading of this process's clock" for name in names if name in self.program.clocks.names}
         saved = [name for name in names if name not in reasons]
-        self.report(saved, f"also saving what training has changed: {{}}. To exclude a name, pass {_untracked()}")
+        message = f"also saving what training has changed: {{}}. To exclude a name, pass {_untracked()}"
+        self.report(saved, message, "saved_values")
         reasons |= self.program.ignored
         for reason in sorted(set(reasons.values()) - {""}):
             self.report([name for name in reasons if reasons[name] == reason], f"not saving {{}}: {reason}")

@@ -12,6 +12,7 @@ from typing import Any
 from outlast.events import EventLog
 from outlast.tools.rehearse.request import CLOCK, MESSAGE
 from outlast.utils.log import logger
+from outlast.utils.startup_notices import StartupNotice
 from outlast.utils.user_sources import is_user_module
 
 _CLOCKS = {"time", "time_ns", "monotonic", "perf_counter", "datetime.now", "datetime.utcnow"}
@@ -33,7 +34,8 @@ class Observer(logging.Handler):
         logger.addHandler(self)
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._emit(MESSAGE, text=record.getMessage(), is_warning=record.levelno == logging.WARNING)
+        code = record.msg.code if isinstance(record.msg, StartupNotice) else ""
+        self._emit(MESSAGE, text=record.getMessage(), is_warning=record.levelno == logging.WARNING, notice_code=code)
 
     def watch_clocks(self) -> None:
         """From now on, emit each line of the user's code that reads a clock in this thread. That slows Python down."""

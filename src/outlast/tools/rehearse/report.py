@@ -1,6 +1,5 @@
 """The report of a rehearsal: measurements from the events of its two runs, and their text."""
 
-import re
 import textwrap
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
@@ -16,10 +15,11 @@ from outlast.state.tracking.ownership import summarize
 from outlast.tools.rehearse.request import CLOCK, MESSAGE, STATE, VICTIM
 from outlast.tools.rehearse.verdict import Events, Verdict, differing_variables, find_faults, select
 from outlast.utils.formatting import pluralize
-from outlast.utils.startup_notices import DEFAULT_SEED, IDLE_GROUPS, SEE_STATE, SURVIVE_APPLIED, is_startup_notice
+from outlast.utils.log import split_label
+from outlast.utils.startup_notices import SEE_STATE, NoticeCode
 
 _WIDTH, _INDENT = 110, 11
-_COVERED = SURVIVE_APPLIED, DEFAULT_SEED, IDLE_GROUPS, "also saving "
+_COVERED: tuple[NoticeCode, ...] = ("survive_applied", "default_seed", "idle_groups", "saved_values")
 """The lines that concern only the rehearsal, or that other rows of the report cover."""
 _HEADLINES = {
     "identical": "IDENTICAL: the weights of all {step} steps are bitwise identical with and without faults",
@@ -66,11 +66,11 @@ def _sort_messages(observed: Events) -> tuple[list[str], list[str]]:
     """Return the distinct warnings and notices. The remaining lines describe the run's progress and its faults."""
     warnings, notices = dict[str, None](), dict[str, None]()
     for event in select(observed, MESSAGE):
-        line = event["text"]
-        is_warning = (event["is_warning"] or line.endswith(SEE_STATE)) and "notice: " not in line
-        if (is_warning or "notice: " in line or is_startup_notice(line)) and not line.startswith(_COVERED):
-            text = re.sub(r"^(outlast( launch)?: )?(warning: |notice: )?", "", line).removesuffix(SEE_STATE)
-            (warnings if is_warning else notices)[text] = None
+        label, text = split_label(event["text"])
+        code = event.get("notice_code")
+        is_warning = (event["is_warning"] or code == "tracking_problem") and label != "notice"
+        if (is_warning or label == "notice" or code) and code not in _COVERED:
+            (warnings if is_warning else notices)[text.removesuffix(SEE_STATE)] = None
     return [*warnings], [*notices]
 
 
