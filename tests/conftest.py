@@ -5,7 +5,6 @@ what earlier tests have left in the process, or spare libraries repeated work.
 """
 
 import atexit
-import functools
 import gc
 import os
 import shutil
@@ -90,15 +89,6 @@ def corpus() -> Path:
 def xdist_is_a_library() -> None:
     """Give a worker's code its file. Otherwise it counts as the user's, and a resume restores its queue of tests."""
     sys.modules.setdefault("__channelexec__", pytest.importorskip("xdist.remote"))
-
-
-@pytest.fixture(scope="session", autouse=True)
-def cached_help_texts() -> None:
-    """Let tyro read the settings' source files once, instead of for each of the hundreds of configs that it parses."""
-    from tyro import _docstrings
-
-    if tokenize := getattr(_docstrings, "get_class_tokenization_with_field", None):
-        _docstrings.get_class_tokenization_with_field = functools.cache(tokenize)
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -11,12 +11,25 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from outlast.config import Settings
+from outlast.config.conflicts import log_conflicts
 from outlast.config.launch_context import launch_context
-from outlast.config.parser import last_value, with_long_names
+from outlast.config.parser import Sources, exit_if_settings_help, text_candidates
+from outlast.config.precedence import Origin, decide
 from outlast.config.rank_plan import RankPlan
-from outlast.config.script_options import FLOAT_ACCUMULATION, ScriptOptions, take_script_options
-from outlast.config.script_settings import ignored_settings_warning, load_script_settings
-from outlast.config.torchtitan_args import TORCHTITAN_TRAIN, is_torchtitan_train
+from outlast.config.script_options import ScriptOptions
+from outlast.config.script_settings import (
+    SCRIPT_TYPES,
+    ignored_settings_warning,
+    script_candidates,
+    with_survive_settings,
+)
+from outlast.config.settings import with_values
+from outlast.config.torchtitan_args import (
+    TORCHTITAN_TRAIN,
+    check_outlast_options,
+    is_torchtitan_train,
+    torchtitan_sources,
+)
 from outlast.errors import (
     EXIT_OK,
     UserError,
@@ -26,7 +39,6 @@ from outlast.launch.rank_setup import (
     new_incarnation_id,
 )
 from outlast.launch.script_rank import run_script, run_with_threads
-from outlast.launch.titan import check_outlast_options
 from outlast.launch.unmodified.supervision import prepare_script
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.script_start import fix_options, stored_data_parallel
@@ -39,16 +51,46 @@ from outlast.utils.signals import exit_on_stop_signal
 from outlast.utils.user_program import Program, split_program
 
 
-def _resolve_torchtitan(program: Program, options: list[str]) -> tuple[Program, list[str]]:
+def _resolve_torchtitan(program: Program, options: list[str]) -> tuple[Program, Sources]:
     """Move the fault-tolerance settings of `torchtitan.train`, from its flags and its config, to outlast's."""
     check_outlast_options(options)
     sys.path.insert(0, program.module_root)
     from outlast.titan.torchft_settings import reachable_host, resolve
 
     resolved = resolve(program.args, options, announces=RankEnv.from_env().rank == 0)
-    settings = [*resolved.settings, *options]
+    sources = torchtitan_sources(program, options, resolved.settings)
     program = dataclasses.replace(program, target=TORCHTITAN_TRAIN, args=tuple(resolved.args))
-    return program, [*reachable_host(settings), *settings]
+    return program, sources.add(reachable_host(sources.preview(SCRIPT_TYPES)))
+
+
+def _read_plan(args: Sequence[str]) -> RankPlan:
+    """Return the program, the settings and the options of a command line.
+
+    Raises:
+        UserError: The arguments are invalid.
+    """
+    program, flags, _ = split_program(args)
+    if program is None:
+        raise UserError("script not found: expected a Python script, an installed Python command or -m MODULE")
+    if not program.module_root:
+        program = dataclasses.replace(program, target=str(program.find_script()))
+    if is_torchtitan_train(program):
+        program, sources = _resolve_torchtitan(program, flags)
+    else:
+        sources = with_survive_settings(Sources.from_args(flags))
+    exit_if_settings_help(sources, Settings, "outlast.script")
+    if number := os.environ.get(GROUP_ENV, ""):
+        texts = {"fault_tolerance.enable": "true", "fault_tolerance.replica_id": number}
+        sources = sources.add(text_candidates(texts, SCRIPT_TYPES, Origin.ENVIRONMENT))
+    sources = sources.add(stored_data_parallel(sources.preview(SCRIPT_TYPES).get("job.run_dir")))
+    decision = decide(script_candidates(sources))
+    options = ScriptOptions.from_dict(decision.explicit_values)
+    if RankEnv.from_env().rank == 0:
+        log_conflicts(decision, "outlast")
+        if warning := ignored_settings_warning(sources):
+            logger.warning(warning)
+    config = with_values(Settings(), decision.values)
+    return RankPlan(config, program=program, options=options, origins=decision.origins)
 
 
 def _fix_options(options: ScriptOptions, config: Settings) -> ScriptOptions:
@@ -66,27 +108,14 @@ def main(args: Sequence[str]) -> int:
     atexit.register(flush_files)
     die_with_torchrun()
     try:
-        program, settings, _ = split_program(args)
-        if program is None:
-            raise UserError("script not found: expected a Python script, an installed Python command or -m MODULE")
-        if not program.module_root:
-            program = dataclasses.replace(program, target=str(program.find_script()))
-        if is_torchtitan_train(program):
-            program, settings = _resolve_torchtitan(program, settings)
-        if number := os.environ.get(GROUP_ENV, ""):
-            settings = ["--fault_tolerance.enable", f"--fault_tolerance.replica_id={number}", *settings]
-        options, settings = take_script_options(settings)
-        settings = with_long_names(settings)
-        if options.data_parallel or stored_data_parallel(last_value(settings, "job.run_dir")):
-            settings = [FLOAT_ACCUMULATION, *settings]
-        config = load_script_settings(None, settings, Settings, "outlast.script")
-        if RankEnv.from_env().rank == 0 and (warning := ignored_settings_warning(None, settings)):
-            logger.warning(warning)
-        if config.fault_tolerance.enable:
-            return run_script(RankPlan(config, new_incarnation_id(), None, program, _fix_options(options, config)))
-        launch_context.adopt(RankPlan(program=program, options=options))  # the script's own arguments describe its run
-        prepare_script(RankPlan(config, program=program, options=options))
-        run_with_threads(program)
+        plan = _read_plan(args)
+        if plan.config.fault_tolerance.enable:
+            options = _fix_options(plan.options, plan.config)
+            return run_script(dataclasses.replace(plan, incarnation=new_incarnation_id(), options=options))
+        assert plan.program
+        launch_context.adopt(RankPlan(program=plan.program, options=plan.options))
+        prepare_script(plan)
+        run_with_threads(plan.program)
     except UserError as e:
         report_exit(str(e), e.exit_code)
         return e.exit_code

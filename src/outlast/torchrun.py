@@ -24,7 +24,7 @@ from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 from torch.distributed.elastic.rendezvous.api import RendezvousError
 
-from outlast.config.parser import last_value, take_config_file, value_in_file
+from outlast.config.parser import Sources
 from outlast.config.settings import CheckpointSettings
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED, EXIT_STOPPED, UserError
 from outlast.parallel.torch_versions import configure_torchrun
@@ -67,10 +67,9 @@ def main(args: Sequence[str]) -> int:
 
 def _stop_grace_s(args: Sequence[str]) -> float:
     """Return the ranks' `checkpoint.stop_grace_s`, or the default if it is invalid, which the ranks then report."""
-    with contextlib.suppress(ValueError, TypeError, UserError):
-        value = last_value(args, "checkpoint.stop_grace_s")
-        file, _ = take_config_file(args)
-        grace_s = float(value or value_in_file(file, "checkpoint", "stop_grace_s") or CheckpointSettings.stop_grace_s)
+    with contextlib.suppress(UserError):
+        key = "checkpoint.stop_grace_s"
+        grace_s = Sources.from_args(args).preview({key: float}).get(key, CheckpointSettings.stop_grace_s)
         if math.isfinite(grace_s):
             return grace_s
     return CheckpointSettings.stop_grace_s

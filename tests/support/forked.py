@@ -60,7 +60,6 @@ PRELOAD = (
     "torch.distributed.run",
     "torch.profiler._cupti_monitor",
     "torch.utils.tensorboard",
-    "tyro._cli",
 )
 """The modules that commands and ranks import, even lazily. Without preloading, each process would import them."""
 

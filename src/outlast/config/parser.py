@@ -1,307 +1,106 @@
-"""Parsing of settings from a TOML file and `--section.key=value` flags.
+"""Reads a command's arguments into the sources of its settings, which `config.precedence` ranks. Imports no torch.
 
-The TOML file is converted to flags that precede the user's, and `tyro` parses them all into the dataclasses. A TOML key
-and its flag therefore share one name, type and check, and the user's flags take precedence.
+A TOML key and its flag share one name, type and check.
 """
 
 import contextlib
-import dataclasses
-import difflib
-import io
 import itertools
-import re
 import time
-import tomllib
-import typing
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from outlast.config import bounded_toml
-from outlast.config.bundled_files import config_name, missing_config_hint, resolve_config_file
-from outlast.config.field_metadata import union_members
-from outlast.config.settings import S
+from outlast.config.bundled_files import config_name, resolve_config_file
+from outlast.config.config_file import read_config_file
+from outlast.config.flags import Flag, split_flags
+from outlast.config.precedence import Candidate, Decision, Origin, decide
+from outlast.config.setting_types import Types
 from outlast.config.trainer_entry_points import DEFAULT_TRAINER
 from outlast.errors import ConfigError
-from outlast.utils.bounded_json import LimitError
-from outlast.utils.text_io import NotTextError
-
-_IGNORED = object()
-"""Stands for the type of a setting that is accepted, but not read."""
 
 
-class UnknownArgumentError(ConfigError):
-    """A command-line argument is neither an option nor a setting.
+@dataclass(frozen=True)
+class Sources:
+    """The places from which a command takes its settings.
 
     Attributes:
-        argument: The argument as it was typed, without a flag's value.
-        closest: The name of the most similar setting, or "" if there is none.
+        file: The config file, if there is one.
+        flags: The command's flags, without `--config`.
+        others: The candidates of all other sources.
+        resumes: Whether `file` is the one that the run has stored, rather than one that the user has named.
     """
 
-    def __init__(self, message: str, argument: str = "", closest: str = "") -> None:
-        super().__init__(message)
-        self.argument, self.closest = argument, closest
+    file: str | None = None
+    flags: tuple[Flag, ...] = ()
+    others: tuple[Candidate, ...] = ()
+    resumes: bool = False
+
+    @classmethod
+    def from_args(cls, args: Sequence[str]) -> "Sources":
+        """Return the flags of a command line, and the file that it names.
+
+        Raises:
+            ConfigError: `--config` or `--allow-change` has no value.
+        """
+        file, rest = take_config_file(with_long_names(args))
+        return cls(file, split_flags(rest))
+
+    def add(self, candidates: Iterable[Candidate]) -> "Sources":
+        """Return a copy with the candidates of a further source."""
+        return replace(self, others=(*self.others, *candidates))
+
+    def candidates(self, types: Types) -> list[Candidate]:
+        """Return the candidates of all sources. Only names and types are checked.
+
+        Raises:
+            ConfigError: A setting is unknown or has the wrong type, or the file can't be read.
+        """
+        flags = [Candidate(*flag.read(types), Origin.FLAG) for flag in self.flags]
+        return [*self._file_candidates(types), *self.others, *flags]
+
+    def preview(self, types: Types) -> Decision:
+        """Decide some settings in advance, because they select further sources, as the run directory does.
+
+        Other settings are skipped. So are mistakes, which `candidates` reports.
+        """
+        found = list(self.others)
+        with contextlib.suppress(ConfigError):
+            found += self._file_candidates(types, skip_unknown=True)
+        for flag in (flag for flag in self.flags if flag.key(types)):
+            with contextlib.suppress(ConfigError):
+                found.append(Candidate(*replace(flag, words=flag.words[:1]).read(types), Origin.FLAG))
+        return decide(found)
+
+    def trainer(self) -> str:
+        """Return `job.trainer`, which determines the settings that exist."""
+        return self.preview({"job.trainer": str}).get("job.trainer", DEFAULT_TRAINER)
+
+    def has_flag(self, *spellings: str) -> bool:
+        """Return whether the command has one of these flags, which are no settings, such as `--help`."""
+        return any(flag.typed in spellings for flag in self.flags)
+
+    def _file_candidates(self, types: Types, skip_unknown: bool = False) -> list[Candidate]:
+        values = () if self.file is None else read_config_file(self.file, types, skip_unknown)
+        return [Candidate(key, value, Origin.STORED if self.resumes else Origin.FILE) for key, value in values]
 
 
-def parse_settings(
-    file: str | Path | None,
-    args: Sequence[str],
-    cls: type[S],
-    prog: str = "outlast",
-    ignored: Collection[str] = (),
-    omitted: Collection[str] = (),
-) -> S:
-    """Parse a TOML file and `--section.key=value` arguments. Only names and types are checked.
-
-    Args:
-        file: A TOML file with one table per section, or None for the defaults.
-        args: Command-line arguments, which override the file. `--help` prints every field and exits.
-        cls: `Settings`, or a subclass.
-        prog: The command name shown in `--help`.
-        ignored: Settings that are accepted, but not read.
-        omitted: Further settings that are not read from the file.
+def text_candidates(texts: Mapping[str, str], types: Types, origin: Origin) -> list[Candidate]:
+    """Return the candidates of a source whose values are written as in flags.
 
     Raises:
         ConfigError: A setting is unknown or has the wrong type.
     """
-    known = _flat_fields(cls) | dict.fromkeys(ignored, _IGNORED)
-    flags = _normalize_args(args, known)
-    # The same setting in a file may be a stored default.
-    implied = ["--training.require_deterministic"] if "--training.deterministic" in flags else []
-    return _parse([*_toml_args(file, known | dict.fromkeys(omitted, _IGNORED)), *implied, *flags], cls, prog)
+    return [Candidate(*Flag(f"--{key}", (text,)).read(types), origin) for key, text in texts.items()]
 
 
-def _parse(args: list[str], cls: type[S], prog: str) -> S:
-    import tyro
+def exit_if_settings_help(sources: Sources, cls: type, prog: str) -> None:
+    """Print every setting of a class and exit, if the command `prog` was asked for help."""
+    if sources.has_flag("-h", "--help"):
+        import tyro  # slow to import
 
-    stderr = io.StringIO()
-    try:
-        with contextlib.redirect_stderr(stderr):
-            return tyro.cli(cls, args=args, prog=prog, use_underscores=True)
-    except SystemExit as exit_error:
-        if not exit_error.code:
-            raise
-        # tyro draws a box with a title, the error and some help. Keep only the error, on one line.
-        parts = re.split(r"[─━-]{5,}", re.sub(r"\x1b\[[0-9;]*m", "", stderr.getvalue()))
-        words = re.sub(r"[│╭╮╰╯┃┏┓┗┛|+]", " ", parts[1] if len(parts) > 1 else parts[0])
-        raise ConfigError("config: " + " ".join(words.split())) from None
-
-
-def _flat_fields(cls: type) -> dict[str, Any]:
-    """Return the type of every setting, by `section.key`."""
-    hints = typing.get_type_hints(cls)
-    out: dict[str, Any] = {}
-    for f in dataclasses.fields(cls):
-        kind = hints[f.name]
-        if dataclasses.is_dataclass(kind):
-            inner = typing.get_type_hints(kind)
-            out |= {f"{f.name}.{g.name}": inner[g.name] for g in dataclasses.fields(kind)}
-        else:
-            out[f.name] = kind
-    return out
-
-
-_FOREIGN_NAMES = {
-    "batch_size": "training.global_batch_size",
-    "block_size": "training.seq_len",
-    "eval_interval": "validation.interval",
-    "eval_steps": "validation.interval",
-    "grad_clip": "training.max_norm",
-    "learning_rate": "optimizer.lr",
-    "logging_steps": "metrics.log_freq",
-    "max_grad_norm": "training.max_norm",
-    "max_iters": "training.steps",
-    "max_steps": "training.steps",
-    "out_dir": "job.run_dir",
-    "output_dir": "job.run_dir",
-    "per_device_train_batch_size": "training.local_batch_size",
-    "save_steps": "checkpoint.interval",
-    "save_total_limit": "checkpoint.keep_latest_k",
-    "warmup_iters": "lr_scheduler.warmup_steps",
-}
-"""Maps the names that other training libraries use to the equivalent settings, for suggestions."""
-
-
-def _closest(name: str, known: Sequence[str]) -> str:
-    """Return the known setting that an unknown name most likely means, or "" if none is similar."""
-    key = name.rpartition(".")[2]
-    same = [k for k in known if k.rpartition(".")[2] == key]  # the right key in the wrong section
-    same = same or [k for k in known if k == _FOREIGN_NAMES.get(key)]
-    short = difflib.get_close_matches(name, [k for k in known if "." not in k], 1, 0.8)  # --group for --groups
-    near = short or difflib.get_close_matches(name, same, 1, 0) or difflib.get_close_matches(name, known, 1, 0.5)
-    return near[0] if near else ""
-
-
-def _suggestion(name: str, known: Sequence[str], prefix: str = "") -> str:
-    closest = _closest(name, known)
-    return f"; did you mean {prefix}{closest}?" if closest else "; `outlast train --help` lists all settings"
-
-
-def _matches_type(value: Any, kind: Any) -> bool:
-    for k in union_members(kind):
-        if typing.get_origin(k) is Literal:
-            if value in typing.get_args(k):
-                return True
-        elif k is float:
-            if isinstance(value, int | float) and not isinstance(value, bool):
-                return True
-        elif typing.get_origin(k) in (tuple, list):
-            if isinstance(value, list):
-                return True
-        elif type(value) is k:
-            return True
-    return False
-
-
-def _is_parsable(text: str, kind: Any) -> bool:
-    """Return whether a flag's text is a valid value of a type."""
-    for k in union_members(kind):
-        if typing.get_origin(k) is Literal:
-            if text in map(str, typing.get_args(k)):
-                return True
-        elif k in (int, float):
-            with contextlib.suppress(ValueError):
-                k(text)
-                return True
-        elif k is not type(None) or text == "None":
-            return True
-    return False
-
-
-def _describe_type(kind: Any) -> str:
-    names = []
-    for k in union_members(kind):
-        if typing.get_origin(k) is Literal:
-            names.append("one of " + ", ".join(repr(v) for v in typing.get_args(k)))
-        elif typing.get_origin(k) is tuple:
-            names.append("a list of strings")
-        elif k is not type(None):
-            names.append(getattr(k, "__name__", str(k)))
-    return " or ".join(names)
-
-
-def _toml_args(file: str | Path | None, known: dict[str, Any]) -> list[str]:
-    if file is None:
-        return []
-    try:
-        tables = bounded_toml.load(Path(file))
-    except OSError as e:
-        raise ConfigError(f"config file {file}: {e.strerror}; {missing_config_hint(file)}") from None
-    except NotTextError as e:
-        raise ConfigError(f"config file {file}: {e}") from None
-    except LimitError as e:
-        raise ConfigError(f"config file {file}: {e}; check that this is the intended file") from None
-    except tomllib.TOMLDecodeError as e:
-        raise ConfigError(f"config file {file}: not valid TOML: {e}") from None
-    sections = {k.split(".")[0] for k in known if "." in k}
-    out: list[str] = []
-    for key, value in _leaves(tables, sections, file):
-        if key not in known:
-            raise ConfigError(f"config file {file}: unknown key {key}{_suggestion(key, list(known))}")
-        if known[key] is _IGNORED:
-            continue
-        shown = "" if key == "alerts.to" else f" = {value!r:.200}"  # alerts.to may hold secrets
-        found = f"config file {file}: {key}{shown}"
-        if not _matches_type(value, known[key]):
-            raise ConfigError(f"{found} has the wrong type or value; expected {_describe_type(known[key])}")
-        if isinstance(value, list) and not all(isinstance(v, str) for v in value):
-            raise ConfigError(f"{found}: expected a list of strings")
-        if isinstance(value, list):  # passed unchanged, because items may contain commas or outer spaces
-            out += [f"--{key}", *value]
-        else:
-            out += _normalize_args([f"--{key}={value}"], known)
-    return out
-
-
-def _leaves(tables: dict[str, Any], sections: set[str], file: str | Path) -> Iterator[tuple[str, Any]]:
-    for name, value in tables.items():
-        if isinstance(value, dict):
-            if name not in sections:
-                raise ConfigError(f"config file {file}: unknown section [{name}]{_suggestion(name, sorted(sections))}")
-            yield from ((f"{name}.{k}", v) for k, v in value.items())
-        elif name in sections:
-            raise ConfigError(f"config file {file}: {name} = {value!r:.200} should be a table, [{name}]")
-        else:
-            yield name, value
-
-
-def _normalize_args(args: Sequence[str], known: dict[str, Any]) -> list[str]:
-    """Reject unknown flags, suggesting the closest name, and rewrite booleans and lists in tyro's syntax.
-
-    `--x.enable`, `--x.enable=true`, `--x.enable true` and `--x.no-enable` all work.
-    """
-    out: list[str] = []
-    rest = list(args)
-    while rest:
-        arg = rest.pop(0)
-        if arg in ("--help", "-h"):
-            out.append(arg)
-        elif arg.startswith("--"):
-            out += _normalize_flag(arg, rest, known)
-        elif not out or "=" in out[-1]:
-            expected = f"--config {arg}" if arg.endswith(".toml") else "settings as --section.key=value"
-            raise UnknownArgumentError(f"unexpected argument {arg!r}; pass {expected}", arg)
-        else:
-            out.append(arg)
-    return out
-
-
-def _normalize_flag(arg: str, rest: list[str], known: dict[str, Any]) -> list[str]:
-    """Return tyro's arguments for one flag. If its value is a separate argument, remove that from `rest`."""
-    name, eq, value = arg[2:].partition("=")
-    name = name.replace("-", "_")
-    positive = re.sub(r"(^|\.)no_(?=[^.]+$)", r"\1", name)
-    value_follows = not eq and bool(rest) and not rest[0].startswith("--")
-    if known.get(positive) is _IGNORED:
-        if value_follows:
-            rest.pop(0)
-        return []
-    if known.get(positive) is bool:
-        if value_follows and rest[0].lower() in ("true", "false"):
-            value = rest.pop(0)
-        return [_boolean_flag(name, positive, value)]
-    if name not in known:
-        message = f"unknown setting --{name}{_suggestion(name, list(known), '--')}"
-        raise UnknownArgumentError(message, arg.partition("=")[0], _closest(name, list(known)))
-    if value_follows:
-        value = rest.pop(0)
-    elif not eq:
-        raise ConfigError(f"--{name}: a value is missing; write --{name}=VALUE")
-    return _value_args(name, value, known[name])
-
-
-def _boolean_flag(name: str, positive: str, value: str) -> str:
-    """Return tyro's `--x.enable` or `--x.no-enable` for `--NAME=VALUE`. `positive` is the name without its "no_"."""
-    value = value.lower() or "true"
-    if value not in ("true", "false"):
-        raise ConfigError(f"--{name}={value}: expected true or false")
-    is_negated = name != positive
-    is_on = value == ("false" if is_negated else "true")
-    section, dot, leaf = positive.rpartition(".")
-    return f"--{section}{dot}{'' if is_on else 'no-'}{leaf}"
-
-
-def _value_args(name: str, value: str, kind: Any) -> list[str]:
-    """Check a flag's value against its setting's type, and return tyro's arguments for both."""
-    if not _is_parsable(value, kind):
-        raise ConfigError(f"--{name}={value}: expected {_describe_type(kind)}")
-    if typing.get_origin(kind) is tuple:
-        return [f"--{name}", *_parse_list(value)]
-    if kind == bool | None:
-        return [f"--{name}={value.capitalize()}"]  # tyro accepts only True, False and None
-    return [f"--{name}={value}"]
-
-
-def _parse_list(value: str) -> list[str]:
-    """Parse a list-valued flag, which is either comma-separated or a TOML array."""
-    with contextlib.suppress(ValueError):
-        given = bounded_toml.loads(f"given = {value}")["given"]
-        if isinstance(given, list) and all(isinstance(v, str) for v in given):
-            return given
-    return [text for v in value.split(",") if (text := v.strip())]
-
-
-# --- Options that are read before the config is parsed ---------------------------------------------
+        tyro.cli(cls, args=["--help"], prog=prog, use_underscores=True)
 
 
 def take_config_file(args: Sequence[str]) -> tuple[str | None, list[str]]:
@@ -328,7 +127,7 @@ def take_config_file(args: Sequence[str]) -> tuple[str | None, list[str]]:
 
 
 def with_long_names(args: Sequence[str]) -> list[str]:
-    """Return the arguments with the short forms `--trainer` and `--allow-change` expanded to their settings.
+    """Return the arguments with the short forms `--trainer`, `--allow-change` and `--no-survive` expanded.
 
     Raises:
         ConfigError: `--allow-change` has no value.
@@ -340,11 +139,22 @@ def with_long_names(args: Sequence[str]) -> list[str]:
             if not eq and (not remaining or remaining[0].startswith("-")):
                 raise ConfigError("--allow-change: a value is missing; name the setting that may change")
             allowed.append(value if eq else remaining.pop(0))
+        elif flag in ("--no-survive", "--no_survive") and not eq:
+            out.append("--survive=false")
         else:
             out.append(f"{'--job.trainer' if flag == '--trainer' else flag}{eq}{value}")
     if allowed:
         out.append(f"--checkpoint.allow_change={','.join(allowed)}")
     return out
+
+
+def new_run_dir(file: str | Path | None, shared: bool = False) -> str:
+    """Return the default run directory: `runs/NAME-TIME`, or `runs/NAME` if separately started groups share it."""
+    name = config_name(file) if file else "run"
+    return str(Path("runs") / (name if shared else f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"))
+
+
+# --- Single values of a stored file, or of another program's arguments -----------------------------
 
 
 def last_value(args: Sequence[str], name: str) -> str | None:
@@ -358,7 +168,7 @@ def last_value(args: Sequence[str], name: str) -> str | None:
 
 
 def value_in_file(file: str | Path | None, section: str, key: str) -> Any:
-    """Return a setting's value in a TOML file, or None. Errors are ignored here; `parse_settings` reports them."""
+    """Return a setting's value in a TOML file, or None. Errors are ignored."""
     try:
         return bounded_toml.load(Path(file))[section][key] if file is not None else None
     except (OSError, ValueError, KeyError, TypeError):
@@ -366,12 +176,5 @@ def value_in_file(file: str | Path | None, section: str, key: str) -> Any:
 
 
 def asked_trainer(file: str | Path | None, args: Sequence[str]) -> str:
-    """Return `job.trainer` before the config is parsed, because the trainer determines which settings exist."""
-    value = last_value(args, "job.trainer") or value_in_file(file, "job", "trainer")
-    return value if isinstance(value, str) else DEFAULT_TRAINER
-
-
-def new_run_dir(file: str | Path | None, shared: bool = False) -> str:
-    """Return the default run directory: `runs/NAME-TIME`, or `runs/NAME` if separately started groups share it."""
-    name = config_name(file) if file else "run"
-    return str(Path("runs") / (name if shared else f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"))
+    """Return the `job.trainer` of a config file and flags."""
+    return Sources(None if file is None else str(file), split_flags(args)).trainer()

@@ -1,10 +1,11 @@
 """Everything that a rank is told when it starts, as one value. Imports no torch."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from outlast.config.placement import Local, Placement, SharedStore, placement_from_dict, placement_to_dict
+from outlast.config.precedence import Origin
 from outlast.config.script_options import ScriptOptions
 from outlast.config.settings import Settings
 from outlast.utils.user_program import Program
@@ -40,6 +41,7 @@ class RankPlan:
         launched_at: The Unix time at which the launcher started, if it runs a program on all groups of the job.
         has_unknown_groups: Whether other hosts add groups, so that `fault_tolerance.group_size` is only a lower bound.
         outputs: Where the files that the rank writes go, if the launcher copies them to a store.
+        origins: Where the settings and options come from, by key. The others have their defaults.
     """
 
     config: Settings = field(default_factory=Settings)
@@ -50,6 +52,7 @@ class RankPlan:
     launched_at: float | None = None
     has_unknown_groups: bool = False
     outputs: OutputLocation | None = None
+    origins: Mapping[str, Origin] = field(default_factory=dict)
 
     @property
     def is_in_pool(self) -> bool:
@@ -86,5 +89,6 @@ class RankPlan:
             "program": values["program"] and Program.from_dict(values["program"]),
             "options": ScriptOptions.from_dict(values["options"]),
             "outputs": values["outputs"] and OutputLocation(**values["outputs"]),
+            "origins": {key: Origin(number) for key, number in values["origins"].items()},
         }
         return cls(**values | parsed)

@@ -2,10 +2,12 @@
 
 import dataclasses
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
+from outlast.config.run_arguments import SETTING_ARGUMENTS
+from outlast.config.setting_types import Types, describe_type, parse_value
 from outlast.errors import ConfigError
 from outlast.utils.batch_multiplier import BATCH_MULTIPLIER, DATA_PARALLEL
 
@@ -14,22 +16,23 @@ MIN_RANDOM_SEED = 2**44
 """PyTorch starts with a random 64-bit seed. One that a script sets is smaller, even if it is a time in milliseconds."""
 MAX_SEED = 2**32 - 1
 """The largest seed that NumPy accepts."""
-FLOAT_ACCUMULATION = "--training.accumulation=float"
-"""The setting that `--data-parallel` implies, unless it is given."""
 _LIMITS = {
     "data_parallel": (1, MAX_BATCH_MULTIPLIER),
     "batch_multiplier": (1, MAX_BATCH_MULTIPLIER),
     "default_seed": (0, MAX_SEED),
     "gpus_per_rank": (1, 128),
 }
-_BOOLEANS = {"true": True, "false": False}
-_SURVIVE_COUNTS = ("data_shards", "prompts_per_item")
-_SURVIVE_CHOICES: dict[str, dict[str, Any]] = {
-    "check": {**_BOOLEANS, "buffers": "buffers"},
-    "sequential": _BOOLEANS,
-    "accumulate_in_backward": _BOOLEANS,
-    "reproducible": _BOOLEANS,
+SURVIVE_ARGUMENTS: Types = {
+    **dict.fromkeys(("accumulate_in_backward", "check_data", "deterministic", "exact", "reproducible", "resume"), bool),
+    **dict.fromkeys(("checkpoint_every", "data_shards", "digest_every", "load_step", "prompts_per_item", "seed"), int),
+    **dict.fromkeys(("checkpoint_every_s", "recheck"), float),
+    **dict.fromkeys(("allow_change", "untracked"), list),
+    **dict.fromkeys(("run_dir", "store"), str),
+    "check": bool | Literal["buffers"],
+    "sequential": bool,
 }
+"""The types of the arguments that `--survive` takes. A list is given by repeating its name."""
+_SURVIVE_MINIMUMS = {"data_shards": 1, "prompts_per_item": 1, "digest_every": 0, "seed": 0}
 
 
 @dataclass(frozen=True)
@@ -83,29 +86,14 @@ class ScriptOptions:
     def survive_arguments(self) -> dict[str, Any] | None:
         """Return the keyword arguments for `survive`, or None if the script is to run untouched.
 
+        They omit the arguments that stand for settings, which take effect as those settings' flags do.
+
         Raises:
             ConfigError: The value of `--survive` is invalid.
         """
-        text = "true" if self.survive is None else str(self.survive)
-        if text.lower() in _BOOLEANS:
-            return {} if _BOOLEANS[text.lower()] else None
-        arguments: dict[str, Any] = {}
-        for item in text.split(","):
-            name, _, value = (part.strip() for part in item.lower().partition("="))
-            if name == "untracked" and value:
-                arguments.setdefault(name, []).append(item.partition("=")[2].strip())
-            elif value in _SURVIVE_CHOICES.get(name, ()):
-                arguments[name] = _SURVIVE_CHOICES[name][value]
-            elif _is_number(value) and (name == "digest_every" or (name in _SURVIVE_COUNTS and int(value))):
-                arguments[name] = int(value)
-            else:
-                raise ConfigError(
-                    f"--survive {item!r}: expected true, false, or a comma-separated list of check=true|false|buffers, "
-                    "sequential=true|false, accumulate_in_backward=true|false, reproducible=true|false, "
-                    "prompts_per_item=N, data_shards=N, digest_every=N and untracked=NAME; the other arguments of "
-                    "survive are settings, such as --checkpoint.interval"
-                )
-        return arguments
+        if (arguments := parse_survive(self.survive)) is None:
+            return None
+        return {name: value for name, value in arguments.items() if name not in SETTING_ARGUMENTS}
 
 
 def flag_of(name: str) -> str:
@@ -113,28 +101,38 @@ def flag_of(name: str) -> str:
     return f"--{name.replace('_', '-')}"
 
 
-def take_script_options(args: Sequence[str]) -> tuple[ScriptOptions, list[str]]:
-    """Return the script options on a command line, and the remaining arguments.
+def parse_survive(text: str | None) -> dict[str, Any] | None:
+    """Return all arguments in the value of `--survive`, or None if it is false.
 
     Raises:
-        ConfigError: An option has no value, or an invalid one.
+        ConfigError: The value is invalid.
     """
-    names = [f.name for f in dataclasses.fields(ScriptOptions)]
-    values, rest, pending = dict[str, Any](), list[str](), list(args)
-    while pending:
-        flag, equals, text = (arg := pending.pop(0)).partition("=")
-        name = flag[2:].replace("-", "_") if flag.startswith("--") else ""
-        if name == "no_survive" and not equals:
-            values["survive"] = "false"
-        elif name not in names:
-            rest.append(arg)
-        elif not equals and (not pending or pending[0].startswith("--")):
-            raise ConfigError(f"{flag}: a value is missing; see `outlast launch SCRIPT.py --help`")
+    if text is None or text.lower() == "true":
+        return {}
+    if text.lower() == "false":
+        return None
+    arguments = dict[str, Any]()
+    for item in text.split(","):
+        name, _, value = (part.strip() for part in item.partition("="))
+        name = name.lower().replace("save_every", "checkpoint_every")
+        if name not in SURVIVE_ARGUMENTS or not value:
+            raise ConfigError(
+                f"--survive {item!r}: expected true, false, or a comma-separated list of NAME=VALUE, where NAME is "
+                f"one of {', '.join(sorted(SURVIVE_ARGUMENTS))}"
+            )
+        if SURVIVE_ARGUMENTS[name] is list:
+            arguments.setdefault(name, []).append(value)
         else:
-            text = text if equals else pending.pop(0)
-            values[name] = int(text) if name != "survive" and _is_number(text) else text
-    return ScriptOptions(**values), rest
+            arguments[name] = _parse_argument(name, value)
+    return arguments
 
 
-def _is_number(text: str) -> bool:
-    return text.isascii() and text.isdigit() and len(text) < 20
+def _parse_argument(name: str, text: str) -> Any:
+    kind = SURVIVE_ARGUMENTS[name]
+    try:
+        value = text if kind is str else parse_value(text.lower(), kind)
+    except ValueError:
+        raise ConfigError(f"--survive {name}={text}: expected {describe_type(kind)}") from None
+    if name in _SURVIVE_MINIMUMS and int(value) < _SURVIVE_MINIMUMS[name]:
+        raise ConfigError(f"--survive {name}={text}: expected at least {_SURVIVE_MINIMUMS[name]}")
+    return value

@@ -1,9 +1,13 @@
-"""Parsing of the launcher's settings for a user's script. Imports no torch."""
+"""The settings and options that a command accepts for a user's script. Imports no torch."""
 
 from collections.abc import Sequence
 
-from outlast.config.parser import last_value, parse_settings, value_in_file
-from outlast.config.settings import S
+from outlast.config.parser import Sources
+from outlast.config.precedence import Candidate, Origin, decide
+from outlast.config.run_arguments import argument_candidates
+from outlast.config.script_options import ScriptOptions, parse_survive
+from outlast.config.setting_types import IGNORED, Types, types_of
+from outlast.config.settings import Settings, with_values
 
 _IGNORED = {
     "job": "trainer callbacks",
@@ -29,27 +33,35 @@ _TRAINER_DEFAULTS = {"checkpoint.interval": 100, "fault_tolerance.recheck": 0.00
 """What a file with the built-in trainer's settings has for those that are unset."""
 MAX_NAMED = 5
 """The warning about ignored settings names at most this many of them."""
+SCRIPT_TYPES: Types = types_of(Settings) | types_of(ScriptOptions) | dict.fromkeys(IGNORED_SETTINGS, IGNORED)
 
 
-def load_script_settings(file: str | None, args: Sequence[str], cls: type[S], prog: str = "outlast") -> S:
-    """Parse a script's settings from a TOML file and flags, as `parse_settings` does."""
-    defaults = _TRAINER_DEFAULTS if value_in_file(file, "job", "trainer") else {}
-    unset = [key for key, default in defaults.items() if value_in_file(file, *key.split(".")) == default]
-    return parse_settings(file, args, cls, prog, IGNORED_SETTINGS, unset)
+def with_survive_settings(sources: Sources) -> Sources:
+    """Add the settings that arguments in `--survive` stand for, so that the launcher follows them too.
 
-
-def ignored_settings_warning(file: str | None, args: Sequence[str]) -> str:
-    """Return a warning that names the given settings that have no effect on a script, or "" if there are none.
-
-    Args:
-        file: The TOML config file, if any.
-        args: The command-line flags, with short forms expanded.
+    Raises:
+        ConfigError: The value of `--survive` is invalid.
     """
-    ignored = [
-        key
-        for key in IGNORED_SETTINGS
-        if last_value(args, key) is not None or value_in_file(file, *key.split(".")) is not None
-    ]
+    arguments = parse_survive(sources.preview({"survive": str}).get("survive"))
+    return sources.add(argument_candidates(arguments or {}, Origin.FLAG))
+
+
+def script_candidates(sources: Sources, types: Types = SCRIPT_TYPES) -> list[Candidate]:
+    """Return what `Sources.candidates` does, without the built-in trainer's settings and defaults."""
+    candidates = sources.candidates(types)
+    trainer_files = {each.origin for each in candidates if each.key == "job.trainer"} - {Origin.FLAG}
+    unset = [Candidate(key, value, origin) for key, value in _TRAINER_DEFAULTS.items() for origin in trainer_files]
+    return [each for each in candidates if each.key not in IGNORED_SETTINGS and each not in unset]
+
+
+def load_script_settings(args: Sequence[str]) -> Settings:
+    """Return the settings that a command line alone gives a script."""
+    return with_values(Settings(), decide(script_candidates(Sources.from_args(args))).values)
+
+
+def ignored_settings_warning(sources: Sources) -> str:
+    """Return a warning that names the given settings that have no effect on a script, or "" if there are none."""
+    ignored = [*filter(sources.preview(SCRIPT_TYPES).is_explicit, IGNORED_SETTINGS)]
     if not ignored:
         return ""
     names = ", ".join(ignored[:MAX_NAMED])

@@ -1,7 +1,7 @@
 """The settings that the engine and the launcher read, whichever program trains. Imports no torch.
 
-A setting whose default depends on the program is None until it is given. A script's settings come from the launcher's
-flags and the arguments of `outlast.run`. The built-in trainer's `Config` extends them.
+A setting whose default depends on the program is None until it is given. `config.precedence` decides between the values
+that a setting is given. The built-in trainer's `Config` extends these settings.
 """
 
 import dataclasses
@@ -191,11 +191,18 @@ def leaf_values(c: Settings) -> Iterator[tuple[str, Any]]:
 
 def with_values(c: S, values: Mapping[str, Any]) -> S:
     """Return a copy with other values for some settings, by `section.key`, as JSON has them. Ignore other keys."""
-    for name in [name for name, _ in leaf_values(c) if name in values]:
-        (section, _, key), value = name.partition("."), values[name]
-        part = dataclasses.replace(getattr(c, section), **{key: tuple(value) if isinstance(value, list) else value})
-        c = dataclasses.replace(c, **{section: part})
-    return c
+    return _with_fields(c, values, "")
+
+
+def _with_fields(part: Any, values: Mapping[str, Any], prefix: str) -> Any:
+    changes = dict[str, Any]()
+    for f in dataclasses.fields(part):
+        key, current = prefix + f.name, getattr(part, f.name)
+        if dataclasses.is_dataclass(current):
+            changes[f.name] = _with_fields(current, values, f"{key}.")
+        elif key in values:
+            changes[f.name] = tuple(values[key]) if isinstance(values[key], list) else values[key]
+    return dataclasses.replace(part, **changes) if changes else part
 
 
 def marked_values(c: Settings) -> Iterator[tuple[str, Any, Mapping[str, Any]]]:

@@ -20,6 +20,11 @@ def absolute_location(address: str) -> str:
     return str(Path(address).expanduser().absolute()) if address and is_folder(address) else address
 
 
+def is_same_location(first: str, second: str) -> bool:
+    """Return whether two addresses are spellings of one location."""
+    return absolute_location(first).rstrip("/") == absolute_location(second).rstrip("/")
+
+
 def check_store(name: str, address: str) -> None:
     """Reject a URL that has no installed driver, or that contains credentials, since settings are stored with the run.
 

@@ -2,10 +2,14 @@
 
 import json
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from outlast.config.parser import Sources, text_candidates
+from outlast.config.precedence import Origin
+from outlast.config.script_settings import IGNORED_SETTINGS, SCRIPT_TYPES, with_survive_settings
 from outlast.errors import ConfigError
+from outlast.utils.log import logger
 from outlast.utils.user_program import Program
 
 TORCHTITAN_TRAIN = "torchtitan.train"
@@ -15,6 +19,11 @@ TORCHFT_TRAINER = f"{TORCHFT_EXPERIMENT}.trainer"
 FRAGMENTS = "module_fqns_per_model_fragment"
 _SECTION, _PREFIX = "--fault_tolerance.", "--outlast."
 _SWITCHES = ("enable", "should_quantize", "use_async_quorum", "error_feedback")
+_SHARD_DEGREE = "parallelism.data_parallel_shard_degree"
+_SHARED_SETTINGS = tuple(
+    f"checkpoint.{key}" for key in ("enable", "interval", "async_mode", "keep_latest_k", "load_step")
+)
+"""The settings that both programs have, and that take effect in either."""
 
 
 @dataclass(frozen=True)
@@ -83,3 +92,46 @@ def _take_value(key: str, words: list[str], pending: list[str]) -> tuple[str, st
 def format_fragments(fragments: Sequence[Sequence[str]]) -> str:
     """Return each fragment's module names as a value of outlast's flag, or "" if there are no fragments."""
     return json.dumps([" ".join(modules) for modules in fragments]) if fragments else ""
+
+
+def torchtitan_sources(program: Program, options: Sequence[str], settings: Mapping[str, str]) -> Sources:
+    """Return the sources of outlast's settings for `torchtitan.train`.
+
+    Args:
+        program: The program, whose arguments may include `--outlast.*` flags.
+        options: outlast's own arguments, which precede `--`.
+        settings: What torchtitan's config and flags mean for outlast.
+
+    Raises:
+        ConfigError: A setting is unknown or has the wrong type.
+    """
+    sources = with_survive_settings(Sources.from_args([*split_arguments(program.args).outlast, *options]))
+    return sources.add(text_candidates(settings, SCRIPT_TYPES, Origin.TORCHTITAN))
+
+
+def check_outlast_options(options: Sequence[str]) -> None:
+    """Reject options before `--` that are meant for torchtitan, and log which program gets an ambiguous one.
+
+    Raises:
+        ConfigError: An option is torchtitan's, or a setting that only the built-in trainer would use.
+    """
+    sources, ambiguous = Sources.from_args(options), list[str]()
+    for flag in sources.flags:
+        if flag.name == "module" or flag.key(SCRIPT_TYPES) in (_SHARD_DEGREE, *IGNORED_SETTINGS):
+            raise _misplaced(flag.typed)
+        if flag.key(SCRIPT_TYPES) in _SHARED_SETTINGS:
+            ambiguous.append(flag.typed)
+    if sources.file and not sources.file.endswith(".toml"):
+        raise _misplaced("--config")
+    if ambiguous:
+        logger.info(
+            f"outlast: applying {', '.join(ambiguous)} to outlast's checkpoints; the flags for torchtitan's own "
+            "checkpoints go after `--`"
+        )
+
+
+def _misplaced(flag: str) -> ConfigError:
+    return ConfigError(
+        f"{flag} is among outlast's options, but torchtitan has to read it: put torchtitan's arguments after `--`, as "
+        f"in `outlast launch -m {TORCHTITAN_TRAIN} --groups 2 -- --module llama3 --config llama3_debugmodel`"
+    )

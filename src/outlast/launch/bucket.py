@@ -1,19 +1,21 @@
-"""What `--bucket` adds to `outlast launch`: other defaults, and the run's settings from the bucket."""
+"""What `--bucket` adds to `outlast launch`: a default run directory, and the run's settings from the bucket."""
 
 import hashlib
 import re
 import socket
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import count, takewhile
 from pathlib import Path
 from typing import Any
 
 from outlast.config import DEFAULT_TRAINER, Settings, host_and_port, job_token
-from outlast.config.parser import last_value, value_in_file
-from outlast.config.store_urls import absolute_location, check_store
+from outlast.config.parser import text_candidates
+from outlast.config.precedence import Candidate, Decision, Origin, decide
+from outlast.config.setting_types import types_of
+from outlast.config.store_urls import absolute_location, check_store, is_same_location
 from outlast.config.toml_writer import toml_value
 from outlast.errors import ConfigError
 from outlast.events import HEARTBEAT_S, EventLog, last_commit
@@ -40,15 +42,14 @@ _uploading = threading.Lock()
 """Keeps a slow upload from replacing a later one."""
 
 
-def default_run_dir(file: str | None, args: Sequence[str]) -> str:
+def default_run_dir(given: Decision) -> str:
     """Return a run directory that is named after the bucket in which hosts meet, so that the same command resumes.
 
     That is `--bucket`, or for a run on several hosts the checkpoint store. Without one, return "".
     """
-    store, suffix = _given(file, args, "checkpoint.store"), ""
-    if not (bucket := last_value(args, "bucket")):
-        spans_hosts = last_value(args, "ray") or last_value(args, "nodes_per_group") not in (None, "1")
-        if not store or (last_value(args, "with_others") is None and not spans_hosts):
+    store, suffix = given.get("checkpoint.store"), ""
+    if not (bucket := given.get("bucket")):
+        if not (store and (given.get("with_others") or given.get("ray") or given.get("nodes_per_group", 1) != 1)):
             return ""
         bucket = str(store).rstrip("/")
         suffix = f"-{hashlib.sha256(bucket.encode()).hexdigest()[:6]}"  # different stores may have the same name
@@ -56,31 +57,28 @@ def default_run_dir(file: str | None, args: Sequence[str]) -> str:
     return str(Path("runs", (name[-_MAX_NAME:] or "run") + suffix))
 
 
-def with_bucket_settings(
-    file: str | None, args: Sequence[str], *, resumes: bool, front_end: LauncherFrontEnd
-) -> list[str]:
-    """Return a launch's arguments, preceded by the settings that follow from its bucket, if it has one.
+def bucket_candidates(others: Sequence[Candidate], file: str | None, front_end: LauncherFrontEnd) -> list[Candidate]:
+    """Return the settings that a launch takes from its bucket, if it has one.
 
     Args:
+        others: The candidates of the launch's other sources.
         file: The site's config file. Without one, the settings of the run in the bucket apply.
-        args: The command-line arguments, which take precedence.
-        resumes: Whether `file` is the config that is stored in the run directory.
         front_end: The kind of program that is launched.
 
     Raises:
         UserError: The options don't suit a bucket, or the bucket has another run or can't be read.
     """
-    flag, lighthouse = last_value(args, "bucket"), last_value(args, "lighthouse")
-    bucket = flag or _given(file, args, "fault_tolerance.bucket")
-    if flag and not lighthouse:
+    given = decide(others)
+    bucket, lighthouse = given.get("fault_tolerance.bucket"), given.get("lighthouse")
+    if given.get("bucket") and not lighthouse:
         raise ConfigError(
             "--bucket needs --lighthouse: give the address of the `outlast lighthouse` that all sites use"
         )
-    if not (lighthouse and bucket and isinstance(bucket, str)):
-        return list(args)
+    if not (lighthouse and bucket):
+        return []
     check_store("--bucket", bucket)
     _check_lighthouse(lighthouse if "://" in lighthouse else f"http://{lighthouse}")
-    values: dict[str, Any] = {}
+    texts = dict[str, str]()
     if shared := read_settings(bucket):
         _check_program(bucket, shared, front_end.name)
         if unknown := sorted(shared.values.keys() - front_end.shared_defaults.keys()):
@@ -89,48 +87,27 @@ def with_bucket_settings(
                 "the same version at all sites"
             )
         if file is None:
-            values = dict(shared.values)
-            front_end.check_shared(bucket, shared, args)
+            texts = {key: _flag_value(value) for key, value in shared.values.items()}
+            front_end.check_shared(bucket, shared, given)
             logger.info(f"outlast launch: joining the run in {bucket}, with its settings")
     method = "fault_tolerance.semi_sync_method"
-    if not (values.get(method) or _given(file, args, method)):
+    if not (texts.get(method) or given.get(method)):
         found = f"{file} sets no {method}" if file else f"{bucket} doesn't exist or has no run to join"
         raise ConfigError(
             f"{found}: a bucket needs semi-synchronous training, so start the first site with its settings and "
             f"--{method}=diloco or sparseloco"
         )
-    if flag and not resumes:
-        values = _defaults(bucket, file, args, values) | values
-    elif flag and (previous := value_in_file(file, "fault_tolerance", "bucket")) and not _is_same(previous, bucket):
-        logger.info(f"outlast launch: this directory's run moves from {previous} to {bucket}")
-        if value_in_file(file, "checkpoint", "store") == previous:
-            values["checkpoint.store"] = bucket
-    values["fault_tolerance.bucket"] = bucket
-    return [*(f"--{key}={_flag_value(value)}" for key, value in values.items()), *args]
+    moved = _move_store(others, bucket) if given.get("bucket") else []
+    return [*moved, *text_candidates(texts, types_of(front_end.settings_class), Origin.BUCKET)]
 
 
-def _is_same(stored: str, bucket: str) -> bool:
-    """Return whether a stored location, which is absolute if it is a directory, names the same bucket."""
-    return stored.rstrip("/") == absolute_location(bucket).rstrip("/")
-
-
-def _defaults(bucket: str, file: str | None, args: Sequence[str], shared: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the defaults that `--bucket` changes. `outlast config` writes the usual ones, so those count as unset."""
-    defaults: dict[str, Any] = {}
-    if value_in_file(file, "fault_tolerance", "detection") in (None, "lan"):
-        defaults["fault_tolerance.detection"] = "wan"
-    enable = _given(file, args, "checkpoint.enable")
-    is_disabled = str(shared.get("checkpoint.enable") if enable is None else enable).lower() == "false"
-    is_disabled |= last_value(args, "checkpoint.no_enable") is not None
-    if not (is_disabled or value_in_file(file, "checkpoint", "store")):
-        defaults["checkpoint.store"] = bucket
-    return defaults
-
-
-def _given(file: str | None, args: Sequence[str], key: str) -> Any:
-    """Return the value that the arguments or the config file give a setting, unvalidated, or None."""
-    value = last_value(args, key)
-    return value_in_file(file, *key.split(".")) if value is None else value
+def _move_store(candidates: Sequence[Candidate], bucket: str) -> list[Candidate]:
+    """Announce that a stored run moves to another bucket. If its store was the old one, return that as moved too."""
+    stored = {each.key: each.value for each in candidates if each.origin is Origin.STORED}
+    if not (previous := stored.get("fault_tolerance.bucket")) or is_same_location(previous, bucket):
+        return []
+    logger.info(f"outlast launch: this directory's run moves from {previous} to {bucket}")
+    return [Candidate("checkpoint.store", bucket, Origin.STORED)] if stored.get("checkpoint.store") == previous else []
 
 
 def _flag_value(value: Any) -> str:

@@ -4,17 +4,19 @@ import dataclasses
 import shutil
 import textwrap
 import typing
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any, Literal
 
 from outlast.config import Settings
 from outlast.config.field_metadata import union_members
+from outlast.config.parser import Sources
 from outlast.config.script_options import ScriptOptions, flag_of
 from outlast.config.script_settings import IGNORED_SETTINGS
 from outlast.config.toml_writer import field_descriptions, toml_value
 from outlast.errors import EXIT_OK
-from outlast.launch.options import LaunchConfig
+from outlast.launch.launch_config import LaunchConfig
 
+HELP_FLAGS = ("-h", "--help", "--help-all")
 _USAGE = """\
 usage: outlast launch SCRIPT.py [OPTIONS] [-- SCRIPT_ARGS]
        outlast launch -m MODULE [OPTIONS] [-- SCRIPT_ARGS]
@@ -58,15 +60,11 @@ _SET_BY_LAUNCHER = (
 )
 
 
-def exit_if_help(args: Sequence[str], settings: type[Settings]) -> None:
-    """Print the summary for `--help`, or all options and these settings for `--help-all`, and exit."""
-    if "--help-all" in args:
-        print(_format_all(settings))
-    elif {"-h", "--help"} & set(args):
-        print(_USAGE, "", _SUMMARY, sep="\n")
-    else:
-        return
-    raise SystemExit(EXIT_OK)
+def exit_if_help(sources: Sources, settings: type[Settings], shows_all: bool = False) -> None:
+    """Print the summary for `--help`, or all options and these settings for `--help-all` or `shows_all`, and exit."""
+    if sources.has_flag(*HELP_FLAGS):
+        print(_format_all(settings) if shows_all or sources.has_flag("--help-all") else f"{_USAGE}\n\n{_SUMMARY}")
+        raise SystemExit(EXIT_OK)
 
 
 def _format_all(settings: type[Settings]) -> str:

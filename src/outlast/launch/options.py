@@ -3,94 +3,42 @@
 import dataclasses
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from outlast.config import Alerts, FaultToleranceSettings, Settings, host_and_port, with_run_dir
+from outlast.config import Alerts, Settings, host_and_port, with_run_dir
+from outlast.config.conflicts import log_conflicts
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
-from outlast.config.parser import last_value, take_config_file, value_in_file, with_long_names
+from outlast.config.parser import Sources
 from outlast.config.placement import Local, Placement, RayCluster, SharedDirectory, SharedStore, StandaloneLighthouse
+from outlast.config.precedence import Decision, Origin
 from outlast.config.script_options import ScriptOptions
 from outlast.errors import ConfigError
 from outlast.launch import chaos_schedule as chaos
 from outlast.launch.alerts import resolve_destinations
-from outlast.launch.bucket import default_run_dir, with_bucket_settings
 from outlast.launch.dashboard import DEFAULT_ADDRESS, parse_address
 from outlast.launch.front_end import LauncherFrontEnd
+from outlast.launch.launch_config import LaunchConfig
 from outlast.launch.multinode.liveness import answers
 from outlast.launch.multinode.roster import Layout
 from outlast.launch.multinode.roster_file import RosterFile
 from outlast.launch.multinode.shared_files import DirectoryFiles
 from outlast.launch.preemption_notice import NoticeSource
 from outlast.launch.ray.settings import RaySettings, parse_settings
-from outlast.state.storage.checkpoint_files import CONFIG, trained_config_file
+from outlast.launch.setting_sources import decide_launch
 from outlast.state.storage.shared_settings import SCRIPT
 from outlast.utils.cli_args import Parser
 from outlast.utils.cpu_cores import usable_cores
 from outlast.utils.gpus import count_gpus, gpu_shortage_error, has_driver
 from outlast.utils.log import logger
 from outlast.utils.signals import AFTER_GRACE_S
-from outlast.utils.sockets import is_local_host
 from outlast.utils.user_program import Program
 
 DEFAULT_GROUPS = 3
 MAX_GROUPS = 1000
 MAX_RANKS = 1000
-
-
-@dataclass(frozen=True)
-class LaunchConfig:
-    """Train with several replica groups on this host.
-
-    `outlast launch [OPTIONS]` runs the built-in trainer. `outlast launch SCRIPT.py [OPTIONS] [-- ARGS]` runs your
-    script, and `outlast launch -m PACKAGE.MODULE [OPTIONS] [-- ARGS]` your module, as `python -m` does.
-    """
-
-    config: str = ""
-    """TOML config file, or the name of a bundled config (`outlast config --help` lists them). Default: the config in
-    --run-dir if it holds a run, otherwise the built-in defaults."""
-    groups: int | None = None
-    """Number of replica groups to run on this host. Default: fault_tolerance.group_size if it is set; as many as
-    --data-parallel needs, or one if other hosts take part; the previous number when resuming; otherwise 3."""
-    ranks_per_group: int | None = None
-    """Number of processes in each replica group, typically one per GPU. The built-in trainer shards the model across
-    them (--parallelism.data_parallel_shard_degree). Default: the previous number when resuming, otherwise 1."""
-    nodes_per_group: int = 1
-    """Number of hosts that each replica group spans. Run the same command on every host, which finds the others as with
-    --with-others. --groups and --ranks-per-group then count across all hosts, and further hosts are spares."""
-    run_dir: str = ""
-    """Run directory; same as --job.run_dir. It replaces the directory that a script passes to `outlast.run`. If it
-    already holds a run, that run is resumed. Default: a new directory, runs/NAME-TIME."""
-    with_others: bool = False
-    """Train across hosts: join every other `outlast launch --with-others` that has the same --run-dir on a shared file
-    system or, without --run-dir, the same --checkpoint.store and OUTLAST_TOKEN. Hosts may come and go at any time."""
-    lighthouse: str = ""
-    """Train across hosts without a shared file system: HOST:PORT or http(s):// URL of an `outlast lighthouse`. All
-    launchers with the same lighthouse and OUTLAST_TOKEN train one run."""
-    bucket: str = ""
-    """Train across the internet, with no open port: exchange semi-synchronous rounds through this object store, such as
-    s3://bucket/mine. Needs --lighthouse and OUTLAST_TOKEN. Without --config, join the run in the bucket with its
-    settings. Changes the defaults to one group, the bucket as checkpoint.store, and fault_tolerance.detection = "wan".
-    See `outlast docs internet`."""
-    ray: str = ""
-    """Run the groups on a Ray cluster: its head node's HOST:PORT, or "auto", also inside `ray job submit`. Needs
-    --checkpoint.store or, with --run-dir, a file system that all nodes share. See `outlast docs clusters`."""
-    ray_resources: str = ""
-    """Ray resources of each group, such as CPU=8,GPU=2,accelerator_type:A100=0.01. Default, for each rank:
-    training.threads CPUs, and a GPU if the cluster has any or training.device is "cuda"."""
-    preemption_notice: str = ""
-    """Poll this host's cloud provider, and stop as on SIGTERM when it announces a preemption. PROVIDER=URL replaces the
-    address of its metadata service. A plain URL gives notice by answering with any text but "false". Default: off."""
-    page: str = DEFAULT_ADDRESS
-    """Address of the web dashboard: HOST:PORT, or "off". If the port is in use, a free one is chosen. The dashboard
-    starts when it is first opened, and requires an access token on any address other than loopback."""
-    chaos: str = ""
-    """Faults to inject, for example "kill every 10s" or "kill g1 at step 30; stop 1 every 8s for 2s". See
-    `outlast docs launch` for the grammar."""
-    chaos_seed: int = 0
-    """Random seed for fault injection (--chaos)."""
 
 
 @dataclass(frozen=True)
@@ -114,7 +62,7 @@ class LaunchOptions:
         page: The dashboard's address, or empty to disable it.
         alerts: Alert settings, including the secret destinations that `config` omits.
         nodes: Number of hosts per group. Above 1, `groups` counts the groups of all hosts.
-        has_host: Whether the command line sets `fault_tolerance.host`, even to its default.
+        origins: Where the settings and options come from, by key. The others have their defaults.
         is_open: Whether other hosts add an unknown number of groups, so that `group_size` is only a lower bound.
         ray: The Ray cluster on which the groups run, if any.
         notice: The service to poll for a preemption notice, if any.
@@ -134,13 +82,18 @@ class LaunchOptions:
     page: str = ""
     alerts: Alerts = field(default_factory=Alerts)
     nodes: int = 1
-    has_host: bool = False
+    origins: Mapping[str, Origin] = field(default_factory=dict)
     is_open: bool = False
     ray: RaySettings | None = None
     notice: NoticeSource | None = None
     program: Program | None = None
     script_options: ScriptOptions = field(default_factory=ScriptOptions)
     launched_at: float | None = None
+
+    @property
+    def has_host(self) -> bool:
+        """Whether the command line sets `fault_tolerance.host`, even to its default."""
+        return self.origins.get("fault_tolerance.host", Origin.DEFAULT) > Origin.FILE
 
     @property
     def with_others(self) -> bool:
@@ -204,80 +157,43 @@ class LaunchOptions:
         return shlex.join(command)
 
 
-@dataclass(frozen=True)
-class LaunchCommand:
-    """The arguments of `outlast launch`, and the config file that they imply.
-
-    Attributes:
-        args: The flags, with short forms expanded and without `--config`.
-        file: The config file that is named, or else the one that is stored in the run directory.
-        resumes: Whether `file` is the stored one.
-        names_run_dir: Whether a flag or a named file gives the run directory.
-        data_parallel: The value of a script's `--data-parallel`, if it is given.
-        has_mesh: Whether a group is known to compute each microbatch together, and so to count as one rank of DDP.
-    """
-
-    args: list[str]
-    file: str | None
-    resumes: bool
-    names_run_dir: bool
-    data_parallel: int | None = None
-    has_mesh: bool = False
-
-
-def read_command(args: Sequence[str]) -> LaunchCommand:
-    """Find the config file of a launch, which is needed to choose its front end.
-
-    Raises:
-        ConfigError: A flag has no value.
-    """
-    file, args = take_config_file(with_long_names(args))
-    run_dir = last_value(args, "run_dir") or last_value(args, "job.run_dir") or ""
-    names_run_dir = bool(run_dir or value_in_file(file, "job", "run_dir"))
-    if not names_run_dir and (run_dir := default_run_dir(file, args)):
-        args = [f"--run-dir={run_dir}", *args]
-    candidates = (Path(run_dir) / CONFIG, trained_config_file(Path(run_dir))) if file is None and run_dir else ()
-    if last_value(args, "bucket"):  # a checkpoint may have come from another site, with that site's ranks and devices
-        candidates = candidates[:1]
-    stored = next((str(path) for path in candidates if path.exists()), None)
-    return LaunchCommand(args, file or stored, stored is not None, names_run_dir)
-
-
 def with_launch_options(cls: type[Settings]) -> type[Any]:
     """Return a dataclass that has the launcher's options besides the sections of a settings class."""
     return dataclasses.make_dataclass("LaunchConfig", [], bases=(cls, LaunchConfig), frozen=True)
 
 
-def build_options(command: LaunchCommand, front_end: LauncherFrontEnd) -> LaunchOptions:
-    """Parse and validate the arguments of `outlast launch`, and fill in the settings that the launcher controls.
+def build_options(sources: Sources, front_end: LauncherFrontEnd) -> LaunchOptions:
+    """Decide and validate the options of `outlast launch`, and derive the numbers of groups and ranks.
 
     Raises:
         ConfigError: The options are invalid.
     """
-    args = with_bucket_settings(command.file, command.args, resumes=command.resumes, front_end=front_end)
-    size_given = _gives_group_size(command, args)
-    parsed = _parse_options(command, args, front_end)
-    ray = parse_settings(parsed.ray, parsed.ray_resources, _placement_flags(parsed, args))
+    decision = decide_launch(sources, front_end)
+    parsed: _Parsed = front_end.build(decision, with_launch_options(front_end.settings_class))
+    script_options = ScriptOptions.from_dict(decision.explicit_values)
+    run_dir = _choose_run_dir(parsed)
+    ray = parse_settings(parsed.ray, parsed.ray_resources, _placement_flags(parsed, decision))
 
     nodes = parsed.nodes_per_group
     if not 1 <= nodes <= MAX_RANKS:
         raise ConfigError(f"--nodes-per-group {nodes}: expected 1 to {MAX_RANKS}")
-    ranks = _choose_ranks(parsed, args, command.resumes)
-    groups = _choose_groups(parsed, command, ranks, size_given)
-    group_size, is_open = _choose_group_size(parsed, command, groups, ranks, size_given)
+    ranks = _choose_ranks(parsed, decision)
+    ddp_ranks = 1 if front_end.has_mesh else ranks
+    groups = _choose_groups(parsed, decision, ddp_ranks)
+    group_size, is_open = _choose_group_size(parsed, decision, groups, ddp_ranks)
     config = _build_config(parsed, front_end.settings_class, group_size, ranks)
     front_end.check(config, ranks)
 
     schedule = chaos.parse(parsed.chaos, parsed.chaos_seed)
-    run_dir = parsed.run_dir or parsed.job.run_dir
     if nodes > 1:
         _check_spanning_groups(parsed, run_dir, ranks)
         _check_other_hosts(Path(run_dir), Layout(nodes, ranks, groups))
     url = "" if _counts_all_groups(parsed) else _check_multi_host(parsed, run_dir, groups)
     page = "" if parsed.page == "off" else parsed.page
     parse_address(page or DEFAULT_ADDRESS)
-    placement = _choose_placement(parsed, url, command.names_run_dir)
+    placement = _choose_placement(parsed, url, decision)
     alerts = resolve_destinations(parsed.alerts)
+    log_conflicts(decision, "outlast launch")
     if isinstance(placement, SharedDirectory) and nodes == 1 and config.checkpoint.store:
         logger.info(
             f"outlast launch: notice: hosts find each other in {run_dir}, so each trains alone unless they "
@@ -289,35 +205,27 @@ def build_options(command: LaunchCommand, front_end: LauncherFrontEnd) -> Launch
         groups,
         ranks,
         run_dir,
-        command.file,
+        sources.file,
         schedule,
         placement=placement,
         page=page,
         alerts=alerts,
         nodes=nodes,
-        has_host=last_value(args, "fault_tolerance.host") is not None,
+        origins=decision.origins,
         is_open=is_open,
         ray=ray,
         notice=NoticeSource(parsed.preemption_notice) if parsed.preemption_notice else None,
+        script_options=script_options,
     )
 
 
-def _gives_group_size(command: LaunchCommand, args: Sequence[str]) -> bool:
-    """Return whether the user has set `fault_tolerance.group_size`. The value in a stored config doesn't count."""
-    size_in_file = None if command.resumes else value_in_file(command.file, "fault_tolerance", "group_size")
-    return size_in_file is not None or last_value(args, "fault_tolerance.group_size") is not None
-
-
-def _parse_options(command: LaunchCommand, args: Sequence[str], front_end: LauncherFrontEnd) -> _Parsed:
-    """Parse the config file and the flags. A multi-host launch that resumes drops the stored addresses."""
-    parsed: _Parsed = front_end.parse(command.file, args, with_launch_options(front_end.settings_class))
+def _choose_run_dir(parsed: _Parsed) -> str:
+    """Return the run directory, and reject different values under its two names."""
     if parsed.run_dir and parsed.job.run_dir and Path(parsed.run_dir).absolute() != Path(parsed.job.run_dir).absolute():
         raise ConfigError(
             f"--run-dir {parsed.run_dir} contradicts job.run_dir = {parsed.job.run_dir}: give one of them"
         )
-    if command.resumes and (parsed.with_others or parsed.lighthouse or parsed.ray or parsed.nodes_per_group > 1):
-        return dataclasses.replace(parsed, fault_tolerance=_without_stored_addresses(parsed.fault_tolerance, args))
-    return parsed
+    return parsed.run_dir or parsed.job.run_dir
 
 
 def _counts_all_groups(parsed: _Parsed) -> bool:
@@ -325,7 +233,7 @@ def _counts_all_groups(parsed: _Parsed) -> bool:
     return parsed.nodes_per_group > 1 or not (parsed.with_others or parsed.lighthouse)
 
 
-def _choose_ranks(parsed: _Parsed, args: Sequence[str], resumes: bool) -> int:
+def _choose_ranks(parsed: _Parsed, decision: Decision) -> int:
     """Return the number of ranks per group, and reject a shard degree that contradicts it."""
     degree = parsed.parallelism.data_parallel_shard_degree
     if parsed.ranks_per_group is not None:
@@ -336,8 +244,7 @@ def _choose_ranks(parsed: _Parsed, args: Sequence[str], resumes: bool) -> int:
         ranks = parsed.nodes_per_group
     if not 1 <= ranks <= MAX_RANKS:
         raise ConfigError(f"--ranks-per-group {ranks}: expected 1 to {MAX_RANKS}")
-    degree_given = last_value(args, "parallelism.data_parallel_shard_degree") is not None
-    if degree not in (-1, ranks) and not (resumes and not degree_given):
+    if degree not in (-1, ranks) and decision.origin("parallelism.data_parallel_shard_degree") is not Origin.STORED:
         raise ConfigError(
             f"--ranks-per-group {ranks} contradicts parallelism.data_parallel_shard_degree = {degree}: remove that "
             "setting, the launcher sets it"
@@ -345,24 +252,28 @@ def _choose_ranks(parsed: _Parsed, args: Sequence[str], resumes: bool) -> int:
     return ranks
 
 
-def _choose_groups(parsed: _Parsed, command: LaunchCommand, ranks: int, size_given: bool) -> int:
-    """Return the number of groups to start, and reject a `fault_tolerance.group_size` that contradicts it."""
-    size = parsed.fault_tolerance.group_size
+def _choose_groups(parsed: _Parsed, decision: Decision, ddp_ranks: int) -> int:
+    """Return the number of groups to start, and reject a `fault_tolerance.group_size` that contradicts it.
+
+    Each group stands for `ddp_ranks` of the ranks that `--data-parallel` counts.
+    """
+    size, origin = parsed.fault_tolerance.group_size, decision.origin("fault_tolerance.group_size")
+    data_parallel = decision.explicit_values.get("data_parallel")
     counts_all_groups = _counts_all_groups(parsed)
     is_site = bool(parsed.lighthouse and parsed.fault_tolerance.bucket)
     if parsed.groups is not None:
         groups = parsed.groups
-    elif is_site or (command.data_parallel and not counts_all_groups):
+    elif is_site or (data_parallel and not counts_all_groups):
         groups = 1
-    elif command.data_parallel and not size_given:
-        groups = _needed_groups(command.data_parallel, 1 if command.has_mesh else ranks)
-    elif size_given or command.resumes:
+    elif data_parallel and not origin.is_explicit:
+        groups = _needed_groups(data_parallel, ddp_ranks)
+    elif origin is not Origin.DEFAULT:
         groups = size
     else:
         groups = DEFAULT_GROUPS
     if not 1 <= groups <= MAX_GROUPS:
         raise ConfigError(f"--groups {groups}: expected 1 to {MAX_GROUPS}")
-    if size_given and counts_all_groups and groups != size:
+    if origin.is_explicit and counts_all_groups and groups != size:
         raise ConfigError(
             f"--groups {groups} contradicts fault_tolerance.group_size = {size}: remove that setting, "
             "the launcher sets it"
@@ -370,33 +281,33 @@ def _choose_groups(parsed: _Parsed, command: LaunchCommand, ranks: int, size_giv
     return groups
 
 
-def _choose_group_size(
-    parsed: _Parsed, command: LaunchCommand, groups: int, ranks: int, size_given: bool
-) -> tuple[int, bool]:
+def _choose_group_size(parsed: _Parsed, decision: Decision, groups: int, ddp_ranks: int) -> tuple[int, bool]:
     """Return the run's `fault_tolerance.group_size`, and whether it is only a lower bound."""
     if _counts_all_groups(parsed):
         return groups, False
     # In semi-synchronous mode, group_size determines the batch size of inner steps, so a resumed run keeps it.
     is_semi_sync = bool(parsed.fault_tolerance.semi_sync_method)
-    if size_given or (command.resumes and is_semi_sync):
+    origin = decision.origin("fault_tolerance.group_size")
+    if origin.is_explicit or (origin is Origin.STORED and is_semi_sync):
         return parsed.fault_tolerance.group_size, False
     # The number of groups on other hosts is unknown.
-    if is_semi_sync and command.data_parallel:
-        return _needed_groups(command.data_parallel, 1 if command.has_mesh else ranks), True
+    if is_semi_sync and (data_parallel := decision.explicit_values.get("data_parallel")):
+        return _needed_groups(data_parallel, ddp_ranks), True
     return parsed.fault_tolerance.min_replica_size, True
 
 
 def _build_config(parsed: _Parsed, settings_class: type[Settings], group_size: int, ranks: int) -> Settings:
     """Return the run's settings, with the values that the launcher controls and without secrets."""
     sections = {f.name: getattr(parsed, f.name) for f in dataclasses.fields(settings_class)}
-    sections["fault_tolerance"] = dataclasses.replace(parsed.fault_tolerance, enable=True, group_size=group_size)
+    sections["fault_tolerance"] = dataclasses.replace(parsed.fault_tolerance, group_size=group_size)
     sections["parallelism"] = dataclasses.replace(parsed.parallelism, data_parallel_shard_degree=ranks)
     sections["alerts"] = parsed.alerts.without_secrets()
     return settings_class(**sections)
 
 
-def _choose_placement(parsed: _Parsed, lighthouse: str, names_run_dir: bool) -> Placement:
+def _choose_placement(parsed: _Parsed, lighthouse: str, decision: Decision) -> Placement:
     """Return the placement that validated options describe. `lighthouse` is the URL of `--lighthouse`, or empty."""
+    names_run_dir = any(decision.explicit_values.get(key) for key in ("run_dir", "job.run_dir"))
     if parsed.ray:
         return RayCluster(shares_run_dir=names_run_dir or not parsed.checkpoint.store)
     if lighthouse:
@@ -416,24 +327,15 @@ def _needed_groups(data_parallel: int, ranks: int) -> int:
     return data_parallel // ranks
 
 
-def _placement_flags(parsed: _Parsed, args: Sequence[str]) -> dict[str, object]:
+def _placement_flags(parsed: _Parsed, decision: Decision) -> dict[str, object]:
     """Return the values of the options that say where groups run and how they find each other, by name."""
     return {
         "--nodes-per-group": parsed.nodes_per_group > 1,
         "--with-others": parsed.with_others,
         "--lighthouse": parsed.lighthouse,
         "fault_tolerance.lighthouse": parsed.fault_tolerance.lighthouse,
-        "fault_tolerance.host": last_value(args, "fault_tolerance.host"),
+        "fault_tolerance.host": decision.origin("fault_tolerance.host") > Origin.FILE,
     }
-
-
-def _without_stored_addresses(settings: FaultToleranceSettings, args: Sequence[str]) -> FaultToleranceSettings:
-    """Drop the addresses that a stored config has from the host that wrote it, and keep those on the command line."""
-    is_own_host = last_value(args, "fault_tolerance.host") is not None or is_local_host(settings.host)
-    lighthouse = last_value(args, "fault_tolerance.lighthouse") or ""
-    return dataclasses.replace(
-        settings, host=settings.host if is_own_host else FaultToleranceSettings.host, lighthouse=lighthouse
-    )
 
 
 def _check_spanning_groups(parsed: _Parsed, run_dir: str, ranks: int) -> None:

@@ -10,12 +10,17 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from outlast.config.parser import last_value, take_config_file
-from outlast.config.script_settings import IGNORED_SETTINGS
-from outlast.config.torchtitan_args import TORCHTITAN_TRAIN, is_torchtitan_train
-from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, ConfigError, UnavailableError
+from outlast.config.parser import Sources, last_value
+from outlast.config.precedence import Candidate, Origin
+from outlast.config.torchtitan_args import (
+    TORCHTITAN_TRAIN,
+    check_outlast_options,
+    is_torchtitan_train,
+    torchtitan_sources,
+)
+from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, UnavailableError
 from outlast.launch.helper_process import module_command
-from outlast.utils.log import logger
+from outlast.launch.setting_sources import run_dir_of
 from outlast.utils.user_program import Program
 
 PRELOAD_TITAN = (
@@ -27,18 +32,13 @@ PRELOAD_TITAN = (
 )
 """Additional modules that the fork server preloads for torchtitan, which saves seconds per restart."""
 RESOLVE_TIMEOUT_S = 600.0
-_SHARD_DEGREE = "parallelism.data_parallel_shard_degree"
-_SHARED_SETTINGS = tuple(
-    f"checkpoint.{key}" for key in ("enable", "interval", "async_mode", "keep_latest_k", "load_step")
-)
-"""The settings that both programs have, and that take effect in either."""
 
 
-def resolve_program(program: Program, options: Sequence[str]) -> tuple[Program, list[str]]:
+def resolve_program(program: Program, options: Sequence[str]) -> tuple[Program, Sources]:
     """Move the fault-tolerance settings of `torchtitan.train`, from its flags and its config, to the launcher.
 
     Returns:
-        The program with the arguments that remain for torchtitan, and the launcher's options.
+        The program with the arguments that remain for torchtitan, and the sources of the launcher's settings.
 
     Raises:
         ConfigError: An option is meant for torchtitan.
@@ -58,11 +58,12 @@ def resolve_program(program: Program, options: Sequence[str]) -> tuple[Program, 
         if code or not file.exists():  # the subprocess has printed why
             raise SystemExit(code if code in (EXIT_OK, EXIT_REFUSED) else EXIT_FAILED)
         resolved = json.loads(file.read_text())
-    settings = [f"--ranks-per-group={resolved['ranks']}"] if resolved["ranks"] > 1 else []
-    settings += resolved["settings"]
-    if not any(last_value([*settings, *options], name) for name in ("run_dir", "job.run_dir")):
-        settings.append(f"--run-dir={resolved['run_dir']}")  # so that the same command resumes, as in torchtitan
-    return dataclasses.replace(program, target=TORCHTITAN_TRAIN, args=tuple(resolved["args"])), [*settings, *options]
+    sources = torchtitan_sources(program, options, resolved["settings"])
+    if resolved["ranks"] > 1:
+        sources = sources.add([Candidate("ranks_per_group", resolved["ranks"], Origin.TORCHTITAN)])
+    if not run_dir_of(sources):  # so that the same command resumes, as in torchtitan
+        sources = sources.add([Candidate("run_dir", resolved["run_dir"], Origin.TORCHTITAN)])
+    return dataclasses.replace(program, target=TORCHTITAN_TRAIN, args=tuple(resolved["args"])), sources
 
 
 def prepare_preload(program: Program) -> tuple[str, ...]:
@@ -92,32 +93,3 @@ def _imports(script: Path) -> list[str]:
                 prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
                 names |= {prefix + alias.name for alias in node.names}
     return sorted(names)
-
-
-def check_outlast_options(options: Sequence[str]) -> None:
-    """Reject options before `--` that are meant for torchtitan, and log which program gets an ambiguous one.
-
-    Raises:
-        ConfigError: An option is torchtitan's, or a setting that only the built-in trainer would use.
-    """
-    ambiguous = list[str]()
-    for flag in (option.partition("=")[0] for option in options if option.startswith("--")):
-        name = flag[2:].replace("-", "_").replace(".no_", ".")
-        if name in ("module", _SHARD_DEGREE, *IGNORED_SETTINGS):
-            raise _misplaced(flag)
-        if name in _SHARED_SETTINGS:
-            ambiguous.append(flag)
-    if (file := take_config_file(options)[0]) and not file.endswith(".toml"):
-        raise _misplaced("--config")
-    if ambiguous:
-        logger.info(
-            f"outlast: applying {', '.join(ambiguous)} to outlast's checkpoints; the flags for torchtitan's own "
-            "checkpoints go after `--`"
-        )
-
-
-def _misplaced(flag: str) -> ConfigError:
-    return ConfigError(
-        f"{flag} is among outlast's options, but torchtitan has to read it: put torchtitan's arguments after `--`, as "
-        f"in `outlast launch -m {TORCHTITAN_TRAIN} --groups 2 -- --module llama3 --config llama3_debugmodel`"
-    )

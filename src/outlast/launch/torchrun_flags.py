@@ -2,7 +2,8 @@
 
 from collections.abc import Sequence
 
-from outlast.config.parser import last_value
+from outlast.config.flags import split_flags
+from outlast.config.parser import Sources
 from outlast.errors import ConfigError
 from outlast.utils.gpus import count_gpus
 
@@ -36,10 +37,11 @@ def translate(args: Sequence[str]) -> list[str]:
         else:
             per_node = value
     if per_node is not None:
-        if last_value(options, "ranks_per_group") is not None:
+        given = Sources(flags=split_flags(options)).preview({"ranks_per_group": str, "nodes_per_group": int})
+        if given.is_explicit("ranks_per_group"):
             raise ConfigError("--nproc-per-node and --ranks-per-group both set the size of a group: give one of them")
-        nodes = last_value(options, "nodes_per_group") or ""
-        options.append(f"--ranks-per-group={_count_processes(per_node) * (int(nodes) if nodes.isdecimal() else 1)}")
+        nodes = given.get("nodes_per_group", 1)
+        options.append(f"--ranks-per-group={_count_processes(per_node) * nodes}")
     return [*options, *args[end:]]
 
 

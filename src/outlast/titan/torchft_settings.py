@@ -17,7 +17,10 @@ from typing import Any
 import torch
 
 from outlast.config import FaultToleranceSettings, host_and_port, lighthouse_address
-from outlast.config.parser import last_value
+from outlast.config.conflicts import conflict_notices
+from outlast.config.flags import split_flags
+from outlast.config.parser import Sources
+from outlast.config.precedence import Candidate, Decision, Origin
 from outlast.config.timeouts import Timeouts
 from outlast.config.torchtitan_args import FRAGMENTS, format_fragments, split_arguments
 from outlast.errors import ConfigError
@@ -30,6 +33,8 @@ from outlast.utils.sockets import address_towards, is_loopback
 OUTER_LR = 0.7
 """The learning rate of torchtitan's outer optimizer. Its Nesterov momentum of 0.9 is outlast's default."""
 _DILOCO_KEYS = ("num_fragments", FRAGMENTS, "fragment_sync_delay", "fragment_update_alpha", "should_quantize")
+_DECIDING_KEYS = ("semi_sync_method", "num_fragments", FRAGMENTS, "process_group")
+"""The settings that determine how the others are translated."""
 _MANAGER_KEYS = ("timeout_ms", "use_async_quorum")
 """Settings of torchft's `Manager`, which outlast doesn't use."""
 _UNUSED_VARIABLES = (
@@ -44,13 +49,13 @@ class ResolvedProgram:
 
     Attributes:
         args: The arguments that remain for torchtitan.
-        settings: outlast's flags.
+        settings: outlast's settings, with values as in flags.
         ranks: The fewest ranks with which a group can have the config's parallelism.
         run_dir: The default run directory.
     """
 
     args: list[str]
-    settings: list[str]
+    settings: dict[str, str]
     ranks: int
     run_dir: str
 
@@ -60,7 +65,7 @@ def resolve(args: Sequence[str], options: Sequence[str], announces: bool) -> Res
 
     Args:
         args: The arguments of `torchtitan.train`.
-        options: outlast's options, which will follow the returned settings and thus override them.
+        options: outlast's options, which override the returned settings.
         announces: Whether to log the settings that are changed or ignored.
 
     Raises:
@@ -72,28 +77,25 @@ def resolve(args: Sequence[str], options: Sequence[str], announces: bool) -> Res
         config = internals.load_config(split.torchtitan)
     except (ValueError, ImportError) as e:
         raise ConfigError(f"torchtitan can't load its config: {e}") from None
-    options, notices = [*split.outlast, *options], list[str]()
-    settings = translate(config, split.fault_tolerance, options, notices)
+    sources, notices = Sources(flags=split_flags([*split.outlast, *options])), list[str]()
+    settings = translate(config, split.fault_tolerance, sources, notices)
     if unused := [name for name in _UNUSED_VARIABLES if name in os.environ]:
         notices.append(f"ignoring {', '.join(unused)}, which only torchft's own classes read")
     for notice in notices if announces else ():
         logger.info(f"outlast: {notice}")
     layout = config.parallelism
     data_degree = layout.data_parallel_replicate_degree * max(layout.data_parallel_shard_degree, 1)
-    flags = [f"--{key}={value}" for key, value in settings.items()]
     ranks = data_degree * torchft_config.ranks_per_batch(config)
-    return ResolvedProgram(
-        [*split.torchtitan], [*flags, *split.outlast], ranks, str(Path(config.dump_folder, "outlast"))
-    )
+    return ResolvedProgram([*split.torchtitan], settings, ranks, str(Path(config.dump_folder, "outlast")))
 
 
-def translate(config: Any, flags: Mapping[str, str], options: Sequence[str], notices: list[str]) -> dict[str, str]:
+def translate(config: Any, flags: Mapping[str, str], sources: Sources, notices: list[str]) -> dict[str, str]:
     """Return the outlast settings that have the effect of a torchtitan config's `fault_tolerance` section.
 
     Args:
         config: A trainer's config, with or without that section.
         flags: The values of torchtitan's `--fault_tolerance.*` flags, by key.
-        options: outlast's options, which take precedence.
+        sources: outlast's own flags, on some of which the translation depends.
         notices: Receives a line for each setting that isn't followed.
 
     Raises:
@@ -101,9 +103,11 @@ def translate(config: Any, flags: Mapping[str, str], options: Sequence[str], not
     """
     section = torchft_config.fault_tolerance(config)
     values = (_values_of(section) if section else {}) | dict(flags)
-    for key in ("semi_sync_method", "num_fragments", FRAGMENTS, "process_group"):
-        if (value := last_value(options, f"fault_tolerance.{key}")) is not None:
-            values[key] = value
+    deciding = {f"fault_tolerance.{key}": key for key in _DECIDING_KEYS}
+    own = [Candidate(name, values[key], Origin.TORCHTITAN) for name, key in deciding.items() if values.get(key)]
+    decision = sources.add(own).preview(dict.fromkeys(deciding, str))
+    values |= {deciding[name]: value for name, value in decision.values.items()}
+    notices += conflict_notices(decision)
     method = values.pop("semi_sync_method", "").lower().replace("none", "")
     settings = {"fault_tolerance.semi_sync_method": method} if method else {}
     if section:
@@ -165,17 +169,17 @@ def _longer_timeouts(values: Mapping[str, str], method: str) -> dict[str, str]:
     return raised
 
 
-def reachable_host(settings: Sequence[str]) -> list[str]:
-    """Return the flag that makes a group reachable from the lighthouse's network, as a torchft group is.
+def reachable_host(given: Decision) -> list[Candidate]:
+    """Return the default address that makes a group reachable from the lighthouse's network, as a torchft group is.
 
     Raises:
         UserError: The lighthouse's address is malformed, or there is no route to it.
     """
-    if any(last_value(settings, f"fault_tolerance.{key}") for key in ("host", "interface")):
+    if given.get("fault_tolerance.host") or given.get("fault_tolerance.interface"):
         return []
-    given = FaultToleranceSettings(lighthouse=last_value(settings, "fault_tolerance.lighthouse") or "")
-    host, _ = host_and_port(lighthouse_address(given))
-    return [] if is_loopback(host) else [f"--fault_tolerance.host={address_towards(host)}"]
+    settings = FaultToleranceSettings(lighthouse=given.get("fault_tolerance.lighthouse", ""))
+    host, _ = host_and_port(lighthouse_address(settings))
+    return [] if is_loopback(host) else [Candidate("fault_tolerance.host", address_towards(host), Origin.DEFAULT)]
 
 
 def _write_resolved(args: list[str]) -> int:

@@ -5,7 +5,8 @@ import shlex
 from typing import Any
 
 from outlast.config import Settings
-from outlast.config.parser import parse_settings
+from outlast.config.parser import Sources
+from outlast.config.script_settings import load_script_settings
 from outlast.config.settings import leaf_values
 from outlast.config.torchtitan_args import TORCHFT_TRAINER, is_running_torchtitan_train
 from outlast.errors import ConfigError
@@ -40,9 +41,9 @@ def build_plain_trainer(cls: type, config: Any, launched: Settings) -> tuple[Any
 
 def _check_settings(config: Any, launched: Settings) -> None:
     """Reject a script's `fault_tolerance` section that differs from the settings that this process started with."""
-    wanted = {"fault_tolerance.semi_sync_method": ""} | translate(config, {}, (), [])
+    wanted = {"fault_tolerance.semi_sync_method": ""} | translate(config, {}, Sources(), [])
     flags = {key: f"--{key}={value}" for key, value in wanted.items() if key.partition(".")[2] not in _PROCESS_SETTINGS}
-    parsed = dict(leaf_values(parse_settings(None, [*flags.values()], Settings)))
+    parsed = dict(leaf_values(load_script_settings([*flags.values()])))
     if missing := [flags[key] for key, value in leaf_values(launched) if key in flags and value != parsed[key]]:
         raise ConfigError(
             "the script's torchtitan config has other fault-tolerance settings than outlast was started with: add "

@@ -1,20 +1,22 @@
 """Presents a trainer class to the launcher, without importing torch or the user's code into the launcher's process."""
 
 import dataclasses
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from outlast.config import DEFAULT_TRAINER, is_folder
-from outlast.config.parser import last_value
+from outlast.config.parser import Sources
+from outlast.config.precedence import Candidate, Decision
+from outlast.config.setting_types import Types, types_of
 from outlast.errors import ConfigError
 from outlast.launch.front_end import LauncherFrontEnd
 from outlast.launch.inspector import Inspector
 from outlast.state.storage.shared_settings import SharedSettings, shared_defaults
 from outlast.trainer.code_hash import code_hash
-from outlast.trainer.config import Config, check_config, check_section, load_config
+from outlast.trainer.config import Config, check_config, check_section
 from outlast.trainer.config.custom_sections import describe_config_class, rebuild_config_class
 from outlast.trainer.config.hub_ids import is_hub_id
+from outlast.trainer.config.parser import build_config
 from outlast.trainer.loader import config_class, config_from_json, load_trainer, replaces_hook
 from outlast.trainer.reserved_names import shadowing_warnings
 from outlast.utils.log import STDERR, logger
@@ -50,8 +52,11 @@ class TrainerFrontEnd(LauncherFrontEnd):
             self.reads_corpus, self.code_hash = description["reads_corpus"], description["code"]
             self.settings_class = rebuild_config_class(description["config"])
 
-    def parse(self, file: str | None, args: Sequence[str], cls: type[Any]) -> Any:
-        return load_config(file, args, cls, "outlast launch", check=False)
+    def candidates(self, sources: Sources, options: Types) -> list[Candidate]:
+        return sources.candidates({**types_of(self.settings_class), **options})
+
+    def build(self, decision: Decision, cls: type[Any]) -> Any:
+        return build_config(decision, cls)
 
     def check(self, config: Config, ranks: int) -> None:
         check_config(config, ranks)
@@ -61,11 +66,11 @@ class TrainerFrontEnd(LauncherFrontEnd):
     def microbatches(self, config: Config, ranks: int) -> int:
         return config.units(ranks)
 
-    def check_shared(self, bucket: str, shared: SharedSettings, args: Sequence[str]) -> None:
+    def check_shared(self, bucket: str, shared: SharedSettings, given: Decision) -> None:
         """Reject a path of the first site that doesn't exist here."""
         for key in _INPUTS:
             path = shared.values.get(key)
-            is_local = path and is_folder(path) and not is_hub_id(path) and last_value(args, key) is None
+            is_local = path and is_folder(path) and not is_hub_id(path) and not given.is_explicit(key)
             if is_local and not Path(str(path)).exists():
                 raise ConfigError(
                     f"the run in {bucket} has {key} = {path}, which doesn't exist here: copy it from "

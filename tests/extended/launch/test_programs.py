@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from cases import in_full
 from forked import Forked, outlast
+from launch_options import read_script_options
 from paths import SUPPORT
 
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, ConfigError
 from outlast.events import read_events
-from outlast.launch.script import read_options as read_script_options
 from outlast.state.storage import checkpoint_files
 from outlast.trainer.commands.launch import read_options
 from tests.system.launch.test_programs import TRAINING, launch, launch_script

@@ -217,7 +217,7 @@ def test_a_setting_changes_what_a_loop_does(
 
 def test_the_parser_gives_the_loop_the_same_settings() -> None:
     flags = " ".join(flag for flag, *_ in IN_PROCESS)
-    assert load_script_settings(None, shlex.split(flags), Settings) == settings_of(flags)
+    assert load_script_settings(shlex.split(flags)) == settings_of(flags)
 
 
 def test_the_observed_weights_differ_only_by_a_setting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,11 +5,12 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from launch_options import read_script_options
 
 from outlast.config import Settings, kept_toml
+from outlast.config.parser import Sources
 from outlast.config.script_settings import IGNORED_SETTINGS, ignored_settings_warning, load_script_settings
 from outlast.config.settings import leaf_fields, leaf_values, with_values
-from outlast.launch.script import read_options
 from outlast.state.storage.run_identity import UNSAID
 from outlast.trainer.config import Config, Training
 
@@ -18,7 +19,7 @@ PLACEHOLDERS = {"training.steps": 60, "training.seq_len": 2**20, "training.globa
 
 
 def test_a_script_stores_no_section_of_the_trainer() -> None:
-    stored = tomllib.loads(kept_toml(read_options(["--optimizer.lr=0.1", "--training.seq_len=8"]).config))
+    stored = tomllib.loads(kept_toml(read_script_options(["--optimizer.lr=0.1", "--training.seq_len=8"]).config))
     assert [*stored] == [section.name for section in dataclasses.fields(Settings)]
     assert {f"{name}.{key}" for name in stored for key in stored[name]} <= dict(leaf_values(Settings())).keys()
 
@@ -32,24 +33,24 @@ def test_an_older_run_resumes_without_the_trainers_placeholders_and_defaults(
     (tmp_path / "config.toml").write_text(
         kept_toml(with_values(Config(), values | dict(zip(keys, stored, strict=True))))
     )
-    config = read_options([f"--run-dir={tmp_path}"]).config
+    config = read_script_options([f"--run-dir={tmp_path}"]).config
     launched = {"fault_tolerance.enable": True, "parallelism.data_parallel_shard_degree": 1}
     kept = {"checkpoint.keep_latest_k": 5, **dict(zip(keys, expected, strict=True))}
     assert config == with_values(Settings(), launched | kept) and "ignoring" not in caplog.text
 
 
 def test_the_trainers_defaults_count_as_given_in_flags_and_in_a_scripts_own_file(tmp_path: Path) -> None:
-    given = load_script_settings(None, ["--checkpoint.interval=100", "--fault_tolerance.recheck=0.005"], Settings)
+    given = load_script_settings(["--checkpoint.interval=100", "--fault_tolerance.recheck=0.005"])
     assert (given.checkpoint.interval, given.fault_tolerance.recheck) == (100, 0.005)
     (file := tmp_path / "config.toml").write_text(kept_toml(given))
-    assert load_script_settings(str(file), [], Settings) == given
+    assert load_script_settings([f"--config={file}"]) == given
 
 
 def test_a_script_has_or_ignores_each_of_the_trainers_settings() -> None:
     own, trainer = (dict(leaf_values(cls())).keys() for cls in (Settings, Config))
     assert own | set(IGNORED_SETTINGS) == trainer
     assert own & set(IGNORED_SETTINGS) == {"training.steps", "checkpoint.keep_best"}, "the engine reads these"
-    assert "ignoring checkpoint.keep_best" in ignored_settings_warning(None, ["--checkpoint.keep_best"])
+    assert "ignoring checkpoint.keep_best" in ignored_settings_warning(Sources.from_args(["--checkpoint.keep_best"]))
 
 
 def test_the_core_knows_the_defaults_that_fingerprints_omit() -> None:

@@ -2,9 +2,8 @@
 
 import pytest
 
-from outlast.config.torchtitan_args import split_arguments
+from outlast.config.torchtitan_args import check_outlast_options, split_arguments
 from outlast.errors import ConfigError
-from outlast.launch.titan import check_outlast_options
 
 
 def test_flags_are_sorted_in_all_of_torchtitans_spellings() -> None:

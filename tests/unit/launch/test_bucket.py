@@ -4,12 +4,12 @@ import dataclasses
 from pathlib import Path
 
 import pytest
+from launch_options import read_script_options
 
 from outlast.config import kept_toml, to_toml
 from outlast.errors import ConfigError
 from outlast.launch.bucket import share_settings
 from outlast.launch.options import LaunchOptions
-from outlast.launch.script import read_options as read_script_options
 from outlast.state.storage.signed_json import sign
 from outlast.trainer.commands.launch import read_options
 from outlast.trainer.config import Config, trajectory_fields

@@ -3,9 +3,7 @@
 from pathlib import Path
 
 import pytest
-
-from outlast.launch.bucket import with_bucket_settings
-from outlast.launch.script import ScriptFrontEnd
+from launch_options import read_script_options
 
 
 @pytest.mark.parametrize(("bucket", "moves"), [("~/bucket", False), ("~/other", True)])
@@ -18,5 +16,5 @@ def test_a_bucket_in_the_home_directory_is_compared_by_its_absolute_path(
         f'[checkpoint]\nstore = "{stored}"\n[fault_tolerance]\nbucket = "{stored}"\nsemi_sync_method = "diloco"\n'
     )
     args = [f"--bucket={bucket}", "--lighthouse=127.0.0.1:1"]
-    settings = with_bucket_settings(str(config), args, resumes=True, front_end=ScriptFrontEnd())
-    assert (f"--checkpoint.store={bucket}" in settings) == moves
+    store = read_script_options([*args, f"--run-dir={tmp_path}"]).config.checkpoint.store
+    assert store == (bucket if moves else str(stored))

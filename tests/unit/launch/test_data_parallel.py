@@ -4,12 +4,13 @@ import os
 from pathlib import Path
 
 import pytest
+from launch_options import read_script_options
 
 from outlast.config import kept_toml
-from outlast.config.script_options import ScriptOptions, take_script_options
+from outlast.config.script_options import ScriptOptions
 from outlast.errors import ConfigError
 from outlast.launch.options import LaunchOptions
-from outlast.launch.script import launch_command, read_options
+from outlast.launch.script import launch_command
 from outlast.state.storage.script_start import fix_options
 from outlast.utils.batch_multiplier import batch_multiplier, batch_size_notices, data_parallel
 
@@ -23,15 +24,14 @@ def own_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def options_of(flags: str, has_mesh: bool = False) -> LaunchOptions:
-    given, rest = take_script_options(flags.split())
-    return read_options(rest, given.data_parallel, has_mesh)
+    return read_script_options(flags.split(), has_mesh)
 
 
 def start(flags: str, is_only_user: bool = True) -> tuple[int | None, int | None, int, str]:
     """Store what a launch does before it trains, and return its option, multiplier, groups and accumulation."""
     options, run_dir = options_of(f"{flags} --run-dir=run"), Path("run")
     run_dir.mkdir(exist_ok=True)
-    fixed = fix_options(run_dir, take_script_options(flags.split())[0], 1, is_only_user=is_only_user)
+    fixed = fix_options(run_dir, options.script_options, 1, is_only_user=is_only_user)
     (run_dir / "config.toml").write_text(kept_toml(options.config))
     return fixed.data_parallel, fixed.batch_multiplier, options.groups, options.config.training.accumulation
 

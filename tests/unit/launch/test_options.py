@@ -6,6 +6,7 @@ import shlex
 from pathlib import Path
 
 import pytest
+from launch_options import read_script_options
 
 from outlast.config import kept_toml
 from outlast.errors import ConfigError
@@ -13,7 +14,6 @@ from outlast.launch import chaos_schedule
 from outlast.launch.forkserver import config_from_dict
 from outlast.launch.options import group_config, read_join_options, threads_per_rank
 from outlast.launch.script import launch_command
-from outlast.launch.script import read_options as read_script_options
 from outlast.trainer.commands.launch import read_options
 from outlast.trainer.config import Config, load_config
 

@@ -1,17 +1,17 @@
 """`outlast launch` reads torchrun's flags as torchrun does."""
 
 import pytest
+from launch_options import read_script_options
 from torch.distributed.run import get_args_parser, parse_min_max_nnodes
 
 from outlast.errors import ConfigError
-from outlast.launch.script import read_options
 from outlast.launch.torchrun_flags import translate
 
 
 @pytest.mark.parametrize("flags", ["--standalone --nproc_per_node=2", "--nproc-per-node 3 --nnodes 2", "--nnodes=1"])
 def test_a_group_has_the_ranks_and_hosts_of_torchruns_job(tmp_path, flags):
     job = get_args_parser().parse_args([*flags.split(), "train.py"])
-    options = read_options(translate([*flags.split(), f"--run-dir={tmp_path}"]))
+    options = read_script_options(translate([*flags.split(), f"--run-dir={tmp_path}"]))
     nodes, _ = parse_min_max_nnodes(job.nnodes)
     assert (options.nodes, options.ranks) == (nodes, nodes * int(job.nproc_per_node))
 

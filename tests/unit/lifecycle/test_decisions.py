@@ -5,16 +5,17 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from launch_options import read_script_options
 from remote_stores import write_checkpoint
 
 from outlast.config.placement import Local, RayCluster, SharedDirectory, SharedStore, StandaloneLighthouse
+from outlast.config.precedence import Origin
 from outlast.config.rank_plan import OutputLocation, RankPlan
 from outlast.config.script_options import ScriptOptions
 from outlast.config.settings import CheckpointSettings, Settings, config_from_dict
 from outlast.events import SILENCE_S
 from outlast.events.rollback_log import Rollback
 from outlast.launch.run_dir_choice import choose_run_dir
-from outlast.launch.script import read_options
 from outlast.lifecycle.ending import EndMarker, LastTraining
 from outlast.state.checkpoint.interim import EvaluationForecast
 from outlast.state.checkpoint.schedule import CheckpointSchedule
@@ -31,7 +32,9 @@ from outlast.utils.user_program import Program
 def test_a_plan_reaches_a_rank_unchanged(placement) -> None:
     config, outputs = Settings(checkpoint=CheckpointSettings(interval=7)), OutputLocation("s3://b/k", "/run", "/cwd")
     program = Program.from_dict({"script": ["train.py", "--name", "a b"]})
-    plan = RankPlan(config, "life", placement, program, ScriptOptions(data_parallel=3), 1.5, True, outputs)
+    plan = RankPlan(
+        config, "life", placement, program, ScriptOptions(data_parallel=3), 1.5, True, outputs, {"groups": Origin.FLAG}
+    )
     assert RankPlan.from_dict(json.loads(json.dumps(plan.to_dict())), partial(config_from_dict, Settings)) == plan
 
 
@@ -113,7 +116,7 @@ def test_the_wait_for_a_lock_has_a_limit(tmp_path: Path) -> None:
 
 def test_a_new_run_points_to_an_unfinished_one_of_the_same_program(tmp_path, caplog, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
-    options = read_options(["--groups=1"], None)
+    options = read_script_options(["--groups=1"])
 
     def warning(program: str) -> str:
         caplog.clear()

@@ -12,6 +12,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
+from outlast.config.precedence import Candidate, Origin
 from outlast.config.script_options import ScriptOptions, flag_of
 from outlast.errors import ConfigError, StorageError
 from outlast.events import last_commit
@@ -91,11 +92,12 @@ def fix_options(run_dir: Path, given: ScriptOptions, new_seed: int, *, is_only_u
     return dataclasses.replace(given, **{name: getattr(start, name) for name in _FIXED})
 
 
-def stored_data_parallel(run_dir: str | None) -> int | None:
+def stored_data_parallel(run_dir: str | None) -> list[Candidate]:
     """Return the `--data-parallel` of the run in a directory, if there is one, without writing anything."""
     if not run_dir or not os.path.exists(Path(run_dir, "start")):  # noqa: PTH110 (Path.exists may raise)
-        return None
-    return _parse(Path(run_dir), first_value(Path(run_dir), "start", None)).data_parallel
+        return []
+    value = _parse(Path(run_dir), first_value(Path(run_dir), "start", None)).data_parallel
+    return [Candidate("data_parallel", value, Origin.STORED)] if value else []
 
 
 def fix_hash_seed(run_dir: Path) -> dict[str, str]:

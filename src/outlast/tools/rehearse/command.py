@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config import DEFAULT_TRAINER
-from outlast.config.parser import asked_trainer, last_value, take_config_file, with_long_names
+from outlast.config.parser import Sources
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, ConfigError, UserError
 from outlast.events import read_events
 from outlast.launch import torchrun_flags
@@ -35,7 +35,7 @@ _EXIT_CODES = {
     "inconclusive": EXIT_REFUSED,
 }
 _MULTI_HOST = ("with-others", "lighthouse", "bucket", "nodes-per-group", "ray", "ray-resources")
-_SIZES = ("data-parallel", "batch-multiplier", "ranks-per-group")
+_SIZES = ("data_parallel", "batch_multiplier", "ranks_per_group")
 _ORIGINAL = {"different": "The port doesn't train like", "inconclusive": "The port can't be compared with"}
 _OVERRIDES = (
     *(f"--fault_tolerance.{each}" for each in ("lighthouse=", "bucket=", "interface=", "host=127.0.0.1")),
@@ -57,12 +57,12 @@ def rehearse_command(args: Sequence[str]) -> int:
     given, options = _parse(options)
     if given.original is not None and not (program and Program(given.original).find_script()):
         raise ConfigError("--original needs the port too, as in `outlast rehearse train.py --original train_old.py`")
-    file, rest = take_config_file(with_long_names(options))
-    if not (program or file) and (given.bucket or last_value(options, "run_dir")):
+    sources = Sources.from_args(options)
+    if not (program or sources.file) and (given.bucket or sources.preview({"run_dir": str}).get("run_dir")):
         raise ConfigError("a rehearsal doesn't read the settings of an existing run: name the script, or pass --config")
     if flags := [f"--{name}" for name in _MULTI_HOST if getattr(given, name.replace("-", "_")) is not None]:
         _log(f"ignoring {', '.join(flags)}: all groups run on this host, so the times include no network")
-    is_built_in = not program and asked_trainer(file, rest) == DEFAULT_TRAINER
+    is_built_in = not program and sources.trainer() == DEFAULT_TRAINER
     handle_stop_signals(interrupt)
     with tempfile.TemporaryDirectory(prefix="outlast-rehearse-", ignore_cleanup_errors=True) as temporary:
         request = _make_request(given, Path(temporary, "launch").resolve(), is_built_in)
@@ -209,7 +209,8 @@ class _Scripts:
 
 def _compare(request: RehearsalRequest, scripts: _Scripts) -> Verdict:
     """Compare the original's first optimizer steps with the port's: under DDP if possible, or else in one process."""
-    num_ranks, caveats = int(last_value(scripts.options, "data_parallel") or 1), list[str]()
+    given = Sources.from_args(scripts.options).preview(dict.fromkeys(_SIZES, int))
+    num_ranks, caveats = given.get("data_parallel", 1), list[str]()
     original, failure, sizes = [], "", list[str]()
     if num_ranks > 1:
         on_ranks = replace(
@@ -222,7 +223,7 @@ def _compare(request: RehearsalRequest, scripts: _Scripts) -> Verdict:
             why = "it doesn't use DistributedDataParallel there" if original else failure
             caveats.append(f"--data-parallel {num_ranks} wasn't compared with the original on {num_ranks} ranks: {why}")
     if request.recorded_ranks == 1:
-        sizes = [f"--{name}=1" for name in _SIZES if last_value(scripts.options, name.replace("-", "_"))]
+        sizes = [f"--{name}=1" for name in _SIZES if given.get(name)]
         original, failure = scripts.record(request, "original", *sizes)
     port, port_failure = scripts.record(request, "port", *sizes)
     verdict = compare_steps(original, port, port_failure or failure)

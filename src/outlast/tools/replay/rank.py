@@ -12,7 +12,6 @@ from typing import Any
 
 import torch
 
-from outlast.config import Settings
 from outlast.config.launch_context import launch_context
 from outlast.config.rank_plan import RankPlan
 from outlast.config.script_options import ScriptOptions
@@ -70,7 +69,7 @@ def _note_if_modified(request: ReplayRequest, mirror: Mirror, noted: set[Path], 
 
 def _run_script(request: ReplayRequest) -> int:
     assert request.program
-    program, config = Program.from_dict(request.program), load_script_settings(None, request.overrides, Settings)
+    program, config = Program.from_dict(request.program), load_script_settings(request.overrides)
     accumulation = request.trajectory.get("accumulation", config.training.accumulation)
     training = replace(config.training, accumulation=accumulation, deterministic=request.deterministic)
     config = replace(config, training=training)

@@ -7,15 +7,17 @@ import shutil
 from collections.abc import Sequence
 
 from outlast.config import DEFAULT_TRAINER
-from outlast.config.parser import UnknownArgumentError, asked_trainer
+from outlast.config.flags import UnknownArgumentError
+from outlast.config.parser import Sources
 from outlast.errors import EXIT_OK, ConfigError
 from outlast.launch import forkserver_client
-from outlast.launch.help_text import exit_if_help
+from outlast.launch.help_text import HELP_FLAGS, exit_if_help
 from outlast.launch.inspector import Inspector
 from outlast.launch.lighthouse import choose_address
-from outlast.launch.options import LaunchOptions, build_options, check_gpus, read_command
+from outlast.launch.options import LaunchOptions, build_options, check_gpus
 from outlast.launch.run_dir_choice import choose_run_dir
 from outlast.launch.run_directory import RunDirectory
+from outlast.launch.setting_sources import with_stored_run
 from outlast.launch.supervisor import Supervisor
 from outlast.state.storage import checkpoint_files, rollback
 from outlast.trainer.config import Config
@@ -46,13 +48,12 @@ def read_options(args: Sequence[str]) -> LaunchOptions:
     Raises:
         ConfigError: The options are invalid.
     """
-    command = read_command(args)
-    spec = asked_trainer(command.file, command.args)
-    if spec != DEFAULT_TRAINER and {"-h", "--help", "--help-all"} & set(args):
-        exit_if_help(["--help-all"], load_config_class(spec))
-    exit_if_help(args, Config)
+    sources = with_stored_run(Sources.from_args(args))
+    spec = sources.trainer()
+    if sources.has_flag(*HELP_FLAGS):
+        exit_if_help(sources, load_config_class(spec), shows_all=spec != DEFAULT_TRAINER)
     with contextlib.closing(Inspector()) as inspector:
-        return build_options(command, TrainerFrontEnd(spec, inspector))
+        return build_options(sources, TrainerFrontEnd(spec, inspector))
 
 
 def launch_command(

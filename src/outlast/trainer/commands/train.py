@@ -9,12 +9,21 @@ from collections.abc import Sequence
 from contextlib import nullcontext
 
 from outlast.config import DEFAULT_TRAINER, with_run_dir
-from outlast.config.parser import asked_trainer, last_value, new_run_dir, take_config_file, with_long_names
+from outlast.config.conflicts import log_conflicts
+from outlast.config.parser import (
+    Sources,
+    exit_if_settings_help,
+    new_run_dir,
+    text_candidates,
+)
+from outlast.config.precedence import Origin, decide
+from outlast.config.setting_types import types_of
 from outlast.errors import EXIT_STOPPED, EXIT_UNSAVED
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.run_lock import RunLock, lock_holder_for
 from outlast.trainer.backends import load_backends
-from outlast.trainer.config import Config, check_config, load_config
+from outlast.trainer.config import Config, check_config
+from outlast.trainer.config.parser import build_config
 from outlast.trainer.hf_hub import with_downloads
 from outlast.trainer.loader import config_class, load_trainer, replaces_hook
 from outlast.trainer.reserved_names import shadowing_warnings
@@ -34,18 +43,21 @@ def train_command(args: Sequence[str]) -> int:
     ignore_output_errors()
     exit_on_stop_signal()
     die_with_torchrun()
-    file, rest = take_config_file(with_long_names(args))
+    sources = Sources.from_args(args)
     if number := os.environ.get(GROUP_ENV, ""):
-        rest = [f"--fault_tolerance.replica_id={number}", *rest]  # a later flag wins
+        texts = {"fault_tolerance.replica_id": number}
+        sources = sources.add(text_candidates(texts, types_of(Config), Origin.ENVIRONMENT))
     rank_env = RankEnv.from_env()
-    trainer = asked_trainer(file, rest)
+    trainer = sources.trainer()
     cls, reads_corpus = Config, True
     if trainer != DEFAULT_TRAINER:
         trainer_class = load_trainer(trainer)
         cls, reads_corpus = config_class(trainer_class), not replaces_hook(trainer_class, "open_data")
         for line in shadowing_warnings(trainer_class) if rank_env.rank == 0 else ():
             logger.warning(f"outlast: {line}", extra=STDERR)
-    config = load_config(file, rest, cls=cls, prog="outlast train", check=False)
+    exit_if_settings_help(sources, cls, "outlast train")
+    decision = decide(sources.candidates(types_of(cls)))
+    config = build_config(decision, cls)
     check_config(config, rank_env.size)
     load_backends(config.metrics)  # fail before any file is created
     if config.job.callbacks:
@@ -62,12 +74,13 @@ def train_command(args: Sequence[str]) -> int:
         if copy:
             copy.exit_as_duplicate()
         # All ranks later adopt rank 0's name.
-        config = with_run_dir(config, new_run_dir(file, shared=config.fault_tolerance.enable))
+        config = with_run_dir(config, new_run_dir(sources.file, shared=config.fault_tolerance.enable))
     if rank_env.rank == 0:
         checkpoint_files.make_run_dir(config.job.run_dir, config.checkpoint.enable)
     with RunLock(config.job.run_dir, lock_holder_for(config, copy)) if rank_env.rank == 0 else nullcontext() as lock:
         if lock:
             logger.info(f"run directory {config.job.run_dir}")
+            log_conflicts(decision, "outlast")
 
         with lock.heartbeat if lock else nullcontext():  # importing torch from a network disk can take a minute
             from outlast.trainer.worker import new_incarnation_id, run_rank
@@ -77,13 +90,13 @@ def train_command(args: Sequence[str]) -> int:
     if code in (EXIT_STOPPED, EXIT_UNSAVED) and rank_env.rank == 0:
         newest = max(checkpoint_files.checkpoint_steps(config.job.run_dir), default=None)
         print("no checkpoint was written" if newest is None else f"the newest checkpoint is at step {newest}")
-        print(f"to resume: {_resume_command(args, config.job.run_dir)}")
+        added = [] if decision.get("job.run_dir") else [f"--job.run_dir={config.job.run_dir}"]
+        print(f"to resume: {_resume_command(args, added)}")
     return code
 
 
-def _resume_command(args: Sequence[str], run_dir: str) -> str:
-    """Return the command that resumes a run, given the arguments that it was started with."""
-    words = [*args, f"--job.run_dir={run_dir}"] if last_value(args, "job.run_dir") != run_dir else [*args]
+def _resume_command(args: Sequence[str], added: Sequence[str]) -> str:
+    """Return the command that resumes a run, given the arguments that it was started with and those that it lacks."""
     if UNDER_TORCHRUN not in os.environ:
-        return shlex.join(["outlast", "train", *words])
-    return "the same command" + (f" with {shlex.quote(words[-1])}" if len(words) > len(args) else "")
+        return shlex.join(["outlast", "train", *args, *added])
+    return "the same command" + (f" with {shlex.join(added)}" if added else "")

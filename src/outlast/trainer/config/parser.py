@@ -4,7 +4,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from outlast.config.parser import last_value, parse_settings, value_in_file
+from outlast.config.flags import split_flags
+from outlast.config.parser import Sources, exit_if_settings_help, value_in_file
+from outlast.config.precedence import Decision, Origin, decide
+from outlast.config.setting_types import types_of
+from outlast.config.settings import with_values
 from outlast.trainer.config.default_lr import with_default_lr
 from outlast.trainer.config.sections import Config
 from outlast.trainer.config.validation import check_config
@@ -28,13 +32,21 @@ def load_config(
         ConfigError: A setting is unknown or invalid. The message names the key, the value found, the value expected and
             the closest valid name.
     """
-    config = parse_settings(file, args, cls, prog)
-    if last_value(args, "optimizer.lr") is None and value_in_file(file, "optimizer", "lr") is None:
+    sources = Sources(None if file is None else str(file), split_flags(args))
+    exit_if_settings_help(sources, cls, prog)
+    config = build_config(decide(sources.candidates(types_of(cls))), cls)
+    if check:
+        check_config(config)
+    return config
+
+
+def build_config(decision: Decision, cls: type[C]) -> C:
+    """Return the config with the decided values, and with the defaults that depend on those."""
+    config = with_values(cls(), decision.values)
+    if decision.origin("optimizer.lr") is Origin.DEFAULT:
         run_dir = getattr(config, "run_dir", "") or config.job.run_dir
         # Without a checkpoint, the directory's config is left over from an aborted start.
         trained = run_dir and any(Path(run_dir).glob("checkpoints/step-*"))
         earlier = value_in_file(Path(run_dir) / "config.toml", "optimizer", "lr") if trained else None
         config = with_default_lr(config, earlier)
-    if check:
-        check_config(config)
     return config

@@ -3,8 +3,9 @@
 from pathlib import Path
 
 import pytest
+from launch_options import read_script_options
 
-from outlast.config.script_options import ScriptOptions, take_script_options
+from outlast.config.script_options import ScriptOptions
 from outlast.errors import ConfigError
 from outlast.launch.script import launch_command
 from outlast.state.storage.script_start import fix_hash_seed, fix_options, stored_hash_seed
@@ -12,12 +13,12 @@ from outlast.state.storage.script_start import fix_hash_seed, fix_options, store
 
 def test_options_are_taken_from_among_the_settings() -> None:
     args = ["--groups", "2", "--batch-multiplier", "3", "--survive=check=false,digest_every=0", "--page=off"]
-    options, rest = take_script_options(args)
-    assert (options.batch_multiplier, rest) == (3, ["--groups", "2", "--page=off"])
+    options = read_script_options(args).script_options
+    assert options.batch_multiplier == 3
     assert options.survive_arguments() == {"check": False, "digest_every": 0}
-    for_trl = take_script_options(["--survive=reproducible=false,prompts_per_item=4"])[0]
+    for_trl = read_script_options(["--survive=reproducible=false,prompts_per_item=4"]).script_options
     assert for_trl.survive_arguments() == {"reproducible": False, "prompts_per_item": 4}
-    assert take_script_options([*args, "--no-survive"])[0].survive_arguments() is None
+    assert read_script_options([*args, "--no-survive"]).script_options.survive_arguments() is None
 
 
 @pytest.mark.parametrize(
@@ -25,7 +26,7 @@ def test_options_are_taken_from_among_the_settings() -> None:
 )
 def test_invalid_value_is_rejected_with_its_flag(args: list[str]) -> None:
     with pytest.raises(ConfigError, match=args[0].partition("=")[0]):
-        take_script_options(args)
+        read_script_options(args)
 
 
 def test_built_in_trainer_is_told_its_own_batch_size_setting() -> None:
