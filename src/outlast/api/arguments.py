@@ -1,6 +1,5 @@
 """Validation of the arguments of `outlast.run`."""
 
-import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -8,7 +7,6 @@ from torch import nn
 from torch.amp.grad_scaler import GradScaler
 
 from outlast.config import FaultToleranceSettings
-from outlast.config.settings import DEFAULT_CHECKPOINT_INTERVAL
 from outlast.errors import ConfigError
 from outlast.events import MAX_EPOCHS
 from outlast.parallel.mesh import SAMPLE_DIMS, MeshLayout
@@ -75,47 +73,11 @@ def check_microbatches(microbatches: int, ft: FaultToleranceSettings) -> None:
     logger.warning(f"warning: {problem}, so it trains on only {microbatches - microbatches % ft.groups}; {remedy}")
 
 
-def recheck_rate(argument: float | None, ft: FaultToleranceSettings) -> float:
-    """Return the fraction of microbatches that a second group recomputes to detect silent data corruption.
-
-    It is 0 unless the user sets it, because a script may count the microbatches that it computes.
-    """
-    if argument is None:
-        return ft.recheck or 0.0
-    if not 0 <= argument <= 1:
-        raise ConfigError(f"outlast.run(recheck={argument!r}): expected a fraction from 0 to 1")
-    return float(argument)
-
-
-def checkpoint_interval_s(argument: object, setting: float) -> float:
-    """Return the seconds between interim checkpoints, given the argument and `--checkpoint.interval_s`."""
-    if argument is None:
-        return setting
-    if not (isinstance(argument, int | float) and 0 <= argument < math.inf):
-        raise ConfigError(f"outlast.run(checkpoint_every_s={argument!r}): expected seconds, or 0 to disable it")
-    return float(argument)
-
-
-def checkpoint_interval(checkpoint_every: int | None, save_every: int | None, flag: int | None) -> int:
-    """Return the steps between checkpoints, given both names of the argument and `--checkpoint.interval`."""
-    interval = either(
-        "checkpoint_every", checkpoint_every, "save_every", save_every, default=flag or DEFAULT_CHECKPOINT_INTERVAL
-    )
-    if interval == 0:
-        raise ConfigError(
-            f"outlast.run(checkpoint_every={interval}): expected at least 1; to checkpoint only at the end, pass the "
-            "number of steps"
-        )
-    if flag not in (interval, None):
-        logger.warning(f"warning: checkpoint_every={interval} overrides --checkpoint.interval={flag}")
-    return interval
-
-
-def either(name: str, value: int | None, old_name: str, old_value: int | None, default: int) -> int:
+def either(name: str, value: int | None, old_name: str, old_value: int | None) -> int | None:
     """Return the value of an argument that has two names."""
     if value is not None and old_value is not None:
         raise ConfigError(f"outlast.run({name}={value}, {old_name}={old_value}): these are synonyms; pass only {name}")
-    return next(v for v in (value, old_value, default) if v is not None)
+    return old_value if value is None else value
 
 
 def check_mesh_options(layout: MeshLayout, others: Sequence[Any], has_data: bool) -> None:

@@ -15,7 +15,6 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing
 from contextvars import ContextVar
-from dataclasses import replace
 from typing import Any
 
 import torch
@@ -30,22 +29,19 @@ from outlast.api.arguments import (
     check_model,
     check_names,
     check_sizes,
-    checkpoint_interval,
-    checkpoint_interval_s,
     either,
-    recheck_rate,
 )
 from outlast.api.batch_feed import BatchFeed
 from outlast.api.built_in_objects import BuiltInObjects
 from outlast.api.diagnostics import unused_seed_notices
 from outlast.api.microbatch_runner import Check
 from outlast.api.rank_agreement import broadcast_weights, check_unsharded_optimizers, device_of
+from outlast.api.run_settings import run_settings
 from outlast.api.training_run import Run
 from outlast.api.workload import CustomLoop
 from outlast.config import Settings, with_run_dir
-from outlast.config.launch_context import launch_context, training_location, training_suffix
-from outlast.config.settings import DEFAULT_CHECKPOINT_INTERVAL, TrainingSettings
-from outlast.config.store_urls import check_store
+from outlast.config.launch_context import LaunchContext, launch_context, training_suffix
+from outlast.config.settings import TrainingSettings, with_values
 from outlast.config.timeouts import Timeouts
 from outlast.data.open_source import stored_metadata, was_read_by_index
 from outlast.errors import ConfigError, exit_on_user_error
@@ -59,6 +55,7 @@ from outlast.state.storage.run_identity import is_allowed
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.cpu_cores import standalone_thread_count
 from outlast.utils.gpus import pin_nccl_algorithm
+from outlast.utils.log import logger
 from outlast.utils.memory import retain_freed_memory
 from outlast.utils.rank_env import RankEnv
 
@@ -147,9 +144,10 @@ def run(
         save_every: The original name of `checkpoint_every`.
     """
     with closing(ExitStack()) as settings, exit_on_user_error():
-        # Check the arguments, and fill in their defaults from the launcher's settings.
+        # Check the arguments.
         default_microbatches = 1 if accelerator is None else accumulation_steps(accelerator, microbatches or units)
-        microbatches = either("microbatches", microbatches, "units", units, default=default_microbatches)
+        if (microbatches := either("microbatches", microbatches, "units", units)) is None:
+            microbatches = default_microbatches
         notices: list[str] = []
         if seed is None:
             seed = 0
@@ -163,18 +161,28 @@ def run(
         run_class = RUN_CLASS.get()
         front_end = run_class.front_end
         microbatches *= 1 if front_end.multiplies_batch_size else batch_multiplier()
-        config, incarnation = _process_config(str(run_dir), settings)
-        interval = checkpoint_interval(checkpoint_every, save_every, config.checkpoint.interval)
-        allow_change = _allowed_changes(config, allow_change)
+
+        # Decide between the arguments and the launcher's settings.
+        incarnation = _begin_training(launch_context, settings)
+        decided = run_settings(
+            launch_context,
+            run_dir=str(run_dir),
+            steps=steps,
+            exact=exact,
+            deterministic=deterministic,
+            checkpoint_every=either("checkpoint_every", checkpoint_every, "save_every", save_every),
+            checkpoint_every_s=checkpoint_every_s,
+            store=store,
+            allow_change=sorted(check_names("allow_change", allow_change)),
+            load_step=load_step,
+            recheck=recheck,
+        )
+        config, recheck, warnings = decided.config, decided.recheck_rate, decided.warnings
         check_microbatches(microbatches, config.fault_tolerance)
         is_semi_sync = bool(config.fault_tolerance.semi_sync_method)
-        is_deterministic = config.training.deterministic if deterministic is None else deterministic
-        is_required = config.training.require_deterministic if deterministic is None else deterministic
-        if load_step is None:
-            load_step = config.checkpoint.load_step
 
         # Connect the group's ranks, and give them the same seed, run directory and weights.
-        device = _set_up_device([model, *others], is_deterministic, is_required, exact, settings)
+        device = _set_up_device([model, *others], config.training, settings)
         ranks = _connect_ranks(config, device, mesh)
         if ranks.layout:
             check_mesh_options(ranks.layout, others, has_data=data is not None)
@@ -187,40 +195,19 @@ def run(
 
         # Open the data, which may determine the number of steps.
         feed = None if data is None else _open_feed(data, seed, microbatches, is_semi_sync, ranks, run_dir)
-        store_url = training_location(store or config.checkpoint.store, launch_context.training)
         if feed and epochs:
-            steps = _steps_for_epochs(
-                config,
-                feed,
-                ranks,
-                epochs=epochs,
-                max_steps=steps or math.inf,
-                microbatches=microbatches,
-                store_url=store_url,
-                allow_change=allow_change,
-                load_step=load_step,
-            )
+            steps = _steps_for_epochs(config, feed, ranks, epochs, microbatches)
+            config = with_values(config, {"training.steps": steps})
 
-        # Put the arguments into the settings.
-        config = replace(
-            config,
-            training=_training_settings(config.training, steps, is_deterministic, is_required, exact),
-            checkpoint=replace(
-                config.checkpoint,
-                interval_s=checkpoint_interval_s(checkpoint_every_s, config.checkpoint.interval_s),
-                store=store_url,
-                allow_change=tuple(allow_change),
-                load_step=load_step,
-            ),
-        )
-        check_store("store", store)
-        # The launcher has checked a given interval, but can't know whether the default applies.
-        replace(config.checkpoint, interval=min(interval, DEFAULT_CHECKPOINT_INTERVAL)).check()
-        recheck = recheck_rate(recheck, config.fault_tolerance)
-        if device.type != "cpu" and not is_deterministic:
+        if device.type != "cpu" and not config.training.deterministic:
+            if recheck:
+                warnings.append("warning: rechecks are off, because they need deterministic kernels on a GPU")
             check, recheck = False, 0.0
+        for line in warnings if ranks.rank == 0 else ():
+            logger.warning(line)
 
         # Build the run.
+        allow_change = config.checkpoint.allow_change
         built_in = BuiltInObjects(model, others, feed, epochs, variables, allow_change, check_data, front_end)
         objects = StatefulObjects(model, [*others, *built_in.in_order], front_end)
         events = _open_events(config, incarnation, ranks)
@@ -231,7 +218,7 @@ def run(
             ranks,
             microbatches=microbatches,
             seed=seed,
-            checkpoint_interval=interval,
+            checkpoint_interval=decided.checkpoint_interval,
             digest_every=digest_every,
             may_reopen=resume,
             frees=accumulate_in_backward,
@@ -248,22 +235,12 @@ def run(
         return run_class(loop, built_in, check, check_data, epochs, settings, accelerator)
 
 
-def _allowed_changes(config: Settings, allow_change: Sequence[str]) -> list[str]:
-    """Return the names of what may differ from the resumed run, by the launcher's settings and by the argument."""
-    names = [*config.checkpoint.allow_change, *sorted(check_names("allow_change", allow_change))]
-    if "epochs" in names:
-        names.append("steps")
-    return names
-
-
-def _set_up_device(
-    objects: Sequence[Any], is_deterministic: bool, is_required: bool, exact: bool | None, settings: ExitStack
-) -> torch.device:
+def _set_up_device(objects: Sequence[Any], training: TrainingSettings, settings: ExitStack) -> torch.device:
     """Return the device of the objects' weights, after selecting it and its kernels until `settings` is closed."""
     device = device_of(objects)
     modules = [o for o in objects if isinstance(o, nn.Module)]
-    settings.push(use_script_device(device, is_deterministic, is_required, modules))
-    if exact is False and is_deterministic and device.type == "cuda":
+    settings.push(use_script_device(device, training.deterministic, training.require_deterministic, modules))
+    if training.accumulation == "float" and training.deterministic and device.type == "cuda":
         pin_nccl_algorithm()
     return device
 
@@ -283,38 +260,20 @@ def _open_feed(data: Any, seed: int, microbatches: int, is_semi_sync: bool, rank
     return BatchFeed(data, seed, microbatches, is_semi_sync, ranks=readers, was_indexed=was_indexed)
 
 
-def _steps_for_epochs(
-    config: Settings,
-    feed: BatchFeed,
-    ranks: Ranks,
-    *,
-    epochs: int,
-    max_steps: float,
-    microbatches: int,
-    store_url: str,
-    allow_change: Sequence[str],
-    load_step: int,
-) -> int:
+def _steps_for_epochs(config: Settings, feed: BatchFeed, ranks: Ranks, epochs: int, microbatches: int) -> int:
     """Return the number of steps of a run whose length is given in epochs. All ranks call this together.
 
     A synchronous run whose number of microbatches has changed is open-ended instead; see `_has_other_batch`.
     """
-    stored = stored_metadata(config.job.run_dir, store_url, is_newest=True) if ranks.rank == 0 else None
+    checkpoint, max_steps = config.checkpoint, config.training.steps or math.inf
+    stored = stored_metadata(config.job.run_dir, checkpoint.store, is_newest=True) if ranks.rank == 0 else None
     total = min(feed.total_steps(epochs), max_steps)
-    has_other_batch = stored and _has_other_batch(stored, microbatches, total, allow_change, load_step)
+    has_other_batch = stored and _has_other_batch(
+        stored, microbatches, total, checkpoint.allow_change, checkpoint.load_step
+    )
     if ranks.first(bool(has_other_batch)) and not config.fault_tolerance.semi_sync_method:
         total = min(OPEN_ENDED_STEPS + epochs, max_steps)
     return int(total)
-
-
-def _training_settings(
-    defaults: TrainingSettings, steps: int | None, is_deterministic: bool, is_required: bool, exact: bool | None
-) -> TrainingSettings:
-    """Return the launcher's `training` section with the arguments of `run` in it."""
-    changes: dict[str, Any] = {"steps": steps, "deterministic": is_deterministic, "require_deterministic": is_required}
-    if exact is not None:
-        changes["accumulation"] = "exact" if exact else "float"
-    return replace(defaults, **changes)
 
 
 def _has_other_batch(
@@ -339,29 +298,27 @@ def _has_other_batch(
     return any(key == "units" and not 0 <= load_step <= step for step, key, *_ in stored.get("changes", ()))
 
 
-def _process_config(run_dir: str, settings: ExitStack) -> tuple[Settings, str]:
-    """Return the launcher's config and incarnation id, or set up a process that runs on its own for `settings`."""
-    if launch_context.before_run:
-        launch_context.before_run()
-    if launch_context.is_launched:
-        if launch_context.is_between_trainings and launch_context.script_end:
-            launch_context.script_end.begin_next()
-        elif launch_context.has_begun:
+def _begin_training(context: LaunchContext, settings: ExitStack) -> str:
+    """Return a new training's incarnation id. Set up a process that has no launcher, until `settings` is closed."""
+    if context.before_run:
+        context.before_run()
+    if context.is_launched:
+        if context.is_between_trainings and context.script_end:
+            context.script_end.begin_next()
+        elif context.has_begun:
             raise ConfigError(
                 "a second training begins: expected it after the first has finished, and with one launcher that has "
                 "checkpoints enabled and its own lighthouse; launch each training with its own --run-dir, or if the "
                 "first was a trainer that only warms up, use --no-survive"
             )
-        incarnation = launch_context.incarnation + training_suffix(launch_context.training)
+        incarnation = context.incarnation + training_suffix(context.training)
     else:
         settings.callback(torch.set_num_threads, torch.get_num_threads())
         torch.set_num_threads(standalone_thread_count())
         retain_freed_memory()
         incarnation = uuid.uuid4().hex[:8]
-    launch_context.has_begun, config = True, launch_context.config
-    if launch_context.training > 1:  # the flag names a step of the first
-        config = replace(config, checkpoint=replace(config.checkpoint, load_step=-1))
-    return with_run_dir(config, str(launch_context.run_dir or run_dir)), incarnation
+    context.has_begun = True
+    return incarnation
 
 
 def _open_events(config: Settings, incarnation: str, ranks: Ranks) -> EventLog:

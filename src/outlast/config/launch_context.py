@@ -1,12 +1,14 @@
 """What a launcher has set up in this process, and how far the process's run has come. Imports no torch."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
+from outlast.config.precedence import Candidate, Decision, Origin, decide
 from outlast.config.rank_plan import RankPlan
-from outlast.config.settings import Settings
+from outlast.config.run_arguments import argument_candidates
+from outlast.config.settings import Settings, leaf_values
 from outlast.utils.batch_multiplier import data_parallel
 
 
@@ -76,6 +78,20 @@ class LaunchContext:
         self.plan, self.holds_run_lock = plan, self.holds_run_lock or plan.placement is not None
         if plan.program:
             plan.options.export()
+
+    def decide_training(self, arguments: Mapping[str, Any]) -> Decision:
+        """Decide the settings of the current training, from the plan and the arguments of `outlast.run`."""
+        values, origins = dict(leaf_values(self.config)), dict(self.plan.origins)
+        if self.run_dir:
+            values["job.run_dir"], origins["job.run_dir"] = str(self.run_dir), Origin.LAUNCHER
+        if self.training > 1:  # the flag names a step of the first
+            values["checkpoint.load_step"], origins["checkpoint.load_step"] = -1, Origin.DEFAULT
+        planned = [Candidate(key, value, origins.get(key, Origin.DEFAULT)) for key, value in values.items()]
+        return decide([*(each for each in planned if each.value is not None), *argument_candidates(arguments)])
+
+    def store_for(self, arguments: Mapping[str, Any]) -> str:
+        """Return the store of the current training, or "", given the arguments of `outlast.run`."""
+        return training_location(self.decide_training(arguments).get("checkpoint.store"), self.training)
 
     @property
     def config(self) -> Settings:

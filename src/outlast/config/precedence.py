@@ -32,7 +32,7 @@ class Origin(IntEnum):
     ENVIRONMENT = auto()
     """`REPLICA_GROUP_ID`."""
     TORCHTITAN = auto()
-    """torchtitan's `fault_tolerance` section and flags, and the number of ranks that its parallelism needs."""
+    """torchtitan's `fault_tolerance` section and flags, and its `dump_folder`."""
     FLAG = auto()
     """The command line."""
     SCRIPT = auto()

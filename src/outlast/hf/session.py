@@ -19,6 +19,7 @@ from outlast.api.integrations.resume_check import Experiment, skip_finished_runs
 from outlast.api.rank_agreement import broadcast_weights
 from outlast.api.step import Step, clip_by_rows
 from outlast.config.launch_context import launch_context, training_location
+from outlast.config.precedence import Candidate, Origin
 from outlast.data.custom_iteration import overrides
 from outlast.data.open_source import stored_metadata, was_read_by_index
 from outlast.data.prepared_loader import PreparedLoader
@@ -75,8 +76,7 @@ class Session:
         stack.enter_context(assigned(trainer.args, "gradient_accumulation_steps", accumulation))
         self.ranks = Ranks(RankEnv.from_env(), trainer.args.device) if torch.distributed.is_initialized() else Ranks()
         trainer.args.seed = self.ranks.first(trainer.args.seed)
-        store = trainer._run_options.get("store") or launch_context.config.checkpoint.store
-        self._store = training_location(store, launch_context.training)
+        self._store = launch_context.store_for(trainer._run_options)
         # A generation batch is that of all ranks, so its trainer reads and scales as one process that has them all.
         self.sampling = (
             DdpSampling()
@@ -221,12 +221,19 @@ class Session:
         if not trl.is_reproducible(t):
             options["check"] = "buffers"
         if t.args.save_strategy == "steps" and t.state.save_steps:
-            options["checkpoint_every"] = int(t.state.save_steps)
+            options["checkpoint_every"] = self._save_interval()
         options |= {"resume": self._resumes, **t._run_options}
         if self._resumes:  # as in transformers, there may be more steps now, and the initial weights don't matter
             options["allow_change"] = [*options.get("allow_change", ()), "steps", INITIAL_STATE]
             options["steps"] += self._starting_point.abandoned_steps()
         return {name: value for name, value in options.items() if name not in trl.OPTIONS}
+
+    def _save_interval(self) -> Candidate:
+        """Return `save_steps`. If a script sets it and calls `survive`, it counts as an argument of that call."""
+        args, steps = self._trainer.args, int(self._trainer.state.save_steps)
+        is_argument = not launch_context.is_unmodified and args.save_steps != type(args).save_steps
+        origin = Origin.SCRIPT if is_argument else Origin.TRAINER
+        return Candidate("checkpoint.interval", steps, origin, f"save_steps={args.save_steps}")
 
     def _with_leader(self, steps: Iterator[Step]) -> Iterator[Step]:
         for step in steps:

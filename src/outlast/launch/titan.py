@@ -60,7 +60,7 @@ def resolve_program(program: Program, options: Sequence[str]) -> tuple[Program, 
         resolved = json.loads(file.read_text())
     sources = torchtitan_sources(program, options, resolved["settings"])
     if resolved["ranks"] > 1:
-        sources = sources.add([Candidate("ranks_per_group", resolved["ranks"], Origin.TORCHTITAN)])
+        sources = sources.add([Candidate("ranks_per_group", resolved["ranks"], Origin.DEFAULT)])
     if not run_dir_of(sources):  # so that the same command resumes, as in torchtitan
         sources = sources.add([Candidate("run_dir", resolved["run_dir"], Origin.TORCHTITAN)])
     return dataclasses.replace(program, target=TORCHTITAN_TRAIN, args=tuple(resolved["args"])), sources

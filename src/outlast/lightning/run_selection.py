@@ -14,7 +14,7 @@ from fsspec.core import url_to_fs
 from outlast.api.integrations.ddp_sampling import DdpSampling
 from outlast.api.integrations.resume_check import Experiment, skip_finished_runs, stored_fingerprint
 from outlast.api.integrations.starting_point import copied_checkpoint, first_values, run_dir_in
-from outlast.config.launch_context import launch_context, training_location
+from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError, exit_on_user_error
 from outlast.lightning.attributes import tracked_callbacks
 from outlast.lightning.data import TrainingData
@@ -55,7 +55,7 @@ def fingerprint_entries(trainer: Any, data: TrainingData) -> FingerprintEntries:
 
 def sampling_of(trainer: Any, options: Mapping[str, Any]) -> DdpSampling:
     """Return whether a trainer's run reads the batches of DDP's ranks, given the options of `survive`."""
-    store = training_location(options.get("store") or launch_context.config.checkpoint.store, launch_context.training)
+    store = launch_context.store_for(options)
     return DdpSampling.of_run(launch_context.run_dir or run_dir_in(Path(trainer.default_root_dir)), store)
 
 

@@ -28,6 +28,7 @@ from outlast.lightning.loop_mixins import EpochLoop, LoggerConnector, Optimizati
 from outlast.lightning.multiplied_batches import multiplied_accumulation, multiply_evaluation_limits
 from outlast.lightning.progress_bar import printing_metrics
 from outlast.lightning.run_selection import sampling_of, select_checkpoint
+from outlast.utils.log import logger
 from outlast.utils.patching import replaced
 from outlast.utils.rank_env import RankEnv
 from outlast.utils.signals import NOTICE_SIGNALS, program_handlers
@@ -59,6 +60,8 @@ def survive(trainer: T, *, sequential: bool | None = None, **options: Any) -> T:
         strategy = cast(Any, trainer).strategy
         seed = strategy.seed if isinstance(strategy, DeviceStrategy) else int(os.environ.get("PL_GLOBAL_SEED", 0))
         options = with_current_names(options)
+        if ignored := [name for name in ("steps", "microbatches", "check_data") if options.get(name)]:
+            logger.warning(f"warning: survive ignores {', '.join(ignored)} for a Lightning trainer")
         fixed = {"sequential": sequential, "allow_change": ["steps", *options.get("allow_change", ())]}
         defaults = {"check": "buffers"} | ({"seed": seed} if seed else {})
         _attach(trainer, {**defaults, **options, **fixed})

@@ -16,6 +16,7 @@ from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.integrations.subclasses import user_attributes
 from outlast.api.step import Step
 from outlast.config.launch_context import launch_context
+from outlast.config.precedence import Candidate, Origin
 from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError, UserError
 from outlast.parallel import Ranks
@@ -72,7 +73,7 @@ class Session:
         self, trainer: Any, options: Mapping[str, Any], data_shards: int | None, restore_shard: RestoreShard | None
     ) -> None:
         self._trainer, self._options, self._core = trainer, dict(options), internals.core(trainer)
-        self._launched = launched = launch_context.config
+        launched = launch_context.config
         default = self._options.pop("run_dir", Path(trainer.config.dump_folder, "outlast"))
         self._run_dir = launch_context.run_dir or Path(default)
         self._microbatches = trainer.gradient_accumulation_steps * batch_multiplier()
@@ -144,8 +145,9 @@ class Session:
         config = self._trainer.config
         options = {"steps": config.training.steps - self._initial_step, "microbatches": self._microbatches}
         options |= {"seed": config.debug.seed or 0, "mesh": self._mesh(), OPTION: self._folding_option()}
-        if internals.checkpointer(self._trainer) and self._launched.checkpoint.interval is None:
-            options["checkpoint_every"] = internals.checkpoint_config(config).interval
+        if internals.checkpointer(self._trainer):
+            interval = internals.checkpoint_config(config).interval
+            options["checkpoint_every"] = Candidate("checkpoint.interval", interval, Origin.TRAINER)
         if (step := self._start.rollback_step) is not None:
             if step < self._initial_step:
                 raise ConfigError(

@@ -7,6 +7,7 @@ import torch
 
 import outlast
 from outlast.config.launch_context import launch_context
+from outlast.config.precedence import Origin
 from outlast.config.rank_plan import RankPlan
 from outlast.config.settings import CheckpointSettings, Settings
 from outlast.state.storage import checkpoint_files
@@ -56,7 +57,9 @@ def test_a_loop_that_picks_its_data_by_the_step_cannot_change_its_microbatches(t
 
 def test_the_launchers_checkpoint_interval_is_the_default(tmp_path, capsys, monkeypatch):
     config = Settings(checkpoint=CheckpointSettings(interval=2))
-    monkeypatch.setattr(launch_context, "plan", RankPlan(config, "launched"))
+    monkeypatch.setattr(
+        launch_context, "plan", RankPlan(config, "launched", origins={"checkpoint.interval": Origin.FLAG})
+    )
     for name, arguments in (("flag", {}), ("argument", {"checkpoint_every": 50})):
         monkeypatch.setattr(launch_context, "has_begun", False)
         train(tmp_path / name, **arguments)

@@ -1,7 +1,6 @@
 """Comparing an experiment with the run in a directory, before `outlast.run` is called."""
 
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -11,6 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from outlast.api.unseeded_resume import UnseededResume
 from outlast.config.launch_context import launch_context, training_location
+from outlast.config.settings import with_values
 from outlast.data.open_source import stored_metadata
 from outlast.events import event_files, first_event, newest_event
 from outlast.parallel.shards import is_sharded
@@ -38,18 +38,15 @@ class Experiment:
         allow_change: Collection[str] = (),
         **_: Any,
     ) -> None:
-        config = launch_context.config
-        training = replace(config.training, steps=steps)
-        if exact is not None:
-            training = replace(training, accumulation="exact" if exact else "float")
+        decision = launch_context.decide_training({"steps": steps, "exact": exact, "allow_change": allow_change})
+        config = with_values(launch_context.config, decision.values)
         model = model.module if isinstance(model, DistributedDataParallel) else model
-        config = replace(config, training=training)
         make = partial(experiment_fingerprint, config, microbatches, seed, model, others, INTEGRATION)
         self._fingerprint, self._rehashed = make(), cache(make)
         for on_gpu in (False, True) if is_sharded(model) else ():  # a single rank may call `differences`
             self._rehashed(on_gpu)
         self._random_init = None if UnseededResume.has_run else RandomInit.of(model, others, INTEGRATION.hashes_data)
-        self._allowed = {*config.checkpoint.allow_change, *allow_change, *HOST_ENTRIES}
+        self._allowed = {*config.checkpoint.allow_change, *HOST_ENTRIES}
 
     def differences(self, run_dir: str | Path) -> dict[str, list[Any]] | None:
         """Return name -> [stored value, this value] for the settings in which a directory's run differs.

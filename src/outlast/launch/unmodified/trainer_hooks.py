@@ -49,7 +49,7 @@ class TrainerHooks:
         self, config: Settings, arguments: Mapping[str, Any], announces: bool, before_training: Callable[[Any], None]
     ) -> None:
         self._before_training = before_training
-        self._config, self._arguments, self._announces = config, arguments, announces
+        self._arguments, self._announces = arguments, announces
         self._wrappers: set[Callable[..., Any]] = set()
         self._patches = ExitStack()
         """Holds what stays replaced for the life of the process."""
@@ -113,8 +113,6 @@ class TrainerHooks:
         for option, owner, library in _LIBRARY_OPTIONS:
             if option in arguments and integration != owner:
                 raise exit_for_error(ConfigError(f"--survive {option}=… applies only to {library}: remove it"))
-        if interval := self._config.checkpoint.interval:  # otherwise save_steps would win
-            arguments["checkpoint_every"] = interval
         if self._announces and self.trainer is None:
             message = f"outlast: calling survive to make {label} fault-tolerant; --no-survive turns that off"
             logger.info(StartupNotice("survive_applied", message))
