@@ -1,7 +1,7 @@
 """The restart policy: pure functions that decide what follows a process's exit, and give the reason."""
 
 import signal
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from typing import Literal
@@ -181,6 +181,31 @@ def end_of_run(outcomes: Iterable[Outcome], last_error: str = "") -> LaunchResul
         return LaunchResult(EXIT_STOPPED, "the group was stopped" if is_single else "all groups were stopped")
     reason = "the group was rejected; see its log" if is_single else "all groups were rejected; see their logs"
     return LaunchResult(EXIT_REFUSED, reason)
+
+
+def check_enough_groups(outcomes: Mapping[str, Outcome], min_groups: int, num_others: int) -> LaunchResult | None:
+    """Return a failed launch result if the remaining groups would wait for one that has failed for good, or else None.
+
+    Args:
+        outcomes: The outcome of each group of the run's only launcher, by name.
+        min_groups: `fault_tolerance.min_replica_size`.
+        num_others: The number of groups that were started by hand.
+    """
+    remaining = [*outcomes.values()].count("restart") + num_others
+    causes = {
+        "refused": (EXIT_REFUSED, "was rejected"),
+        "unsaved": (EXIT_UNSAVED, "cannot write checkpoints"),
+        "given up": (EXIT_FAILED, "keeps failing"),
+    }
+    failed = next((name for name, outcome in outcomes.items() if outcome in causes), None)
+    if failed is None or remaining >= min_groups:
+        return None
+    code, cause = causes[outcomes[failed]]
+    return LaunchResult(
+        code,
+        f"{failed} {cause}, which leaves {remaining} of the {min_groups} groups that "
+        "fault_tolerance.min_replica_size requires; see its log",
+    )
 
 
 def check_common_error(raised: Sequence[ExceptionInfo | None]) -> LaunchResult | None:

@@ -120,3 +120,19 @@ def test_shutdown_reports_steps_that_were_not_checkpointed():
     assert check_unsaved_steps(CommitId(22), CommitId(22), ["g0"]) is None, "another group saved them"
     lost = check_unsaved_steps(CommitId(22, round=9), CommitId(22, round=6), ["g0"])
     assert lost and lost.code == 3 and "the updates of round 9 are lost" in lost.reason
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "num_others", "code"),
+    [
+        (["restart", "refused"], 0, 2),
+        (["restart", "given up"], 0, 1),
+        (["restart", "unsaved"], 0, 3),
+        (["restart", "stopped"], 0, None),  # `outlast leave --force`, which `outlast join` undoes
+        (["restart", "restart", "refused"], 0, None),
+        (["restart", "refused"], 1, None),
+    ],
+)
+def test_a_launch_ends_if_it_has_lost_a_group_that_it_needs(outcomes, num_others: int, code: int | None) -> None:
+    end = restart_policy.check_enough_groups({f"g{n}": each for n, each in enumerate(outcomes)}, 2, num_others)
+    assert (end and end.code) == code
