@@ -7,6 +7,7 @@ Its client has the settings of an s3fs instance, but not its connections, so sma
 import functools
 import mimetypes
 import os
+import random
 import socket
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -25,6 +26,9 @@ SILENCE_S = 10.0
 COMPLETION_S = 300.0
 """Seconds for which a server may be silent while it joins the parts of an upload."""
 
+THROTTLED_ATTEMPTS = 6
+"""Attempts at a request that the server answers with HTTP 429."""
+
 
 def is_s3fs(fs: Any) -> bool:
     """Return whether an fsspec driver is s3fs itself, without importing it. A subclass may connect differently."""
@@ -42,6 +46,18 @@ def configure_client(fs: Any, client: Any) -> None:
             if key not in chosen and f"AWS_{key.upper()}" not in os.environ:
                 setattr(client.meta.config, key, "when_required")
     client.meta.events.register("before-call.s3.CompleteMultipartUpload", _extend_timeout, unique_id=__name__)
+    client.meta.events.register_last("needs-retry.s3", _delay_if_throttled, unique_id=f"{__name__}.throttled")
+
+
+def _delay_if_throttled(response: Any, attempts: int, **_: Any) -> float | None:
+    """Return the seconds after which botocore should repeat a request that got HTTP 429, or None.
+
+    R2 answers a second write to an object within a second that way. botocore's standard mode repeats a request only
+    for the error codes with which Amazon throttles.
+    """
+    if response is None or response[0].status_code != 429 or attempts >= THROTTLED_ATTEMPTS:
+        return None
+    return 1.0 + random.SystemRandom().uniform(0.0, attempts / 2)  # the global generator belongs to the script
 
 
 def _extend_timeout(context: dict[str, Any], **_: Any) -> None:

@@ -73,6 +73,27 @@ def test_a_create_that_is_throttled_by_another_write_has_lost(s3: S3Server):
     assert not RemoteFS("s3://remote/run").create("owner", b"second")
 
 
+def test_a_throttled_request_is_repeated_by_itself(s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """R2 accepts one write per second to an object, and the test of conditional writes makes three in a row."""
+    monkeypatch.setenv("AWS_RETRY_MODE", "standard")
+    fsspec.filesystem("s3").clear_instance_cache()
+    writes = Counter[str]()
+
+    def throttle_every_other_write(request: Any) -> Any:
+        if request.method != "PUT":
+            return None
+        writes[request.path] += 1
+        if writes[request.path] % 2:
+            return None
+        request.get_data()
+        return s3_error(429, "ServiceUnavailable")
+
+    s3.hook = throttle_every_other_write
+    assert RemoteFS("s3://remote/run").has_conditional_writes()
+    for _ in range(2):
+        assert_round_trip(random_files(tmp_path, 1000), tmp_path / "downloaded")
+
+
 def test_a_run_writes_each_record_once_and_outlasts_expired_credentials(s3: S3Server, tmp_path: Path):
     records, expired = list[str](), threading.Event()
 
