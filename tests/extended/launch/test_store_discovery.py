@@ -14,7 +14,7 @@ from runs import Shell, children, eventually
 from s3_hosts import STORE, S3Hosts
 
 from outlast.events import read_events
-from outlast.launch.multinode.discovery import UNRESPONSIVE_S
+from outlast.launch.multinode.election import UNRESPONSIVE_S
 from outlast.state.storage import checkpoint_files
 from tests.system.launch.test_store_discovery import SCRIPT
 

@@ -9,7 +9,7 @@ from runs import eventually
 from threaded_lighthouse import ThreadedLighthouse
 
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
-from outlast.launch.multinode.discovery import UNRESPONSIVE_S, Discovery, LighthouseRecord, decide_action
+from outlast.launch.multinode.discovery import Discovery
 from outlast.launch.multinode.shared_files import DirectoryFiles
 
 
@@ -38,30 +38,3 @@ def test_concurrent_launchers_elect_exactly_one_lighthouse(tmp_path: Path, reque
     eventually(lambda: has_converged(launches), "another lighthouse is elected")
     for launch in launches:
         launch.close()
-
-
-@pytest.mark.parametrize(
-    "published, serving, silent_s, action",
-    [
-        (None, 0, 0.0, "take"),
-        (LighthouseRecord(1, "10.0.0.1", 9), 0, 0.0, "follow"),
-        (LighthouseRecord(1, "10.0.0.1", 9), 0, 1.0, "wait"),
-        (LighthouseRecord(1, "10.0.0.1", 9), 0, UNRESPONSIVE_S + 1, "take"),
-        (LighthouseRecord(1, "10.0.0.1", 9), 1, UNRESPONSIVE_S + 1, "follow"),
-        (LighthouseRecord(2, "10.0.0.1", 9), 1, 0.0, "follow"),
-        (LighthouseRecord(1, "", 0), 0, 0.0, "take"),
-    ],
-)
-def test_launcher_follows_waits_or_takes_over(
-    published: LighthouseRecord | None, serving: int, silent_s: float, action: str
-) -> None:
-    assert decide_action(published, serving, silent_s)[0] == action
-
-
-@pytest.mark.parametrize(
-    "is_alive, has_older, action", [(True, True, "keep"), (True, False, "take"), (False, True, "take")]
-)
-def test_an_older_lighthouse_is_kept_only_while_the_newest_lives(is_alive: bool, has_older: bool, action: str) -> None:
-    """Otherwise two sides with older lighthouses would never meet again."""
-    found, reason = decide_action(LighthouseRecord(3, "10.0.0.1", 9), 0, UNRESPONSIVE_S + 1, is_alive, has_older)
-    assert found == action and ("partition" in reason) == is_alive

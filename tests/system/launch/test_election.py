@@ -10,8 +10,8 @@ import pytest
 from runs import eventually
 from threaded_lighthouse import ThreadedLighthouse
 
-from outlast.launch.multinode import discovery
-from outlast.launch.multinode.discovery import HUNG_S, UNRESPONSIVE_S, Discovery, LighthouseRecord, decide_action
+from outlast.launch.multinode import discovery, election
+from outlast.launch.multinode.discovery import Discovery
 from outlast.launch.multinode.shared_files import DirectoryFiles
 
 Host = tuple[Discovery, ThreadedLighthouse]
@@ -47,8 +47,9 @@ def test_a_frozen_lighthouse_is_replaced_and_its_host_follows_when_it_wakes(host
     poll_until(lambda: published_port(tmp_path), first)
     poll_until(lambda: second.lighthouse, second)
     with old.frozen(), monkeypatch.context() as patch:
-        for name in ("HUNG_S", "UNRESPONSIVE_S", "CONNECT_TIMEOUT_S"):
-            patch.setattr(discovery, name, 0.2)
+        for name in ("HUNG_S", "HEARTBEAT_TIMEOUT_S"):
+            patch.setattr(election, name, 0.2)
+        patch.setattr(discovery, "CONNECT_TIMEOUT_S", 0.2)
         assert "has not responded" in poll_until(lambda: second.serving, second)[0]
     poll_until(lambda: published_port(tmp_path) == new.port, second)
     assert poll_until(lambda: not first.serving, first) == [f"the lighthouse moved to 127.0.0.1:{new.port}"]
@@ -119,8 +120,3 @@ def test_a_failure_to_publish_is_reported_once_and_so_is_its_end(host, tmp_path,
     eventually(lambda: published_port(tmp_path) and messages[1:], "the lighthouse is published")
     warning, recovery = messages
     assert warning.startswith("warning: ") and "No space left" in warning and "available again" in recovery
-
-
-@pytest.mark.parametrize("silent_s, action", [(UNRESPONSIVE_S + 1, "wait"), (HUNG_S + 1, "take")])
-def test_a_lighthouse_that_may_be_starved_of_cpu_gets_more_time(silent_s: float, action: str) -> None:
-    assert decide_action(LighthouseRecord(1, "10.0.0.1", 9), 0, silent_s, is_listening=True)[0] == action

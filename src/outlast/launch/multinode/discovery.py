@@ -7,6 +7,7 @@
 
 The first launcher runs the lighthouse. If it stops responding, another launcher takes over and training continues.
 In a network partition with a shared directory, each side keeps its own lighthouse until it can reach the newest.
+`election` makes the decisions.
 """
 
 import contextlib
@@ -19,13 +20,19 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, replace
 from itertools import count
-from typing import Literal
 
 from outlast.config import host_port
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
 from outlast.errors import ConfigError, StorageError, UserError
+from outlast.launch.multinode.election import (
+    UNRESPONSIVE_S,
+    LighthouseRecord,
+    Observation,
+    decide_action,
+    may_take_back,
+)
 from outlast.launch.multinode.shared_files import SharedFiles
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import unique_suffix
@@ -34,74 +41,10 @@ from outlast.utils.sockets import accepts_connections, address_towards, candidat
 
 POLL_INTERVAL_S = 0.5
 """Seconds between checks of the shared files and of the lighthouse."""
-UNRESPONSIVE_S = 3.0
-"""A lighthouse that is unresponsive for this many seconds is replaced by one on another host.
-
-This is long enough for the launcher on its own host to restart it after a crash.
-"""
-HUNG_S = 10.0
-"""Replaces `UNRESPONSIVE_S` while the lighthouse's port accepts connections, as that of a frozen process does.
-
-This is long enough for a host that is briefly starved of CPU, and for a launcher to restart its hung lighthouse.
-"""
 START_S = 15.0
 """Time that a new lighthouse has to start."""
 CONNECT_TIMEOUT_S = 1.0
 """Maximum wait for the lighthouse to accept a connection, and then for its response."""
-
-
-@dataclass(frozen=True)
-class LighthouseRecord:
-    """The published location of a run's lighthouse.
-
-    Attributes:
-        number: The generation, which increases with each failover.
-        host: The lighthouse's address, or empty after a graceful shutdown.
-        port: Its port, or 0 after a graceful shutdown.
-        candidates: Its host's addresses and their interfaces, which a host that can't reach it probes.
-    """
-
-    number: int
-    host: str
-    port: int
-    candidates: dict[str, str] = field(default_factory=dict, compare=False)
-
-
-def decide_action(
-    published: LighthouseRecord | None,
-    serving: int,
-    silent_s: float,
-    is_alive: bool = False,
-    has_older: bool = False,
-    allows_partitions: bool = True,
-    is_listening: bool = False,
-) -> tuple[Literal["follow", "take", "keep", "wait"], str]:
-    """Decide whether to follow the published lighthouse, take over, keep an older one, or wait, and return why.
-
-    Args:
-        published: The record in the shared files, if any.
-        serving: The generation of the lighthouse on this host, or 0.
-        silent_s: How long the published lighthouse has not responded to this host, or 0 if it responds.
-        is_alive: Whether its launcher still sends heartbeats through those files.
-        has_older: Whether this host uses an older lighthouse that responds.
-        allows_partitions: Whether a lighthouse whose launcher is alive may be replaced.
-        is_listening: Whether the published lighthouse's port accepts connections.
-    """
-    if published is None:
-        return "take", "no lighthouse is running yet"
-    if published.number == serving:
-        return "follow", "the lighthouse runs on this host, and is restarted here if it dies"
-    if not published.host:
-        return "take", "the launcher that ran the lighthouse has exited"
-    if silent_s > (HUNG_S if is_listening else UNRESPONSIVE_S):
-        reason = f"the lighthouse at {published.host}:{published.port} has not responded for {silent_s:.0f} s"
-        if not is_alive:
-            return "take", reason
-        then = "the hosts on each side continue with their own lighthouse" if allows_partitions else "this host waits"
-        return "take" if allows_partitions and not has_older else "keep", (
-            f"warning: network partition: {reason}, but its launcher is alive; {then} until they reach each other"
-        )
-    return ("wait", "the lighthouse is not responding") if silent_s else ("follow", "the lighthouse is responding")
 
 
 class Discovery:
@@ -111,13 +54,20 @@ class Discovery:
         files: The files that all launchers share.
         host: The address at which other hosts reach this one, or empty to detect it.
         free_port: Returns a free port on an address, for the lighthouse.
+        clock: Returns the monotonic time.
 
     Raises:
         UserError: The files can't be written, or belong to another job.
     """
 
-    def __init__(self, files: SharedFiles, host: str, free_port: Callable[[str], int]) -> None:
-        self.files, self._free_port = files, free_port
+    def __init__(
+        self,
+        files: SharedFiles,
+        host: str,
+        free_port: Callable[[str], int],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.files, self._free_port, self._clock = files, free_port, clock
         self.warning = ""
         """The last warning that `watch` has reported."""
         self._closed, self._lock = threading.Event(), threading.Lock()
@@ -126,6 +76,10 @@ class Discovery:
         """The repeated actions whose failure has been reported."""
         self._silent_since: dict[LighthouseRecord, dict[bool, float]] = {}
         """Lighthouse -> whether its port accepted the connection -> the time of the first such failed probe."""
+        self._observed: LighthouseRecord | None = None
+        self._seen = Observation()
+        """What this host has seen of `_observed`, the lighthouse that it last found published."""
+        self._observed_at = self._published_at = self._took_over_at = -math.inf
         self._reported: LighthouseRecord | None = None
         self.holder = f"{socket.gethostname()} {unique_suffix()}"
         """Identifies this launcher in the file of its group numbers."""
@@ -175,36 +129,60 @@ class Discovery:
 
         This updates `lighthouse` and `serving`, and raises `OSError` while the files are unavailable.
         """
-        published, silent_s, is_listening, is_alive, has_older = self._read_published(), 0.0, False, False, False
-        if self.serving and self.serving >= (published.number if published else 0) and self._serve(published):
-            return ""
-        if published and published.host:
-            silent_s, is_listening = self._probe(published)
-        if published and silent_s:
-            untouched_s = self.files.silence_s(f"lighthouse-{published.number}")
-            is_alive = untouched_s < UNRESPONSIVE_S - 2 * POLL_INTERVAL_S  # the last heartbeat may be seen a poll late
-            if self.lighthouse and self.lighthouse != published:
-                has_older = self._probe(self.lighthouse)[0] <= UNRESPONSIVE_S
-        facts = self.serving, silent_s, is_alive, has_older
-        action, reason = decide_action(published, *facts, self.files.allows_partitions, is_listening)
+        try:
+            published = self._read_published()
+            if self.serving and self.serving >= (published.number if published else 0) and self._serve(published):
+                return ""
+            self._observe(published)
+        except OSError:
+            self._seen = replace(self._seen, unchanged_s=0.0)  # the outage may have stopped the heartbeats too
+            raise
+        has_older = False
+        if self._seen.silent_s and self.lighthouse and self.lighthouse != published:
+            has_older = self._probe(self.lighthouse)[0] <= UNRESPONSIVE_S
+        action, reason = decide_action(
+            published,
+            self.serving,
+            self._seen,
+            allows_partitions=self.files.allows_partitions,
+            has_older=has_older,
+            can_take_back=may_take_back(self._clock() - self._published_at, self._clock() - self._took_over_at),
+        )
         if published and published != self._reported and reason.startswith("warning: "):
             reason += f": {_find_remedy(published)}"
         if action == "keep":
             is_new, self._reported = published != self._reported, published
             return reason if is_new else ""
-        if action == "take":
-            return reason if self._claim_lighthouse(published) else ""
+        if action in ("take", "take back"):
+            is_takeover = action == "take" and bool(self._seen.silent_s)
+            return reason if self._claim_lighthouse(published, is_takeover) else ""
         if action == "wait" or published == self.lighthouse:
             return ""
         is_first, self.serving, self.lighthouse = self.lighthouse is None, 0, published
         assert published
-        return "" if is_first else f"the lighthouse moved to {published.host}:{published.port}"
+        if is_first or self._seen.silent_s:  # the next poll reports a partition
+            return ""
+        return f"the lighthouse moved to {published.host}:{published.port}"
+
+    def _observe(self, published: LighthouseRecord | None) -> None:
+        """Probe the published lighthouse, and read its launcher's heartbeat if it doesn't respond."""
+        if published != self._observed:
+            self._observed, self._seen = published, Observation(is_new=self._observed_at > -math.inf)
+        silent_s, is_listening = self._probe(published) if published and published.host else (0.0, False)
+        if published and silent_s:
+            heartbeat = self.files.touched_at(f"lighthouse-{published.number}")
+            elapsed_s = self._clock() - self._observed_at
+            self._seen = self._seen.after_missed_probe(silent_s, is_listening, heartbeat, elapsed_s)
+        else:
+            self._seen = Observation()
+        self._observed_at = self._clock()
 
     def _serve(self, published: LighthouseRecord | None) -> bool:
         """Publish this host's lighthouse, or send its heartbeat, if it responds. Return False if its claim is gone."""
         assert self.lighthouse
         claim = f"lighthouse-{self.serving}"
         if published == self.lighthouse:
+            self._published_at = self._clock()
             silent_s, is_listening = self._probe(self.lighthouse)
             if is_listening and silent_s <= UNRESPONSIVE_S:  # one late response mustn't interrupt the heartbeats
                 self.files.touch(claim, self.holder)
@@ -219,31 +197,38 @@ class Discovery:
 
     def _probe(self, lighthouse: LighthouseRecord) -> tuple[float, bool]:
         """Call a lighthouse. Return the seconds for which it has failed in this way, or 0, and whether it listens."""
-        now, address = time.monotonic(), (lighthouse.host, lighthouse.port)
+        now, address = self._clock(), (lighthouse.host, lighthouse.port)
         is_listening = accepts_connections(address, CONNECT_TIMEOUT_S)
         if is_listening and _responds(address):
             self._silent_since.pop(lighthouse, None)
             return 0.0, True
         return now - self._silent_since.setdefault(lighthouse, {}).setdefault(is_listening, now - 1e-3), is_listening
 
-    def _claim_lighthouse(self, published: LighthouseRecord | None) -> bool:
-        """Compete with the other launchers to run the next lighthouse. Return whether this launcher won."""
+    def _claim_lighthouse(self, published: LighthouseRecord | None, is_takeover: bool) -> bool:
+        """Compete with the other launchers to run the next lighthouse. Return whether this launcher won.
+
+        Args:
+            published: The record that the next lighthouse replaces.
+            is_takeover: Whether this host takes that record's launcher for lost.
+        """
         number, port = published.number + 1 if published else 1, self._free_port(self.host)
         while not self.files.create(f"lighthouse-{number}", self.holder):
             if not self._claimant_failed(published):
                 return False
-            number += 1
+            number, is_takeover = number + 1, True
+        if is_takeover:
+            self._took_over_at = self._clock()
         self.serving = number
         self.lighthouse = LighthouseRecord(number, self.host, port, candidate_addresses())
         return True
 
     def _claimant_failed(self, published: LighthouseRecord | None) -> bool:
         """Wait for the launcher elected to run the next lighthouse to publish its address. Return True on timeout."""
-        deadline = time.monotonic() + START_S
+        deadline = self._clock() + START_S
         while self._read_published() == published:
             if self._closed.wait(POLL_INTERVAL_S):
                 return False
-            if time.monotonic() > deadline:
+            if self._clock() > deadline:
                 return True
         return False
 

@@ -15,7 +15,8 @@ from outlast.errors import StoppedError, StorageError
 from outlast.launch.bucket import share_settings
 from outlast.launch.lighthouse import LighthouseAddress, ephemeral_ports, free_port
 from outlast.launch.lighthouse_monitor import LighthouseMonitor
-from outlast.launch.multinode.discovery import Discovery, LighthouseRecord
+from outlast.launch.multinode.discovery import Discovery
+from outlast.launch.multinode.election import LighthouseRecord
 from outlast.launch.multinode.registration import Registration, register
 from outlast.launch.multinode.relay import Relay
 from outlast.launch.multinode.shared_files import DirectoryFiles, StoreFiles

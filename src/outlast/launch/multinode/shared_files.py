@@ -70,10 +70,6 @@ class SharedFiles(Protocol):
         """Return when a file was last touched, by an unknown clock, or None if it doesn't exist."""
         ...
 
-    def silence_s(self, name: str) -> float:
-        """Return for how long the calls of this method have found a file untouched."""
-        ...
-
     def is_abandoned(self, name: str) -> bool:
         """Return whether a file that was touched every `heartbeat_s` has lost its owner. This may take seconds."""
         ...
@@ -116,9 +112,6 @@ class DirectoryFiles:
 
     def touched_at(self, name: str) -> float | None:
         return file_heartbeat.last_heartbeat(self._dir / name)
-
-    def silence_s(self, name: str) -> float:
-        return file_heartbeat.observed_silence_s(self._dir / name)
 
     def is_abandoned(self, name: str) -> bool:
         is_recent = abs(file_heartbeat.apparent_age_s(file := self._dir / name)) <= GONE_S
@@ -168,7 +161,7 @@ class StoreFiles:
             raise ConfigError(
                 f"{self.location} has no conditional writes or atomic replacement, with which hosts elect the "
                 "lighthouse: use a URL on S3, GCS, Azure or a current MinIO rather than a mounted bucket, or start "
-                "`outlast lighthouse` and pass --lighthouse instead of --with-others"
+                "`outlast lighthouse` and pass --lighthouse instead of --with-others; one host at a time needs neither"
             )
         self.run_id = self._request(lambda: share_run_id(self._store, self._run_dir, is_only_store=True))
         self._remote = RemoteFS(f"{self.location}/{self.run_id}")
@@ -199,6 +192,7 @@ class StoreFiles:
         return None
 
     def silence_s(self, name: str) -> float:
+        """Return for how long the calls of this method have found a file untouched."""
         started, written_at = time.monotonic(), self._read(name)[1]
         if name not in self._seen or self._seen[name][0] != written_at:
             self._seen[name] = written_at, time.monotonic()

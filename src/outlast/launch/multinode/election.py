@@ -1,0 +1,144 @@
+"""The decisions of the lighthouse election. Pure functions, without I/O or clocks; `discovery` applies them.
+
+A host that can't reach the lighthouse learns whether it is alive only from its launcher's heartbeats, and a slow write
+looks like a death. Deaths are far more common, so a few seconds of silence suffice, unless there are signs of a
+network partition. If such a takeover was a mistake, the replaced host takes the lighthouse back.
+"""
+
+from dataclasses import dataclass, field, replace
+from typing import Literal
+
+UNRESPONSIVE_S = 3.0
+"""A lighthouse that is unresponsive for this many seconds is replaced by one on another host.
+
+This is long enough for the launcher on its own host to restart it after a crash.
+"""
+HUNG_S = 10.0
+"""Replaces `UNRESPONSIVE_S` while the lighthouse's port accepts connections, as that of a frozen process does.
+
+This is long enough for a host that is briefly starved of CPU, and for a launcher to restart its hung lighthouse.
+"""
+HEARTBEAT_TIMEOUT_S = 2.0
+"""Time without a heartbeat after which the launcher of an unresponsive lighthouse counts as lost."""
+PARTITION_TIMEOUT_S = 30.0
+"""Replaces `HEARTBEAT_TIMEOUT_S` in a network partition. This allows for a write to a store that times out."""
+MAX_POLL_S = 1.5
+"""The most silence that one poll can show. If it takes longer, the files are slow, and so are the heartbeats."""
+TAKE_BACK_S = 60.0
+"""For how long after it last found its own lighthouse published a host may take it back."""
+
+Action = Literal["follow", "take", "take back", "keep", "wait"]
+
+
+@dataclass(frozen=True)
+class LighthouseRecord:
+    """The published location of a run's lighthouse.
+
+    Attributes:
+        number: The generation, which increases with each failover.
+        host: The lighthouse's address, or empty after a graceful shutdown.
+        port: Its port, or 0 after a graceful shutdown.
+        candidates: Its host's addresses and their interfaces, which a host that can't reach it probes.
+    """
+
+    number: int
+    host: str
+    port: int
+    candidates: dict[str, str] = field(default_factory=dict, compare=False)
+
+
+@dataclass(frozen=True)
+class Observation:
+    """What one host has seen of the published lighthouse since that last responded to it.
+
+    Attributes:
+        silent_s: How long the lighthouse has not responded, or 0 if it responds.
+        is_listening: Whether its port accepts connections.
+        heartbeat: The timestamp of its launcher's last heartbeat, which is only compared with the next one.
+        unchanged_s: For how long that timestamp has been the same.
+        num_heartbeats: How often it has changed.
+        is_new: Whether the lighthouse was published while this host was watching, but has never responded to it.
+    """
+
+    silent_s: float = 0.0
+    is_listening: bool = False
+    heartbeat: float | None = None
+    unchanged_s: float = 0.0
+    num_heartbeats: int = 0
+    is_new: bool = False
+
+    @property
+    def shows_partition(self) -> bool:
+        """Whether the launcher has outlived this host's connection. One heartbeat may have been on its way already."""
+        return self.num_heartbeats > 1
+
+    def after_missed_probe(
+        self, silent_s: float, is_listening: bool, heartbeat: float | None, elapsed_s: float
+    ) -> "Observation":
+        """Return a copy updated with a poll that ended `elapsed_s` after the previous one."""
+        seen = replace(self, silent_s=silent_s, is_listening=is_listening, heartbeat=heartbeat, unchanged_s=0.0)
+        if not self.silent_s:
+            return seen
+        if heartbeat == self.heartbeat:
+            return replace(seen, unchanged_s=self.unchanged_s + min(elapsed_s, MAX_POLL_S))
+        if is_listening and silent_s <= HUNG_S:  # a launcher sends a few more heartbeats when its lighthouse hangs
+            return seen
+        return replace(seen, num_heartbeats=self.num_heartbeats + 1)
+
+
+def may_take_back(since_published_s: float, since_takeover_s: float) -> bool:
+    """Return whether a host whose lighthouse was replaced by an unreachable one may take it back.
+
+    A host that has just replaced another one may not, or the two would take turns forever.
+
+    Args:
+        since_published_s: The time since this host last found its own lighthouse published.
+        since_takeover_s: The time since it last replaced a launcher that it took for lost.
+    """
+    return since_published_s < TAKE_BACK_S and since_takeover_s > 2 * TAKE_BACK_S
+
+
+def decide_action(
+    published: LighthouseRecord | None,
+    serving: int,
+    seen: Observation,
+    *,
+    allows_partitions: bool = True,
+    has_older: bool = False,
+    can_take_back: bool = False,
+) -> tuple[Action, str]:
+    """Decide what a host does about the published lighthouse, and return why.
+
+    To "follow" is to use that lighthouse, and to stop this host's own. To "keep" is to wait out a partition.
+
+    Args:
+        published: The record in the shared files, if any.
+        serving: The generation of the lighthouse on this host, or 0.
+        seen: What this host has seen of the published lighthouse.
+        allows_partitions: Whether each side of a network partition may run a lighthouse.
+        has_older: Whether this host uses an older lighthouse that responds.
+        can_take_back: The result of `may_take_back`.
+    """
+    if published is None:
+        return "take", "no lighthouse is running yet"
+    if published.number == serving:
+        return "follow", "the lighthouse runs on this host, and is restarted here if it dies"
+    if not published.host:
+        return "take", "the launcher that ran the lighthouse has exited"
+    if not seen.silent_s:
+        return "follow", "the lighthouse is responding"
+    reason = f"the lighthouse at {published.host}:{published.port} has not responded for {seen.silent_s:.0f} s"
+    if seen.silent_s <= (HUNG_S if seen.is_listening else UNRESPONSIVE_S):
+        return "wait", reason
+    if serving and has_older and can_take_back and not allows_partitions:
+        return "take back", f"another host has taken this one for lost, but {reason}: taking the lighthouse back"
+    is_patient = (seen.shows_partition or seen.is_new) and not allows_partitions
+    if seen.unchanged_s >= (PARTITION_TIMEOUT_S if is_patient else HEARTBEAT_TIMEOUT_S):
+        return "take", reason
+    if not seen.shows_partition:
+        return "wait", reason
+    warning = f"warning: network partition: {reason}, but its launcher is alive"
+    if not allows_partitions:
+        return "follow" if serving else "keep", f"{warning}; this host waits until they reach each other"
+    then = "the hosts on each side continue with their own lighthouse until they reach each other"
+    return "keep" if has_older else "take", f"{warning}; {then}"
