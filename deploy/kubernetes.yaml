@@ -27,17 +27,17 @@ spec:
   completionMode: Indexed
   completions: 4
   parallelism: 4
-  backoffLimitPerIndex: 100
+  backoffLimitPerIndex: 10 # Exit code 3 counts: it means a stop that lost steps, or checkpoints that can't be written.
   podFailurePolicy:
     rules:
       - action: Ignore # Preemption and eviction don't count as failures.
         onPodConditions:
           - type: DisruptionTarget
             status: "True"
-      - action: FailIndex # Rejected, or unable to write checkpoints. Don't retry; the other pods continue.
+      - action: FailIndex # Rejected. Don't retry; the other pods continue.
         onExitCodes:
           operator: In
-          values: [2, 3]
+          values: [2]
   template:
     metadata:
       labels: { app.kubernetes.io/name: outlast, app.kubernetes.io/instance: first }

@@ -10,7 +10,8 @@ resources:
   instance_type: m6i.xlarge # One type: a host whose CPU or GPU rounds differently is rejected.
   use_spot: true
   job_recovery:
-    max_restarts_on_errors: 3 # Preemptions don't count.
+    # Preemptions don't count. Exit code 3 does: it means a stop that lost steps, or checkpoints that can't be written.
+    max_restarts_on_errors: 10
     recover_on_exit_codes: [143] # After a notice, the launcher exits before the instance is gone.
 envs:
   STORE: null

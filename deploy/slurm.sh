@@ -14,13 +14,17 @@
 outlast launch "$@" &
 launcher=$!
 trap 'cancelled=1; kill $launcher' TERM # after a preemption, Slurm requeues the task itself
-trap 'kill $launcher' USR1
+trap 'timed_out=1; kill $launcher' USR1
 while kill -0 $launcher 2>/dev/null; do wait $launcher; done # a trapped signal interrupts the wait
 wait $launcher
 code=$?
 
-# 143: the run isn't finished. This task has reached its time limit, or its group's other hosts have.
-if [[ $code == 143 && -z $cancelled ]]; then
+case $code in
+0 | 2) requeue= ;;       # finished or rejected
+143) requeue=1 ;;        # stopped at this task's time limit, or at that of its group's other hosts
+*) requeue=$timed_out ;; # a stop that loses steps exits with 3, but so does a task that can never write a checkpoint
+esac
+if [[ -n $requeue && -z $cancelled ]]; then
     scontrol requeue "${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID"
 fi
 exit $code

@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+import signal
 import subprocess
 import tarfile
 import threading
@@ -15,10 +16,11 @@ from typing import Any
 import kubernetes_validate
 import pytest
 import yaml
+from manual import code_block
 from paths import ROOT
 
-from outlast import __version__
-from outlast.errors import EXIT_REFUSED, EXIT_STOPPED, EXIT_UNSAVED
+from outlast import __version__, errors
+from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.trainer.config import Checkpoint
 
 DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()
@@ -27,6 +29,7 @@ POLICY, JOB = yaml.safe_load_all((ROOT / "deploy/kubernetes.yaml").read_text())
 POD = JOB["spec"]["template"]["spec"]
 (TRAIN,) = POD["containers"]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+EXIT_CODES = [code for name, code in vars(errors).items() if name.startswith("EXIT_")] + [128 + signal.SIGKILL]
 
 
 def copy_clone(target: Path) -> Path:
@@ -41,6 +44,37 @@ def copy_clone(target: Path) -> Path:
     return target
 
 
+# --- Slurm -----------------------------------------------------------------------------------------
+
+BATCH_SCRIPTS = {"deploy": (ROOT / "deploy/slurm.sh").read_text(), "manual": code_block("clusters", "#SBATCH")}
+LAUNCHER = """#!/bin/bash
+[[ -z $SIGNAL ]] && exit $CODE
+trap 'exit $CODE' TERM
+until [[ $(< /proc/$PPID/stat) == *") S "* ]]; do sleep 0.01; done  # the batch script has set its traps, and waits
+kill -$SIGNAL $PPID
+for _ in {1..6000}; do sleep 0.01; done
+"""
+"""Stands in for the launcher, and sends Slurm's signal to the batch script."""
+
+
+@pytest.mark.parametrize("sent", ["", "USR1", "TERM"])
+@pytest.mark.parametrize("script", BATCH_SCRIPTS)
+def test_slurm_requeues_an_unfinished_task_at_its_time_limit(script: str, sent: str, tmp_path: Path) -> None:
+    for name, text in {"outlast": LAUNCHER, "scontrol": '#!/bin/sh\necho "$@"\n'}.items():
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(0o755)
+    env = {"PATH": f"{tmp_path}:{os.defpath}", "SLURM_ARRAY_JOB_ID": "6", "SLURM_ARRAY_TASK_ID": "1", "SIGNAL": sent}
+    requeued = set[int]()
+    for code in EXIT_CODES:
+        command = ["bash", "-c", BATCH_SCRIPTS[script]]
+        task = subprocess.run(command, env=env | {"CODE": str(code)}, capture_output=True, text=True, timeout=60)
+        assert task.returncode == code, task.stderr
+        if task.stdout == "requeue 6_1\n":
+            requeued.add(code)
+    stopped_by_peers = {EXIT_STOPPED} if script == "deploy" else set()  # only a group that spans hosts can be
+    assert requeued == {"": stopped_by_peers, "USR1": {*EXIT_CODES} - {EXIT_OK, EXIT_REFUSED}, "TERM": set()}[sent]
+
+
 # --- Kubernetes ------------------------------------------------------------------------------------
 
 
@@ -49,11 +83,23 @@ def test_manifest_matches_the_kubernetes_schema(resource: dict[str, Any]) -> Non
     kubernetes_validate.validate(resource, "1.33", strict=True)
 
 
-def test_rejected_pod_fails_only_its_own_index() -> None:
-    ignore, fail = JOB["spec"]["podFailurePolicy"]["rules"]
-    assert (ignore["action"], fail["action"]) == ("Ignore", "FailIndex")
-    assert fail["onExitCodes"] == {"operator": "In", "values": [EXIT_REFUSED, EXIT_UNSAVED]}  # in any container
-    assert "backoffLimitPerIndex" in JOB["spec"]  # required by FailIndex
+def failure_action(code: int, conditions: set[str]) -> str:
+    """Return the action for a failed pod. The first rule that matches applies, and without one the failure counts."""
+    for rule in JOB["spec"]["podFailurePolicy"]["rules"]:
+        if codes := rule.get("onExitCodes"):
+            matches = (code in codes["values"]) == (codes["operator"] == "In")
+        else:
+            matches = any(condition["type"] in conditions for condition in rule["onPodConditions"])
+        if matches:
+            return rule["action"]
+    return "Count"
+
+
+def test_pod_is_replaced_a_few_times_unless_it_is_rejected() -> None:
+    for code in {*EXIT_CODES} - {EXIT_OK}:
+        assert failure_action(code, {"DisruptionTarget"}) == "Ignore"
+        assert failure_action(code, set()) == ("FailIndex" if code == EXIT_REFUSED else "Count")
+    assert JOB["spec"]["backoffLimitPerIndex"] == 10
     assert not {"backoffLimit", "maxFailedIndexes"} & JOB["spec"].keys()  # either would fail the whole job
 
 
@@ -89,7 +135,13 @@ def test_task_declares_its_variables_and_one_instance_type() -> None:
     assert {*re.findall(r"\$\{?([A-Z_]+)", TASK["setup"] + TASK["run"])} == TASK["envs"].keys()
     assert "instance_type" in TASK["resources"]
     assert TASK["resources"]["infra"].startswith(TASK["envs"]["PROVIDER"])
-    assert TASK["resources"]["job_recovery"]["recover_on_exit_codes"] == [EXIT_STOPPED]
+
+
+def test_task_restarts_without_limit_only_after_a_clean_stop() -> None:
+    """SkyPilot restarts the listed codes without counting them, and counts every other failure."""
+    recovery = TASK["resources"]["job_recovery"]
+    assert [code for code in EXIT_CODES if code in recovery["recover_on_exit_codes"]] == [EXIT_STOPPED]
+    assert recovery["max_restarts_on_errors"] == 10
 
 
 # --- Docker ----------------------------------------------------------------------------------------
