@@ -18,8 +18,8 @@ from outlast.lifecycle.ending import store_outputs
 from outlast.state.outputs.hooks import lost_outputs
 from outlast.state.outputs.index import OutputIndex, OutputVersion
 from outlast.state.outputs.journal import Journal, leads
-from outlast.state.outputs.selection import FINISHED, find_left_out
-from outlast.state.outputs.transfer import copy_files, copy_logs, update_index
+from outlast.state.outputs.selection import FINISHED, find_left_out, find_outputs
+from outlast.state.outputs.transfer import copy_files, copy_logs, update_index, version_of
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS, describe_error
 from outlast.state.storage.run_id import check_run_id
@@ -62,6 +62,14 @@ class OutputCopier:
             return True, ""
         error = drive(store_outputs(is_finished), lambda effect: self.perform(effect, is_late))
         return not error, error or self.summary
+
+    def resume_after_other_launch(self) -> None:
+        """Resume the periodic copies after another launch has trained the run, whose files supersede this host's."""
+        for name, (path, is_log) in find_outputs(self.journal, self.journal.read()).items():
+            if not is_log:  # treat it as an outdated download, which is replaced and never uploaded
+                self.journal.note("sent", name, version_of(path))
+                self.journal.note("restored", name, 0.0)
+        self.is_paused = False
 
     def has_outputs(self, has_ended: bool) -> bool:
         """End the periodic copies, and return whether there is a last one. See `finish` for the argument."""

@@ -1,0 +1,61 @@
+"""Stops a launcher's groups while another launch trains their run, and starts them again when that has ended."""
+
+from outlast.launch.event_loop import EventLoop
+from outlast.launch.multinode.store_lease import StoreLease
+from outlast.launch.outputs import OutputCopier
+from outlast.launch.replica_pool import ReplicaPool
+
+
+class Standby:
+    """Applies the state of the store's lease to a launcher's groups.
+
+    Args:
+        loop: The launcher's event loop.
+        pool: Its groups.
+        lease: The lease of the run's store.
+        outputs: Copies this host's outputs to the store, if there is one.
+    """
+
+    def __init__(self, loop: EventLoop, pool: ReplicaPool, lease: StoreLease, outputs: OutputCopier | None) -> None:
+        self._loop, self._pool, self._lease, self._outputs = loop, pool, lease, outputs
+        self._stopped: list[int] = []
+        self._has_warned = False
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the groups were stopped because of another launch."""
+        return bool(self._stopped)
+
+    def poll(self) -> None:
+        """Stop or start the groups, if that is due."""
+        if self._loop.progress.reached:  # a group has compared its settings with the store's
+            self._lease.accept()
+        conflict = self._lease.conflict
+        if self.is_waiting:
+            if not (conflict or self._pool.is_active()):
+                self._start_groups()
+        elif conflict and self._pool.options.nodes > 1:  # one launcher can't stop a group that spans hosts
+            if not self._has_warned:
+                self._loop.log(f"warning: this host repeats work, because {conflict}")
+            self._has_warned = True
+        elif conflict and not self._loop.progress.has_finished and self._pool.present():
+            self._stop_groups(conflict)
+
+    def _stop_groups(self, conflict: str) -> None:
+        self._loop.log(f"warning: this host waits, because {conflict}")
+        if self._outputs:
+            self._outputs.is_paused = True
+        groups = self._pool.present()
+        self._stopped = [group.number for group in groups]
+        self._loop.emit("leave", groups=self._stopped)
+        self._pool.leave(groups)
+        if not self._lease.has_held:  # a graceful stop would upload its checkpoint and files over later ones
+            self._pool.kill("the other launch has these steps")
+
+    def _start_groups(self) -> None:
+        self._loop.log("the other launch has ended or is lost, so this host continues the run")
+        if self._outputs:
+            self._outputs.resume_after_other_launch()
+        self._loop.emit("join", groups=self._stopped)
+        self._pool.add(self._stopped)
+        self._stopped = []
