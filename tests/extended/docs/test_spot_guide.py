@@ -20,6 +20,7 @@ hangs = lambda: str(trainer.state.global_step) == os.environ["HANG_AFTER"]
 trainer.model.register_forward_hook(lambda *_: time.sleep(1000 * hangs()))
 trainer.train()"""
 """Slows a machine down or makes it hang, so that it is preempted or lost before the last step."""
+LOOPBACK = "--fault_tolerance.interface=lo"
 ADAPTER = "out/adapter_model.safetensors"
 
 
@@ -38,7 +39,7 @@ class Reader:
             (disk / "train.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
         line = command("spot", marker).replace("Qwen/Qwen2.5-7B", str(self.directory / "model"))
         prefix = f"{self.directory.name}/{prefix}"  # the tests share a bucket
-        line = line.replace("bucket/mine", f"bucket/{prefix}").replace(" -- ", f" {flags} -- ")
+        line = line.replace("bucket/mine", f"bucket/{prefix}").replace(" -- ", f" {LOOPBACK} {flags} -- ")
         line = line.replace("--preemption-notice aws", f"--preemption-notice aws={self.cloud.url}")
         assert line.count("--preemption-notice") == line.count(self.cloud.url), "only the stand-in may be asked"
         self.count += 1
@@ -97,7 +98,7 @@ def test_a_preempted_machine_and_then_a_pool_train_the_undisturbed_adapter(
     eventually(lambda: f"step {stopped_at}/{STEPS}" in watch.output(), "watch shows the last step")
     watch.popen.kill()
 
-    flags = "--fault_tolerance.interface=lo --fault_tolerance.min_replica_size=2"
+    flags = "--fault_tolerance.min_replica_size=2"
     for host in [reader.start(name, "--with-others", flags=flags) for name in ("second", "third")]:
         assert "warning:" not in succeeds(host)
     commits = reader.commits("second")
