@@ -330,6 +330,11 @@ def test_a_change_that_cannot_alter_the_result_gets_no_warning(tmp_path, capsys,
     assert "warning" not in capsys.readouterr().out
 
 
+def test_an_iterator_that_only_the_first_steps_replace_is_named_before_any_restart(tmp_path, capsys):
+    train_until(tmp_path, {"update": "if step <= 2:\n    rows = iter(dataset.x)\nnext(rows)"}, 5)
+    assert re.search(r"warning: \S*rows has changed", capsys.readouterr().out)
+
+
 def test_what_load_state_dict_replaces_does_not_differ_from_a_peer_that_has_loaded_nothing(tmp_path):
     lines = {
         "setup": "mean = Meter(); mean.weights = [torch.zeros(3)]; others = [mean]\n"

@@ -82,7 +82,8 @@ class StateTracker:
         self._committed: Snapshot | None = None
         """Their state after the last commit, while a peer may ask for it."""
         self._records: list[Record] | None = None
-        self._first_iterators, self._reassigned = dict[str, Any](), set[str]()
+        self._reassigned: dict[str, tuple[Callable[[], Any], int]] = {}
+        """For each variable that gets a new iterator in every step: the last one seen, and `num_commits` then."""
         self._may_hash_at = 0.0
         self._optional: dict[str, Callable[[], Any]] = {}
         """References to the optional values that couldn't be stored at the last examination, by name."""
@@ -102,7 +103,7 @@ class StateTracker:
         self.derived.stop()
         self.program.release()
         self._committed = self.loaded = None
-        self._first_iterators = {}
+        self._reassigned = {}
         self._records, self._changing, self._epoch_starts, self._optional = [], {}, {}, {}
 
     def report(self, names: Iterable[str], text: str, code: NoticeCode = "tracking_problem") -> None:
@@ -247,19 +248,17 @@ class StateTracker:
         )
 
     def _mark_reassigned(self, changes: Sequence[Change], records: Sequence[Record]) -> list[Record]:
-        """Mark the loop's own variables as optional if each of a process's first two steps assigns a new iterator."""
-        iterators = {
-            change.name: change.value
-            for change, record in zip(changes, records, strict=True)
-            if change.is_new_variable and record.problem == ITERATOR
-        }
-        if self.num_commits <= 1:
-            self._first_iterators = iterators | self._first_iterators
-            self._reassigned = set(self._first_iterators)
-        elif self._first_iterators:
-            first, self._first_iterators = self._first_iterators, {}
-            self._reassigned = {name for name, value in first.items() if iterators.get(name, value) is not value}
-        return [record._replace(is_optional=True) if record.name in self._reassigned else record for record in records]
+        """Mark the loop's own variables as optional while they have a new iterator after each step that is examined."""
+        names = set[str]()
+        for change, record in zip(changes, records, strict=True):
+            if not change.is_new_variable or record.problem != ITERATOR:
+                continue
+            iterator, num_commits = self._reassigned.pop(change.name, (None, 0))
+            is_reassigned = iterator and (iterator() is not change.value or num_commits == self.num_commits)
+            if is_reassigned or self.num_commits <= 1:
+                self._reassigned[change.name] = _reference(change.value), self.num_commits
+                names.add(change.name)
+        return [record._replace(is_optional=True) if record.name in names else record for record in records]
 
     def _is_copied_in_steps(self, entry: Entry) -> bool:
         """Return whether `open_step` should copy an object that has changed."""
