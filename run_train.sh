@@ -30,6 +30,10 @@ if [ -x "$root/.venv/bin/python" ] && ! { command -v torchrun && command -v outl
 fi
 command -v torchrun >/dev/null ||
     reject "torchrun not found: run scripts/check or scripts/demo once, or activate an environment with outlast"
+if [[ ${TRAIN_FILE:-} == torchtitan.* ]] && ! python -c 'import importlib.util as u; exit(not u.find_spec("torchtitan"))'; then
+    reject "TRAIN_FILE=$TRAIN_FILE needs torchtitan, which isn't installed: for outlast's own trainer, use \
+TRAIN_FILE=outlast.ft.train, or outlast.train for a plain run"
+fi
 # torch warns about every connection without a reverse DNS name, which is common on private networks.
 export TORCH_CPP_LOG_LEVEL=${TORCH_CPP_LOG_LEVEL:-ERROR}
 entry=("${TRAIN_FILE:-outlast.train}" --config "$config")

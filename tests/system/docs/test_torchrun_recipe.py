@@ -40,9 +40,10 @@ def rejection_message(run: Shell) -> str:
         ({"NGPU": "two"}, "NGPU=two: expected a number"),
         ({"LOG_RANK": "a"}, "LOG_RANK=a: expected a list of ranks"),
         ({"MAX_RESTARTS": "x"}, "MAX_RESTARTS=x: expected a number"),
+        ({"TRAIN_FILE": "torchtitan.experiments.ft.train"}, "use TRAIN_FILE=outlast.ft.train"),
     ],
 )
-def test_script_rejects_an_invalid_number(tmp_path: Path, env: dict[str, str], message: str) -> None:
+def test_script_rejects_an_invalid_variable(tmp_path: Path, env: dict[str, str], message: str) -> None:
     assert message in rejection_message(Shell(tmp_path / "out", str(ROOT / "run_train.sh"), tmp_path, env))
 
 
