@@ -3,7 +3,7 @@
     outlast launch -m torchtitan.train --data-parallel 1 --groups 2 -- \\
         --module outlast.examples.titan.configs --config llama
 
-Nothing here is about fault tolerance. It works with torchtitan 0.3 and 0.4.
+Nothing here is about fault tolerance. It works with torchtitan 0.3 to 0.5.
 """
 
 from dataclasses import replace
@@ -25,9 +25,13 @@ def llama() -> Trainer.Config:
     if not (ASSETS / "tokenizer/tokenizer_config.json").exists():
         manual = (files("outlast") / "docs/own-loop.md").read_text(encoding="utf-8")
         write_assets(ASSETS, manual.split("\n\n"), vocab_size=512)
-    config = _llama_03() if cpu.IS_03 else _llama_04()
+    config = _llama_03() if cpu.IS_03 else _llama_since_04()
     config.dump_folder, config.hf_assets_path = "runs/titan", str(ASSETS / "tokenizer")
-    config.training.steps, config.training.mixed_precision_param = 30, "float32"
+    config.training.steps = 30
+    if cpu.SINCE_05:
+        config.precision.param_dtype = "float32"
+    else:
+        config.training.mixed_precision_param = "float32"
     config.debug.seed, config.debug.enable_structured_logging = 0, False
     return config
 
@@ -44,7 +48,7 @@ def _llama_03() -> Trainer.Config:
     return config
 
 
-def _llama_04() -> Trainer.Config:
+def _llama_since_04() -> Trainer.Config:
     from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
     config = llama3_debugmodel(SEQ_LEN, attn_backend="flex")

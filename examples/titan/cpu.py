@@ -1,4 +1,4 @@
-"""Workarounds that let torchtitan 0.3 and 0.4 train on CPUs over Gloo. Import this module in a config's module.
+"""Workarounds that let torchtitan 0.3 to 0.5 train on CPUs over Gloo. Import this module in a config's module.
 
 Only kernels and device queries are replaced. The attention masks are torchtitan's, which context parallelism needs.
 """
@@ -18,6 +18,7 @@ from torch.nn.attention.flex_attention import create_mask
 from torchtitan.tools import utils
 
 IS_03 = version("torchtitan").startswith("0.3")
+SINCE_05 = not version("torchtitan").startswith(("0.3", "0.4"))
 GPU_ANSWERS = {
     "get_device_name": "CPU",
     "get_device_properties": SimpleNamespace(total_memory=1 << 34),

@@ -1,4 +1,4 @@
-"""Tiny torchtitan configs for 0.3 and 0.4: `--module titan_configs --config tiny`, in a directory from `titan_jobs`.
+"""Tiny torchtitan configs for 0.3 to 0.5: `--module titan_configs --config tiny`, in a directory from `titan_jobs`.
 
 The environment variable CASE describes the config in words joined by hyphens, such as `moe-dp2-ep2-steps6`. The first
 word is the model: `llama` or `moe` (DeepSeek). The others are keys of `DEFAULTS` with a number.
@@ -57,12 +57,15 @@ def tiny(case: str | None = None) -> Any:
         "expert_parallel_degree": n["ep"],
         "pipeline_parallel_schedule": "1F1B",
     }
-    config = (_config_03 if titan_cpu.IS_03 else _config_04)(model, n, seq_len, parallelism)
+    config = (_config_03 if titan_cpu.IS_03 else _config_since_04)(model, n, seq_len, parallelism)
     config.debug.seed, config.debug.enable_structured_logging = n["seed"] or None, False
-    config.training.steps, config.training.mixed_precision_param = n["steps"], "float32"
-    config.training.disable_cuda_graphs = n["pp"] > 1 or n["ep"] > 1
-    if DEVICE == "cuda" and "plain" in n:  # they aren't simulated; in other cases, outlast must turn them off
-        config.training.disable_cuda_graphs = True
+    config.training.steps = n["steps"]
+    # CUDA graphs aren't simulated. In the other cases, outlast must turn them off.
+    is_eager = n["pp"] > 1 or n["ep"] > 1 or (DEVICE == "cuda" and "plain" in n)
+    if titan_cpu.SINCE_05:
+        config.precision.param_dtype, config.training.disable_accelerator_graphs = "float32", is_eager
+    else:
+        config.training.mixed_precision_param, config.training.disable_cuda_graphs = "float32", is_eager
     return config
 
 
@@ -112,7 +115,7 @@ def _config_03(name: str, n: dict[str, int], seq_len: int, parallelism: dict[str
     return config
 
 
-def _config_04(name: str, n: dict[str, int], seq_len: int, parallelism: dict[str, Any]) -> Any:
+def _config_since_04(name: str, n: dict[str, int], seq_len: int, parallelism: dict[str, Any]) -> Any:
     from torchtitan.components.checkpointer import CheckpointManager
     from torchtitan.components.data import HuggingFaceStreamingSource
     from torchtitan.config.parallelism import ParallelismConfig

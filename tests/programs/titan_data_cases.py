@@ -48,7 +48,7 @@ else:
     from torchtitan.components.data.loader import BaseDataLoader
 
 TEXT = "tests/assets/c4_test"
-raises = TestCase().assertRaisesRegex  # torchtitan 0.4's environment has no pytest
+raises = TestCase().assertRaisesRegex  # the newer torchtitan's environment has no pytest
 
 
 class RandomLoader(BaseDataLoader):

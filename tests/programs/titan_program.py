@@ -8,7 +8,9 @@ It writes TensorBoard events and its last checkpoint to OUTPUT. Further words of
 - `late`: build the trainer without `outlast.titan.building`.
 - `export`: save only the model at the end, in Hugging Face's format.
 - `initial`: load the initial weights from `./initial`, in that format.
-- `ema`, `mtp`, `rolling` (0.4): average the weights; predict a second token; use `BatchWiseLoadBalanceLoss`.
+- `ema`, `mtp`, `rolling` (since 0.4): average the weights; predict a second token; use `BatchWiseLoadBalanceLoss`.
+- `zloss`, `offloaded` (since 0.5): a loss with metrics of its own; the setting that offloads Adam's moments.
+- `balanced`, `exchanged` (since 0.5): the loader has a `LocalBalancer`; it has a `GlobalBalancer`.
 - `defaults`: mixed precision and activation checkpointing, which torchtitan has on by default.
 - `interleaved`: two pipeline stages on each rank.
 - `shards2`, `workers`, `finite`: split the data in two; give 0.3's loader two workers; don't repeat the data.
@@ -26,6 +28,7 @@ import sys
 import time
 from contextlib import nullcontext
 from dataclasses import replace
+from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -36,13 +39,14 @@ import torchtitan.trainer
 from titan_jobs import VOCAB_SIZE
 
 import outlast.titan
-from outlast.examples.titan.cpu import IS_03
+from outlast.examples.titan.cpu import IS_03, SINCE_05
 
 
 def configure(case: str, words: dict[str, int], output: str) -> Any:
     """Return the config of a case."""
     config = titan_configs.tiny(case)
-    config.dump_folder, config.metrics.enable_tensorboard = output, True
+    config.dump_folder = output
+    configure_logs(config, has_trackers="trackers" in words)
     checkpoint = config.checkpoint if IS_03 else config.checkpointer
     if "export" in words:
         checkpoint.last_save_model_only = checkpoint.last_save_in_hf = True
@@ -50,9 +54,6 @@ def configure(case: str, words: dict[str, int], output: str) -> Any:
         checkpoint.initial_load_path, checkpoint.initial_load_in_hf = str(Path("initial").resolve()), True
     if "load" in words:
         checkpoint.load_step = words["load"]
-    if "trackers" in words:
-        config.metrics.enable_wandb = config.profiler.enable_profiling = True
-        config.profiler.profile_freq, config.profiler.profiler_warmup, config.profiler.profiler_active = 2, 1, 1
     if "validate" in words:
         loader = copy.deepcopy(config.dataloader)
         config.validator = torchtitan.trainer.Validator.Config(freq=3, steps=1, dataloader=loader)
@@ -65,7 +66,8 @@ def configure(case: str, words: dict[str, int], output: str) -> Any:
     if "finite" in words:
         setattr(config.dataloader, "infinite" if IS_03 else "repeat", False)
     if "defaults" in words:
-        config.training.mixed_precision_param = "bfloat16" if IS_03 else "float32"  # 0.4 would need a GPU kernel
+        if IS_03:  # later versions would need a GPU kernel
+            config.training.mixed_precision_param = "bfloat16"
         field = "activation_checkpoint" if IS_03 else "activation_remat"
         setattr(config, field, type(config).__dataclass_fields__[field].default_factory())
     if "interleaved" in words:
@@ -86,8 +88,31 @@ def configure(case: str, words: dict[str, int], output: str) -> Any:
 
         options = {"dim": titan_configs.DIM, "num_mtp_layers": 1, "enable_sp": True}
         config.model.mtp_layers = flavors._build_mtp_layers(config.model.layers[-1], **options)
-        config.loss.loss_fn, config.dataloader.num_mtp_layers = mtp.MTPLoss.Config(global_vocab_size=VOCAB_SIZE), 1
+        loss = import_module("torchtitan.models.common.mtp").MTPCrossEntropyLoss if SINCE_05 else mtp.MTPLoss
+        config.loss.loss_fn, config.dataloader.num_mtp_layers = loss.Config(global_vocab_size=VOCAB_SIZE), 1
+    if "zloss" in words:
+        config.loss.loss_fn.z_loss_weight = 0.01
+    if {"balanced", "exchanged"} & words.keys():
+        from torchtitan.components.data.balancing import GlobalBalancer, LocalBalancer
+
+        config.dataloader.balancer = (LocalBalancer if "balanced" in words else GlobalBalancer).Config(window_size=3)
     return config
+
+
+def configure_logs(config: Any, has_trackers: bool) -> None:
+    """Make a config log to TensorBoard, and maybe also log to Weights & Biases and profile."""
+    if SINCE_05:
+        from torchtitan.observability import metrics, profiler
+
+        config.metrics.loggers = [metrics.TensorBoardLogger.Config()]
+        if has_trackers:
+            config.metrics.loggers.append(metrics.WandBLogger.Config())
+            config.profiler.trace = profiler.KinetoTraceProfiler.Config(freq=2, warmup=1, active=1)
+        return
+    config.metrics.enable_tensorboard = True
+    if has_trackers:
+        config.metrics.enable_wandb = config.profiler.enable_profiling = True
+        config.profiler.profile_freq, config.profiler.profiler_warmup, config.profiler.profiler_active = 2, 1, 1
 
 
 def mask_targets(trainer: Any) -> None:
@@ -113,6 +138,8 @@ def main(case: str, output: str) -> None:
         trainer = config.build()
     if "masked" in words:
         mask_targets(trainer)
+    if "offloaded" in words:  # building such an optimizer would need a GPU
+        trainer.config.optim.optimizer.optimizers[0].moment_cpu_offload_fraction = 0.5
     if "overflow" in words:
         factor = lambda: math.inf if trainer.step == words["overflow"] else 1.0  # noqa: E731
         trainer.model_parts[0].norm.register_forward_hook(lambda _, __, output: output * factor())

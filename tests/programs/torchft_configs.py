@@ -1,7 +1,7 @@
 """torchtitan's own torchft recipes with the tiny model: `--module torchft_configs --config recipe`.
 
-CASE is as for `titan_configs`. On 0.4, which has no dotted flags, FAULT_TOLERANCE holds the changes to that section as
-JSON. If KILL_AT is set, rank 0 dies once, in that optimizer step.
+CASE is as for `titan_configs`. Since 0.4 there are no dotted flags, so FAULT_TOLERANCE holds the changes to that
+section as JSON. If KILL_AT is set, rank 0 dies once, in that optimizer step.
 """
 
 import functools
@@ -49,7 +49,9 @@ def recipe() -> Any:
                 interval=tiny.checkpointer.interval, last_save_model_only=False
             )
     config.parallelism, config.debug = tiny.parallelism, tiny.debug
-    config.loss.global_vocab_size, config.profiler.enable_profiling = titan_configs.VOCAB_SIZE, False
+    config.loss.global_vocab_size, config.profiler = titan_configs.VOCAB_SIZE, tiny.profiler
+    if titan_cpu.SINCE_05:
+        config.precision = tiny.precision
     config.comm.train_timeout_seconds = 300  # the machine may be busy
     config.fault_tolerance = replace(config.fault_tolerance, **json.loads(os.environ.get("FAULT_TOLERANCE", "{}")))
     if "KILL_AT" in os.environ and os.environ.get("RANK") == "0":

@@ -21,8 +21,9 @@ from outlast.examples.titan import assets
 VOCAB_SIZE = 320
 OVERLAYS = (ROOT / ".venv/titan", ROOT / ".venv/triton")
 """torchtitan 0.3 and what it needs besides the pinned packages. `scripts/_titan` installs them."""
-VENV_04 = Path(os.environ.get("OUTLAST_TITAN_VENV") or ROOT / ".venv/titan-0.4")
-"""The environment with torchtitan 0.4 and a newer torch. `scripts/check --release` installs it."""
+VENV_05 = Path(os.environ.get("OUTLAST_TITAN_VENV") or ROOT / ".venv/titan-0.5")
+"""The environment with torchtitan 0.5 and a newer torch. `scripts/check --release` installs it."""
+_OVERLAYS_BY_VERSION = {"0.3": OVERLAYS, "0.3-new-torch": OVERLAYS[:1], "0.4": (ROOT / ".venv/titan-0.4",), "0.5": ()}
 PRELOAD = (
     *("titan_configs", "torchtitan.train", "outlast.titan.trainer", "outlast.script"),
     *(f"torchtitan.models.{name}.config_registry" for name in ("llama3", "deepseek_v3")),
@@ -32,22 +33,22 @@ PRELOAD = (
 
 
 def is_installed(version: str) -> bool:
-    """Return whether torchtitan "0.3" or "0.4" is installed."""
-    return all(path.exists() for path in (OVERLAYS if version == "0.3" else [VENV_04 / "bin/python"]))
+    """Return whether a version of torchtitan is installed."""
+    return all(Path(path).exists() for path in (interpreter(version)[0], *_OVERLAYS_BY_VERSION[version]))
 
 
 def interpreter(version: str) -> tuple[str, dict[str, str]]:
-    """Return the Python executable and the additional variables for torchtitan "0.3", "0.4" or "0.3-new-torch".
+    """Return the Python executable and the variables for torchtitan "0.3", "0.4", "0.5" or "0.3-new-torch".
 
-    The last is 0.3 in the environment of 0.4, where its pipeline and its default `spmd_backend` work.
+    The last is 0.3 in the environment of 0.5, where its pipeline and its default `spmd_backend` work.
     """
-    paths = [ROOT / "src", PROGRAMS_DIR, SUPPORT, *{"0.3": OVERLAYS, "0.3-new-torch": OVERLAYS[:1], "0.4": ()}[version]]
+    paths = [ROOT / "src", PROGRAMS_DIR, SUPPORT, *_OVERLAYS_BY_VERSION[version]]
     paths += [SITE] * (DEVICE == "cuda")
     env = {"PYTHONPATH": os.pathsep.join(map(str, paths)), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     env |= {"TORCHDYNAMO_DISABLE": "1", "HF_HUB_OFFLINE": "1"}
     if DEVICE == "cuda":  # importing torchtitan must not initialize the driver, or the server's forks have no GPU
         env |= {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
-    return sys.executable if version == "0.3" else str(VENV_04 / "bin/python"), env
+    return sys.executable if version == "0.3" else str(VENV_05 / "bin/python"), env
 
 
 def write_assets(directory: Path, documents: int = 400, seed: int = 0) -> None:

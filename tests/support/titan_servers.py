@@ -9,13 +9,13 @@ from titan_jobs import TitanServer, is_installed
 
 @pytest.fixture(scope="session")
 def titan() -> Callable[[str], TitanServer]:
-    """Return a function that returns the server for torchtitan "0.3" or "0.4", or skips the test."""
+    """Return a function that returns the server for a version of torchtitan, or skips the test."""
 
     def server(version: str) -> TitanServer:
         if not is_installed(version):
             pytest.skip(f"torchtitan {version} is not installed: run scripts/check --release")
         if DEVICE == "cuda" and version != "0.3":
-            pytest.skip("the environment of torchtitan 0.4 has the CUDA build of torch, which can't simulate a GPU")
+            pytest.skip("the environment of torchtitan 0.5 has the CUDA build of torch, which can't simulate a GPU")
         return TitanServer(version)
 
     return server

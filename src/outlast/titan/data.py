@@ -14,6 +14,7 @@ from outlast.data.batch_contents import hash_batch
 from outlast.data.batch_loading import pin_batch
 from outlast.data.streams.state_encoding import decode_state
 from outlast.errors import ConfigError, DataError
+from outlast.titan import internals
 from outlast.titan.data_checkpoint import RestoreShard, load_origins, saving_position
 from outlast.titan.data_feeds import RoundFeed, StepFeed
 from outlast.titan.data_fingerprint import fingerprint_data
@@ -62,6 +63,13 @@ class TrainingData:
             raise ConfigError(
                 f"data_shards={shards} with dataloader.repeat=False: torchtitan splits only data that repeats; set "
                 "repeat=True, or leave data_shards out"
+            )
+        if self._shards * internals.data_parallel(trainer)[1] > 1 and internals.loaders_exchange_batches(
+            trainer.config
+        ):
+            raise ConfigError(
+                "dataloader.balancer is a GlobalBalancer, which sends batches between ranks: expected loaders that "
+                "each rank can restart by itself; use LocalBalancer"
             )
         self._trainer, self._microbatches, self._restore_shard = trainer, microbatches, restore_shard
         self._is_semi_sync, self._loaders = is_semi_sync, TrainerLoaders(trainer)

@@ -38,22 +38,9 @@ class TrainerLoaders:
 
     def build(self, shard: int = 0, shards: int = 1) -> Any:
         """Return a new loader for this rank's part of a shard. Shards are divided as torchft divides replicas."""
-        config = self._trainer.config
-        if internals.IS_03:
-            is_pipelined = config.parallelism.pipeline_parallel_degree > 1
-            rows = config.parallelism.pipeline_parallel_microbatch_size
-            shape = {
-                "seq_len": config.training.seq_len,
-                "local_batch_size": rows if is_pipelined else config.training.local_batch_size,
-                "snapshot_every_n_steps": STATE_INTERVAL * self.size,
-            }
-        else:
-            shape = {
-                "max_context_length": config.training.max_context_length,
-                "num_tokens_per_microbatch": config.training.num_tokens_per_microbatch_per_dp_rank,
-            }
+        arguments = internals.loader_arguments(self._trainer, snapshot_interval=STATE_INTERVAL * self.size)
         split = {"dp_world_size": self._degree * shards, "dp_rank": self._degree * shard + self.rank}
-        return config.dataloader.build(tokenizer=self._trainer.tokenizer, **split, **shape)
+        return self._trainer.config.dataloader.build(tokenizer=self._trainer.tokenizer, **split, **arguments)
 
     def readers(self, origins: Sequence[Any]) -> list[StreamReader]:
         """Return a reader for each shard, given the loader states at which they start."""

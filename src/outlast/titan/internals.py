@@ -1,11 +1,11 @@
-"""Every name of torchtitan that is private or differs between its versions 0.3 and 0.4. No other module uses any."""
+"""Every name of torchtitan that is private or differs between its versions 0.3 to 0.5. `logger_internals` has more."""
 
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from importlib import import_module
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torchtitan
@@ -17,6 +17,7 @@ from outlast.utils.patching import replaced
 
 VERSION: str = torchtitan.__version__
 IS_03 = not hasattr(import_module("torchtitan.trainer"), "TrainingEngine")
+SINCE_05 = hasattr(import_module("torchtitan.config"), "PrecisionConfig")
 
 COUNTERS = ("tokens_per_expert_E", "required_bias_histogram_EB", "_cumulative_expert_counts_E")
 """Non-persistent buffers to which each forward pass adds, and which a hook of the optimizer reads and resets."""
@@ -52,7 +53,7 @@ def core(trainer: Any) -> Any:
 
 
 def optimization(trainer: Any) -> Any:
-    """Return the object that has `optimizers` and `lr_schedulers`, and in 0.4 also `ema`."""
+    """Return the object that has `optimizers` and `lr_schedulers`, and since 0.4 also `ema`."""
     return trainer if IS_03 else trainer.engine.optim
 
 
@@ -123,10 +124,47 @@ def metrics_rank(trainer: Any) -> int:
     return metrics_module()._get_metrics_rank(**dims, pp_schedule=trainer.config.parallelism.pipeline_parallel_schedule)
 
 
-def has_custom_logger(processor: Any) -> bool:
-    """Return whether a metrics processor writes to something other than torchtitan's own loggers."""
-    loggers = [processor.logger, *getattr(processor.logger, "_loggers", ())]
-    return any(type(each).__module__ != metrics_module().__name__ for each in loggers)
+def profiler_folders(config: Any) -> list[tuple[Any, str]]:
+    """Return the settings that name the profilers' folders, each as a section of the config and a field."""
+    profiler = config.profiler
+    if SINCE_05:
+        return [(each, "save_folder") for each in (profiler.trace, profiler.memory_snapshot) if each]
+    return [(profiler, "save_traces_folder"), (profiler, "save_memory_snapshot_folder")]
+
+
+def loader_arguments(trainer: Any, snapshot_interval: int) -> dict[str, Any]:
+    """Return the arguments with which a trainer builds its loader, except for the tokenizer and the rank's part."""
+    config = trainer.config
+    if IS_03:
+        is_pipelined = config.parallelism.pipeline_parallel_degree > 1
+        rows = config.parallelism.pipeline_parallel_microbatch_size
+        return {
+            "seq_len": config.training.seq_len,
+            "local_batch_size": rows if is_pipelined else config.training.local_batch_size,
+            "snapshot_every_n_steps": snapshot_interval,
+        }
+    arguments = {
+        "max_context_length": (config.model if SINCE_05 else config.training).max_context_length,
+        "num_tokens_per_microbatch": config.training.num_tokens_per_microbatch_per_dp_rank,
+    }
+    if SINCE_05:
+        # Without `dp_ranks`, a loader can't communicate. See `loaders_exchange_batches`.
+        arguments |= {"vision_processor": trainer.vision_processor, "dp_ranks": None}
+    return arguments
+
+
+def loaders_exchange_batches(config: Any) -> bool:
+    """Return whether the loaders of the data-parallel ranks send each other batches while they prefetch."""
+    if not SINCE_05:
+        return False
+    balancer = import_module("torchtitan.components.data.balancing").GlobalBalancer
+    return isinstance(getattr(config.dataloader, "balancer", None), balancer.Config)
+
+
+def offloads_moments(config: Any) -> bool:
+    """Return whether an optimizer keeps some of its moments in host memory."""
+    optimizers = config.optim.optimizer.optimizers if SINCE_05 else ()
+    return any(getattr(each, "moment_cpu_offload_fraction", 0) > 0 for each in optimizers)
 
 
 def auxiliary_losses(config: Any) -> tuple[bool, str]:
@@ -162,12 +200,18 @@ def _is_torchtitans(function: Any) -> bool:
 
 # CUDA graphs -------------------------------------------------------------------------------------
 
+_GRAPH = "accelerator_graph" if SINCE_05 else "cuda_graph"
+
 
 def disable_cuda_graphs(config: Any) -> bool:
     """Turn CUDA graphs off in a config, and return whether they were on."""
-    were_on, config.training.disable_cuda_graphs = not config.training.disable_cuda_graphs, True
+    were_on = not getattr(config.training, f"disable_{_GRAPH}s")
+    setattr(config.training, f"disable_{_GRAPH}s", True)
     if not IS_03:
-        config.training.cuda_graph_per_microbatch_group = config.optim.enable_cuda_graph = False
+        setattr(config.training, f"{_GRAPH}_per_microbatch_group", False)
+        setattr(config.optim, f"enable_{_GRAPH}", False)
+    if SINCE_05:
+        config.profiler.kernel_spans = None  # that profiler reads the graphs
     return were_on
 
 
@@ -180,16 +224,26 @@ def unwrap_cuda_graphs(trainer: Any) -> None:
     engine._run_forward_backward = functools.partial(
         engine._forward_backward_body, defer_fsdp_gradient_reduction=defers
     )
-    engine._forward_backward_cuda_graph_enabled = engine._cuda_graph_per_microbatch_group_enabled = False
+    setattr(engine, f"_forward_backward_{_GRAPH}_enabled", False)
+    setattr(engine, f"_{_GRAPH}_per_microbatch_group_enabled", False)
     engine.optim._run_update = engine.optim._update
     if hasattr(trainer, "validator"):
-        trainer.validator._cuda_graph_enabled = False
+        setattr(trainer.validator, f"_{_GRAPH}_enabled", False)
 
 
 # A training step ---------------------------------------------------------------------------------
 
 FORWARD_BACKWARD = "forward_backward_step" if IS_03 else "forward_backward"
 """The method of `core` that `train_step` calls between reading its batches and the update."""
+
+
+class PassResult(NamedTuple):
+    """The result of a forward and backward call. torchtitan logs the metrics and the FLOPs only since 0.5."""
+
+    loss: Tensor
+    loss_metrics: Sequence[Mapping[str, float]] = ()
+    """What the loss function has returned beside the loss, for each batch that has such values."""
+    num_flops: int = 0
 
 
 def placeholder_batches() -> Iterator[Any]:
@@ -207,7 +261,7 @@ def generate_batches(trainer: Any, batches: Sequence[Any]) -> list[Any]:
 
 
 def token_counts(batches: Sequence[Any]) -> Tensor:
-    """Return the counts by which losses are divided: the targets, then in 0.4 those of further losses and routers."""
+    """Return the counts by which losses are divided: the targets, then any of further losses and routers."""
     if IS_03:
         return torch.stack([(labels != IGNORE_INDEX).sum() for _, labels in batches]).sum(0, keepdim=True)
     rows = [torch.cat([batch.loss_token_counts.flatten(), batch.routing_token_counts.flatten()]) for batch in batches]
@@ -219,26 +273,37 @@ def has_several_objectives(batch: Any) -> bool:
     return not IS_03 and batch.loss_token_counts.numel() > 1
 
 
-def forward_backward(trainer: Any, original: Callable[..., Any], batches: Sequence[Any], divisors: Tensor) -> Tensor:
-    """Run one forward and backward call, with `divisors` in place of the step's `token_counts`. Return its loss."""
+def forward_backward(
+    trainer: Any, original: Callable[..., Any], batches: Sequence[Any], divisors: Tensor
+) -> PassResult:
+    """Run one forward and backward call, with `divisors` in place of the step's `token_counts`."""
     device = core(trainer).device
     divisors = divisors.to(device)
     if IS_03:
         inputs = [{k: v.to(device) if isinstance(v, Tensor) else v for k, v in each.items()} for each, _ in batches]
         labels = [each.to(device) for _, each in batches]
         part = slice(None) if trainer.parallel_dims.pp_enabled else 0
-        return original(input_dict=inputs[part], labels=labels[part], global_valid_tokens=divisors[0])
+        return PassResult(original(input_dict=inputs[part], labels=labels[part], global_valid_tokens=divisors[0]))
     first = batches[0].loss_token_counts
     counts = {
         "global_loss_token_counts": divisors[: first.numel()].reshape(first.shape),
         "global_routing_token_counts": divisors[first.numel() :].reshape(batches[0].routing_token_counts.shape),
     }
-    return original(microbatch_groups=[list(batches)], **counts).loss
+    result = original(microbatch_groups=[list(batches)], **counts)
+    if not SINCE_05:
+        return PassResult(result.loss)
+    metrics = [{name: float(value) for name, value in each.items()} for each in result.loss_metrics[0] if each]
+    return PassResult(result.loss, metrics, result.num_flops)
+
+
+def is_divided_like_loss(metric: str) -> bool:
+    """Return whether one of the `loss_metrics` is divided by the number of targets, which a maximum isn't."""
+    return import_module("torchtitan.components.loss").loss_metric_reduce_op(metric) == "sum"
 
 
 @contextmanager
 def once_per_step(trainer: Any) -> Iterator[None]:
-    """Context manager for a step's forward and backward calls, in which 0.4 doesn't repeat its preparation of a step.
+    """Context manager for a step's forward and backward calls, in which the engine prepares the step only once.
 
     Its SDC replayer is off too, because outlast recomputes microbatches itself.
     """
@@ -253,12 +318,13 @@ def once_per_step(trainer: Any) -> Iterator[None]:
         yield
 
 
-def step_result(trainer: Any, loss: Tensor) -> Any:
+def step_result(trainer: Any, result: PassResult) -> Any:
     """Return what `train_step` expects from its forward and backward call."""
     if IS_03:
-        return loss
-    trainer.engine.loss = loss
-    return SimpleNamespace(loss=loss, loss_metrics=[])
+        return result.loss
+    trainer.engine.loss = loss = result.loss
+    metrics = [{name: loss.new_tensor(value) for name, value in each.items()} for each in result.loss_metrics]
+    return SimpleNamespace(loss=loss, loss_metrics=[metrics], num_flops=result.num_flops)
 
 
 # Configs and the torchft experiment --------------------------------------------------------------

@@ -1,7 +1,7 @@
 """Computes this group's microbatches of a step with torchtitan's own forward and backward call."""
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -41,10 +41,11 @@ class MicrobatchLoop:
         self._has_aux_loss = internals.auxiliary_losses(trainer.config)[0]
         self.statistics = RouterStatistics(model)
         self._step_ratios: Tensor | None = None
+        self._num_flops = 0
 
-    def run(self, step: Step, run: IntegrationRun) -> float | None:
-        """Compute a step's gradient. Return this rank's mean loss, or None if the step has no update."""
-        self._step_ratios = None
+    def run(self, step: Step, run: IntegrationRun) -> internals.PassResult | None:
+        """Compute a step's gradient. Return what this rank logs about it, or None if the step has no update."""
+        self._step_ratios, self._num_flops = None, 0
         self._data.begin_step(step)
         with internals.once_per_step(self._trainer):
             for microbatch in step:
@@ -54,8 +55,13 @@ class MicrobatchLoop:
         records = [values[KEY] for values in step.values if KEY in values]
         if step.skipped or step.is_replaced or not step.weight or not records:
             return None
-        self.statistics.put([record["statistics"] for record in records], 1 / (records[0]["scale"] * step.weight))
-        return sum(record["loss"] for record in records) / max(1, sum(record["targets"] for record in records))
+        to_mean = 1 / (records[0]["scale"] * step.weight)
+        self.statistics.put([record["statistics"] for record in records], to_mean)
+        loss = sum(record["loss"] for record in records) / max(1, sum(record["targets"] for record in records))
+        # `train_step` has counted one target on each data-parallel rank, and derives this rank's mean loss from that.
+        share = torch.tensor(loss / internals.data_parallel(self._trainer)[1], device=self._core.device)
+        metrics = [_rescaled(each, to_mean) for record in records for each in record.get("metrics", ())]
+        return internals.PassResult(share, metrics, self._num_flops)
 
     def _compute(self, microbatch: Microbatch) -> None:
         scale = microbatch.scale
@@ -69,11 +75,13 @@ class MicrobatchLoop:
         divisors = (self._ratios(batches, counts) / scale).float()
         microbatch.expect(weight, max(1, weight) * scale)
         with microbatch.backward_pass():
-            loss = internals.forward_backward(self._trainer, self._forward_backward, batches, divisors)
-        total = float(local(loss.detach())) / scale if self._has_loss else 0.0
+            result = internals.forward_backward(self._trainer, self._forward_backward, batches, divisors)
+        total = float(local(result.loss.detach())) / scale if self._has_loss else 0.0
         microbatch.count(total / max(1, weight), weight)
-        record = {"loss": total, "targets": targets, "scale": scale}
-        microbatch.values[KEY] = record | {"statistics": self.statistics.take()}
+        record = {"loss": total, "targets": targets, "scale": scale, "statistics": self.statistics.take()}
+        microbatch.values[KEY] = record | ({"metrics": result.loss_metrics} if result.loss_metrics else {})
+        if not microbatch.is_repeat:
+            self._num_flops += result.num_flops
 
     def _read(self, microbatch: Microbatch) -> list[Any] | None:
         """Return a microbatch's batches, and add them to torchtitan's throughput and loading time."""
@@ -117,3 +125,8 @@ class MicrobatchLoop:
             dist.all_reduce(counts := counts.to(self._core.device, copy=True), group=mesh.get_group())
         counts = counts.cpu().double().clamp_min(1)
         return counts / counts[0]
+
+
+def _rescaled(metrics: Mapping[str, float], factor: float) -> dict[str, float]:
+    """Return a loss function's metrics, with a factor applied to those that it has divided like the loss."""
+    return {name: value * factor if internals.is_divided_like_loss(name) else value for name, value in metrics.items()}

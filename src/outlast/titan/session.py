@@ -7,7 +7,6 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
-import torch
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
@@ -21,7 +20,7 @@ from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError, UserError
 from outlast.parallel import Ranks
 from outlast.state.fingerprint.entries import FingerprintEntries
-from outlast.titan import internals
+from outlast.titan import internals, logger_internals
 from outlast.titan.data import TrainingData
 from outlast.titan.data_checkpoint import RestoreShard
 from outlast.titan.fingerprint import config_settings
@@ -175,18 +174,18 @@ class Session:
         self._wrap(t, "should_continue_training", self._advance)
         self._wrap(t, "train_step", self._train_step)
         self._wrap(self._core, internals.FORWARD_BACKWARD, self._forward_backward)
-        self._wrap(processor, "log", self._log)
+        self._wrap(processor, logger_internals.LOG, self._log)
         if hasattr(t, "validator"):
             self._wrap(t.validator, "validate", self._validate)
         if manager := internals.checkpointer(t):  # it has loaded already, and saves only after the run
             for name in ("load", "save"):
                 self._wrap(manager, name, lambda *_, **__: False)
         writers = self._stack.enter_context(closing(LeaderLogger(t, self._start, lambda: self._run.is_leader_group)))
-        self._stack.enter_context(replaced(processor, "logger", writers))
+        self._stack.enter_context(logger_internals.logging_to(processor, writers))
         if launch_context.is_launched:
-            for name in ("save_traces_folder", "save_memory_snapshot_folder"):
-                folder = f"{getattr(t.config.profiler, name)}/replica_{self._run.group}"
-                self._stack.enter_context(assigned(t.config.profiler, name, folder))
+            for section, name in internals.profiler_folders(t.config):
+                folder = f"{getattr(section, name)}/replica_{self._run.group}"
+                self._stack.enter_context(assigned(section, name, folder))
 
     def _wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
         """Replace a method until the run closes. `wrapper` gets the original method as its first argument."""
@@ -238,14 +237,12 @@ class Session:
                 "train_step; put further passes inside that method"
             )
         counter = internals.completed_steps(t)
-        if (loss := self._loop.run(step, self._run)) is None:
+        if (result := self._loop.run(step, self._run)) is None:
             raise _NoUpdate
         self._set_progress(counter - self._initial_step, token_steps=step)
-        # `train_step` has counted one target on each data-parallel rank, and derives this rank's mean loss from that.
-        share = torch.tensor(loss / internals.data_parallel(t)[1], device=self._core.device)
-        return internals.step_result(t, share)
+        return internals.step_result(t, result)
 
-    def _log(self, log: Callable[..., None], number: int, _: float, *args: Any, **kwargs: Any) -> None:
+    def _log(self, log: Callable[..., None], number: int, _: Any, *args: Any, **kwargs: Any) -> None:
         """Log the mean loss over all of the step's targets."""
         step, processor = self._step, self._trainer.metrics_processor
         assert step
@@ -256,6 +253,7 @@ class Session:
             if (getattr(processor, "step_last_log", None) or 0) >= number:  # it has gone back to an earlier state
                 processor.step_last_log = number - 1
             log(number, step.loss, *args, **kwargs)
+            logger_internals.flush(processor)
 
         if step.is_extra:
             self._extra_step_logs = {int(step): log_step}

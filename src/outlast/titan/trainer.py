@@ -13,11 +13,11 @@ import outlast
 from outlast.api.integrations.run_options import with_current_names
 from outlast.api.integrations.subclasses import is_from
 from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
-from outlast.titan import internals
+from outlast.titan import internals, logger_internals
 from outlast.titan.session import Session
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.log import logger
-from outlast.utils.patching import assigned, replaced
+from outlast.utils.patching import replaced
 
 T = TypeVar("T")
 
@@ -42,7 +42,7 @@ def survive(
         ```
 
     Args:
-        trainer: A `torchtitan.trainer.Trainer` of torchtitan 0.3 or 0.4.
+        trainer: A `torchtitan.trainer.Trainer` of torchtitan 0.3, 0.4 or 0.5.
         data_shards: Into how many shards the dataset is split, as by torchft's `group_size`. A group tokenizes only the
             shards that it trains on. By default the batches are plain torchtitan's.
         restore_shard: Given a shard's number, its loader and a step, loads the shard's position. It is called if the
@@ -57,6 +57,7 @@ def survive(
         _check_class(target)
         internals.check_private_api(target)
         _check_losses(target, data_shards or 1)
+        _check_optimizers(target.config)
     if _disable_cuda_graphs(target.config):
         internals.unwrap_cuda_graphs(target)
     original = getattr(target.train, "_outlast_original", target.train)
@@ -82,7 +83,7 @@ def building(config: Any) -> Iterator[None]:
     if config.debug.seed is None:
         config.debug.seed = 0
     _disable_cuda_graphs(config)
-    with assigned(config.metrics, "enable_tensorboard", False), assigned(config.metrics, "enable_wandb", False):
+    with logger_internals.without_loggers(config):
         yield
 
 
@@ -147,6 +148,14 @@ def _checking_train_step(trainer: Any) -> Iterator[None]:
         own = trainer.train_step
         with replaced(trainer, "train_step", train_step):
             yield
+
+
+def _check_optimizers(config: Any) -> None:
+    if internals.offloads_moments(config):
+        raise ConfigError(
+            "an optimizer has a moment_cpu_offload_fraction, but CPU offloading isn't supported: expected 0; to save "
+            "GPU memory, shard the model over more ranks"
+        )
 
 
 def _check_losses(trainer: Any, data_shards: int) -> None:

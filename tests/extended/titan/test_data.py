@@ -28,7 +28,7 @@ ONLY_03 = ("finite_shards", "idle_shards")  # 0.4 has no finite shards, and no w
         pytest.param("0.3", BASIC_CASES, id="0.3-basic"),
         *in_full(
             pytest.param("0.3", MORE_CASES + ONLY_03, id="0.3-more"),
-            pytest.param("0.4", BASIC_CASES + MORE_CASES, id="0.4"),
+            pytest.param("0.5", BASIC_CASES + MORE_CASES, id="0.5"),
         ),
     ],
 )
@@ -61,7 +61,7 @@ def launch(server, directory, case, output, *flags, groups=2):
     ("version", "case", "documents"),
     [
         ("0.3", "llama-workers-finite", 130),
-        *in_full(("0.3", "llama-dp2-workers-finite", 260), ("0.4", "llama-stream", 260)),
+        *in_full(("0.3", "llama-dp2-workers-finite", 260), ("0.5", "llama-stream", 260)),
     ],
 )
 def test_kills_change_no_bit_with_shards(titan, tmp_path, version, case, documents):

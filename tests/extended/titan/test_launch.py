@@ -41,7 +41,7 @@ def audited(run_dir: Path) -> Audit:
     return report
 
 
-@pytest.mark.parametrize(("version", "ranks"), [("0.3", 1), *in_full(("0.3", 2), ("0.4", 2))])
+@pytest.mark.parametrize(("version", "ranks"), [("0.3", 1), *in_full(("0.3", 2), ("0.5", 2))])
 def test_unseeded_module_with_a_kill_equals_a_script(titan: Titan, tmp_path: Path, version: str, ranks: int) -> None:
     """The module has half the batch and a multiplier, and gets its number of ranks from the config."""
     case = f"llama-tp{ranks}-seed0-steps12"
@@ -90,7 +90,7 @@ def test_invalid_config_is_reported_once(titan: Titan, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("version", "module"), [("0.3", "llama3"), *in_full(("0.4", "torchtitan_recipes.tests.models.llama3"))]
+    ("version", "module"), [("0.3", "llama3"), *in_full(("0.5", "torchtitan_recipes.tests.models.llama3"))]
 )
 def test_config_without_a_gpu_is_told_the_workarounds(tmp_path: Path, version: str, module: str) -> None:
     if not is_installed(version):

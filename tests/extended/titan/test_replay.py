@@ -19,7 +19,7 @@ def replayed_step(server, directory, run_dir, step, **env):
     return json.loads(text[text.index("{") :])["step"]
 
 
-@pytest.mark.parametrize(("version", "case"), [("0.3", "moe-dp2-ep2"), *in_full(("0.4", "llama-pp2"))])
+@pytest.mark.parametrize(("version", "case"), [("0.3", "moe-dp2-ep2"), *in_full(("0.5", "llama-pp2"))])
 def test_a_launched_script_replays_with_its_samples_as_text(titan, tmp_path, version, case):
     launch(titan(version), tmp_path, f"{case}-steps8-checkpoint4", "output", "kill g1 at step 3")
     step = replayed_step(titan(version), tmp_path, "output/outlast", 7)

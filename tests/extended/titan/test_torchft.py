@@ -32,7 +32,7 @@ def run_recipe(
     kill_at: int = 0,
     flags: tuple[str, ...] = (),
 ) -> list[str]:
-    """Run two groups, with `settings` as dotted flags on 0.3 and in the config on 0.4. Return each group's output."""
+    """Run two groups, with `settings` as dotted flags on 0.3, and else in the config. Return each group's output."""
     groups = []
     for number in range(2):
         args, env = ["--module", "torchft_configs", "--config", "recipe"], dict[str, str]()
@@ -78,7 +78,9 @@ def test_synchronous_recipe_shares_torchfts_global_batch(titan: Titan, tmp_path:
     assert all("global batch size 4" in output and 'using "gloo"' in output for output in outputs)
 
 
-@pytest.mark.parametrize(("version", "lighthouse"), [("0.3", "torchft"), *in_full(("0.4", "outlast"))])
+@pytest.mark.parametrize(
+    ("version", "lighthouse"), [("0.3", "torchft"), *in_full(("0.4", "outlast"), ("0.5", "outlast"))]
+)
 def test_sharded_synchronous_recipe_is_identical_after_a_kill(
     titan: Titan, tmp_path: Path, version: str, lighthouse: str
 ) -> None:
@@ -92,7 +94,7 @@ def test_sharded_synchronous_recipe_is_identical_after_a_kill(
 
 @pytest.mark.parametrize(
     ("version", "lighthouse", "method"),
-    [("0.3", "torchft", "diloco"), *in_full(("0.3", "outlast", "local_sgd"), ("0.4", "outlast", "diloco"))],
+    [("0.3", "torchft", "diloco"), *in_full(("0.3", "outlast", "local_sgd"), ("0.5", "outlast", "diloco"))],
 )
 def test_sharded_semi_synchronous_recipe_survives_a_kill(
     titan: Titan, tmp_path: Path, version: str, lighthouse: str, method: str
@@ -120,7 +122,7 @@ def test_semi_synchronous_losses_are_torchfts(titan: Titan, tmp_path: Path, meth
     assert [*rounds.values()] == pytest.approx(expected, abs=2e-5)
 
 
-@pytest.mark.parametrize("version", ["0.3", *in_full("0.4")])
+@pytest.mark.parametrize("version", ["0.3", *in_full("0.5")])
 def test_run_continues_from_a_torchft_checkpoint(titan: Titan, tmp_path: Path, version: str) -> None:
     flags, resume = (), "--resume-step=4"
     if version == "0.3":

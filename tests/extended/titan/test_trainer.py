@@ -32,7 +32,7 @@ from tests.system.titan.test_trainer import (
         *in_full(
             ("0.3", "moe-dp2-ep2-masked", "--data-parallel=2"),
             ("0.3", "llama-tp2", "--training.accumulation=float"),
-            ("0.4", "llama-pp2-masked", "--data-parallel=2"),
+            ("0.5", "llama-pp2-masked", "--data-parallel=2"),
         ),
     ],
 )
@@ -50,7 +50,7 @@ def test_float_accumulation_matches_plain_torchtitan_and_kills_change_no_bit(
 
 
 @pytest.mark.parametrize(
-    ("version", "case"), [("0.3", "moe"), *in_full(("0.3", "llama-dp2-stream"), ("0.4", "moe-ema"))]
+    ("version", "case"), [("0.3", "moe"), *in_full(("0.3", "llama-dp2-stream"), ("0.5", "moe-ema"))]
 )
 def test_checkpoints_pass_between_torchtitan_and_outlast(
     titan: Servers, tmp_path: Path, version: str, case: str
@@ -68,22 +68,33 @@ def test_checkpoints_pass_between_torchtitan_and_outlast(
     assert_parity(server, tmp_path / "after-ours", tmp_path / "after-plain", range(7, 9))
 
 
-@pytest.mark.parametrize("version", ["0.3", *in_full("0.4")])
+@pytest.mark.parametrize("version", ["0.3", *in_full("0.5")])
 def test_hugging_face_weights_are_exported_and_start_a_run(titan: Servers, tmp_path: Path, version: str) -> None:
     server, case = titan(version), "llama-steps3-checkpoint2-export"
     train(server, tmp_path, f"{case}-seed0", "first")
-    shutil.copytree(tmp_path / "first/checkpoint/step-3", tmp_path / "initial")
+    export = "checkpoint/step-3" if version == "0.3" else "checkpoint/exports/step-3"
+    shutil.copytree(tmp_path / "first" / export, tmp_path / "initial")
     train(server, tmp_path, f"{case}-initial-plain", "plain")
     for _ in range(2):  # the second call finds a finished run, and an export that training can't continue from
         train(server, tmp_path, f"{case}-initial", "ours")
-    files = [next((tmp_path / name / "checkpoint/step-3").glob("*.safetensors")) for name in ("ours", "plain")]
+    files = [next((tmp_path / name / export).glob("*.safetensors")) for name in ("ours", "plain")]
     torch.testing.assert_close(*map(load_file, files), rtol=0, atol=5e-5)
     assert metrics(tmp_path / "ours")[LOSS] == pytest.approx(metrics(tmp_path / "plain")[LOSS], rel=2e-5)
 
 
-def test_a_copy_of_train_step_is_rejected(titan: Servers, tmp_path: Path) -> None:
-    text = train(titan("0.3"), tmp_path, "llama-copied", "run", EXIT_REFUSED)
-    assert "CopiedTrainer replaces train_step" in text and "Traceback" not in text, text
+@pytest.mark.parametrize(
+    ("version", "case", "message"),
+    [
+        ("0.3", "llama-copied", "CopiedTrainer replaces train_step"),
+        ("0.5", "llama-dp2-exchanged", "use LocalBalancer"),
+        ("0.5", "llama-offloaded", "CPU offloading isn't supported"),
+    ],
+)
+def test_an_unsupported_trainer_is_rejected(
+    titan: Servers, tmp_path: Path, version: str, case: str, message: str
+) -> None:
+    text = train(titan(version), tmp_path, case, "run", EXIT_REFUSED)
+    assert message in text and "Traceback" not in text, text
 
 
 def test_a_seed_checkpoint_starts_a_run_and_load_step_goes_back(titan: Servers, tmp_path: Path) -> None:
@@ -100,12 +111,15 @@ def test_a_seed_checkpoint_starts_a_run_and_load_step_goes_back(titan: Servers, 
     assert "starts from torchtitan's checkpoint of step 0" in train(server, tmp_path, case, "ours", EXIT_REFUSED)
 
 
-def test_leaders_share_one_wandb_run_and_each_group_has_its_profiles(titan: Servers, tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", ["0.3", *in_full("0.5")])
+def test_leaders_share_one_wandb_run_and_each_group_has_its_profiles(
+    titan: Servers, tmp_path: Path, version: str
+) -> None:
     (tmp_path / "store/tracker_ids").mkdir(parents=True)
     for rank in range(ranks_of("llama-trackers")):  # as another host has left them
         (tmp_path / f"store/tracker_ids/wandb-titan-{rank}").write_text("earlier")
     store = f"--checkpoint.store={tmp_path}/store"
-    launch(titan("0.3"), tmp_path, "llama-trackers", "run", "kill g0 at step 2", store, WANDB_MODE="offline")
+    launch(titan(version), tmp_path, "llama-trackers", "run", "kill g0 at step 2", store, WANDB_MODE="offline")
     parts = [*tmp_path.glob("run/tb/*/wandb/offline-run-*")]
     assert len(parts) > 1 and len({part.name.split("-", 3)[3] for part in parts}) == 1, parts
     assert parts[0].name.endswith("-earlier")
@@ -130,7 +144,7 @@ def test_another_config_is_rejected_by_the_name_of_its_setting(titan: Servers, t
 
 
 def test_a_loss_that_depends_on_earlier_microbatches_needs_a_single_one(titan: Servers, tmp_path: Path) -> None:
-    server, case = titan("0.4"), "moe-rolling-steps2-checkpoint2"
+    server, case = titan("0.5"), "moe-rolling-steps2-checkpoint2"
     text = train(server, tmp_path, case, "ours", EXIT_REFUSED)
     assert re.search(r"BatchWiseLoadBalanceLoss depends .* use MicrobatchWise", text) and "Traceback" not in text, text
     train(server, tmp_path, f"{case}-accumulate1-plain", "plain")
@@ -142,7 +156,7 @@ def test_a_loss_that_depends_on_earlier_microbatches_needs_a_single_one(titan: S
     ("version", "case", "method"),
     [
         ("0.3", "llama-tp2-validate", "diloco"),
-        *in_full(("0.3", "llama-dp2-validate", "diloco"), ("0.4", "moe-ema", "local_sgd")),
+        *in_full(("0.3", "llama-dp2-validate", "diloco"), ("0.5", "moe-ema", "local_sgd")),
     ],
 )
 def test_semi_synchronous_training_passes_the_audit_under_kills(
