@@ -207,6 +207,8 @@ class Progress:
         if event["action"] in ("store", "fetch"):
             self.stored = max(self.stored, CommitId.of(event))  # older checkpoints follow the newest
         if event["action"] == "store":
+            if not self.store:
+                self._log(f"uploaded this launch's first checkpoint, of step {event['step']}, to {event['path']}")
             store = event["path"].rpartition("/checkpoints/")[0]
             self.store = re.sub(r"/trainings/\d+$", "", store)
 

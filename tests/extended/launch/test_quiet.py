@@ -113,7 +113,9 @@ def write_programs(directory: Path) -> list[Path]:
 
 COMMON = (
     r"outlast launch: 2 groups, run directory \S+, lighthouse \S+",
-    r"outlast launch: to follow the run from any host: outlast watch store",
+    r"outlast launch: the store \S+ is a local directory, not a bucket: .*",
+    r"outlast launch: uploaded this launch's first checkpoint, of step \d+, to \S+",
+    r"outlast launch: to follow the run: outlast watch store",
     r"outlast launch: g1: outlast didn't send that SIGKILL\. .*",
     r"outlast launch: g1: killed by SIGKILL; restarting",
     r"healed from g0:\w+ to step 3",

@@ -112,3 +112,12 @@ def test_resumed_run_starts_at_its_checkpoint_with_no_commits() -> None:
     assert progress.step == 20 and progress.committed_step == 0 and set(progress.holders) == {0}
     progress.add(rank_event("commit", 1.0, step=21, loss=1.0, tokens=10))
     assert progress.committed_step == 21
+
+
+def test_one_line_confirms_the_first_upload() -> None:
+    lines = list[str]()
+    progress = Progress(lines.append)
+    for action, step in (("fetch", 1), ("store", 2), ("store", 3)):
+        path = f"s3://bucket/mine/checkpoints/step-{step}"
+        progress.add({"kind": "checkpoint", "t": step, "action": action, "step": step, "path": path})
+    assert len(lines) == 1 and "of step 2, to s3://bucket/mine/" in lines[0]
