@@ -12,7 +12,6 @@ from pathlib import Path
 
 from outlast.config import Settings
 from outlast.config.conflicts import log_conflicts
-from outlast.config.launch_context import launch_context
 from outlast.config.parser import Sources, exit_if_settings_help, text_candidates
 from outlast.config.precedence import Origin, decide
 from outlast.config.rank_plan import RankPlan
@@ -38,8 +37,8 @@ from outlast.errors import (
 from outlast.launch.rank_setup import (
     new_incarnation_id,
 )
-from outlast.launch.script_rank import run_script, run_with_threads
-from outlast.launch.unmodified.supervision import prepare_script
+from outlast.launch.script_rank import run_script
+from outlast.launch.standalone import run_standalone
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.script_start import fix_options, stored_data_parallel
 from outlast.utils.log import logger
@@ -86,7 +85,7 @@ def _read_plan(args: Sequence[str]) -> RankPlan:
     decision = decide(script_candidates(sources))
     options = ScriptOptions.from_dict(decision.explicit_values)
     if RankEnv.from_env().rank == 0:
-        log_conflicts(decision, "outlast")
+        log_conflicts(decision, has_launcher=False)
         if warning := ignored_settings_warning(sources):
             logger.warning(warning)
     config = with_values(Settings(), decision.values)
@@ -112,10 +111,7 @@ def main(args: Sequence[str]) -> int:
         if plan.config.fault_tolerance.enable:
             options = _fix_options(plan.options, plan.config)
             return run_script(dataclasses.replace(plan, incarnation=new_incarnation_id(), options=options))
-        assert plan.program
-        launch_context.adopt(RankPlan(program=plan.program, options=plan.options))
-        prepare_script(plan)
-        run_with_threads(plan.program)
+        run_standalone(plan)
     except UserError as e:
         report_exit(str(e), e.exit_code)
         return e.exit_code

@@ -15,6 +15,7 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing
 from contextvars import ContextVar
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -58,6 +59,7 @@ from outlast.utils.gpus import pin_nccl_algorithm
 from outlast.utils.log import logger
 from outlast.utils.memory import retain_freed_memory
 from outlast.utils.rank_env import RankEnv
+from outlast.utils.startup_notices import StartupNotice
 
 RUN_CLASS = ContextVar[type[Run]]("run_class", default=Run)
 """The class that `run` returns. `IntegrationRun.open` sets it; an argument would be part of the public signature."""
@@ -163,6 +165,8 @@ def run(
         microbatches *= 1 if front_end.multiplies_batch_size else batch_multiplier()
 
         # Decide between the arguments and the launcher's settings.
+        if run_class is Run:  # an integration has done this earlier
+            launch_context.place_training(Path(str(run_dir)), is_custom_loop=True)
         incarnation = _begin_training(launch_context, settings)
         decided = run_settings(
             launch_context,
@@ -204,7 +208,7 @@ def run(
                 warnings.append("warning: rechecks are off, because they need deterministic kernels on a GPU")
             check, recheck = False, 0.0
         for line in warnings if ranks.rank == 0 else ():
-            logger.warning(line)
+            logger.warning(StartupNotice("ignored_setting", line))
 
         # Build the run.
         allow_change = config.checkpoint.allow_change

@@ -42,7 +42,8 @@ def run_settings(context: LaunchContext, **arguments: Any) -> RunSettings:
     """
     _check_arguments(arguments)
     decision = context.decide_training(arguments)
-    values = decision.values | {"checkpoint.store": context.store_for(arguments)}
+    values = decision.values
+    values["checkpoint.store"] = context.store_for(arguments)
     values["checkpoint.interval_s"] = float(values["checkpoint.interval_s"])
     if "epochs" in values["checkpoint.allow_change"]:
         values["checkpoint.allow_change"] += ("steps",)
@@ -79,4 +80,4 @@ def _warnings(context: LaunchContext, decision: Decision) -> list[str]:
             f"warning: ignoring {', '.join(unused)} in --survive, because the script calls outlast itself; pass such "
             "arguments in that call"
         )
-    return lines
+    return [*lines, *context.take_warnings()]

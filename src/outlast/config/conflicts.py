@@ -17,8 +17,11 @@ _SOURCES = {
 }
 
 
-def log_conflicts(decision: Decision, command: str) -> None:
-    """Log a decision's warnings and notices, after the name of the command."""
+def log_conflicts(decision: Decision, has_launcher: bool) -> None:
+    """Log a decision's warnings and notices. Without a launcher, also warn that nothing sends alerts."""
+    command = "outlast launch" if has_launcher else "outlast"
+    if decision.get("alerts.to") and not has_launcher:
+        logger.warning(f"{command}: warning: ignoring alerts.to, because only `outlast launch` sends alerts")
     for line in conflict_warnings(decision):
         logger.warning(f"{command}: {line}")
     for line in conflict_notices(decision):

@@ -58,6 +58,10 @@ class LaunchContext:
     """Given an engine of any front end, returns the coordinator that replaces the one that the settings select."""
     before_run: Callable[[], None] | None = None
     """Called first by `outlast.run`, so that a rank can reject a run in its child process."""
+    place_training: Callable[..., None] = lambda own_dir, is_custom_loop: None
+    """Called with the directory that the program has chosen for a training, before its location is read from `plan`."""
+    take_warnings: Callable[[], list[str]] = list
+    """Returns the warnings about the command line that had to wait until the program has parsed its arguments."""
     script_end: ScriptEnd | None = None
     """Chooses the group that continues a launched program after a training."""
     has_begun: bool = False

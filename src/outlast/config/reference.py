@@ -18,7 +18,8 @@ from outlast.trainer.config.sections import Config
 _HEAD = """# Settings
 
 Every setting is a TOML key in its section, and a flag of the same name: `steps` in `[training]` is
-`--training.steps=500`. Flags override the file. `outlast config FILE` validates a file or a run directory, and with
+`--training.steps=500`. [Flags override the file](launch.md#reference-which-value-wins).
+`outlast config FILE` validates a file or a run directory, and with
 `--print` shows all of its settings with their descriptions.
 
 The **fingerprint** column marks the settings that affect the trained weights. All replica groups of a run must agree

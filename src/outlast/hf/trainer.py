@@ -22,6 +22,8 @@ from transformers import Trainer
 from outlast.api.integrations.mixins import mix_in, remove_mixin
 from outlast.api.integrations.rejection import reject_unsupported
 from outlast.api.integrations.run_options import with_current_names
+from outlast.api.integrations.starting_point import run_dir_in
+from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError, UserError, exit_for_error, exit_on_user_error
 from outlast.hf import embedding_trainers, fused_backward, trl
 from outlast.hf.ddp_loader import grouping_by_length
@@ -123,6 +125,7 @@ class FaultTolerantMixin(TrainerOverrides):
         """
         if self._session:  # `_instance_train` has called the class's method
             return super().train(resume_from_checkpoint, *args, **kwargs)
+        launch_context.place_training(run_dir_in(str(self.args.output_dir)), is_custom_loop=False)
         last = last_checkpoint(self.args.output_dir)
         requested = last if resume_from_checkpoint is True else resume_from_checkpoint or None
         run_dir = choose_run_dir(str(self.args.output_dir), requested, last, self._num_runs)

@@ -12,11 +12,11 @@ from outlast.config import host_port
 from outlast.errors import ConfigError
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.helper_process import start_helper
+from outlast.launch.launch_config import DEFAULT_ADDRESS
 from outlast.utils.libraries import require_library
 from outlast.utils.process_handle import ProcessHandle
 from outlast.utils.sockets import family_of, is_loopback
 
-DEFAULT_ADDRESS = "127.0.0.1:6070"
 TOKEN_ENV = "OUTLAST_PAGE_TOKEN"
 """Environment variable that passes the access token to the dashboard process."""
 MIN_UPTIME_S = 5.0

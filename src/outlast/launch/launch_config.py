@@ -2,7 +2,8 @@
 
 from dataclasses import dataclass
 
-from outlast.launch.dashboard import DEFAULT_ADDRESS
+DEFAULT_ADDRESS = "127.0.0.1:6070"
+"""The dashboard's default address."""
 
 
 @dataclass(frozen=True)

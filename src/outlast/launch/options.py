@@ -193,7 +193,7 @@ def build_options(sources: Sources, front_end: LauncherFrontEnd) -> LaunchOption
     parse_address(page or DEFAULT_ADDRESS)
     placement = _choose_placement(parsed, url, decision)
     alerts = resolve_destinations(parsed.alerts)
-    log_conflicts(decision, "outlast launch")
+    log_conflicts(decision, has_launcher=True)
     if isinstance(placement, SharedDirectory) and nodes == 1 and config.checkpoint.store:
         logger.info(
             f"outlast launch: notice: hosts find each other in {run_dir}, so each trains alone unless they "

@@ -24,6 +24,7 @@ from outlast.errors import (
     UserError,
     report_exit,
 )
+from outlast.launch.misplaced_options import watching_arguments
 from outlast.launch.rank_setup import (
     configure_network,
     is_collective_error,
@@ -59,7 +60,8 @@ def run_script(plan: RankPlan) -> int:
         watch_outputs()
     start_heartbeat(plan.config.fault_tolerance, RankEnv.from_env())  # first: it forks, which is unsafe with threads
     try:
-        return run_program(plan, functools.partial(prepare_script, plan))
+        with watching_arguments(launch_context):
+            return run_program(plan, functools.partial(prepare_script, plan))
     except SystemExit as e:
         if plan.placement and launch_context.has_finished and e.code == EXIT_STOPPED:
             return -signal.SIGTERM  # unless the whole launch is stopping, a restart completes the rest of the script

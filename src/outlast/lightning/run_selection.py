@@ -108,7 +108,7 @@ def select_checkpoint(trainer: Any, select: Callable[..., Any], stage: Any, requ
     is_tuning = any(getattr(callback, "_early_exit", False) for callback in trainer.callbacks)
     if trainer.state.fn != "fit" or is_tuning:
         return selected
-    if not launch_context.is_launched:
+    if not (launch_context.is_launched or launch_context.run_dir):
         is_automatic = selected and not requested and not trainer.ckpt_path  # as with `OnExceptionCheckpoint`
         return None if is_automatic and _continues_first_run(trainer, selected) else selected
     if not (file and file.exists()):
@@ -152,7 +152,7 @@ def choose_run_dir(trainer: Any, objects: Sequence[Any], options: dict[str, Any]
     root, first_step = Path(trainer.default_root_dir), trainer.global_step
     label = Path(trainer.ckpt_path).stem if trainer.ckpt_path else first_step
     run_dir = run_dir_in(root, label if first_step else None)
-    if launch_context.is_launched:
+    if launch_context.is_launched or launch_context.run_dir:
         return run_dir, partial(_record_start, trainer)
     program = _program_entries(trainer)
     experiment = cache(partial(Experiment, trainer.lightning_module, *objects, **options))

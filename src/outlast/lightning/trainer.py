@@ -17,6 +17,7 @@ from typing import Any, TypeVar, cast
 from outlast.api.integrations.mixins import mix_in, remove_mixin
 from outlast.api.integrations.rejection import reject_unsupported
 from outlast.api.integrations.run_options import with_current_names
+from outlast.api.integrations.starting_point import run_dir_in
 from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
 from outlast.lightning.device_setup import use_group_ranks
@@ -103,6 +104,7 @@ class _FaultTolerantFit:
                     "devices=1, because training_step applies each batch's gradient itself"
                 )
             )
+        launch_context.place_training(run_dir_in(trainer.default_root_dir), is_custom_loop=False)
         with _adapted(trainer, self.options), multiplied_accumulation(trainer, model):
             return self.__wrapped__(model, *args, **kwargs)
 

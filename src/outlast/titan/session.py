@@ -74,6 +74,7 @@ class Session:
         self._trainer, self._options, self._core = trainer, dict(options), internals.core(trainer)
         launched = launch_context.config
         default = self._options.pop("run_dir", Path(trainer.config.dump_folder, "outlast"))
+        launch_context.place_training(Path(default), is_custom_loop=False)
         self._run_dir = launch_context.run_dir or Path(default)
         self._microbatches = trainer.gradient_accumulation_steps * batch_multiplier()
         self._data = TrainingData(

@@ -20,6 +20,7 @@ NoticeCode = Literal[
     "fewer_ranks",
     "gradient_used",
     "idle_groups",
+    "ignored_setting",
     "large_sums",
     "missing_outputs",
     "mixed_hardware",

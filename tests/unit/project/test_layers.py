@@ -40,7 +40,7 @@ LAYERS = (
     ("launch", "hf", "lightning", "titan"),
     ("launch.unmodified",),
     ("launch.script_rank",),
-    ("launch.rank",),
+    ("launch.rank", "launch.standalone"),
     ("script", "torchrun", "sim", "audit"),
     ("tools",),
     ("trainer",),

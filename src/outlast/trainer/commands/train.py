@@ -80,7 +80,7 @@ def train_command(args: Sequence[str]) -> int:
     with RunLock(config.job.run_dir, lock_holder_for(config, copy)) if rank_env.rank == 0 else nullcontext() as lock:
         if lock:
             logger.info(f"run directory {config.job.run_dir}")
-            log_conflicts(decision, "outlast")
+            log_conflicts(decision, has_launcher=False)
 
         with lock.heartbeat if lock else nullcontext():  # importing torch from a network disk can take a minute
             from outlast.trainer.worker import new_incarnation_id, run_rank
