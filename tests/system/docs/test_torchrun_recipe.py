@@ -44,7 +44,7 @@ def rejection_message(run: Shell) -> str:
     ],
 )
 def test_script_rejects_an_invalid_variable(tmp_path: Path, env: dict[str, str], message: str) -> None:
-    assert message in rejection_message(Shell(tmp_path / "out", str(ROOT / "run_train.sh"), tmp_path, env))
+    assert message in rejection_message(Shell(tmp_path / "out", str(ROOT / "run_train.sh"), tmp_path, env, anew=True))
 
 
 def test_rejection_by_a_rank_is_the_last_line(tmp_path: Path) -> None:

@@ -1,14 +1,21 @@
 """Every bundled config parses, validates, builds a model, and fits on the GPUs that its comment names."""
 
+import itertools
 import re
 from pathlib import Path
 
 import pytest
 from paths import ROOT
 
+from outlast.config.parser import Sources
+from outlast.config.precedence import decide
+from outlast.config.setting_types import types_of
+from outlast.errors import ConfigError
 from outlast.gradients.float_accumulator import make_accumulator
 from outlast.parallel.shards import local
 from outlast.trainer.config import Config, check_config, load_config
+from outlast.trainer.config.debug_batch import fit_debug_batch
+from outlast.trainer.config.parser import build_config
 from outlast.trainer.models import build
 
 CONFIGS = sorted((ROOT / "configs").glob("*.toml"))
@@ -36,6 +43,33 @@ def state_bytes(c: Config, ranks: int, vocab_size: int) -> float:
 def test_config_is_valid_with_and_without_fault_tolerance(file: Path) -> None:
     for args in ([], ["--fault_tolerance.enable"]):
         check_config(load_config(file, args, check=False), ranks_of(file))
+
+
+def fit(file: Path, groups: int, ranks: int, *flags: str) -> tuple[Config, Config, str]:
+    """Return a group's config before and after `fit_debug_batch`, and the notice."""
+    args = [f"--config={file}", "--fault_tolerance.enable", f"--fault_tolerance.group_size={groups}", *flags]
+    decision = decide(Sources.from_args(args).candidates(types_of(Config)))
+    config = build_config(decision, Config)
+    return config, *fit_debug_batch(config, decision, str(file), ranks)
+
+
+@pytest.mark.parametrize("file", [file for file in CONFIGS if "debug" in file.stem], ids=lambda file: file.stem)
+def test_a_debug_batch_changes_only_where_it_would_be_rejected(file: Path) -> None:
+    for groups, ranks in itertools.product((1, 2, 3, 5), (1, 2, 3, 4, 8)):
+        given, fitted, notice = fit(file, groups, ranks)
+        check_config(fitted, ranks)
+        assert bool(notice) == (fitted != given)
+        if notice:
+            with pytest.raises(ConfigError, match="global_batch_size"):
+                check_config(given, ranks)
+
+
+def test_a_batch_that_the_user_has_chosen_stays(tmp_path: Path) -> None:
+    bundled, edited = ROOT / "configs/llama3_debug.toml", tmp_path / "llama3_debug.toml"
+    edited.write_text(bundled.read_text().replace("global_batch_size = 8", "global_batch_size = 6"))
+    assert fit(bundled, 2, 4)[1].training.global_batch_size == 16
+    assert fit(bundled, 2, 4, "--training.global_batch_size=8")[1].training.global_batch_size == 8
+    assert fit(edited, 2, 4)[1].training.global_batch_size == 6
 
 
 @pytest.mark.parametrize("name", GROUPS)

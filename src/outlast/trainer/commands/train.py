@@ -10,12 +10,7 @@ from contextlib import nullcontext
 
 from outlast.config import DEFAULT_TRAINER, with_run_dir
 from outlast.config.conflicts import log_conflicts
-from outlast.config.parser import (
-    Sources,
-    exit_if_settings_help,
-    new_run_dir,
-    text_candidates,
-)
+from outlast.config.parser import Sources, exit_if_settings_help, new_run_dir, text_candidates
 from outlast.config.precedence import Origin, decide
 from outlast.config.setting_types import types_of
 from outlast.errors import EXIT_STOPPED, EXIT_UNSAVED
@@ -23,6 +18,7 @@ from outlast.state.storage import checkpoint_files
 from outlast.state.storage.run_lock import RunLock, lock_holder_for
 from outlast.trainer.backends import load_backends
 from outlast.trainer.config import Config, check_config
+from outlast.trainer.config.debug_batch import fit_debug_batch
 from outlast.trainer.config.parser import build_config
 from outlast.trainer.hf_hub import with_downloads
 from outlast.trainer.loader import config_class, load_trainer, replaces_hook
@@ -57,7 +53,7 @@ def train_command(args: Sequence[str]) -> int:
             logger.warning(f"outlast: {line}", extra=STDERR)
     exit_if_settings_help(sources, cls, "outlast train")
     decision = decide(sources.candidates(types_of(cls)))
-    config = build_config(decision, cls)
+    config, batch_notice = fit_debug_batch(build_config(decision, cls), decision, sources.file, rank_env.size)
     check_config(config, rank_env.size)
     load_backends(config.metrics)  # fail before any file is created
     if config.job.callbacks:
@@ -81,6 +77,8 @@ def train_command(args: Sequence[str]) -> int:
         if lock:
             logger.info(f"run directory {config.job.run_dir}")
             log_conflicts(decision, has_launcher=False)
+            if batch_notice:
+                logger.info(batch_notice)
 
         with lock.heartbeat if lock else nullcontext():  # importing torch from a network disk can take a minute
             from outlast.trainer.worker import new_incarnation_id, run_rank
