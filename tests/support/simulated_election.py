@@ -71,7 +71,7 @@ class Simulation:
             patch.setattr(discovery, "accepts_connections", self._connects)
             patch.setattr(discovery, "_responds", lambda _: True)
             patch.setattr(discovery, "candidate_addresses", dict)
-            patch.setattr(Discovery, "_repeat", lambda *_: None)
+            patch.setattr(Discovery, "_repeat", lambda *_, **__: None)
             self._run_next()
             for thread in threads:
                 thread.start()
@@ -109,6 +109,7 @@ class Simulation:
             files: Any = SimulatedFiles(self)
             launcher: Any = Discovery(files, str(index), lambda _: next(ports), lambda: self.now + offset_s)
             host.launcher, launcher._closed = launcher, SimpleNamespace(wait=self.sleep)
+            launcher.watch(host.messages.append)
             while True:
                 with contextlib.suppress(OSError):
                     if message := launcher.poll():

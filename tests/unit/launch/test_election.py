@@ -36,7 +36,7 @@ seeds = pytest.mark.parametrize("seed", range(by_check(4, full=200)))
     ],
 )
 def test_launcher_follows_waits_or_takes_over(published, serving, seen, action) -> None:
-    assert decide_action(published, serving, seen)[0] == action
+    assert decide_action(published, serving, seen).action == action
 
 
 @pytest.mark.parametrize(
@@ -44,8 +44,8 @@ def test_launcher_follows_waits_or_takes_over(published, serving, seen, action) 
 )
 def test_an_older_lighthouse_is_kept_only_while_the_newest_lives(seen, has_older, action) -> None:
     """Otherwise two sides with older lighthouses would never meet again."""
-    found, reason = decide_action(SECOND, 0, seen, has_older=has_older)
-    assert found == action and ("partition" in reason) == (seen is CUT_OFF)
+    decision = decide_action(SECOND, 0, seen, has_older=has_older)
+    assert decision.action == action and decision.is_partition == (seen is CUT_OFF)
 
 
 @seeds

@@ -69,7 +69,7 @@ class Discovery:
     ) -> None:
         self.files, self._free_port, self._clock = files, free_port, clock
         self.warning = ""
-        """The last warning that `watch` has reported."""
+        """The last warning that was reported."""
         self._closed, self._lock = threading.Event(), threading.Lock()
         self._log: Callable[[str], None] = logger.warning
         self._failing: set[Callable[[], object]] = set()
@@ -125,7 +125,7 @@ class Discovery:
     # The lighthouse --------------------------------------------------------------------------------
 
     def poll(self) -> str:
-        """Check on the lighthouse, and take it over if needed. Return a message if there is news, otherwise "".
+        """Check on the lighthouse, and take it over if needed. Return a message if it has moved, otherwise "".
 
         This updates `lighthouse` and `serving`, and raises `OSError` while the files are unavailable.
         """
@@ -140,7 +140,7 @@ class Discovery:
         has_older = False
         if self._seen.silent_s and self.lighthouse and self.lighthouse != published:
             has_older = self._probe(self.lighthouse)[0] <= UNRESPONSIVE_S
-        action, reason = decide_action(
+        decision = decide_action(
             published,
             self.serving,
             self._seen,
@@ -148,19 +148,17 @@ class Discovery:
             has_older=has_older,
             can_take_back=may_take_back(self._clock() - self._published_at, self._clock() - self._took_over_at),
         )
-        if published and published != self._reported and reason.startswith("warning: "):
-            reason += f": {_find_remedy(published)}"
-        if action == "keep":
-            is_new, self._reported = published != self._reported, published
-            return reason if is_new else ""
-        if action in ("take", "take back"):
-            is_takeover = action == "take" and bool(self._seen.silent_s)
-            return reason if self._claim_lighthouse(published, is_takeover) else ""
-        if action == "wait" or published == self.lighthouse:
+        if published and decision.is_partition and published != self._reported:
+            self._reported = published
+            self._warn(f"{decision.reason}: {_find_remedy(published)}")
+        if decision.action in ("take", "take back"):
+            has_won = self._claim_lighthouse(published, decision.action == "take" and bool(self._seen.silent_s))
+            return decision.reason if has_won and not decision.is_partition else ""
+        if decision.action != "follow" or published == self.lighthouse:
             return ""
         is_first, self.serving, self.lighthouse = self.lighthouse is None, 0, published
         assert published
-        if is_first or self._seen.silent_s:  # the next poll reports a partition
+        if is_first or decision.is_partition:
             return ""
         return f"the lighthouse moved to {published.host}:{published.port}"
 
@@ -248,17 +246,15 @@ class Discovery:
 
         def poll() -> None:
             had_lighthouse = self.lighthouse is not None
-            if (message := self.poll()).startswith("warning: "):
-                self._warn(message)
-            elif message and had_lighthouse:
+            if (message := self.poll()) and had_lighthouse:
                 on_change(message)
 
         self._log = on_change
         self._repeat(POLL_INTERVAL_S, poll, delay_s=0.0)
 
     def _warn(self, message: str) -> None:
-        self.warning = message.removeprefix("warning: ")
-        self._log(message)
+        self.warning = message
+        self._log(f"warning: {message}")
 
     def _repeat(self, interval_s: float, action: Callable[[], object], delay_s: float) -> None:
         def repeat_until_closed() -> None:
@@ -283,7 +279,7 @@ class Discovery:
             was_failing, location = bool(self._failing), self.files.location
             (self._failing.add if error else self._failing.discard)(action)
             if error and not was_failing:
-                self._warn(f"warning: no host can join or replace the lighthouse through {location}: {error}")
+                self._warn(f"no host can join or replace the lighthouse through {location}: {error}")
             elif was_failing and not self._failing:
                 self._log(f"{location} is available again")
 

@@ -27,7 +27,21 @@ MAX_POLL_S = 1.5
 TAKE_BACK_S = 60.0
 """For how long after it last found its own lighthouse published a host may take it back."""
 
-Action = Literal["follow", "take", "take back", "keep", "wait"]
+
+@dataclass(frozen=True)
+class ElectionDecision:
+    """What a host does about the published lighthouse.
+
+    Attributes:
+        action: To "follow" is to use that lighthouse, and to stop this host's own. To "keep" is to stay with an older
+            one, or with none, during a network partition.
+        reason: Why, for the console.
+        is_partition: Whether the reason is a network partition, of which the user must be warned.
+    """
+
+    action: Literal["follow", "take", "take back", "keep", "wait"]
+    reason: str
+    is_partition: bool = False
 
 
 @dataclass(frozen=True)
@@ -106,10 +120,8 @@ def decide_action(
     allows_partitions: bool = True,
     has_older: bool = False,
     can_take_back: bool = False,
-) -> tuple[Action, str]:
+) -> ElectionDecision:
     """Decide what a host does about the published lighthouse, and return why.
-
-    To "follow" is to use that lighthouse, and to stop this host's own. To "keep" is to wait out a partition.
 
     Args:
         published: The record in the shared files, if any.
@@ -120,25 +132,26 @@ def decide_action(
         can_take_back: The result of `may_take_back`.
     """
     if published is None:
-        return "take", "no lighthouse is running yet"
+        return ElectionDecision("take", "no lighthouse is running yet")
     if published.number == serving:
-        return "follow", "the lighthouse runs on this host, and is restarted here if it dies"
+        return ElectionDecision("follow", "the lighthouse runs on this host, and is restarted here if it dies")
     if not published.host:
-        return "take", "the launcher that ran the lighthouse has exited"
+        return ElectionDecision("take", "the launcher that ran the lighthouse has exited")
     if not seen.silent_s:
-        return "follow", "the lighthouse is responding"
+        return ElectionDecision("follow", "the lighthouse is responding")
     reason = f"the lighthouse at {published.host}:{published.port} has not responded for {seen.silent_s:.0f} s"
     if seen.silent_s <= (HUNG_S if seen.is_listening else UNRESPONSIVE_S):
-        return "wait", reason
+        return ElectionDecision("wait", reason)
     if serving and has_older and can_take_back and not allows_partitions:
-        return "take back", f"another host has taken this one for lost, but {reason}: taking the lighthouse back"
+        return ElectionDecision("take back", f"taking the lighthouse back: this host was taken for lost, but {reason}")
     is_patient = (seen.shows_partition or seen.is_new) and not allows_partitions
     if seen.unchanged_s >= (PARTITION_TIMEOUT_S if is_patient else HEARTBEAT_TIMEOUT_S):
-        return "take", reason
+        return ElectionDecision("take", reason)
     if not seen.shows_partition:
-        return "wait", reason
-    warning = f"warning: network partition: {reason}, but its launcher is alive"
-    if not allows_partitions:
-        return "follow" if serving else "keep", f"{warning}; this host waits until they reach each other"
-    then = "the hosts on each side continue with their own lighthouse until they reach each other"
-    return "keep" if has_older else "take", f"{warning}; {then}"
+        return ElectionDecision("wait", reason)
+    if allows_partitions:
+        action, then = "keep" if has_older else "take", "the hosts on each side continue with their own lighthouse"
+    else:
+        action, then = "follow" if serving else "keep", "this host waits"
+    reason = f"network partition: {reason}, but its launcher is alive; {then} until they reach each other"
+    return ElectionDecision(action, reason, is_partition=True)
