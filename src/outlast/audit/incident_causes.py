@@ -7,11 +7,25 @@ from typing import Literal
 
 from outlast.audit.absences import Absence, Attendance
 from outlast.audit.record_store import BlockCache
-from outlast.audit.records import Branch, Bucket, Chaos, Checkpoint, Died, Exit, Join, Leave, Lighthouse, Record, Undo
+from outlast.audit.records import (
+    Branch,
+    Bucket,
+    Chaos,
+    Checkpoint,
+    Died,
+    Exit,
+    Join,
+    Leave,
+    Lighthouse,
+    Record,
+    Stop,
+    Undo,
+)
 from outlast.audit.run_model import Incarnation, RecordedRun, run_changes
 from outlast.audit.timeline import Timeline
 from outlast.errors import EXIT_OK, EXIT_STOPPED
 from outlast.events.checks import group_number
+from outlast.events.reason_codes import ReasonCode
 
 Kind = Literal["kill", "stop", "crash", "lost", "rollback", "lighthouse", "bucket", "join", "leave"]
 _EXIT_S = 3.0
@@ -30,6 +44,7 @@ class Disruption:
         since: The earliest time at which it can have an effect. Peers may detect a crash before the launcher does.
         ended_at: The time at which the group, the lighthouse or the bucket was back, or infinity.
         step: The step in progress, if only the group's peers know it. Otherwise 0.
+        stopped_by: See `Incident`.
     """
 
     kind: Kind
@@ -39,9 +54,16 @@ class Disruption:
     since: float = math.inf
     ended_at: float = math.inf
     step: int = 0
+    stopped_by: str = ""
 
     def __post_init__(self) -> None:
         self.since = min(self.since, self.t)
+
+    @property
+    def ended_member(self) -> str:
+        """The name of the incarnation that the disruption has ended for good, or ""."""
+        is_final = self.kind != "stop" and self.ended_at == math.inf
+        return self.incarnation.name if self.incarnation and is_final else ""
 
 
 def find_disruptions(run: RecordedRun) -> list[Disruption]:
@@ -54,6 +76,8 @@ def find_disruptions(run: RecordedRun) -> list[Disruption]:
     losses = [*_losses(run, last_by_incarnation, recorded.exit_codes)]
     disruptions = _without_deliberate_exits(run, recorded.found, losses)
     disruptions += [*losses, *_outages(run, losses)]
+    for disruption in disruptions:
+        disruption.stopped_by = recorded.stopped_by.get(disruption.ended_member, "")
     return sorted(disruptions, key=lambda d: d.t)
 
 
@@ -63,12 +87,14 @@ class _RecordedDisruptions:
     Attributes:
         found: The disruptions so far.
         exit_codes: The exit code of each incarnation, as far as it is known.
+        stopped_by: The `Stop.trigger` of each incarnation whose launcher was stopped.
     """
 
     def __init__(self, run: RecordedRun) -> None:
         self._run = run
         self.found = [Disruption("rollback", change.t) for change in run_changes(run) if isinstance(change, Undo)]
         self.exit_codes = {x.name: done.code for x in run.incarnations if (done := x.first(Exit))}
+        self.stopped_by: dict[str, str] = {}
         self._killed: set[int] = set()
         """The groups that were killed on purpose, until the launcher reports their death."""
         self._gone: set[str] = set()
@@ -97,6 +123,8 @@ class _RecordedDisruptions:
                 _mark_ended(self._ongoing.pop(None, ()), r.t)
             case Died():
                 self._add_death(r)
+            case Stop():
+                self.stopped_by |= dict.fromkeys(r.members, r.trigger)
             case Join():
                 self.found += [Disruption("join", r.t, group) for group in r.groups]
             case Leave():
@@ -104,7 +132,7 @@ class _RecordedDisruptions:
                     self._add("leave", r.t, group, None)
 
     def add_early_exits(self) -> None:
-        """Add the groups that stopped or failed while the run went on, and whose end no launcher's record explains."""
+        """Add the groups that were preempted, or stopped or failed while the run went on, unless already added."""
         reached = self._timeline.highest_step(math.inf)
         branched = {r.step for r in self._run.launcher if isinstance(r, Branch)}
         for x in self._run.incarnations:
@@ -112,7 +140,8 @@ class _RecordedDisruptions:
             if not code or x.name in self._gone or not x.commits:
                 continue
             last = x.commits[-1]
-            if last.step < reached and last.step not in branched:  # the run went on, and `branch` didn't write the exit
+            has_continued = last.step < reached and last.step not in branched  # `branch` writes exits too
+            if has_continued or self.stopped_by.get(x.name) == ReasonCode.PREEMPTION:
                 self.found.append(Disruption("leave" if code == EXIT_STOPPED else "crash", last.t, x.group, x))
 
     def _add_death(self, died: Died) -> None:

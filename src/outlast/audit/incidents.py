@@ -13,6 +13,7 @@ from itertools import accumulate, pairwise, takewhile
 from outlast.audit.incident_causes import Disruption
 from outlast.audit.record_store import count_until, group_by, iter_from
 from outlast.audit.records import Committed, Exit, Heal, Lighthouse, Plan, Quorum, Record, Retry
+from outlast.audit.redone_work import RedoneWork
 from outlast.audit.run_model import Incarnation, RecordedRun
 from outlast.audit.semisync_history import RoundHistory
 from outlast.audit.timeline import Timeline, progress_records
@@ -33,11 +34,13 @@ class Incident:
         reform_s: The time from detection until the work was reassigned without the group.
         heal_s: The time that the group took to load a peer's state after its restart or pause. None if it loaded a
             checkpoint.
-        gap_s: The longest time between two commits of a survivor during the incident.
+        gap_s: The longest time between two commits of a survivor during the incident. If no group survived, the time
+            from the last commit before the incident to the first one after it.
         redone_units: The microbatches that the group computed in vain, for the step in progress and for commits that no
             other group made.
         never_sent: In a semi-synchronous run, the number of microbatches per fragment whose update was lost because the
             group had not yet sent it.
+        stopped_by: If the group's launcher was stopped, `preemption` after a notice, or else the signal's name.
     """
 
     kind: str
@@ -50,6 +53,7 @@ class Incident:
     gap_s: float | None = None
     redone_units: int | None = None
     never_sent: Mapping[int, int] | None = None
+    stopped_by: str = ""
 
 
 def find_incidents(
@@ -67,6 +71,7 @@ def find_incidents(
     for d in (d for d in disruptions if d.kind in ("stop", "lost")):
         timeline.away.setdefault(d.incarnation, []).append((d.t, d.ended_at))
     out: list[Incident] = []
+    redone = RedoneWork(timeline)
     explained = [*_join_and_leave_spans(timeline)]
     for disruption in disruptions:
         if disruption.kind == "join":
@@ -74,11 +79,11 @@ def find_incidents(
         else:
             incident, until = _failure_incident(timeline, disruption, deaths.get(disruption.group, ()), began)
         explained.append((disruption.since, until))
-        cost = history.cost(disruption) if history else (_redone(timeline, disruption, incident.step), None)
+        cost = history.cost(disruption) if history else (redone.count(disruption, incident.step), None)
         out.append(replace(incident, redone_units=cost[0], never_sent=cost[1]))
     steps_of_losses = {d.step for d in disruptions}  # their times may be by another host's clock than the retries
     failed = (i for i in _failed_attempts(timeline, explained, began) if i.step not in steps_of_losses)
-    out += [replace(incident, redone_units=0) for incident in failed] if history else failed
+    out += [replace(incident, redone_units=0 if history else redone.count_step(incident.step)) for incident in failed]
     return tuple(sorted(out, key=lambda incident: incident.at_s))
 
 
@@ -118,6 +123,8 @@ def _failure_incident(
     if gap is None:  # no group survived, so the incident lasts until the next commit
         commit = timeline.earliest(disruption.t, lambda x: x.first_after(Committed, disruption.t))
         until = commit.t if commit else math.inf
+    if gap is None or disruption.ended_member:
+        gap = max((s for s in (gap, _standstill_s(timeline, disruption)) if s is not None), default=None)
     restarts = disruption.kind not in ("leave", "bucket")  # otherwise the next incarnation is unrelated
     recovering = timeline.next_incarnation(disruption.group, disruption.t) if restarts else None
     if incarnation is not None and (disruption.kind == "stop" or disruption.ended_at < math.inf):
@@ -135,6 +142,7 @@ def _failure_incident(
         reform_s=_round_s(new_plan.t - detection.t) if detection and new_plan else None,
         heal_s=_heal_s(recovering, disruption.t, deaths[next_death] if next_death < len(deaths) else math.inf),
         gap_s=gap,
+        stopped_by=disruption.stopped_by,
     )
     return incident, until
 
@@ -158,38 +166,10 @@ def _failed_attempts(timeline: Timeline, explained: list[tuple[float, float]], b
             at_s=_round_s(first.t - began),
             reform_s=_round_s(new_plan.t - first.t) if new_plan else None,
             gap_s=_commit_gap(incarnations, first.t, new_plan.t if new_plan else first.t)[0],
-            redone_units=sum(lost_units(run, incarnation, step) for incarnation in incarnations),
         )
 
 
 # --- Cost components -------------------------------------------------------------------------------
-
-
-def lost_units(run: RecordedRun, incarnation: Incarnation, step: int) -> int:
-    """Return how many microbatches a group process computed for a step but didn't contribute to its commit."""
-    computed = sum(name == incarnation.name for name, _ in run.computed(step))
-    commit = run.final_commits.get(step)
-    return max(0, computed - len(commit.holders.get(incarnation.name, ()))) if commit else computed
-
-
-def _redone(timeline: Timeline, disruption: Disruption, step: int) -> int | None:
-    run, t = timeline.run, disruption.t
-    if disruption.kind == "lighthouse":
-        names = {u.life for u in run.microbatches.get(step, ())}
-        return sum(lost_units(run, run.by_name[name], step) for name in names)
-    if disruption.kind == "rollback":
-        return sum(_wasted_microbatches(run, x, step, t) for x in timeline.running(math.nextafter(t, -math.inf)))
-    return None if disruption.incarnation is None else _wasted_microbatches(run, disruption.incarnation, step, t)
-
-
-def _wasted_microbatches(run: RecordedRun, incarnation: Incarnation, step: int, t: float) -> int:
-    lost = lost_units(run, incarnation, step)
-    while True:
-        step -= 1
-        own = [c for c in run.commits.get(step, ()) if incarnation.name in c.holders and c.t <= t]
-        if not own or own[-1].attempt == run.final_commits[step].attempt:
-            return lost
-        lost += lost_units(run, incarnation, step)
 
 
 def _step_in_progress(timeline: Timeline, disruption: Disruption) -> int:
@@ -258,6 +238,19 @@ def _shows_missing(r: Retry | Quorum | Plan, name: str) -> bool:
 def _plan_without(incarnation: Incarnation, after: float, name: str) -> Plan | None:
     """Return a group's first work assignment after a time that all-reduces without the group `name`, or None."""
     return next((p for p in incarnation.after(Plan, after) if p.exchange and name not in p.active), None)
+
+
+def _standstill_s(timeline: Timeline, disruption: Disruption) -> float | None:
+    """Return for how long no group had committed when training continued after a disruption, or None if it hasn't."""
+    t, ended = disruption.t, disruption.ended_member
+
+    def first_commit(incarnation: Incarnation) -> Committed | None:
+        # Groups that end together report their last step at slightly different times.
+        return next((c for c in incarnation.after(Committed, t) if ended not in c.holders), None)
+
+    after = timeline.earliest(t, first_commit)
+    before_t = timeline.last_commit_before(after.t) if after else None
+    return _round_s(after.t - before_t) if after and before_t is not None else None
 
 
 def _commit_gap(incarnations: Iterable[Incarnation], begin: float, end: float) -> tuple[float | None, float]:

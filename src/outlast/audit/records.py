@@ -21,6 +21,7 @@ from outlast.config import MAX_LEASED
 from outlast.events import SCRIPT_TRAINER, VERSION, from_ranges, parse_ranges
 from outlast.events import checks as event_checks
 from outlast.events.checks import FIELD_TYPES, Validator, group_number, mapping_of, optional, read_field, string
+from outlast.events.reason_codes import ReasonCode
 
 
 def microbatch_ranges(value: Any) -> frozenset[int]:
@@ -98,7 +99,7 @@ def _event(kind: str, kinds: dict[str, type[Record]] = GROUP_KINDS) -> Callable[
 class Start(Record):
     """Event: a replica group has started or restarted, and is ready to train.
 
-    `groups`, `host`, `platform` and `program` are empty in the events of earlier releases.
+    `concurrent_units`, `groups`, `host`, `platform` and `program` are empty in the events of earlier releases.
     """
 
     pid: int | None = None
@@ -108,6 +109,7 @@ class Start(Record):
     unit_samples: int
     seq_len: int
     ranks: int = 1
+    concurrent_units: int = _parsed(event_checks.count, default=0)
     parameters: int = 0
     trajectory: Mapping[str, Any]
     arithmetic: int = 1
@@ -401,6 +403,20 @@ class Died(Record):
     group: int
     pid: int | None = None
     code: int
+
+
+@_event("stop", LAUNCHER_KINDS)
+class Stop(Record):
+    """Event: a signal or a preemption notice made the launcher stop its groups."""
+
+    members: tuple[str, ...] = _parsed(event_checks.member_names)
+    signal: str = _parsed(string)
+    reason_code: str = _parsed(string)
+
+    @property
+    def trigger(self) -> str:
+        """`preemption` after a notice, and otherwise the signal's name."""
+        return self.reason_code if self.reason_code == ReasonCode.PREEMPTION else self.signal
 
 
 @_event("end", LAUNCHER_KINDS)

@@ -116,7 +116,10 @@ def incident_table(a: Audit) -> Table:
             times += [lost, _format_unsent(a.rounds, i.never_sent or {})]
         else:
             times.append("" if i.redone_units is None else str(i.redone_units))
-        table.add_row(str(i.step), i.kind + group, *times)
+        trigger = f" ({i.stopped_by})" if i.stopped_by else ""
+        table.add_row(str(i.step), _literal(i.kind + group + trigger), *times)
+    if (other := a.redone_units - sum(i.redone_units or 0 for i in a.incidents)) > 0:
+        table.add_row("", "other", "", "", "", "", _format_inner_steps(a.rounds, other) if a.rounds else str(other))
     return table
 
 

@@ -70,6 +70,14 @@ class Incarnation(RecordLog):
         return max(self.start.unit_samples, 1) if self.start else 1
 
     @cached_property
+    def concurrent_units(self) -> int:
+        """The number of microbatches that the group's ranks compute at the same time."""
+        if not (start := self.start):
+            return 1
+        has_own_microbatches = start.shares or start.trajectory.get(SEMI_SYNC_METHOD)  # for earlier releases' events
+        return start.concurrent_units or (max(start.ranks, 1) if has_own_microbatches else 1)
+
+    @cached_property
     def versions(self) -> Versions:
         """The versions of outlast's computations that this group process used, from its `start` event."""
         if not (start := self.start):
@@ -147,6 +155,10 @@ class RecordedRun:
         logged = [(u.life, u.unit) for u in self.microbatches.get(step, ())]
         commits = self.commits.get(step, ()) if self.is_uploaded else ()
         return [*logged, *{(name, u) for c in commits for name, held in c.holders.items() for u in held} - {*logged}]
+
+    def group_seconds(self, microbatch: Unit) -> float:
+        """Return how much of its group's time a microbatch took. It may have occupied only one of several ranks."""
+        return microbatch.seconds / self.by_name[microbatch.life].concurrent_units
 
     @cached_property
     def digests(self) -> Mapping[int, list[Digest]]:

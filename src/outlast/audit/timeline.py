@@ -36,6 +36,7 @@ class Timeline:
         self._by_end = sorted(run.incarnations, key=attrgetter("last_t"))
         self._reached = [0, *accumulate((_highest_step(x, math.inf) for x in self._by_end), max)]
         """Entry `i` is the highest step that the first `i` incarnations to end had reached."""
+        self._final_commit_times = sorted(x.commits[-1].t for x in run.incarnations if x.commits)
         self._last_first_commit_t = max((x.commits[0].t for x in run.incarnations if x.commits), default=-math.inf)
 
     def running(self, begin: float, end: float = -math.inf) -> list[Incarnation]:
@@ -63,6 +64,14 @@ class Timeline:
         """Return the time by which all incarnations that train after time `t` have committed their next step."""
         times = [c.t for x in self.running(t) if (c := x.first_after(Committed, t))]
         return max((time for time in (*times, self._last_first_commit_t) if time > t), default=math.inf)
+
+    def last_commit_before(self, t: float) -> float | None:
+        """Return the time of any incarnation's last commit before time `t`, or None."""
+        t = math.nextafter(t, -math.inf)
+        times = [c.t for x in self.running(t) if (c := x.latest(Committed, t))]
+        if num_ended := bisect_right(self._final_commit_times, t):
+            times.append(self._final_commit_times[num_ended - 1])
+        return max(times, default=None)
 
     def highest_step(self, t: float) -> int:
         """Return the highest step that any incarnation had committed or loaded at time `t`."""

@@ -44,7 +44,10 @@ COMPARED_FIELDS = ("samples", "data", "tokens", "lr", "loss", "grad_norm", "skip
 
 @dataclass(frozen=True)
 class Step:
-    """The results of one committed step. `data` is a hash of its microbatches' data hashes, in index order."""
+    """The results of one committed step.
+
+    `data` is a hash of its microbatches' data hashes, in index order, or None if a store lacks some of their events.
+    """
 
     step: int
     loss: float
@@ -53,7 +56,7 @@ class Step:
     tokens: int
     samples: tuple[int, int]
     skipped: str | None
-    data: str
+    data: str | None
     versions: Versions = dataclasses.field(default=Versions(), compare=False)
 
 
@@ -245,7 +248,8 @@ def _audit_rounds(history: RoundHistory) -> Audit:
     findings, logged = rounds.find_violations(history), rounds.digests(history)
     last = history.final_rounds[-1].step if history.final_rounds else 0
     counted = ((s, history.committed_units(s)) for s in history.segments)
-    useful_s = math.fsum(u.seconds for s, counts in counted for u in s.units if s.unit_index(u) in counts)
+    useful = (u for s, counts in counted for u in s.units if s.unit_index(u) in counts)
+    useful_s = math.fsum(map(history.run.group_seconds, useful))
     return Audit(
         steps=history.steps,
         committed_steps=last,
@@ -343,6 +347,7 @@ def compare(a: Audit, b: Audit) -> Comparison:
         pairs = [(s, steps_b[s.step]) for s in a.history if s.step in steps_b]
         compared = [versions[x.step] for x, _ in pairs]
         results = [(x.step, name, getattr(x, name), getattr(y, name)) for x, y in pairs for name in COMPARED_FIELDS]
+        results = [(step, name, x, y) for step, name, x, y in results if name != "data" or (x and y)]
         values = sorted(results + values, key=lambda v: v[0])  # stable, so a step's digest comes after its other fields
         unknown = Versions(), Versions()
         first = next((v for v in values if not values_agree(*v[1:], *versions.get(v[0], unknown))), None)
@@ -371,7 +376,7 @@ def _history(run: RecordedRun) -> Iterator[Step]:
     for c in run.final_commits.values():
         hashes = {u.unit: u.hash for u in run.microbatches.get(c.step, ())}
         text = " ".join(f"{index}:{value}" for index, value in sorted(hashes.items()))
-        data = hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:16]
+        data = hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:16] if len(hashes) >= c.units else None
         yield Step(c.step, c.loss, c.lr, c.grad_norm, c.tokens, c.samples, c.skipped, data, run.versions_of(c))
 
 
@@ -382,7 +387,7 @@ def _count_work(recorded: RecordedRun, kept: RecordedRun) -> tuple[int, float]:
         redone += len(computed := recorded.computed(step))
         if commit := kept.final_commits.get(step):
             redone -= len({index for _, index in computed})
-            seconds = {(u.life, u.unit): u.seconds for u in recorded.microbatches[step]}
+            seconds = {(u.life, u.unit): recorded.group_seconds(u) for u in recorded.microbatches[step]}
             counted = ((name, index) for name, listed in commit.holders.items() for index in listed)
             useful_s.append(math.fsum(seconds.get(key, 0.0) for key in counted))
     return redone, math.fsum(useful_s)

@@ -212,6 +212,7 @@ class Engine:
             units=microbatches,
             unit_samples=microbatch_samples,
             ranks=self.ranks.size,
+            concurrent_units=1 if self._ranks_share_microbatches else self.ranks.size,
             seq_len=seq_len,
             pid=os.getpid(),
             parameters=num_parameters,

@@ -104,7 +104,7 @@ def test_all_groups_die_and_resume_from_a_checkpoint() -> None:
     run.step = 4
     a = audit(run.run(to=8).end())
     assert a.broken == () and a.finished and a.twice_committed == (5,)
-    assert [(i.detect_s, i.heal_s, i.gap_s, i.redone_units) for i in a.incidents] == [(None, None, None, 2)] * 3
+    assert [(i.detect_s, i.heal_s, i.gap_s, i.redone_units) for i in a.incidents] == [(None, None, 2.0, 2)] * 3
 
 
 def test_a_paused_group_drops_the_microbatches_that_its_peers_redid() -> None:
@@ -255,7 +255,7 @@ def test_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert (out["final_digest"], out["final_loss"], out["goodput"]) == ("bits8", 0.625, 0.857)
     assert (out["redone_units"], out["twice_committed"], out["broken"]) == (1, [], [])
     keys = {"kind", "group", "step", "detect_s", "reform_s", "heal_s", "gap_s", "redone_units", "at_s"}
-    keys |= {"never_sent"}
+    keys |= {"never_sent", "stopped_by"}
     assert [i.keys() for i in out["incidents"]] == [keys]
     assert not {"history", "digests", "trajectory"} & out.keys()
 

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 from typing import cast
 
 import pytest
-from fake_run import Event, FakeRun, write_run
+from fake_run import Event, FakeRun, pick, write_run
 
 from outlast.audit.event_source import open_run
-from outlast.audit.verdict import Audit, audit_run
+from outlast.audit.verdict import Audit, audit, audit_run, compare
 from outlast.events import SILENCE_S
 from outlast.state.storage.event_sync import upload_events
 from outlast.tools.dashboard.command import StatusLine
@@ -104,3 +104,53 @@ def test_silence_is_a_loss_if_the_launcher_was_reporting(tmp_path: Path, has_hea
     for age_s, state in ((SILENCE_S - 1, "training"), (SILENCE_S + 1, "silent" if has_heartbeats else "training")):
         dashboard.state.downloaded_at = run.t + age_s
         assert run_status(dashboard.state, run.t + age_s)["state"] == state
+
+
+@pytest.mark.parametrize("salt", [0.0, 1e-9])
+def test_missing_events_neither_make_nor_hide_a_difference(tmp_path: Path, salt: float) -> None:
+    run = pool()
+    run.salt = salt
+    vanish(run.run(10), 1, uploaded_step=2)
+    comparison = compare(read(tmp_path, run.run(20).end())[0], audit(pool().run(20).end()))
+    found = comparison.difference and (comparison.difference.step, comparison.difference.field)
+    assert found == ((6, "loss") if salt else None)
+
+
+@pytest.mark.parametrize("last_step", [4, 20])
+@pytest.mark.parametrize("is_requested", [False, True])
+def test_a_rollback_costs_all_discarded_steps_and_no_other_incident_does(is_requested: bool, last_step: int) -> None:
+    run = pool(2)
+    run.compute(run.quorum(), at_most=1)
+    run.kill(1)
+    run.run(8).t += 1
+    if is_requested:  # with `load_step`, the next process logs the rollback
+        run.emit("exit", 0, code=143, step=8)
+        run.t += 1
+        run.life[0] = "life3"
+    run.emit("undo", 0, step=2, machine="rollback:1", cause="a cause")
+    run.t += 1
+    run.start(0, step=2)
+    run.step = 2
+    report = audit(run.run(last_step).end())
+    assert {i.kind: i.redone_units for i in report.incidents if i.redone_units} == {"kill": 1, "rollback": 6 * 6}
+    assert report.redone_units == 1 + 6 * 6
+
+
+def preempted(reason_code: str = "preemption") -> FakeRun:
+    """Return a run whose two groups were stopped after step 5, which the second has reported a little later."""
+    run = pool(2)
+    run.emit("stop", members=[run.name(0), run.name(1)], signal="SIGTERM", reason_code=reason_code)
+    pick(run.events, "commit", group=1, step=5)["t"] += 0.5
+    run.t += 0.5
+    for group in (0, 1):
+        run.emit("exit", group, code=143, step=5)
+    return run
+
+
+@pytest.mark.parametrize(("reason_code", "stopped_by"), [("preemption", "preemption"), ("other", "SIGTERM")])
+def test_a_stop_of_all_groups_has_its_cause_and_its_gap(reason_code: str, stopped_by: str) -> None:
+    run = preempted(reason_code)
+    run.t += 600
+    run.start(0, 1, step=5)
+    found = [(i.kind, i.stopped_by, i.gap_s) for i in audit(run.run(20).end()).incidents]
+    assert found == [("leave", stopped_by, 600 + 3)] * 2

@@ -394,3 +394,15 @@ def test_the_progress_line_and_the_plot_show_rounds() -> None:
     assert s.members[0] == [*range(1, 12)] and s.members[2] == [*range(1, 11)]
     assert max(s.lr) == 12 and s.loss[2] == 5.0
     assert [(i.kind, i.group) for i in s.incidents] == [("kill", 2)]
+
+
+@pytest.mark.parametrize(
+    ("start", "seconds"),
+    [({"concurrent_units": 2}, 2.0), ({}, 2.0), ({"concurrent_units": 1}, 1.0)],
+    ids=["own microbatches", "an earlier release", "a mesh"],
+)
+def test_ranks_that_never_wait_have_a_goodput_of_one(start: dict[str, int], seconds: float) -> None:
+    run = FakeRounds()  # each group completes one microbatch per second
+    run.start(0, 1, 2)
+    changes = {"start": {"ranks": 2, **start}, "unit": {"seconds": seconds}}
+    assert audit(event | changes.get(event["kind"], {}) for event in run.run(to=4).end()).goodput == 1
