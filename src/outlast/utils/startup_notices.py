@@ -59,6 +59,9 @@ class StartupNotice(str):
         notice.code = code
         return notice
 
+    def __reduce__(self) -> tuple[type[Self], tuple[NoticeCode, str]]:  # a script's log handler may copy its records
+        return type(self), (self.code, str(self))
+
 
 class NoticeAnnouncer(logging.Filter):
     """Announces each `StartupNotice` that a rank logs.
@@ -107,4 +110,4 @@ class NoticeDeduplicator:
 
 
 def _checksum(line: str) -> str:
-    return f"{zlib.crc32(line.encode()):08x}"
+    return f"{zlib.crc32(line.encode(errors='backslashreplace')):08x}"

@@ -1,5 +1,6 @@
 """What the console and the logs show of the ranks' output."""
 
+import copy
 import logging
 import os
 from pathlib import Path
@@ -31,3 +32,8 @@ def test_a_notice_is_shown_once_whatever_its_wording(tmp_path: Path, unfinished:
         "[g0] warning: a step has failed",
         "[g1] warning: a step has failed",
     ]
+
+
+def test_a_log_handler_can_copy_a_notice() -> None:
+    notice = copy.deepcopy(StartupNotice("idle_groups", "any words"))
+    assert (notice, notice.code) == ("any words", "idle_groups")
