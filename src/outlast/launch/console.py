@@ -19,7 +19,14 @@ from outlast.events import known_steps
 from outlast.events.checks import group_number
 from outlast.events.suspect_steps import SuspectTracker
 from outlast.launch.lost_time import Interruptions, StepCommit, is_routine_retry
-from outlast.launch.throughput import StepShape, format_groups, format_hosts, format_rate
+from outlast.launch.throughput import (
+    ETA_COMMITS,
+    StepShape,
+    estimate_remaining_s,
+    format_groups,
+    format_hosts,
+    format_rate,
+)
 from outlast.lifecycle.commit_id import NO_COMMIT, CommitId
 from outlast.state.storage.store_outage import StoreOutage
 from outlast.utils.formatting import format_duration
@@ -106,6 +113,8 @@ class Progress:
         self._local_groups: set[int] = set()
         """Every group that this launcher has ever run."""
         self._recent: deque[tuple[float, int, int]] = deque(maxlen=10_000)
+        self._step_times: deque[tuple[float, int]] = deque(maxlen=ETA_COMMITS)
+        """The time and the step of the last commits, however old they are."""
         self._rounds: deque[dict[str, Any]] = deque(maxlen=10_000)
         """Recent commit events in semi-synchronous mode."""
 
@@ -219,6 +228,7 @@ class Progress:
         self.step = min(self.step, step)
         self.previous_launch_step = min(self.previous_launch_step, step)
         self._recent.clear()
+        self._step_times.clear()
 
     def _add_commit(self, event: dict[str, Any]) -> None:
         if event["step"] > self.committed_step:
@@ -228,6 +238,7 @@ class Progress:
             self.step = max(self.step, event["step"])
             self.loss = event["loss"] if isinstance(event["loss"], float) else self.loss
             self._recent.append((event["t"], event["step"], event["tokens"]))
+            self._step_times.append((event["t"], event["step"]))
             for group, incarnation in self._late_starters().items():
                 if event["t"] > self._left_behind_t.setdefault(incarnation, event["t"]) + FIRST_MICROBATCH_WARNING_S:
                     self._left_behind_t[incarnation] = math.inf
@@ -302,7 +313,7 @@ class Progress:
     def line(self, now: float) -> str:
         """Return the status line at Unix time `now`."""
         tokens_s, steps_s = self.rates(now)
-        remaining_s = (self.steps - self.step) / steps_s if steps_s > 0 and self.steps else None
+        remaining_s = estimate_remaining_s([*self._step_times], self.steps)
         parts = [
             f"step {self.step}/{self.steps or '?'}" if self.reached else "starting: loading code, model and data",
             self.rounds(now),
@@ -324,6 +335,8 @@ class Progress:
         """Return the number of training groups, and the expected number if all belong to this launcher."""
         if self.members <= self._local_groups:
             training = (self.training & self.groups) - self._late_starters().keys()
+            if self.members:  # a paused or hung group is running, but the others have formed a quorum without it
+                training &= self.members
             return format_groups(len(training), self._shape.max_groups, len(self.groups))
         return format_groups(len(self.members), self._shape.max_groups)
 

@@ -1,7 +1,9 @@
 """A run's rate and its use of hosts, as the launcher's status line, `outlast watch` and the dashboard show them."""
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import pairwise
+from statistics import median_low
 from typing import Any, TypeVar
 
 from outlast.events import SCRIPT_TRAINER
@@ -9,6 +11,10 @@ from outlast.utils.formatting import join_some
 
 MAX_NAMED_HOSTS = 3
 """The number of hosts that a status line names. It only counts the others."""
+ETA_COMMITS = 20
+"""The number of recent commits from which the remaining time is estimated."""
+STALL_FACTOR = 4.0
+"""A commit that takes this many times longer than usual shows a stall, and not the speed of training."""
 
 Amount = TypeVar("Amount", bound=Any)
 """A number or an array of numbers."""
@@ -61,6 +67,25 @@ class StepShape:
         if self.global_batch_size:
             return steps * self.global_batch_size, "samples"
         return steps, "steps"
+
+
+def estimate_remaining_s(commits: Sequence[tuple[float, int]], total_steps: int) -> float | None:
+    """Return the seconds of training that are left, or None if that is unknown. Stalls aren't expected to recur.
+
+    Args:
+        commits: The Unix times and the steps of the recent commits, ascending.
+        total_steps: The run's number of steps, or 0 if that is unknown.
+    """
+    pairs = pairwise(commits[-ETA_COMMITS:])
+    intervals = [
+        (t - earlier_t, step - earlier_step) for (earlier_t, earlier_step), (t, step) in pairs if t > earlier_t
+    ]
+    if not (intervals and total_steps):
+        return None
+    limit_s = STALL_FACTOR * median_low(seconds for seconds, _ in intervals)
+    usual = [(seconds, steps) for seconds, steps in intervals if seconds <= limit_s]
+    step_s = sum(seconds for seconds, _ in usual) / sum(steps for _, steps in usual)
+    return (total_steps - commits[-1][1]) * step_s
 
 
 def format_rate(rate: float, unit: str) -> str:

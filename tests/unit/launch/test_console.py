@@ -30,6 +30,17 @@ def test_progress_counts_each_step_once(progress: Progress) -> None:
     assert progress.rates(19.0)[0] == pytest.approx(50.0), "a stall shows in the rate"
 
 
+def test_the_eta_leaves_out_the_time_in_which_nothing_ran(progress: Progress) -> None:
+    assert "ETA 0:40" in progress.line(600.0)
+    progress.add(rank_event("commit", 601.0, step=11, loss=1.5, tokens=100))
+    assert "ETA 0:39" in progress.line(601.0)
+
+
+def test_a_paused_group_is_not_counted(progress: Progress) -> None:
+    progress.add(rank_event("quorum", 11.0, step=11, members={"g0:life0": [10, ""]}))
+    assert "groups 1/3" in progress.line(11.0)
+
+
 def test_progress_of_a_user_program_shows_samples_once_they_are_known() -> None:
     progress = Progress()
     progress.add({"t": 0.0, "kind": "launch", "groups": 1})
