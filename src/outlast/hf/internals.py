@@ -25,7 +25,7 @@ from outlast.parallel import Ranks
 from outlast.utils.default_env import default_env_vars
 
 METHODS = (
-    *("_load_best_model", "_load_from_checkpoint", "_load_optimizer_and_scheduler"),
+    *("_determine_best_metric", "_load_best_model", "_load_from_checkpoint", "_load_optimizer_and_scheduler"),
     *("_maybe_log_save_evaluate", "_save_checkpoint", "get_batch_samples", "_inner_training_loop", "_prepare_inputs"),
 )
 """The methods of `Trainer` that its loop calls and that the integration overrides."""
@@ -74,6 +74,15 @@ class TrainerOverrides(Trainer):
                 super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
             session.microbatches.loss = float(tr_loss)
         session.after_log_save_evaluate()
+
+    def _determine_best_metric(self, metrics: dict[str, float], *args: Any, **kwargs: Any) -> bool:
+        """Report a scheduled evaluation to the run. `on_evaluate` would also see those that a callback makes."""
+        session = self._session
+        if session and session.run and session.steps.current and metrics:
+            name = self.args.metric_for_best_model
+            monitor = f"eval_{name.removeprefix('eval_')}" if name else ""
+            session.run.report_evaluation(session.steps.current, metrics, monitor, bool(self.args.greater_is_better))
+        return super()._determine_best_metric(metrics, *args, **kwargs)
 
     def _evaluated_weights(self, session: Session) -> AbstractContextManager[None]:
         """Return a context manager in which a due evaluation and its checkpoint see the weights that groups share.

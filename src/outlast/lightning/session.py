@@ -97,6 +97,8 @@ class Session:
         )
         record_program()
         self._run.expect_evaluations(self._next_validation)
+        validation = self._loop.epoch_loop.val_loop
+        cleanup.enter_context(replaced(validation, "run", partial(self._validate, validation.run)))
         if launch_context.is_semi_sync:
             self._use_shared_weights(cleanup)
             self._run.declare_step_setup(has_hook(trainer, "on_train_batch_start"))
@@ -163,6 +165,19 @@ class Session:
         if filepath != self._trainer._checkpoint_connector.hpc_save_path(self._trainer.default_root_dir):
             self._run.request_checkpoint()
             save(filepath, *args, **kwargs)
+
+    def _validate(self, validate: Callable[[], list[dict[str, Any]]]) -> list[dict[str, Any]]:
+        """Run Lightning's validation loop, and report the metrics of its loaders to the run."""
+        trainer, results = self._trainer, validate()
+        metrics = {name: value for result in results for name, value in result.items()}
+        if metrics and self.step is not None and not trainer.sanity_checking:
+            step = self.step if self._manual else self._num_counted  # the open step may still be accumulating
+            callbacks = *trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks
+            if callback := next((c for c in callbacks if getattr(c, "monitor", None) in metrics), None):
+                self._run.report_evaluation(step, metrics, callback.monitor, getattr(callback, "mode", "min") == "max")
+            else:
+                self._run.report_evaluation(step, metrics)
+        return results
 
     def _next_validation(self, step: int) -> int:
         """Return the step after which Lightning validates next, given the one that has just been made, or 0."""

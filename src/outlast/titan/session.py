@@ -178,6 +178,7 @@ class Session:
         self._wrap(processor, logger_internals.LOG, self._log)
         if hasattr(t, "validator"):
             self._wrap(t.validator, "validate", self._validate)
+            self._wrap(processor, "log_validation", self._log_validation)
         if manager := internals.checkpointer(t):  # it has loaded already, and saves only after the run
             for name in ("load", "save"):
                 self._wrap(manager, name, lambda *_, **__: False)
@@ -260,6 +261,11 @@ class Session:
             self._extra_step_logs = {int(step): log_step}
         else:
             log_step()
+
+    def _log_validation(self, log: Callable[..., None], loss: float, *args: Any, **kwargs: Any) -> None:
+        if self._step:
+            self._run.report_evaluation(self._step, {"validation loss": loss})
+        log(loss, *args, **kwargs)
 
     def _validate(self, validate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         step = self._step

@@ -1,11 +1,13 @@
 """The interface through which a framework's trainer uses a run. docs/frameworks.md has a complete example."""
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from numbers import Real
 from pathlib import Path
 from typing import Any, Self, cast
 
-from torch import nn
+from torch import Tensor, nn
 
 from outlast.api.collectives import Connect
 from outlast.api.integrations.folding import OPTION, FoldingPolicy
@@ -142,6 +144,25 @@ class IntegrationRun(Run):
             next_evaluation: Given a committed step, returns the next step after which the framework evaluates, or 0.
         """
         self._engine.checkpoints.interim.expect_evaluations(next_evaluation)
+
+    def report_evaluation(
+        self, step: int, metrics: Mapping[str, Any], monitor: str = "", greater_is_better: bool = False
+    ) -> None:
+        """Record the results of an evaluation during training, for the dashboard and `outlast watch`.
+
+        Args:
+            step: The last step of the run whose update the evaluated weights contain.
+            metrics: The results by name. Those that aren't scalars are left out.
+            monitor: The metric by which the framework chooses its best model, if it does.
+            greater_is_better: Whether it maximizes that metric.
+        """
+        values: dict[str, float | None] = {}
+        for name, value in metrics.items():
+            if isinstance(value, Real) or (isinstance(value, Tensor) and value.numel() == 1):
+                values[str(name)] = number if math.isfinite(number := float(value)) else None
+        self._engine.events.emit(
+            "evaluation", step=int(step), values=values, monitor=monitor, greater_is_better=greater_is_better
+        )
 
     def seed_end(self) -> None:
         """Seed the global RNGs so that the rest of the script is the same when a finished run is called again."""
