@@ -63,7 +63,7 @@ class Disruption:
     def ended_member(self) -> str:
         """The name of the incarnation that the disruption has ended for good, or ""."""
         is_final = self.kind != "stop" and self.ended_at == math.inf
-        return self.incarnation.name if self.incarnation and is_final else ""
+        return self.incarnation.name if self.incarnation is not None and is_final else ""
 
 
 def find_disruptions(run: RecordedRun) -> list[Disruption]:

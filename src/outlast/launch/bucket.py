@@ -20,7 +20,7 @@ from outlast.config.toml_writer import toml_value
 from outlast.errors import ConfigError
 from outlast.events import HEARTBEAT_S, EventLog, last_commit
 from outlast.launch.front_end import LauncherFrontEnd
-from outlast.state.storage.event_sync import stored_chunks, upload_events
+from outlast.state.storage.event_sync import stored_chunks, upload_events, upload_latest_training
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.state.storage.run_id import check_run_id, read_run_id
 from outlast.state.storage.shared_settings import (
@@ -222,4 +222,5 @@ def _upload_events(store: str, log: Path, has_trained: bool) -> None:
     with _uploading, suppress(Exception):  # each driver has its own types; the next upload sends what is missing
         check_run_id(store, log.parent.parent)
         if has_trained or any(log.stem in name for name in stored_chunks(RemoteFS(store))):
+            upload_latest_training(log.parent.parent, store)
             upload_events(log.parent.parent, store)

@@ -44,7 +44,7 @@ def test_a_preempted_host_and_its_successor_are_seen_through_an_outage(tmp_path,
         metadata.notice = AWS_NOTICE
         assert first.end() == EXIT_STOPPED, first.output()
     assert f"outlast audit {store}" in first.output() and first.output().endswith(f"with the store {store}\n")
-    wait_for("stopped as asked (preemption notice)")
+    wait_for("preempted  step")
     assert "at risk" not in watch.output().splitlines()[-1]
 
     server.stop()
@@ -59,3 +59,4 @@ def test_a_preempted_host_and_its_successor_are_seen_through_an_outage(tmp_path,
     wait_for("finished  step 200/200")
     report = json.loads(outlast("audit", store, "--json", cwd=tmp_path, OUTLAST_CACHE=cache).stdout)
     assert report["finished"] and [(i["kind"], i["redone_units"]) for i in report["incidents"]] == [("leave", 0)]
+    assert report["incidents"][0]["stopped_by"] == "preemption" and report["incidents"][0]["gap_s"] > 0

@@ -22,6 +22,7 @@ from hf_programs import (
     points,
     terminate,
 )
+from shown_evaluations import shown_evaluations
 
 import outlast
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
@@ -68,6 +69,18 @@ def test_training_matches_the_plain_trainer_and_restarts_are_bitwise_identical(n
         resumed, seen = trained(name, tmp_path / "resumed")
         assert_weights(resumed, uninterrupted, 0.0)
         assert seen[:-2] == events[:-2] and seen[-2]["train_loss"] == events[-2]["train_loss"]
+
+
+@pytest.mark.parametrize("strategy", ["steps", "epoch"])
+def test_the_dashboard_has_the_trainers_evaluations(strategy: str, tmp_path: Path) -> None:
+    schedule: dict[str, Any] = {"eval_strategy": strategy, "save_strategy": strategy, "eval_steps": 2, "save_steps": 2}
+    trainer = survive(make(tmp_path, **schedule, metric_for_best_model="loss", greater_is_better=True))
+    trainer.train()
+    shown, state = shown_evaluations(tmp_path), trainer.state
+    logged = [(entry["step"], entry["eval_loss"]) for entry in state.log_history if "eval_loss" in entry]
+    assert shown.curve(shown.loss_name, state.global_step) == logged
+    best = {"name": "eval_loss", "step": state.best_global_step, "value": state.best_metric}
+    assert shown.best(state.global_step) == best
 
 
 def test_training_stops_at_an_empty_epoch(tmp_path: Path) -> None:

@@ -12,11 +12,13 @@ import pytest
 import torch
 from cases import by_check
 from forked import FRAMEWORKS, OUTLAST
+from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.cli import SaveConfigCallback
 from lightning.pytorch.utilities import rank_zero_only, rank_zero_warn
 from lightning_programs import PROGRAMS, Interrupts, ListLogger, Plain, Rows, fit, hook_recorder, outcome
 from parity.healing import InProcessHeal
 from paths import PROGRAMS_DIR
+from shown_evaluations import shown_evaluations
 from torch.utils.data import DataLoader, default_collate
 
 from outlast.config.launch_context import LaunchContext, launch_context
@@ -74,6 +76,14 @@ def test_hooks_logs_and_weights_are_those_of_plain_lightning(tmp_path: Path, nam
             calls = [call for call in calls if call[0] != "on_before_backward"]
         results.append([[call[0] for call in calls], calls, outcome(trainer)])
     assert_same(*results, rtol=1e-3)
+
+
+@pytest.mark.parametrize(("mode", "interval"), [("min", 1.0), ("max", 4)])
+def test_the_dashboard_has_the_step_of_the_best_checkpoint(tmp_path: Path, mode: str, interval: float) -> None:
+    saver = ModelCheckpoint(monitor="val", mode=mode, filename="{step}", auto_insert_metric_name=False)
+    trainer = fit(Plain, tmp_path, 3, extra=[saver], enable_checkpointing=True, val_check_interval=interval)
+    best = {"name": "val", "step": int(Path(saver.best_model_path).stem), "value": saver.best_model_score}
+    assert shown_evaluations(tmp_path).best(trainer.global_step) == best
 
 
 @pytest.mark.parametrize("name, k", CASES)

@@ -12,6 +12,7 @@ from cases import in_full, in_release
 from paths import PROGRAMS_DIR, SUPPORT
 from runs import same_bits
 from safetensors.torch import load_file
+from shown_evaluations import shown_evaluations
 from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
 from titan_jobs import TitanServer
 
@@ -113,6 +114,8 @@ def test_it_matches_plain_torchtitan_and_kills_change_no_bit(
     train(server, tmp_path, f"{case}-plain", "plain")
     train(server, tmp_path, case, "alone")
     assert_parity(server, tmp_path / "alone", tmp_path / "plain", range(1, 9))
+    shown = dict(shown_evaluations(tmp_path / "alone").curve("validation loss", 8))
+    assert shown == pytest.approx(metrics(tmp_path / "alone").get("validation_metrics/loss", {}))
 
     text = launch(server, tmp_path, case, "killed", "kill g0 at step 2; kill all at step 6")
     assert "healed from" in text and "resumed from step" in text, text

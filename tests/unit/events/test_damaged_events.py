@@ -40,6 +40,8 @@ def one_of_each_kind() -> list[Event]:
     run.emit("launch", groups=3)
     run.emit("spawn", group=0, pid=1)
     run.emit("validation", 0, step=1, loss=1.0)
+    run.emit("evaluation", 0, step=1, values={"eval_loss": 1.0}, monitor="eval_loss", greater_is_better=False)
+    run.emit("stop", members=["g0:life1"], signal="SIGTERM", reason_code="preemption")
     run.emit("prompts", 0, step=1, texts={"a": "b"})
     run.emit("checkpoint", 0, action="save", step=1, path="step-00000001")
     run.emit("checkpoint", 0, action="fail", step=1, path="s3://a", why="denied", store=True)

@@ -12,11 +12,14 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from outlast.config.launch_context import training_location
 from outlast.events import event_files
 from outlast.state.storage.remote_fs import RemoteFS, explain_read_errors
 
 PART = 1 << 20
 """Maximum size in bytes of one uploaded chunk of an event log."""
+_SENT = ".sent"
+"""The file in `RUN/events/` that each upload touches."""
 
 
 def upload_events(run_dir: Path, address: str, min_interval_s: float = 0.0, only: Path | None = None) -> bool:
@@ -31,7 +34,7 @@ def upload_events(run_dir: Path, address: str, min_interval_s: float = 0.0, only
     Returns:
         False if the upload was skipped.
     """
-    files, marker, remote = [only] if only else event_files(run_dir), run_dir / "events" / ".sent", RemoteFS(address)
+    files, marker, remote = [only] if only else event_files(run_dir), run_dir / "events" / _SENT, RemoteFS(address)
     if not files or (marker.exists() and abs(time.time() - marker.stat().st_mtime) < min_interval_s):
         return False
     stored = stored_chunks(remote)
@@ -44,6 +47,15 @@ def upload_events(run_dir: Path, address: str, min_interval_s: float = 0.0, only
                     remote.publish(name, f.read(end - start))
     marker.touch()
     return True
+
+
+def upload_latest_training(run_dir: Path, address: str) -> None:
+    """Upload the events of a program's latest training, unless that is its first, or its groups have uploaded none."""
+    number = 1
+    while Path(training_location(run_dir, number + 1), "events", _SENT).exists():
+        number += 1
+    if number > 1:
+        upload_events(Path(training_location(run_dir, number)), training_location(address, number))
 
 
 def stored_chunks(remote: RemoteFS) -> dict[str, int]:

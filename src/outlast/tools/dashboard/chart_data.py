@@ -2,13 +2,15 @@
 
 import math
 import time
-from collections.abc import Sequence
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
 import numpy as np
 
 from outlast.audit.incident_causes import Disruption
+from outlast.audit.records import Committed
 from outlast.tools.dashboard import timeline
 from outlast.tools.dashboard.incidents import NEAR_S, SETTLED_S, TimedIncident, incidents_between
 from outlast.tools.dashboard.run_model import DisruptionKey, RunFollower, RunState
@@ -61,10 +63,12 @@ class RunView:
             out |= build_charts(state, step_range, now) | {"now": self._status(now)}
             edges = out["lanes"]["edges"] or [0.0]
             disruptions, steps = [d for d in state.disruptions if edges[0] <= d.t <= edges[-1]], state.steps
-            newest = [(d, steps.time_before(d.t, 3), steps.time_after(d.t)) for d in disruptions[-MAX_INCIDENTS:]]
+            newest = [(d, steps.time_before(d.t, 3), _recovered_at(state, d)) for d in disruptions[-MAX_INCIDENTS:]]
+            stalls = [stall for stall in _unexplained_stalls(state) if edges[0] <= stall["t"] <= edges[-1]]
             if self._num_incarnations != len(state.timeline.incarnations):  # another site's events may have arrived
                 self._num_incarnations, self._settled = len(state.timeline.incarnations), {}
-        return out | {"troubles": len(disruptions), "incidents": self._incidents(newest, now)}
+        incidents = sorted([*self._incidents(state, newest, now), *stalls], key=lambda incident: incident["t"])
+        return out | {"troubles": len(disruptions) + len(stalls), "incidents": incidents[-MAX_INCIDENTS:]}
 
     def status_update(self) -> dict[str, Any]:
         """Return only the run's current status, without chart data, for when there are no new events."""
@@ -88,23 +92,41 @@ class RunView:
             first, last = np.searchsorted(state.steps.times(steps), (since, until))
         return int(steps[min(first, len(steps) - 1)]), int(steps[min(last, len(steps) - 1)])
 
-    def _incidents(self, disruptions: Sequence[tuple[Disruption, float, float]], now: float) -> list[dict[str, Any]]:
+    def _incidents(
+        self, state: RunState, disruptions: Sequence[tuple[Disruption, float, float]], now: float
+    ) -> list[dict[str, Any]]:
         """Return the incident list for the dashboard: each given fault, join or leave with its cost, in time order.
 
         Args:
-            disruptions: Each disruption, with a time a few steps before it, and that of the next commit.
+            state: The training in which they happened.
+            disruptions: Each disruption, with a time a few steps before it, and the result of `_recovered_at`.
             now: The current Unix time.
         """
-        found: list[TimedIncident] = []
+        found: list[dict[str, Any]] = []
         for d, before, after in disruptions:
             near = self._settled.get(key := (d.t, d.ended_at, d.group))
             if near is None:
-                candidates = incidents_between(self.run.run_dir, before, min(now, after + SETTLED_S), d)
+                candidates = incidents_between(self.run.run_dir, before, min(now, after + SETTLED_S), d, state.training)
                 near = [i for i in candidates if abs(i.t - d.t) < NEAR_S and i.incident.kind == d.kind]
                 if now > after + 3 * SETTLED_S:  # other sites' events arrive late
                     self._settled[key] = near
-            found += near
-        return [asdict(i.incident) | {"t": i.t} for i in found]
+            host = state.member_hosts.get(d.incarnation.name, "") if d.incarnation is not None else ""
+            found += [asdict(i.incident) | {"t": i.t, "host": host} for i in near]
+        return found
+
+
+def _recovered_at(state: RunState, disruption: Disruption) -> float:
+    """Return when the step that a disruption has interrupted was committed, perhaps after a resume, or infinity."""
+    last = disruption.incarnation.latest(Committed, disruption.t) if disruption.incarnation else None
+    return state.steps.time_after(disruption.t, disruption.step or (last.step + 1 if last else 1))
+
+
+def _unexplained_stalls(state: RunState) -> Iterator[dict[str, Any]]:
+    """Yield an incident for each stall without a disruption or an evaluation, as when the only host was frozen."""
+    causes = sorted([*state.evaluations.times, *(d.t for d in state.disruptions)])
+    for step, began, ended in state.steps.stalls():
+        if bisect_left(causes, began) == bisect_left(causes, ended):
+            yield {"kind": "stall", "group": None, "step": step, "t": began, "gap_s": ended - began}
 
 
 def build_curves(state: RunState, steps: Column, max_points: int = MAX_POINTS) -> dict[str, Any]:
@@ -114,13 +136,15 @@ def build_curves(state: RunState, steps: Column, max_points: int = MAX_POINTS) -
     num_steps = np.diff(steps, prepend=steps[:1] - 1)  # a semi-synchronous round has several
     amounts, _ = state.shape.measure(tokens, num_steps)
     first, last = (steps[0] - 1, steps[-1]) if len(steps) else (0, 0)
-    losses = [(step, loss) for step, loss in sorted(state.validation.items()) if first <= step <= last]
+    loss_name = state.evaluations.loss_name
+    losses = [(step, loss) for step, loss in state.evaluations.curve(loss_name, last) if step >= first]
     stride = max(1, math.ceil(len(losses) / max_points))
     norm_steps, norm_means, _, norm_maxima = downsample(steps, state.steps.column("grad_norm", steps), max_points)
     return {
         "loss": loss,
         "smooth": _smooth(loss[1]),
         "validation": [list(x) for x in zip(*losses[::-stride][::-1], strict=True)] or [[], []],
+        "validation_name": loss_name,
         "lr": [*(lr := downsample(steps, state.steps.column("lr", steps), max_points)[:2]), lr[1]],
         "speed": _rate_curve(steps, tokens, seconds, max_points),
         "rate": _rate_curve(steps, amounts, seconds, max_points),  # in the unit of the status
@@ -154,9 +178,12 @@ def build_lanes(state: RunState, steps: Column, step_range: StepRange, last: flo
     states = {g: timeline.bin_states(state.timeline.spans(g, last), edges.tolist()) for g in state.timeline.groups()}
     shares = state.steps.shares(steps, edges)
     timeline.mark_stragglers(states, shares, state.shape.max_groups)
+    is_training = (np.array([*states.values()]) == timeline.STATES.index("training")).any(axis=0)
+    shares = {group: np.where(is_training, share, math.nan) for group, share in shares.items()}
     return {
         "states": timeline.STATES,
         "edges": [round(t, 3) for t in edges.tolist()],
         "groups": {f"g{group}": timeline.run_length_encode(bins) for group, bins in states.items()},
+        "hosts": {f"g{group}": state.timeline.host_changes(group) for group in states},
         "shares": {f"g{g}": [None if s != s else round(float(s), 3) for s in share] for g, share in shares.items()},
     }

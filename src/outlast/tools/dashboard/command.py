@@ -38,12 +38,14 @@ class StatusLine:
         self._condition = status["state"], status["damaged"], status["at_risk"]["steps"]
         age_s = status["step_age_s"]
         parts = [
+            f"[training {status['training']}]" if status["training"] > 1 else "",
             f"reading: {self._run.fraction_read:.0%}" if self._run.fraction_read < 1 else status["state"],
             f"step {status['step']}/{status['steps'] or '?'}" if status["step"] or status["steps"] else "",
             f"({format_duration(age_s)} ago)" if age_s is not None else "",
             _format_checkpoint(status["save"], status["step"]),
             _format_at_risk(status["at_risk"]),
             f"loss {status['loss']:.4f}" if status["loss"] is not None else "",
+            _format_evaluations(status["evaluation"], status["best"]),
             format_rate(status["rate"] or 0.0, status["rate_unit"]),
             format_groups(len(members), status["max_groups"]) if has_groups else "",
             f"ETA {format_duration(status['left_s'])}" if status["left_s"] is not None else "",
@@ -65,6 +67,17 @@ def _format_checkpoint(save: Mapping[str, Any] | None, step: int) -> str:
     if save and save["step"]:
         return f"checkpoint {save['step']}"
     return "no checkpoint" if step else ""
+
+
+def _format_evaluations(latest: Mapping[str, Any] | None, best: Mapping[str, Any] | None) -> str:
+    """Format the latest evaluation and the best one, or return "" if there has been none."""
+    if not latest:
+        return ""
+    text = f"{latest['name']} not finite" if latest["value"] is None else f"{latest['name']} {latest['value']:.4f}"
+    if best:
+        label = "best" if best["name"] == latest["name"] else f"best {best['name']}"
+        text += f" ({label} {best['value']:.4f} at step {best['step']})"
+    return text
 
 
 def _format_at_risk(at_risk: Mapping[str, Any]) -> str:

@@ -8,20 +8,38 @@ import math
 from collections.abc import Iterator
 from pathlib import Path
 
+from outlast.config.launch_context import training_location
 from outlast.events import MAX_TIME, event_files, iter_line_blocks
 from outlast.tools.dashboard import other_sites
 
 
-def all_event_files(run_dir: Path) -> list[Path]:
-    """Return the event files of this site, and the copies of those of other sites."""
-    return [*event_files(run_dir), *event_files(run_dir, directory=other_sites.DIRECTORY)]
+def all_event_files(run_dir: Path, training: int = 1) -> list[Path]:
+    """Return the event files of one of a program's trainings, including the copies from other sites.
+
+    The launchers write to the first training's directory throughout, so their files belong to every training.
+    """
+    files = _files_of_all_sites(training_location(run_dir, training))
+    return files if training == 1 else [*files, *_files_of_all_sites(run_dir, "launch")]
+
+
+def count_trainings(run_dir: Path) -> int:
+    """Return the number of the last training that a program has begun, or 1."""
+    number = 1
+    with contextlib.suppress(OSError):  # the run is being deleted
+        while _files_of_all_sites(training_location(run_dir, number + 1)):
+            number += 1
+    return number
+
+
+def _files_of_all_sites(run_dir: str | Path, prefix: str = "") -> list[Path]:
+    return [*event_files(run_dir, prefix), *event_files(run_dir, prefix, other_sites.DIRECTORY)]
 
 
 class EventChunkReader:
     """Reads the lines appended to a run's event files since the previous call."""
 
-    def __init__(self, run_dir: Path) -> None:
-        self._run_dir = run_dir
+    def __init__(self, run_dir: Path, training: int = 1) -> None:
+        self._run_dir, self._training = run_dir, training
         self._offsets: dict[Path, int] = {}
 
     def read(self) -> Iterator[tuple[str, list[bytes], float]]:
@@ -32,7 +50,7 @@ class EventChunkReader:
         """
         sizes: dict[Path, int] = {}
         with contextlib.suppress(OSError):  # the run is being deleted
-            sizes = {file: file.stat().st_size for file in all_event_files(self._run_dir)}
+            sizes = {file: file.stat().st_size for file in all_event_files(self._run_dir, self._training)}
         total = max(sum(sizes.values()), 1)
         done = sum(min(self._offsets.get(file, 0), size) for file, size in sizes.items())
         for file, size in sizes.items():

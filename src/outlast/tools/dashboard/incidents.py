@@ -25,7 +25,7 @@ NEAR_S = 1.0
 """Events that are at most this many seconds apart, and concern the same group, belong to the same incident."""
 _MAX_LINES_BEFORE_START = 5000
 _MEMBER = re.compile(rb'"(g[0-9]+:[^"]*)"')
-_RARE_KINDS = frozenset(b"start exit heal undo bucket died chaos lighthouse join leave".split())
+_RARE_KINDS = frozenset(b"start exit heal undo bucket died chaos lighthouse join leave stop".split())
 
 
 @dataclass(frozen=True)
@@ -79,7 +79,9 @@ class EventSummary:
         return self._found[is_silent]
 
 
-def incidents_between(run_dir: Path, begin: float, end: float, known: Disruption | None = None) -> list[TimedIncident]:
+def incidents_between(
+    run_dir: Path, begin: float, end: float, known: Disruption | None = None, training: int = 1
+) -> list[TimedIncident]:
     """Return a run's faults, joins and leaves between two Unix times, with their costs, in time order.
 
     Args:
@@ -87,8 +89,9 @@ def incidents_between(run_dir: Path, begin: float, end: float, known: Disruption
         begin: A time a few steps before the first incident.
         end: The time at which the last incident is over, or the current time.
         known: The only disruption to measure. The evidence for a loss may lie outside the two times.
+        training: The number of the program's training.
     """
-    files = all_event_files(run_dir)
+    files = all_event_files(run_dir, training)
     run = read_run(event for file in files for event in _events(file, begin, end))
     run = replace(run, is_uploaded=any(file.parent.name != "events" for file in files))
     if known and known.incarnation:

@@ -3,10 +3,12 @@
 To watch a store alone, RUN is a directory in the cache, and all hosts are other hosts.
 """
 
+import itertools
 import os
 import re
 from pathlib import Path
 
+from outlast.config.launch_context import training_location
 from outlast.config.store_urls import check_store
 from outlast.events import event_files, newest_event
 from outlast.state.storage.event_sync import source_of, stored_chunks
@@ -28,6 +30,17 @@ def download_new_events(run_dir: Path, store: str = "") -> str:
     return ""
 
 
+def download_trainings(run_dir: Path, store: str, first: int) -> str:
+    """Update the copies of the launchers' events, and those of each training from the number `first` on."""
+    for number in itertools.count(max(first, 2)):
+        copies = Path(training_location(run_dir, number))
+        if error := download_new_events(copies, training_location(store, number)):
+            return error
+        if not event_files(copies, directory=DIRECTORY):
+            break
+    return download_new_events(run_dir, store)  # last, so that the first training is never taken for the only one
+
+
 def remove_stale_copies(run_dir: Path, store: str) -> None:
     """Delete the copies from a run that a store no longer has. Raise `StorageError` if the store can't be read."""
     with explain_read_errors(store):
@@ -35,6 +48,8 @@ def remove_stale_copies(run_dir: Path, store: str) -> None:
     for file in event_files(run_dir, directory=DIRECTORY):
         if file.stem not in sources:
             file.unlink(missing_ok=True)
+    for copies in run_dir.glob("trainings/*"):
+        remove_stale_copies(copies, f"{store}/{copies.relative_to(run_dir)}")
 
 
 def _extend_copies(store: RemoteFS, run_dir: Path) -> None:

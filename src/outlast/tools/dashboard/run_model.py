@@ -1,6 +1,7 @@
 """The dashboard's model of a run, updated incrementally as events are written."""
 
 import contextlib
+import functools
 import math
 import threading
 import time
@@ -10,22 +11,38 @@ from typing import Any
 
 from outlast.audit.incident_causes import Disruption
 from outlast.audit.labels import Labels
+from outlast.config.launch_context import training_location
 from outlast.events import is_silent, known_steps, parse_event
-from outlast.events.checks import EventChecker, count_microbatches, describe_damage, group_number
+from outlast.events.checks import (
+    FIELD_TYPES,
+    EventChecker,
+    count_microbatches,
+    describe_damage,
+    group_number,
+    read_field,
+)
 from outlast.events.suspect_steps import SuspectTracker
 from outlast.launch.lost_time import Interruptions
 from outlast.launch.throughput import StepShape
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.store_outage import is_store_failure
 from outlast.tools.dashboard import other_sites
-from outlast.tools.dashboard.event_reader import EventChunkReader, peek_int, peek_kind, peek_string, peek_time
+from outlast.tools.dashboard.evaluations import Evaluations
+from outlast.tools.dashboard.event_reader import (
+    EventChunkReader,
+    count_trainings,
+    peek_int,
+    peek_kind,
+    peek_string,
+    peek_time,
+)
 from outlast.tools.dashboard.incidents import EventSummary
 from outlast.tools.dashboard.step_series import MAX_STEPS, StepSeries
 from outlast.tools.dashboard.timeline import GroupTimeline, IncarnationSpan
 
 POLL_INTERVAL_S = 0.5
 """The interval at which the event files are polled."""
-_TIMESTAMP_ONLY = frozenset((b"unit", b"digest", b"fragment", b"snapshot", b"evaluation"))
+_TIMESTAMP_ONLY = frozenset((b"unit", b"digest", b"fragment", b"snapshot"))
 """Event kinds of which only the timestamp is used. They make up most of a run's events."""
 _NEWEST_ONLY = frozenset((b"quorum", b"plan"))
 """Event kinds of which only the newest is used."""
@@ -42,10 +59,13 @@ class RunState:
 
     Args:
         store: The checkpoint store from which all events come, if the run is watched without its directory.
+        training: The number of the program's training to which the events belong.
     """
 
-    def __init__(self, store: str = "") -> None:
-        self.store = store
+    def __init__(self, store: str = "", training: int = 1) -> None:
+        self.store, self.training = store, training
+        self.num_trainings = training
+        """The number of trainings that the program has begun."""
         self.stored_checkpoint: Event | None = None
         """The newest checkpoint that a listing of that store shows. The event about its upload arrives later."""
         self.steps = StepSeries()
@@ -58,7 +78,9 @@ class RunState:
         self.interruptions = Interruptions()
         self.last_event_at = 0.0
         """The Unix time of the latest event."""
-        self.validation: dict[int, float] = {}
+        self.evaluations = Evaluations()
+        self.member_hosts: dict[str, str] = {}
+        """The host of each member, according to itself or to a peer."""
         self.prompts: dict[int, dict[str, str]] = {}
         """The completion of each prompt, by step."""
         self.checkpoint_events: dict[str, Event] = {}
@@ -99,6 +121,8 @@ class RunState:
                 self._add_commit(source, line)
             elif kind in _NEWEST_ONLY:
                 last[kind] = line
+                if kind == b"quorum" and b'"hosts":' in line:
+                    self._add_hosts(line)
             elif event := self._parse(source, line):
                 self._add_event(source, event, line)
         for line in last.values():
@@ -134,6 +158,11 @@ class RunState:
                 self.first_damage = self.first_damage or describe_damage(Path(f"{source}.jsonl"), str(e))
             return None
         return event
+
+    def _add_hosts(self, line: bytes) -> None:
+        """Record the hosts in a `quorum` event, which names even those that never upload events of their own."""
+        with contextlib.suppress(ValueError):
+            self.member_hosts |= read_field(parse_event(line), "hosts", FIELD_TYPES["hosts"])
 
     def _incarnation(self, source: str, line: bytes) -> IncarnationSpan | None:
         """Return the incarnation that writes a file, or None for a launcher. A new one begins with `line`."""
@@ -172,10 +201,11 @@ class RunState:
                 self.labels = Labels.of(event.get("trainer", ""), event.get("trajectory", {}))
                 if incarnation := self._incarnation(source, line):
                     incarnation.host = event.get("host", "")
+                    self.member_hosts[f"g{event['group']}:{event['life']}"] = incarnation.host
             case "exit" if incarnation := self.timeline.incarnations.get(source):
                 incarnation.exited_at = event["t"]
-            case "validation" if event["loss"] is not None:
-                self.validation[event["step"]] = event["loss"]
+            case "validation" | "evaluation":
+                self.evaluations.add(event)
             case "prompts":
                 self.prompts[event["step"]] = event["texts"]
             case "checkpoint":
@@ -227,11 +257,17 @@ def _group_of(name: str, commit: Event) -> int:
 
 
 class RunFollower:
-    """Follows a run's event files in background threads for the lifetime of the process. See `RunState` for `store`."""
+    """Follows a run's event files in background threads for the lifetime of the process.
 
-    def __init__(self, run_dir: Path, store: str = "") -> None:
-        self.run_dir = run_dir
-        self.state = RunState(store)
+    Args:
+        run_dir: The run directory.
+        store: See `RunState`.
+        training: The number of one of the program's trainings. By default, `state` always describes the latest.
+    """
+
+    def __init__(self, run_dir: Path, store: str = "", training: int = 0) -> None:
+        self.run_dir, self._training = run_dir, training
+        self.state = RunState(store, training or count_trainings(run_dir))
         self.lock = threading.Lock()
         """Held while `state` is read or updated."""
         self.version = 0
@@ -242,25 +278,45 @@ class RunFollower:
             threading.Thread(target=target, name=f"follow {run_dir.name}", daemon=True).start()
 
     def _download(self) -> None:
-        state, store = self.state, CheckpointStore(self.state.store) if self.state.store else None
+        store, open_store = self.state.store, functools.cache(CheckpointStore)
         while True:
-            state.download_error = other_sites.download_new_events(self.run_dir, state.store)
-            state.downloaded_at = state.downloaded_at if state.download_error else time.time()
-            if store and not state.download_error:
+            if store:
+                error = other_sites.download_trainings(self.run_dir, store, self.state.training)
+            else:  # several sites make only one training
+                error = other_sites.download_new_events(self.run_dir)
+            state = self._select_training()
+            state.download_error = error
+            state.downloaded_at = state.downloaded_at if error else time.time()
+            if store and not error:
                 with contextlib.suppress(Exception):  # each driver has its own types; the next download reports it
-                    step = max(store.valid_steps(), default=0)
-                    state.stored_checkpoint = {"step": step, "path": store.checkpoint_url(step)}
+                    checkpoints = open_store(training_location(store, state.training))
+                    step = max(checkpoints.valid_steps(), default=0)
+                    state.stored_checkpoint = {"step": step, "path": checkpoints.checkpoint_url(step)}
             time.sleep(other_sites.INTERVAL_S)
 
+    def _select_training(self) -> RunState:
+        """Return `state`, after replacing it if the program has begun its next training."""
+        with self.lock:
+            latest = count_trainings(self.run_dir)
+            if not self._training and latest > self.state.training:
+                self.state, self.fraction_read = RunState(self.state.store, latest), 0.0
+            self.state.num_trainings = latest
+            return self.state
+
     def _follow(self) -> None:
-        reader = EventChunkReader(self.run_dir)
         while True:
+            self._follow_training(self.state)
+
+    def _follow_training(self, state: RunState) -> None:
+        """Add new events to a state until it is replaced."""
+        reader = EventChunkReader(self.run_dir, state.training)
+        while self._select_training() is state:
             for source, lines, fraction in reader.read():
                 with self.lock:
-                    self.state.add_lines(source, lines)
+                    state.add_lines(source, lines)
                     self.version += 1
                     self.fraction_read = max(self.fraction_read, min(fraction, 0.999))
-            if self.fraction_read < 1.0:
+            if self.fraction_read < 1.0 and self.state is state:
                 self.fraction_read = 1.0
                 self.version += 1
             time.sleep(POLL_INTERVAL_S)

@@ -56,6 +56,7 @@ class DashboardApp:
         self.run_dir, self._token = run_dir, token
         self.run = RunFollower(run_dir, store)
         self._views = {run_dir.name: RunView(self.run)}
+        self._training_views: dict[int, RunView] = {}
         self._lock = threading.Lock()
         self._files = {"/": STATIC / "page.html", "/plotly.js": chart_library()}
         self._files |= {f"/{file.name}": file for file in STATIC.iterdir() if file.suffix != ".html"}
@@ -123,11 +124,20 @@ class DashboardApp:
     def _view_of(self, request: Request) -> RunView:
         name = request.args.get("run", self.run_dir.name)
         with self._lock:
+            if name == self.run_dir.name and (number := request.args.get("training", 0, int)):
+                return self._view_of_training(number)
             if name not in self._views:
                 if name not in self.sibling_runs():
                     raise KeyError(f"no run named {name} in this run's parent directory")
                 self._views[name] = RunView(RunFollower(self.run_dir.parent / name))
             return self._views[name]
+
+    def _view_of_training(self, number: int) -> RunView:
+        if not 1 <= number <= self.run.state.num_trainings:
+            raise KeyError(f"the program hasn't begun a training {number}")
+        if number not in self._training_views:
+            self._training_views[number] = RunView(RunFollower(self.run_dir, self.run.state.store, number))
+        return self._training_views[number]
 
 
 def is_loopback_host(host: str) -> bool:

@@ -7,9 +7,12 @@ from typing import Any
 
 import numpy as np
 
+from outlast.config.launch_context import training_location
 from outlast.errors import EXIT_OK, EXIT_STOPPED
 from outlast.events import HEARTBEAT_S, SILENCE_S, describe_outage
+from outlast.events.reason_codes import ReasonCode, reason_code
 from outlast.launch.console import round_status
+from outlast.launch.throughput import ETA_COMMITS, estimate_remaining_s
 from outlast.state.storage.store_outage import SILENT_S
 from outlast.tools.dashboard.run_model import Event, RunState
 from outlast.tools.dashboard.step_series import Column
@@ -25,13 +28,17 @@ DEAD_S = 120.0
 """A run without `alive` events is presumed dead after this long without events, and at least ten step times."""
 
 
-RUNNING_STATES = ("training", "waiting", "starting")
+RUNNING_STATES = ("training", "waiting", "starting", "finishing")
 """The states of a run that is still in progress."""
 
 
 def display_end_time(run: RunState, now: float) -> float:
     """Return the end of the timeline: now if the run is in progress, or else the time of its last event."""
-    return now if run_status(run, now)["state"] in RUNNING_STATES else run.last_event_at
+    if run_status(run, now)["state"] in RUNNING_STATES:
+        return now
+    if run.training < run.num_trainings:  # the launchers' later events concern other trainings
+        return float(_recent_steps(run)[1].max(initial=0.0))
+    return run.last_event_at
 
 
 def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[str, Any]:
@@ -54,7 +61,8 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
 
     tokens_s, steps_s = _rates(run, steps, times, step_s, judged_at if running else step_at)
     rate, rate_unit = run.shape.measure(tokens_s, steps_s)
-    left_s = (run.total_steps - step) / steps_s if running and run.total_steps and steps_s > 0 else math.nan
+    last_commits = list(zip(times[-ETA_COMMITS:].tolist(), steps[-ETA_COMMITS:].tolist(), strict=True))
+    left_s = estimate_remaining_s(last_commits, run.total_steps) if running and step < run.total_steps else None
 
     groups = group_states(run.timeline, judged_at) if running else {}
     members = _current_members(run, groups)
@@ -63,29 +71,35 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
     commits = run.steps.commits_around_changes(run.interruptions.retried_steps)
     loss = _last_finite_loss(run, steps)
     rounds = [commit for commit in run.rounds if commit["t"] > run.last_event_at - 10 * WINDOW_S]
+    location = "RUN" if run.store else training_location(run_dir, run.training)
     return {
         "state": state,
         "why": reason,
+        "training": run.training,
+        "trainings": run.num_trainings,
+        "stalled_s": judged_at - step_at if state == "waiting" and step else None,
         "step": step,
         "step_age_s": max(0.0, now - step_at) if step else None,
         "steps": run.total_steps,
         "loss": loss,
+        "evaluation": run.evaluations.latest(step),
+        "best": run.evaluations.best(step),
         **run.labels._asdict(),
         "tokens_s": _number(tokens_s),
         "rate": _number(rate),
         "rate_unit": rate_unit,
-        "left_s": _number(left_s),
+        "left_s": left_s,
         "groups": groups,
         "members": members,
         "max_groups": max_groups,
         "spares": _spares(run, step, members, max_groups),
-        "hosts": run.timeline.hosts(),
+        "hosts": _hosts(run),
         "lost_s": run.interruptions.lost_time_s(commits, max_groups) if is_fault_tolerant else None,
         "save": save,
         "at_risk": {"steps": unsaved, "seconds": unsaved * step_s, "unreported_s": unreported_s},
         "rounds": round_status(rounds) if rounds else None,
         "damaged": _describe_damage(run),
-        "suspect": [suspect.describe("RUN" if run.store else run_dir) for suspect in run.suspect_steps.suspects()],
+        "suspect": [suspect.describe(location) for suspect in run.suspect_steps.suspects()],
         "heard": run.last_event_at,
         "now": now,
     }
@@ -104,7 +118,7 @@ def _recent_steps(run: RunState) -> tuple[Column, Column]:
 
 def _unreported_s(run: RunState, state: str, step: int, now: float) -> float:
     """Return for how long a run that is watched through its store may have trained since its last known event."""
-    if not (run.store and step) or state not in (*RUNNING_STATES, "silent", "unknown"):
+    if not (run.store and step) or step == run.total_steps or state not in (*RUNNING_STATES, "silent", "unknown"):
         return 0.0
     return HEARTBEAT_S if state == "silent" else max(0.0, now - run.last_event_at)
 
@@ -155,6 +169,13 @@ def _current_members(run: RunState, groups: Mapping[str, str]) -> list[str]:
     return sorted(name for name in names if groups.get(name) not in ("gone", "paused"))
 
 
+def _hosts(run: RunState) -> dict[str, str]:
+    """Return the latest known host of each group, by the group's name."""
+    members = run.newest.get("quorum", {}).get("members", ())
+    current = {name.partition(":")[0]: host for name in members if (host := run.member_hosts.get(name))}
+    return current | run.timeline.hosts()
+
+
 def _spares(run: RunState, step: int, members: Sequence[str], max_groups: int) -> list[str]:
     """Return the members that had no work in a step, if there are more members than can get work."""
     if not 0 < max_groups < len(members):
@@ -177,12 +198,16 @@ def _state(run: RunState, now: float, step: int, step_at: float, step_s: float, 
     """Return the run's state as one word, such as "training", and an explanation, given its latest step and time."""
     if run.store and not run.last_event_at:
         return "starting", f"no events in {run.store} yet"
+    if run.training < run.num_trainings:
+        return "finished", ""
     if end := run.end:
+        if end["code"] == EXIT_STOPPED and reason_code(end) == ReasonCode.PREEMPTION:
+            return "preempted", "no host is training; to resume, launch the run again"
         state = {EXIT_OK: "finished", EXIT_STOPPED: "stopped"}.get(end["code"], "failed")
         return state, end["reason"]
-    if run.total_steps and step >= run.total_steps:
-        return "finished", ""
     silent = now - run.last_event_at
+    if run.total_steps and step >= run.total_steps:
+        return _state_after_last_step(run, all_lost or silent > DEAD_S)
     incarnations = run.timeline.incarnations.values()
     if not run.launches and incarnations and all(x.exited_at < math.inf for x in incarnations):
         return "stopped", ""
@@ -198,6 +223,15 @@ def _state(run: RunState, now: float, step: int, step_at: float, step_s: float, 
     if now - step_at < max(MIN_WAITING_S, MIN_WAITING_STEPS * step_s):
         return "training", ""
     return "waiting", _waiting_reason(run, now, step_at)
+
+
+def _state_after_last_step(run: RunState, is_silent: bool) -> tuple[str, str]:
+    """Return the result of `_state` while a launcher hasn't ended. Its script may yet save a model or train again."""
+    last_end = max((end for _, end in run.launches.values() if end), key=lambda end: end["t"], default=None)
+    if not run.launches or (last_end and last_end["code"] == EXIT_OK and last_end["t"] >= run.last_launch_at):
+        return "finished", ""
+    reason = "all steps are trained, but no launcher has reported the end of the program"
+    return "silent" if is_silent else "finishing", reason
 
 
 def _waiting_reason(run: RunState, now: float, since: float) -> str:

@@ -7,12 +7,15 @@ from typing import Any
 import numpy as np
 
 from outlast.launch.lost_time import StepCommit
+from outlast.launch.throughput import STALL_FACTOR
 
 Column = np.ndarray[Any, np.dtype[Any]]
 
 NO_TIME = math.inf
 MAX_STEPS = 50_000_000
 """The highest step that is shown, because the columns have a row for every step up to the highest."""
+MIN_STALL_S = 10.0
+"""The shortest time without a commit that counts as a stall."""
 _MAX_FLOAT32 = float(np.finfo(np.float32).max)
 _METRICS = ("loss", "lr", "grad_norm", "tokens", "seconds")
 _COLUMNS = {
@@ -92,10 +95,21 @@ class StepSeries:
         index = int(np.searchsorted(times, t)) - count
         return float(times[index]) - 0.001 if index >= 0 else 0.0
 
-    def time_after(self, t: float) -> float:
-        """Return the Unix time of the first commit after time `t`, or infinity."""
-        times = self.times(self.between(1, self.last))
+    def time_after(self, t: float, first_step: int = 1) -> float:
+        """Return the Unix time of the first commit after time `t`, of `first_step` or a later one, or infinity."""
+        times = self.times(self.between(first_step, self.last))
         return float(times[times > t].min(initial=math.inf))
+
+    def stalls(self) -> list[tuple[int, float, float]]:
+        """Return each step that took far longer than its neighbors, with the Unix times of its start and end."""
+        steps = self.between(1, self.last)
+        times = self.times(steps)
+        if len(seconds := np.diff(times)) < 2:
+            return []
+        padded = np.pad(seconds, 1)
+        is_stall = (seconds >= MIN_STALL_S) & (seconds > STALL_FACTOR * np.maximum(padded[:-2], padded[2:]))
+        is_stall &= self.column("seconds", steps[1:]) >= MIN_STALL_S  # or else only two hosts' clocks differ
+        return [(int(steps[i + 1]), float(times[i]), float(times[i + 1])) for i in np.flatnonzero(is_stall)]
 
     def commits_around_changes(self, retried_steps: Collection[int]) -> list[StepCommit]:
         """Return the first and the last commit, and those on both sides of each retry and each change of members."""

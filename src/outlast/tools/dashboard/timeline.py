@@ -59,6 +59,11 @@ class GroupTimeline:
         """Return the host of each group's latest incarnation that has named one, by the group's name."""
         return {f"g{x.group}": x.host for x in sorted(self.incarnations.values(), key=lambda x: x.began) if x.host}
 
+    def host_changes(self, group: int) -> list[tuple[float, str]]:
+        """Return the hosts on which a group has run, each with the time at which it began there."""
+        starts = sorted((x.began, x.host) for x in self.incarnations.values() if x.group == group and x.host)
+        return [next(same_host) for _, same_host in groupby(starts, key=lambda start: start[1])]
+
     def spans(self, group: int, now: float) -> Iterator[tuple[str, float, float]]:
         """Yield (state, start, end) intervals in which a group was training, healing, paused or gone until `now`."""
         incarnations = sorted((x for x in self.incarnations.values() if x.group == group), key=lambda x: x.began)

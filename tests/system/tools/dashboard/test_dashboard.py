@@ -7,16 +7,20 @@ import pytest
 from fake_run import FakeRounds, FakeRun, killed_rounds, with_trainer, write_run
 from remote_stores import write_checkpoint
 from runs import eventually
+from werkzeug.test import Client
 
 from outlast.audit import audit
 from outlast.events import OPEN_ENDED_STEPS
+from outlast.launch.bucket import upload_last_events
 from outlast.launch.console import Progress
 from outlast.state.storage import event_sync
 from outlast.state.storage.checkpoint_store import CheckpointStore
+from outlast.state.storage.event_sync import upload_events
 from outlast.tools.dashboard.chart_data import RunView, StepRange
 from outlast.tools.dashboard.command import StatusLine
 from outlast.tools.dashboard.other_sites import download_new_events
 from outlast.tools.dashboard.run_model import RunFollower
+from outlast.tools.dashboard.server import DashboardApp
 from outlast.tools.dashboard.status import run_status
 from tests.unit.tools.dashboard.test_dashboard import load_state, run_with_kill, with_hosts
 
@@ -128,3 +132,32 @@ def test_a_stored_checkpoint_counts_before_its_event_arrives(tmp_path: Path) -> 
     CheckpointStore(store).send(host / "checkpoints/step-00000015", 15)
     status = StatusLine(RunFollower(tmp_path / "cache", store))
     eventually(lambda: "checkpoint 15  at risk: 5 steps" in status.line(time.time()), "the store is read")
+
+
+@pytest.mark.parametrize("has_store", [False, True])
+def test_a_later_training_is_followed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_store: bool) -> None:
+    def wait_for(text: str) -> None:
+        eventually(lambda: StatusLine(app.run).line(second.t).startswith(text), text)
+
+    monkeypatch.setattr("outlast.tools.dashboard.other_sites.INTERVAL_S", 0.1)
+    run_dir, store = tmp_path / "run", str(tmp_path / "store")
+    first, second = FakeRun(), FakeRun(steps=900)
+    first.emit("launch")
+    first.start(0)
+    write_run(run_dir, first.run(8).end())
+    upload_events(run_dir, store)
+    app = DashboardApp(tmp_path / "cache", store=store) if has_store else DashboardApp(run_dir)
+    second.t = first.t
+    wait_for("finishing  step 8/8")
+
+    second.start(0)
+    write_run(run_dir / "trainings/2", second.events)
+    upload_events(run_dir / "trainings/2", f"{store}/trainings/2")
+    write_run(run_dir / "trainings/2", second.run(3).events[1:])
+    write_run(run_dir, [{"v": 1, "t": second.t, "kind": "end", "code": 1, "reason": "out of memory"}])
+    upload_last_events(store, run_dir / "events/launch.1.jsonl", has_trained=True)
+    wait_for("[training 2]  failed  step 3/900")
+
+    client = Client(app)
+    eventually(lambda: client.get("/view?training=1").get_json()["now"]["state"] == "finished", "the first training")
+    assert client.get("/view?training=3").status_code == 404

@@ -34,10 +34,11 @@ const draw = (id, traces, overrides, label) => {
 const stepsAxis = (part) => ({ range: [part[0] - 0.5, Math.max(part[1], part[0] + 1) + 0.5], tickformat: ",d", hoverformat: ",d", nticks: 7 });
 
 // Returns a y range without the highest values, because the first steps of a long run would flatten the rest.
-function limits(values) {
+// It includes `latestEvaluation`, which overfitting makes the highest value.
+function limits(values, latestEvaluation = -Infinity) {
   const sorted = values.filter(Number.isFinite).sort((a, b) => a - b);
   if (!sorted.length) return undefined;
-  const [low, high] = [sorted[0], sorted[Math.floor(0.985 * (sorted.length - 1))]];
+  const [low, high] = [sorted[0], Math.max(sorted[Math.floor(0.985 * (sorted.length - 1))], latestEvaluation)];
   const margin = 0.06 * (high - low) || 0.1;
   return [low - margin, high + margin];
 }
@@ -45,13 +46,13 @@ function limits(values) {
 function curve(view, color, name) {
   const { loss: [x, mean, low, high], smooth, validation: [at, losses] } = view.curves;
   const line = { mode: "lines", hoverinfo: "skip", showlegend: false };
-  const isMain = !name;
+  const isMain = !name, metric = asText(view.curves.validation_name);
   return [
     { ...line, x, y: low, line: { width: 0 } },
     { ...line, x, y: high, line: { width: 0 }, fill: "tonexty", fillcolor: faint(color, isMain ? 0.13 : 0.07) },
     ...(isMain ? [{ ...line, x, y: mean, line: { color: faint(color, 0.4), width: 1 } }] : []),
     { x, y: smooth, mode: "lines", name: name || "training", line: { color, width: 2 }, hovertemplate: "%{y:.4f}" },
-    { x: at, y: losses, mode: "lines+markers", name: name ? `${name}, validation` : "validation", hovertemplate: "%{y:.4f}",
+    { x: at, y: losses, mode: "lines+markers", name: name ? `${name}, ${metric}` : metric, hovertemplate: "%{y:.4f}",
       line: { color: isMain ? css("validation") : color, width: 1, dash: "dot" },
       marker: { size: 6, color: css("card"), line: { color: isMain ? css("validation") : color, width: 1.5 } } },
   ];
@@ -63,7 +64,7 @@ export function curves(view, others) {
   const values = [view, ...others.map((o) => o.view)].flatMap((v) => [...v.curves.loss[1], ...v.curves.validation[1]]);
   const shapes = incidents.map((i) => ({ type: "line", x0: i.step, x1: i.step, yref: "paper", y0: 0, y1: 1, layer: "below",
     line: { color: faint(css("trouble"), 0.45), width: 1, dash: "dot" } }));
-  const range = limits(values);
+  const range = limits(values, validation[1].at(-1));
   const floor = range ? range[0] + 0.012 * (range[1] - range[0]) : 0;
   const marks = { x: incidents.map((i) => i.step), y: incidents.map(() => floor), text: incidents.map((i) => asText(incident(i))), mode: "markers", showlegend: false,
     marker: { symbol: "triangle-up", size: 8, color: css("trouble") }, hovertemplate: "%{text}<extra></extra>", cliponaxis: false };
@@ -108,6 +109,18 @@ export function legend() {
   }));
 }
 
+// Returns a label wherever a group's lane moves to another host, unless the next label would overlap it.
+function hostLabels({ edges, hosts = {} }, width) {
+  const secondsPerCharacter = 7 * (edges.at(-1) - edges[0]) / width;
+  return Object.entries(hosts).flatMap(([name, changes]) => changes.flatMap(([began, host], i) => {
+    const from = Math.max(began, edges[0]), end = from + (host.length + 1) * secondsPerCharacter;
+    if (from > edges.at(-1) || end > changes[i + 1]?.[0]) return [];
+    const fits = end < edges.at(-1);
+    return [{ x: new Date(1000 * (fits ? from : edges.at(-1))), xanchor: fits ? "left" : "right", y: name, text: asText(host),
+      showarrow: false, borderpad: 0, bgcolor: faint(css("card"), 0.75), font: { size: 10 } }];
+  }));
+}
+
 export function groups(view) {
   const { edges, groups: rows = {}, states = [], shares = {} } = view.lanes;
   const names = Object.keys(rows), when = edges.map((t) => new Date(1000 * t));
@@ -131,7 +144,7 @@ export function groups(view) {
       xanchor: "left", xshift: 4, font: { size: 11 } };
   }).filter(Boolean);
   return draw("groups", [...bars, ...areas], {
-    barmode: "overlay", hovermode: "closest", annotations: marks, margin: { l: 46, r: 8, t: 4, b: 40 },
+    barmode: "overlay", hovermode: "closest", annotations: [...marks, ...hostLabels(view.lanes, node.clientWidth)], margin: { l: 46, r: 8, t: 4, b: 40 },
     xaxis: { type: "date", range: [when[0], when.at(-1)], nticks: Math.max(3, Math.floor(node.clientWidth / 130)), tickangle: 0, anchor: work ? "y2" : "y" },
     yaxis: { domain: [split ? split + 0.05 : 0, 1], autorange: "reversed", showgrid: false, type: "category", categoryarray: names, categoryorder: "array",
       ...(names.length > 24 && { nticks: 12 }) },

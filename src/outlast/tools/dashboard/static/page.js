@@ -5,6 +5,7 @@ import { incidents, make, now, texts } from "./status_panels.js";
 const POLL_INTERVAL_MS = 1000;
 const $ = (id) => document.getElementById(id);
 
+const training = new URLSearchParams(location.search).get("training") ?? 0; // 0 follows the latest
 const requested = { first: 0, last: 0, newest: 0 }; // 0 leaves a bound open; `newest` follows that many latest steps
 const others = new Map(); // name of an overlaid run -> {name, color, view}
 let view = null;
@@ -13,7 +14,7 @@ let lastRequest = 0;
 let stale = true; // the requested range differs from the drawn one
 
 async function fetchJson(path, params) {
-  const response = await fetch(`${path}?${new URLSearchParams(params)}`);
+  const response = await fetch(`${path}?${new URLSearchParams({ training, ...params })}`);
   if (!response.ok) throw new Error(await response.text());
   return response.json();
 }
@@ -26,6 +27,7 @@ async function poll() {
   if (number !== lastRequest) return; // a newer request has superseded this one
   view = { ...view, ...response };
   now(view);
+  incidents(view);
   if (!("curves" in response)) return;
   stale = false;
   show();
@@ -39,7 +41,6 @@ function show() {
   $("newest").setAttribute("aria-pressed", requested.newest > 0);
   for (const id of ["out", "back"]) $(id).disabled = first <= 1 && (id === "back" || last >= view.now.step);
   $("on").disabled = last >= view.now.step;
-  incidents(view);
   samples();
   draw();
 }

@@ -4,7 +4,7 @@
 const KINDS = {
   kill: "killed (injected fault)", crash: "died", stop: "paused (injected fault)", join: "joined", leave: "left",
   lighthouse: "lighthouse lost", lost: "dropped out", bucket: "lost the bucket", "failed attempt": "step retried",
-  rollback: "rolled back",
+  rollback: "rolled back", stall: "no step, for no recorded reason",
 };
 
 export const make = (tag, text = "", name = "") => {
@@ -28,10 +28,27 @@ export const seconds = (s) => {
 const clock = (t, withDay) =>
   new Date(1000 * t).toLocaleString([], { ...(withDay && { day: "numeric", month: "short" }), hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" });
 
-export const incident = (i) => {
-  const what = KINDS[i.kind] ?? i.kind;
-  return i.group == null ? what : `g${i.group} ${what}`;
-};
+function whatHappened({ kind, stopped_by: trigger }) {
+  if (!trigger) return KINDS[kind] ?? kind;
+  if (trigger === "preemption") return "was preempted";
+  // Many providers and schedulers announce a preemption only with SIGTERM, but so does `kill`.
+  return trigger === "SIGTERM" ? "was preempted or stopped (SIGTERM)" : `was stopped (${trigger})`;
+}
+
+export const incident = (i) => i.group == null ? whatHappened(i) : `g${i.group}${i.host ? ` on ${i.host}` : ""} ${whatHappened(i)}`;
+
+function trainingLinks({ training, trainings }) {
+  const nav = document.getElementById("trainings"), key = `${training}/${trainings}`;
+  if (nav.dataset.key === key) return; // replacing a link would take the focus from it
+  nav.dataset.key = key;
+  nav.hidden = trainings < 2;
+  nav.replaceChildren(...Array.from({ length: trainings }, (_, index) => {
+    const number = index + 1, link = make("a", `Training ${number}`);
+    link.href = number < trainings ? `?training=${number}` : "?";
+    if (number === training) link.setAttribute("aria-current", "page");
+    return link;
+  }));
+}
 
 function tile(name, value, below = "") {
   const out = make("div"), dd = make("dd");
@@ -57,9 +74,10 @@ function dots({ groups, hosts, spares }) {
 
 export function now(view) {
   const n = view.now, $ = (id) => document.getElementById(id);
-  const running = ["training", "waiting", "starting"].includes(n.state);
+  const running = ["training", "waiting", "starting", "finishing"].includes(n.state);
   document.title = `${n.step}/${n.steps || "?"} · ${view.name}`;
   $("name").textContent = view.name;
+  trainingLinks(n);
   const since = n.now - n.heard;
   $("state").className = `state ${n.state}`;
   $("state").textContent = n.state + (running || !n.heard ? "" : ` ${since < 86400 ? seconds(since) + " ago" : clock(n.heard, true)}`);
@@ -67,9 +85,8 @@ export function now(view) {
   $("progress").value = n.step;
   $("step").textContent = `step ${n.step.toLocaleString("en")} of ${n.steps ? n.steps.toLocaleString("en") : "?"}`;
   $("left").textContent = view.read < 1 ? `loading events: ${Math.floor(100 * view.read)} %` : n.left_s != null && n.step < n.steps ? `${seconds(n.left_s)} left` : "";
-  const trouble = ["waiting", "failed", "silent", "unknown"].includes(n.state);
   $("why").hidden = !n.why || n.state === "training" || n.state === "finished";
-  $("why").textContent = (trouble && n.state === "waiting" ? "Training is stalled: " : "") + n.why;
+  $("why").textContent = (n.stalled_s != null ? `Training has been stalled for ${seconds(n.stalled_s)}: ` : "") + n.why;
   // Replacing unchanged text would clear the selection of someone who is copying the command.
   const warnings = n.suspect.map((text) => `Warning: ${text}`);
   if ($("suspect").textContent !== warnings.join("")) $("suspect").replaceChildren(...warnings.map((text) => make("p", text, "why")));
@@ -79,10 +96,13 @@ export function now(view) {
   $("speed-unit").textContent = `${n.rate_unit} per second`;
 
   const alive = Object.values(n.groups).filter((state) => !["gone", "paused"].includes(state)).length;
-  const tiles = [
-    tile("Loss", n.loss == null ? "–" : n.loss.toFixed(4)),
-    tile(running ? "Throughput" : "Final throughput", short(n.rate), `${n.rate_unit} per second`),
-  ];
+  const tiles = [tile("Loss", n.loss == null ? "–" : n.loss.toFixed(4))];
+  if (n.evaluation) {
+    const { name, step, value } = n.evaluation;
+    tiles.push(tile("Evaluation", value?.toFixed(4) ?? "not finite", `${name} at step ${step.toLocaleString("en")}`));
+  }
+  if (n.best) tiles.push(tile("Best step", n.best.step.toLocaleString("en"), `${n.best.name} ${n.best.value.toFixed(4)}`));
+  tiles.push(tile(running ? "Throughput" : "Final throughput", short(n.rate), `${n.rate_unit} per second`));
   if (running) {
     const more = n.max_groups - Math.max(alive, n.members.length); // a store may lack a member's events
     tiles.push(tile(`Groups: ${alive} of ${Object.keys(n.groups).length} alive`, dots(n), more > 0 ? `${more} more could be used` : ""));
@@ -104,7 +124,9 @@ export function incidents(view) {
   const days = view.incidents.length && view.incidents.at(-1).t - view.incidents[0].t > 80000;
   const rows = view.incidents.toReversed().map((i) => {
     const row = make("tr");
-    const cells = [clock(i.t, days), i.step.toLocaleString("en"), incident(i), seconds(i.gap_s), seconds(i.heal_s), i.redone_units ?? "–"];
+    const isOngoing = i.gap_s == null && i.step > view.now.step && view.now.step_age_s != null;
+    const stall = isOngoing ? `${seconds(view.now.step_age_s)} so far` : seconds(i.gap_s);
+    const cells = [clock(i.t, days), i.step.toLocaleString("en"), incident(i), stall, seconds(i.heal_s), i.redone_units ?? "–"];
     row.append(...cells.map((text) => make("td", text)));
     return row;
   });
