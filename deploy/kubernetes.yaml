@@ -34,6 +34,10 @@ spec:
         onPodConditions:
           - type: DisruptionTarget
             status: "True"
+      - action: Ignore # Nor does a stop that has lost nothing, as after a preemption notice.
+        onExitCodes:
+          operator: In
+          values: [143]
       - action: FailIndex # Rejected. Don't retry; the other pods continue.
         onExitCodes:
           operator: In

@@ -95,10 +95,10 @@ def failure_action(code: int, conditions: set[str]) -> str:
     return "Count"
 
 
-def test_pod_is_replaced_a_few_times_unless_it_is_rejected() -> None:
+def test_pod_is_replaced_a_few_times_unless_it_is_rejected_or_stopped() -> None:
     for code in {*EXIT_CODES} - {EXIT_OK}:
         assert failure_action(code, {"DisruptionTarget"}) == "Ignore"
-        assert failure_action(code, set()) == ("FailIndex" if code == EXIT_REFUSED else "Count")
+        assert failure_action(code, set()) == {EXIT_REFUSED: "FailIndex", EXIT_STOPPED: "Ignore"}.get(code, "Count")
     assert JOB["spec"]["backoffLimitPerIndex"] == 10
     assert not {"backoffLimit", "maxFailedIndexes"} & JOB["spec"].keys()  # either would fail the whole job
 
