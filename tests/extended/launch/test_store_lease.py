@@ -6,32 +6,68 @@ from pathlib import Path
 
 import pytest
 from endings import command, ended, start
-from holds import Hold, hold_env
-from runs import eventually
+from holds import StepLimit
+from runs import Shell, eventually
 
 from outlast.state.storage.checkpoint_store import CheckpointStore
 
-POOL = "--data-parallel 1 --with-others --fault_tolerance.interface=lo"
+ALONE = "--data-parallel 1"
+POOL = f"{ALONE} --with-others --fault_tolerance.interface=lo"
+DILOCO = f"{ALONE} --fault_tolerance.semi_sync_method=diloco --fault_tolerance.sync_steps=2"
 
 
-@pytest.mark.parametrize("flags", ["--data-parallel 1", POOL], ids=["alone", "pool"])
-def test_a_second_launch_waits_and_then_finishes_the_run(tmp_path: Path, flags: str) -> None:
-    store = tmp_path / "store"
-    first = start(tmp_path / "a", **hold_env(Hold(10, groups=2)))
-    eventually(lambda: 8 in CheckpointStore(str(store)).valid_steps(), "the first host uploads a checkpoint")
+def start_first(directory: Path, flags: str) -> tuple[Shell, StepLimit]:
+    """Start a launch that is held after step 10 of 12."""
+    limit, store = StepLimit(directory / "limit", 10), CheckpointStore(str(directory / "store"))
+    first = start(directory / "a", flags, **limit.env)
+    eventually(lambda: 8 in store.valid_steps(), "the first host uploads a checkpoint")
+    return first, limit
+
+
+def start_waiting(directory: Path, flags: str) -> Shell:
+    """Start a launch that may repeat step 9 before it waits. Its report spells the same learning rate differently."""
+    second = start(directory / "b", flags, OUTLAST_TOKEN="secret", WAIT_AT=9, LR="1e-2")
+    eventually(lambda: "outlast launch: g0: " in second.output(), "the second host ends its group")
+    assert "this host waits" in second.output()
+    return second
+
+
+def audit(directory: Path) -> None:
+    assert (directory / "store/outputs/report-9.txt").read_text() == "lr None"
+    ended(command(directory / "laptop", f"outlast audit {directory / 'store'}"))
+
+
+def test_a_waiting_launch_continues_a_stopped_run(tmp_path: Path) -> None:
+    first, _ = start_first(tmp_path, ALONE)
     assert "this host waits" not in ended(start(tmp_path / "another-run", LR=0.5), 2)
-
-    second = start(tmp_path / "b", flags, OUTLAST_TOKEN="secret", WAIT_AT=9, LR="1e-2")
-    eventually(lambda: "this host waits" in second.output(), "the second host notices the first")
-    eventually(lambda: "g0: killed" in second.output(), "its group stops")
+    second = start_waiting(tmp_path, POOL)
     eventually(lambda: "can't join this one" in first.output(), "the first host notices the second")
     os.kill(first.pid, signal.SIGTERM)
     ended(first, 143)
-
     output = ended(second)
     assert "resumed from step 10" in output and "0 restarts" in output
-    for directory in (store / "outputs", tmp_path / "b"):  # the second host has spelled the same rate differently
-        assert (directory / "report-9.txt").read_text() == "lr None"
-    ended(command(tmp_path / "laptop", f"outlast audit {store}"))
+    audit(tmp_path)
     ended(start(tmp_path / "undisturbed", has_store=False))
-    assert (store / "outputs/model.pt").read_bytes() == (tmp_path / "undisturbed/model.pt").read_bytes()
+    assert (tmp_path / "store/outputs/model.pt").read_bytes() == (tmp_path / "undisturbed/model.pt").read_bytes()
+
+
+@pytest.mark.parametrize("flags", [ALONE, DILOCO], ids=["synchronous", "diloco"])
+def test_a_waiting_launch_keeps_the_result_of_a_finished_run(tmp_path: Path, flags: str) -> None:
+    first, limit = start_first(tmp_path, flags)
+    second = start_waiting(tmp_path, flags)
+    limit.release()
+    ended(first)
+    assert "resumed from step 12" in ended(second)
+    audit(tmp_path)
+    assert (tmp_path / "store/outputs/model.pt").read_bytes() == (tmp_path / "a/model.pt").read_bytes()
+
+
+def test_a_waiting_launch_that_is_stopped_stores_nothing(tmp_path: Path) -> None:
+    first, limit = start_first(tmp_path, ALONE)
+    second = start_waiting(tmp_path, ALONE)
+    os.kill(second.pid, signal.SIGTERM)
+    assert "copied" not in ended(second, 143)
+    assert 9 not in CheckpointStore(str(tmp_path / "store")).valid_steps()
+    limit.release()
+    ended(first)
+    audit(tmp_path)

@@ -11,8 +11,9 @@ import pytest
 from outlast.cli import main
 from outlast.launch import outputs
 from outlast.launch.outputs import OutputCopier
+from outlast.state.outputs.index import OutputIndex
 from outlast.state.outputs.journal import Journal
-from outlast.state.outputs.restore import join_logs, restore_logs
+from outlast.state.outputs.restore import join_logs, restore_files, restore_logs
 from outlast.state.outputs.selection import find_left_out
 from outlast.state.outputs.transfer import copy_files, copy_logs
 from outlast.state.storage.remote_fs import RemoteFS
@@ -133,6 +134,18 @@ def test_the_last_copy_reports_a_failure_or_its_deadline(tmp_path: Path, monkeyp
     assert not is_copied and "can't all be copied" in line
     monkeypatch.setattr(outputs, "RETRY_DELAYS_S", (1000,))
     assert copier.finish(True, True, lambda: True)[1].endswith("time ran out")
+
+
+def test_a_host_that_has_waited_takes_the_other_launchs_files(tmp_path: Path) -> None:
+    waiting, other = Host(tmp_path / "a", tmp_path / "store"), Host(tmp_path / "b", tmp_path / "store")
+    copier = OutputCopier(waiting.journal)
+    file = waiting.write("best.pt", "earlier")
+    other.write("best.pt", "later")
+    other.copy()
+    copier.resume_after_other_launch()
+    assert waiting.copy() == {"best.pt": "later"}
+    restore_files(waiting.journal, OutputIndex.read(waiting.journal.store), 10, bool)
+    assert file.read_text() == "later"
 
 
 def test_download_skips_names_that_leave_the_directory(tmp_path: Path) -> None:
