@@ -312,8 +312,8 @@ def _begin_training(context: LaunchContext, settings: ExitStack) -> str:
         elif context.has_begun:
             raise ConfigError(
                 "a second training begins: expected it after the first has finished, and with one launcher that has "
-                "checkpoints enabled and its own lighthouse; launch each training with its own --run-dir, or if the "
-                "first was a trainer that only warms up, use --no-survive"
+                "checkpoints enabled and its own lighthouse; omit --with-others, launch each training with its own "
+                "--run-dir, or if the first was a trainer that only warms up, use --no-survive"
             )
         incarnation = context.incarnation + training_suffix(context.training)
     else:

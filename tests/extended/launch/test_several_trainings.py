@@ -159,6 +159,9 @@ def test_host_of_a_pool_rejects_a_second_training(tmp_path: Path) -> None:
     pool = ("--with-others", f"--checkpoint.store={tmp_path / 'store'}", "--fault_tolerance.interface=lo")
     output = launch(tmp_path / "host", LOOP, "--groups=1", *pool, code=EXIT_REFUSED)
     assert "a second training begins" in output and (tmp_path / "host/writes").read_text() == "0\n"
+    assert "omit --with-others" in output
+    assert "resumed from step" in launch(tmp_path / "host", LOOP, "--groups=1", *pool[1:])
+    torch.testing.assert_close(weights(tmp_path / "host"), plain_loop())
 
 
 def test_group_that_restarts_after_the_end_keeps_the_last_trainings_files(tmp_path: Path) -> None:

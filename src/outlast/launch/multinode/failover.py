@@ -57,7 +57,8 @@ def discover_peers(
     if not (ft.interface or has_host) and ipaddress.ip_address(host).is_global:
         logger.warning(
             f"outlast launch: warning: {host} is a public address, and the ports for gradients are unauthenticated: "
-            "choose a private network with --fault_tolerance.interface, or name this one if a firewall protects it"
+            "choose a private network with --fault_tolerance.interface, or name this one if a firewall protects it; "
+            "a host that trains alone needs no --with-others"
         )
     if ft.ports and not ((used := ephemeral_ports())[0] in ft.ports and used[-1] in ft.ports):
         logger.warning(

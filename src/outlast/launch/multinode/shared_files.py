@@ -147,7 +147,7 @@ class StoreFiles:
         if not self._token:
             raise ConfigError(
                 "OUTLAST_TOKEN is not set: hosts that find each other through checkpoint.store need it to admit each "
-                "other; set the same secret on all hosts"
+                "other; set the same secret on all hosts, or omit --with-others to train on one host at a time"
             )
         with contextlib.suppress(ImportError):  # which the request reports; on a busy host, this would use up its time
             fsspec.get_filesystem_class(fsspec.utils.get_protocol(self.location))
