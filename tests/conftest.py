@@ -7,6 +7,7 @@ what earlier tests have left in the process, or spare libraries repeated work.
 import atexit
 import gc
 import os
+import re
 import shutil
 import sys
 from collections.abc import Generator, Iterator
@@ -96,6 +97,23 @@ def frozen_heap() -> None:
     """Exempt the libraries imported so far from garbage collection, which accelerate runs in every `Trainer.train`."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def only_this_file_is_imported(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Remove the test files that this one doesn't import from `sys.modules`, as if it ran alone.
+
+    A run would take them for its program, and spend most of its time on tracking their variables.
+    """
+    others = {name: module for name, module in sys.modules.items() if re.fullmatch(r"tests\..*\.test_\w+", name)}
+    needed = [request.module.__name__]
+    while needed:
+        if module := others.pop(needed.pop(), None):
+            needed += re.findall(r"from (tests\.\S+) import", Path(str(module.__file__)).read_text())
+    for name in others:
+        del sys.modules[name]
+    yield
+    sys.modules.update(others)
 
 
 @pytest.fixture(autouse=True)
