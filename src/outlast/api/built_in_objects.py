@@ -9,6 +9,7 @@ from outlast.api.batch_feed import BatchFeed
 from outlast.api.resume_verification import DATA
 from outlast.api.variables import ScriptVariables
 from outlast.state.earlier_attributes import earlier_formats
+from outlast.state.fingerprint.dataset import digest_datasets
 from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.state.front_end import FrontEnd
 from outlast.state.stateful_objects import UserValues
@@ -57,5 +58,6 @@ class BuiltInObjects:
             self.in_order += [feed, feed.source, self.epoch_variables]
             settings |= {"epochs": epochs, "batch_size": feed.batch_size, "batches per epoch": feed.source.length}
         if settings:
+            dataset = digest_datasets([feed.data]) if feed and check_data else None
             hashed = {DATA: feed.source.read(0, 0, {})} if feed and feed.source.is_indexed and check_data else {}
-            self.in_order.append(FingerprintEntries(hashed, settings))
+            self.in_order.append(FingerprintEntries(hashed, settings, dataset))

@@ -28,7 +28,7 @@ from outlast.state.checkpoint.manager import StateSnapshot
 from outlast.state.checkpoint.state_dict import StoredState, group_digest, slice_digest
 from outlast.state.export_restore import export_state, restore_flags, restore_state
 from outlast.state.fingerprint.custom_loop import script_fingerprint, stage_prefix
-from outlast.state.fingerprint.entries import omitted_settings
+from outlast.state.fingerprint.entries import omitted_settings, sampled_data_notices
 from outlast.state.migration import migrate, with_outer_state
 from outlast.state.release_behavior import ReleaseBehavior
 from outlast.state.stateful_objects import StatefulObjects, numeric_leaves
@@ -263,6 +263,8 @@ class CustomLoopState:
             check_changes(theirs, ours, engine.config.checkpoint.allow_change, engine.run_dir, flags=False)
         if is_initial:
             self._unseeded.on_first_load()
+            for notice in sampled_data_notices(self.objects.others) if _is_checkpoint(stored.facts) else ():
+                engine.log(notice)
         with self.tracker.program.loading():
             self.load_objects(stored)
         self.tracker.load(stored)

@@ -192,11 +192,12 @@ def _summary(a: Audit, name: str) -> Table:
         return table
     rounds = f" in {len(a.rounds.history)} rounds" if a.rounds else ""
     unfinished = "" if a.finished else " (not finished)"
+    is_known = a.samples_exactly_once or a.broken
     rows = [
         ("verdict", verdict),
         ("steps committed", f"{a.committed_steps} of {known_steps(a.steps) or '?'}{rounds}{unfinished}"),
         ("each microbatch used once", _yes_no(a.units_exactly_once)),
-        ("each sample used once", _yes_no(a.samples_exactly_once)),
+        ("each sample used once", _yes_no(a.samples_exactly_once) if is_known else "not guaranteed: see the notes"),
         *([("averaging weights correct", _yes_no(a.rounds.weights_right))] if a.rounds else ()),
         ("shared weights equal" if a.rounds else "digests equal", _yes_no(a.digests_equal)),
         *([("reproducible", _literal(f"no: {a.nondeterminism}. {_NOT_REPRODUCIBLE}"))] if a.nondeterminism else ()),

@@ -24,17 +24,20 @@ from outlast.audit.numerics_versions import Versions, values_agree
 from outlast.audit.record_store import group_by
 from outlast.audit.records import Branch, Change, Checkpoint, Commit, Digest, End, Round, Undo, Upgrade
 from outlast.audit.run_model import RecordedRun, read_run, run_changes, split_at_changes, split_by_mode
+from outlast.audit.sample_order import describe_reordering
 from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.semisync_history import RoundHistory, round_history
 from outlast.audit.suspects import find_suspect_steps
 from outlast.errors import EXIT_FAILED, EXIT_UNSAVED
 from outlast.events.suspect_steps import SuspectSteps
 from outlast.state.storage.run_identity import (
+    DATASET_ENTRIES,
     NUMERICS_KEY,
     ROUNDED_BATCHES,
     UNSAID,
     describe_changes,
     differences,
+    ignored_entries,
     numerics_version,
 )
 
@@ -283,15 +286,16 @@ def _common_results(
     violated = {f.invariant for f in findings}
     disruptions = find_disruptions(recorded)
     suspect = find_suspect_steps(run)
+    reordering = describe_reordering(run_changes(run))
     return {
         "groups": len({incarnation.group for incarnation in run.incarnations}),
         "lives": len(run.incarnations),
         "accumulation": "exact" if run.exact else "float",
         "units_exactly_once": not violated & {"steps", "units"},
-        "samples_exactly_once": not violated & {"steps", "units", "samples"},
+        "samples_exactly_once": not (violated & {"steps", "units", "samples"} or reordering),
         "goodput": _goodput(useful_s, recorded, disruptions),
         "broken": (*map(str, suspect), *(f.text for f in findings)),
-        "notes": (*map(_describe_change, run_changes(run)), *notes),
+        "notes": (*map(_describe_change, run_changes(run)), *reordering, *notes),
         "incidents": find_incidents(recorded, disruptions, history),
         "suspect": suspect,
         "nondeterminism": run.nondeterminism,
@@ -366,8 +370,9 @@ def _config_difference(a: Audit, b: Audit) -> Difference | None:
     config_a, config_b = {**UNSAID, **a.trajectory}, {**UNSAID, **b.trajectory}
     if numerics_version(config_a) != numerics_version(config_b):
         return next((Difference(0, key, *values) for key, values in differences(config_a, config_b).items()), None)
-    for config in (config_a, config_b):
-        config.pop(ROUNDED_BATCHES, None)  # which earlier releases didn't record
+    for key in {ROUNDED_BATCHES, *DATASET_ENTRIES}.intersection(ignored_entries(config_a, config_b)):
+        for config in (config_a, config_b):
+            config.pop(key, None)  # which earlier releases didn't record
     key = first_difference(config_a, config_b)
     return None if key is None else Difference(0, key, config_a.get(key), config_b.get(key))
 

@@ -13,6 +13,7 @@ from transformers.trainer_utils import has_length
 
 from outlast.api.integrations.subclasses import user_attributes
 from outlast.hf.data import StepLoader
+from outlast.state.fingerprint.dataset import digest_datasets
 from outlast.state.fingerprint.entries import FingerprintEntries
 
 ARGUMENTS = (
@@ -28,7 +29,7 @@ _IRRELEVANT = re.compile(r"(^|_)(log|logging|print|report|eval|predict|save|hub|
 _CONFIG_METADATA = ("transformers_version", "architectures", "dtype", "torch_dtype", "use_cache", "problem_type")
 """Fields of a model's config that saving or running the model sets."""
 SAMPLES = 1024
-"""The number of evenly spaced samples that are hashed, if the dataset can be read without running user code."""
+"""The number of evenly spaced samples in the entry "the dataset", which is all that runs up to 0.4.0 have."""
 
 
 def fingerprint_entries(trainer: Any, steps: StepLoader, others: Mapping[str, Any]) -> FingerprintEntries:
@@ -51,6 +52,7 @@ def fingerprint_entries(trainer: Any, steps: StepLoader, others: Mapping[str, An
         **{name: value for name, value in trainer._run_options.items() if name == "prompts_per_item"},
         **others,
     }
+    dataset = digest_datasets([steps.dataset])._replace(length=None)
     steps.require(0, range(min(steps.length, steps.num_microbatches)))
     source = steps.source
     hashed = {"the model": model, "the first batch": source.read(0, 0, {})}
@@ -58,7 +60,7 @@ def fingerprint_entries(trainer: Any, steps: StepLoader, others: Mapping[str, An
         hashed["the dataset"] = samples
     elif source.is_indexed:
         hashed["the last batch"] = source.read(0, source.available(0, 0, steps.length) - 1, {})
-    return FingerprintEntries(hashed, settings)
+    return FingerprintEntries(hashed, settings, dataset)
 
 
 def _adapter(config: Any) -> dict[str, Any]:

@@ -11,6 +11,8 @@ from typing import Any
 
 import xxhash
 
+from outlast.state.fingerprint.dataset import MAX_COST, TOO_LARGE, DatasetDigest
+
 MAX_BYTES = 1 << 26
 """How much of a dataset is read. Of a larger one, blocks at equal distances are."""
 BLOCK_BYTES = 1 << 16
@@ -28,6 +30,16 @@ def fingerprint_data(trainer: Any, first_batches: int) -> tuple[dict[str, Any], 
     dataset = [hash_files(list(data_files(config))), first_batches]
     hashed = {"dataset": dataset, "tokenizer": describe_tokenizer(trainer.tokenizer)}
     return hashed, {"dataloader": data_settings(config)}
+
+
+def digest_files(trainer: Any) -> DatasetDigest:
+    """Return a hash of all of a trainer's data files, if `fingerprint_data` only samples them and that is quick."""
+    if not (files := list(data_files(_with_default_path(trainer.config.dataloader)))):
+        return DatasetDigest("", "the config names no local files")
+    num_bytes = sum(file.stat().st_size for file in files)
+    if num_bytes > MAX_COST or len(files) > MAX_FILES:
+        return DatasetDigest("", TOO_LARGE)
+    return DatasetDigest(hash_files(files, MAX_COST) if num_bytes > MAX_BYTES else "")
 
 
 def _with_default_path(config: Any) -> dict[str, Any]:

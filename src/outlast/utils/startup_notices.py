@@ -35,6 +35,7 @@ NoticeCode = Literal[
     "other_shares",
     "plain_loop",
     "random_seed",
+    "sampled_data",
     "saved_values",
     "survive_applied",
     "tracking_problem",

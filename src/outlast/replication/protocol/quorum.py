@@ -41,6 +41,7 @@ from outlast.state.storage.run_identity import (
     MIXED_HARDWARE,
     PADDING,
     ROUNDED_BATCHES,
+    STORED_SAMPLES,
 )
 
 if TYPE_CHECKING:
@@ -147,6 +148,8 @@ def semi_sync_hint(local: Mapping[str, str], peer: Mapping[str, str]) -> str:
     differing = {key for key in local.keys() & peer.keys() if local[key] != peer[key]}
     if PADDING in differing:  # which changes the rounded batches too
         differing.discard(ROUNDED_BATCHES)
+    if not differing.isdisjoint(BATCH_KEYS):  # the rounded batches tell whether that is only rounding
+        differing.discard(STORED_SAMPLES)
     if differing <= {INITIAL_STATE} or differing - HARDWARE_KEYS:
         return ""
     if differing <= ROUNDING_KEYS:

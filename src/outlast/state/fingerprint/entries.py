@@ -14,6 +14,7 @@ import xxhash
 from torch import Tensor, nn
 
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
+from outlast.state.fingerprint.dataset import DatasetDigest
 from outlast.state.fingerprint.hyperparameters import (
     NOT_SETTINGS,
     class_name,
@@ -25,8 +26,9 @@ from outlast.state.fingerprint.hyperparameters import (
     short_hash,
 )
 from outlast.state.fingerprint.initial_state import leaves
-from outlast.state.storage.run_identity import BATCH_KEYS, ROUNDED_BATCHES
+from outlast.state.storage.run_identity import BATCH_KEYS, NUM_SAMPLES, ROUNDED_BATCHES, STORED_SAMPLES
 from outlast.utils.module_wrappers import unwrapped_repr
+from outlast.utils.startup_notices import StartupNotice
 
 _RELEASED = ("the model", "the module", "the first batch")
 """The names of the fingerprint entries that runs with numerics version 0.1.0 stored as hashes."""
@@ -41,11 +43,14 @@ class FingerprintEntries:
         hashed: Name -> a module, whose layers are hashed, or data of any structure, whose contents are hashed.
         settings: Name -> a plain value, or a nested collection of them. Each becomes a readable entry, such as
             `hparams.penalty = 3.0`. Paths, timestamps, devices and the like are omitted.
+        dataset: The digest of the training data.
     """
 
     _outlast_label = "Given"
 
-    def __init__(self, hashed: Mapping[str, Any], settings: Mapping[str, Any] | None = None) -> None:
+    def __init__(
+        self, hashed: Mapping[str, Any], settings: Mapping[str, Any] | None = None, dataset: DatasetDigest | None = None
+    ) -> None:
         self.entries: dict[str, str] = {}
         self.left_out: dict[str, Any] = {}
         for name, value in (settings or {}).items():
@@ -54,6 +59,12 @@ class FingerprintEntries:
             self.entries[name] = f"#{short_hash(_contents(value, set()))}"
         if batches := [hashed[name] for name in BATCH_KEYS if name in hashed]:
             self.entries[ROUNDED_BATCHES] = f"#{short_hash(_contents(batches, set(), rounds=True))}"
+        if dataset and dataset.digest:
+            self.entries[STORED_SAMPLES] = f"#{dataset.digest}"
+        if dataset and dataset.length is not None:
+            self.entries[NUM_SAMPLES] = repr(dataset.length)
+        self.why_partial = dataset.why_partial if dataset else ""
+        """Why the entries cover only a sample of the training data, or ""."""
         self.previous = {k: f"#{short_hash([_layers(repr(v))])}" for k, v in hashed.items() if isinstance(v, nn.Module)}
         """The hashes of modules before numerics version 0.3.0, which included their wrappers."""
         self.released = {f"Given.{name}, hashed": _released_hash(hashed[name]) for name in _RELEASED if name in hashed}
@@ -79,6 +90,13 @@ def omitted_settings(objects: Sequence[Any]) -> list[str]:
             left_out |= {k: v for k, v in state if (isinstance(v, str) and is_volatile(k, v)) or is_timestamp(v)}
     names = {name for name in left_out if name.rpartition(".")[2] not in NOT_SETTINGS}
     return sorted(name for name in names if describe(left_out[name]) not in ("None", "''"))
+
+
+def sampled_data_notices(objects: Sequence[Any]) -> list[str]:
+    """Return the line for a resume whose fingerprint covers only a sample of the training data, if it is one."""
+    reasons = (o.why_partial for o in objects if isinstance(o, FingerprintEntries) and o.why_partial)
+    text = "notice: only a sample of the training data was compared with the run's, so an edit may go unnoticed"
+    return [StartupNotice("sampled_data", f"{text}: {reason}") for reason in reasons]
 
 
 def _contents(value: Any, ancestors: set[int], rounds: bool = False) -> Iterator[str | bytes | memoryview]:

@@ -24,8 +24,10 @@ from outlast.events import rollback_log
 from outlast.lifecycle.commit_id import NO_COMMIT, CommitId
 from outlast.state.storage.run_identity import (
     HARDWARE_ENTRIES,
+    INITIAL_STATE,
     MIXED_HARDWARE,
     NUMERICS_KEY,
+    SAMPLE_ORDER_ENTRIES,
     SEMI_SYNC_METHOD,
     Metadata,
     describe_differences,
@@ -34,6 +36,7 @@ from outlast.state.storage.run_identity import (
     is_allowed,
     is_fixed,
     may_be_due_to_hardware,
+    moved_start,
     numerics_version,
     primary_changes,
 )
@@ -411,12 +414,20 @@ def check_changes(
                 f"{where} was trained with {found}. The checkpoint and this host differ in {gpu_difference}: to "
                 f"resume on this GPU, use outlast launch --{MIXED_HARDWARE}"
             )
+        # Without a scheduler, another starting point shows only in the weights and in the steps that remain.
+        if moved_start(out) or (INITIAL_STATE in rejected and "steps" in out):
+            raise UserError(
+                f"{where} was trained with {found}. Another starting point would shift the data and the schedule: "
+                "have the script load the same checkpoint as at the run's first start, or none if it had none, or use "
+                f"another {location_setting or 'run directory'}"
+            )
         remedy, change = location_setting or "--job.run_dir", f"--allow-change {shlex.quote(','.join(rejected))}"
         if not flags:
             remedy = location_setting or "run directory"
             change = remedies.allow_change(map(display_name, primary_changes(out)))
         if not flags or not any(map(is_fixed, rejected)):
-            remedy += f"; to resume with the change: {change}"
+            risk = "" if out.keys().isdisjoint(SAMPLE_ORDER_ENTRIES) else ", which may skip or repeat samples"
+            remedy += f"; to resume with the change{risk}: {change}"
         if {*rejected} <= {*HARDWARE_ENTRIES}:
             remedy += f"; on another type of GPU or CPU: outlast launch --{MIXED_HARDWARE}"
         raise UserError(f"{where} was trained with {found}; use the same settings, or another {remedy}")

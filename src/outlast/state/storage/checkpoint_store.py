@@ -94,7 +94,10 @@ class CheckpointStore:
             except ValueError as e:  # or partly written: not every store writes files atomically
                 self.unreadable[step] = f"{self.checkpoint_url(step)}: {e}"
                 return None
-            self._seen[step] = names, {key: metadata[key] for key in _SUMMARY_KEYS if key in metadata}
+            summary = {key: metadata[key] for key in _SUMMARY_KEYS if key in metadata}
+            if isinstance(metadata.get("plain"), dict):  # which objects a script has saved shows how it reads its data
+                summary["plain"] = dict.fromkeys(metadata["plain"])
+            self._seen[step] = names, summary
         return self._seen[step][1]
 
     def _verified_metadata(self, step: int, names: Files) -> dict[str, Any]:

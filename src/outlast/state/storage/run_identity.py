@@ -30,6 +30,16 @@ HARDWARE_ENTRIES = ("threads", FUSED_RANKS, INITIAL_STATE)
 BATCH_KEYS = ("data", "the first batch", "the last batch")
 ROUNDED_BATCHES = "the rounded batches"
 """A hash of the same batches without their rounding, which may depend on the CPU. It is never a difference itself."""
+STORED_SAMPLES, NUM_SAMPLES = DATASET_ENTRIES = "the stored samples", "len(dataset)"
+"""The entries of a `DatasetDigest`. Runs up to 0.4.0 lack them, so their absence is no difference."""
+_LENGTH_ENTRIES = ("len(train_dataset)", "batches in an epoch", "batches per epoch")
+_COARSE_DATA_ENTRIES = frozenset({*BATCH_KEYS, *_LENGTH_ENTRIES, "the dataset", "dataset"})
+"""The other entries that describe the data. Permission to change one extends to `DATASET_ENTRIES`."""
+SAMPLE_ORDER_ENTRIES = (
+    *(*_LENGTH_ENTRIES, NUM_SAMPLES, "seed", "loader.sampler", "loader.drop_last"),
+    *("args.data_seed", "args.dataloader_drop_last", "args.train_sampling_strategy", "args.group_by_length"),
+)
+"""The entries of a script that decide which samples a step gets."""
 PADDING = "args.pad_to_multiple_of"
 """The entry that TRL derives from the GPU. If the hardware may differ, all hosts use one value instead."""
 BATCH_SIZE_ENTRIES = ("batch_size", "args.per_device_train_batch_size", "loader.batch_size")
@@ -43,7 +53,12 @@ UNSAID: dict[str, Any] = {
     MIXED_HARDWARE: False,
 }
 """Settings that are recorded in a run fingerprint only when used, with the value that absence implies."""
-_DISPLAY_NAMES = {"units": "microbatches", INITIAL_STATE: "initial_state", FROZEN: "frozen_parameters"}
+_DISPLAY_NAMES = {
+    "units": "microbatches",
+    INITIAL_STATE: "initial_state",
+    FROZEN: "frozen_parameters",
+    STORED_SAMPLES: "the dataset",
+}
 _FIRST_RELEASE = (0, 1, 0)
 
 
@@ -82,14 +97,21 @@ def numerics_version(fingerprint: Mapping[str, Any]) -> tuple[int, ...]:
 
 
 def ignored_entries(*fingerprints: Mapping[str, Any]) -> list[str]:
-    """Return the entries in which fingerprints of one run may differ, because of mixed hardware or hash functions."""
+    """Return the entries in which fingerprints of one run may differ, because of their hardware or release."""
     ignored = [ROUNDED_BATCHES, *incomparable_entries(*fingerprints)]
     if any(each.get(MIXED_HARDWARE) for each in fingerprints):
         ignored += [MIXED_HARDWARE, *HARDWARE_ENTRIES]
     rounded = {each.get(ROUNDED_BATCHES) for each in fingerprints}  # which earlier releases didn't record
     if any(map(_may_mix_hardware, fingerprints)) and len(rounded) == 1 and None not in rounded:
         ignored += BATCH_KEYS
-    return ignored
+    if any(map(_may_round_samples, fingerprints)):
+        ignored.append(STORED_SAMPLES)
+    return ignored + [key for key in DATASET_ENTRIES if any(key not in each for each in fingerprints)]
+
+
+def _may_round_samples(fingerprint: Mapping[str, Any]) -> bool:
+    """Return whether hosts may prepare the data with other rounding. An exact hash of some samples rules that out."""
+    return _may_mix_hardware(fingerprint) and fingerprint.keys().isdisjoint(("the dataset", "dataset"))
 
 
 def _may_mix_hardware(fingerprint: Mapping[str, Any]) -> bool:
@@ -100,12 +122,15 @@ def shared_entries(fingerprint: Mapping[str, Any]) -> dict[str, Any]:
     """Return the entries that are equal on all hosts of a run. If their hardware may differ, batches are rounded."""
     if not _may_mix_hardware(fingerprint) or ROUNDED_BATCHES not in fingerprint:
         return dict(fingerprint)
-    return {key: fingerprint[ROUNDED_BATCHES] if key in BATCH_KEYS else value for key, value in fingerprint.items()}
+    rounded = (*BATCH_KEYS, STORED_SAMPLES) if _may_round_samples(fingerprint) else BATCH_KEYS
+    return {key: fingerprint[ROUNDED_BATCHES] if key in rounded else value for key, value in fingerprint.items()}
 
 
 def may_be_due_to_hardware(keys: Collection[str], stored: Mapping[str, Any], current: Mapping[str, Any]) -> bool:
     """Return whether the differences of two fingerprints in these entries would go away with mixed hardware."""
     explained = {*ignored_entries(stored, {**current, MIXED_HARDWARE: True})}
+    if {*keys}.isdisjoint(BATCH_KEYS):  # rounding would show in those too, so some samples were edited
+        explained.discard(STORED_SAMPLES)
     if PADDING in keys:
         explained |= {PADDING, *BATCH_KEYS, ROUNDED_BATCHES}
     return explained.issuperset(keys)
@@ -210,10 +235,13 @@ def is_fixed(key: str) -> bool:
 
 
 def primary_changes(changes: Mapping[str, Sequence[Any]]) -> dict[str, Sequence[Any]]:
-    """Return the changes of a fingerprint, without those that a change to semi-synchronous training brings with it.
+    """Return the changes of a fingerprint, without those that another change brings with it.
 
-    Such a run gains the settings of its method, and loses the entries in which its hosts may differ.
+    A run that becomes semi-synchronous gains the settings of its method, and loses the entries in which its hosts may
+    differ. Other data changes several entries.
     """
+    if not _COARSE_DATA_ENTRIES.isdisjoint(changes):
+        changes = {key: values for key, values in changes.items() if key not in DATASET_ENTRIES}
     old_method, new_method = changes.get(SEMI_SYNC_METHOD, ("", ""))
     if old_method or not new_method:
         return dict(changes)
@@ -227,7 +255,15 @@ def primary_changes(changes: Mapping[str, Sequence[Any]]) -> dict[str, Sequence[
 
 def is_allowed(key: str, allow_change: Collection[str]) -> bool:
     """Return whether the user has permitted a fingerprint's entry to change."""
+    if key in DATASET_ENTRIES and not _COARSE_DATA_ENTRIES.isdisjoint(allow_change):
+        return True
     return key in allow_change or display_name(key) in allow_change
+
+
+def moved_start(changes: Mapping[str, Sequence[Any]]) -> list[str]:
+    """Return the changed entries which show that a script has loaded another checkpoint before it opened the run."""
+    positions = [key for key in changes if key == "initial step" or key.endswith((".last_epoch", "._step_count"))]
+    return [key for key in positions if None not in changes[key]]
 
 
 def describe_differences(found: Mapping[str, list[Any]], limit: int = 3) -> str:
@@ -240,7 +276,7 @@ def describe_differences(found: Mapping[str, list[Any]], limit: int = 3) -> str:
             parts.append(f"{display_name(key)} = {_format_value(key, old)}, this run has {_format_value(key, new)}")
             continue
         is_initial_state = key == INITIAL_STATE
-        name = "the initial frozen parameters" if key == FROZEN else key
+        name = "the initial frozen parameters" if key == FROZEN else display_name(key)
         parts.append("different initial weights or state" if is_initial_state else f"different contents of {name}")
     more = f" (and {len(found) - limit} more differences)" if len(found) > limit else ""
     return "; and with ".join(parts) + more

@@ -1,0 +1,227 @@
+"""A hash of the samples that a dataset stores, computed without running the user's code.
+
+The hash is part of stored fingerprints, so its definition is a format, and so are this module's constants. It depends
+only on the samples and their order, and not on the host, or on how they are chunked, cached or selected. The same holds
+for the decision to hash only some of them.
+"""
+
+import array
+import dataclasses
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from importlib import import_module
+from pathlib import PurePath
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+import xxhash
+from numpy.typing import NDArray
+from torch import Tensor
+from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
+
+from outlast.data.prepared_loader import PreparedLoader
+from outlast.gradients.numerics.tensor_hash import tensor_bytes
+
+MAX_COST = 1 << 30
+"""The largest dataset that is hashed whole, in bytes. The time spent on each object counts as further bytes."""
+_NUMBER_COST, _VALUE_COST, _ARROW_ROW_COST, _TENSOR_COST = 32, 1024, 2048, 3072
+_PROBED_ROWS, _SAMPLED_ROWS, _BATCH_ROWS = 64, 1024, 256
+_ABSOLUTE_PATH = re.compile(r"/\S*/(\S*)")
+"""Only the last component of such a string is hashed, because a cache may be elsewhere on the next host."""
+TOO_LARGE = "it is too large to hash at each start"
+
+Indices = NDArray[np.int64]
+
+
+class DatasetDigest(NamedTuple):
+    """What is known of a run's training data.
+
+    Attributes:
+        digest: A hash of the samples that could be read, or "" if there are none.
+        why_partial: A clause that says why it doesn't cover all samples, or "" if it does.
+        length: The number of samples in the datasets that could be read, unless the fingerprint has it elsewhere.
+    """
+
+    digest: str
+    why_partial: str = ""
+    length: int | None = None
+
+
+class _UnreadableError(Exception):
+    """Raised for an object whose contents only its own code can produce."""
+
+    def __init__(self, value: object) -> None:
+        super().__init__(f"outlast can't tell what the class {type(value).__name__} stores")
+
+
+def digest_datasets(loaders: Sequence[Any]) -> DatasetDigest:
+    """Return the digest of some loaders, datasets or sequences of batches."""
+    combined, lengths, why_partial = xxhash.xxh3_64(), list[int](), ""
+    for loader in (PreparedLoader(each).plain for each in loaders):
+        dataset: Any = loader.dataset if isinstance(loader, DataLoader) else loader
+        try:
+            indices = _choose_rows(dataset)
+            combined.update(_Hasher.of(dataset, indices).hash.digest())
+        except _UnreadableError as e:
+            why_partial = str(e)
+            continue
+        except RecursionError:
+            why_partial = "its samples refer to each other"
+            continue
+        lengths.append(len(dataset))
+        if len(indices) < len(dataset):
+            why_partial = TOO_LARGE
+    return DatasetDigest(combined.hexdigest(), why_partial, sum(lengths)) if lengths else DatasetDigest("", why_partial)
+
+
+def _choose_rows(dataset: Any) -> Indices:
+    """Return all indices of a dataset, or evenly spaced ones if a few of its rows show that it is too large."""
+    _Hasher().add_rows(dataset, np.arange(0))  # first, because an unreadable dataset may have no length
+    length = len(dataset)
+    probed = _evenly_spaced(length, _PROBED_ROWS)
+    affordable = MAX_COST * len(probed) // max(_Hasher.of(dataset, probed).cost, 1)
+    return _evenly_spaced(length, length if length <= affordable else max(1, min(affordable, _SAMPLED_ROWS)))
+
+
+def _evenly_spaced(length: int, count: int) -> Indices:
+    count = min(length, count)
+    return np.arange(count) * length // max(count, 1)
+
+
+def _reads_like(dataset: Any, kind: type) -> bool:
+    """Return whether a dataset is of a class, or of a subclass that doesn't change what it returns."""
+    names = ("__getitem__", "__getitems__", "__len__")
+    return all(getattr(type(dataset), name, None) is getattr(kind, name, None) for name in names)
+
+
+class _Hasher:
+    """Hashes samples, and adds up what that costs in bytes."""
+
+    def __init__(self) -> None:
+        self.hash, self.cost = xxhash.xxh3_64(), 0
+        self._tables: dict[int, Any] = {}
+        """The id of a Hugging Face dataset -> a view of it without formats and transforms."""
+
+    @classmethod
+    def of(cls, dataset: Any, indices: Indices) -> "_Hasher":
+        hasher = cls()
+        for start in range(0, len(indices), _BATCH_ROWS):
+            hasher.add_rows(dataset, indices[start : start + _BATCH_ROWS])
+        return hasher
+
+    def add_rows(self, dataset: Any, indices: Indices) -> None:
+        if _reads_like(dataset, Subset):
+            self.cost += _VALUE_COST * len(indices)
+            selected = np.array([int(dataset.indices[i]) for i in indices.tolist()], dtype=np.int64)
+            self.add_rows(dataset.dataset, selected % len(dataset.dataset) if len(selected) else selected)
+        elif _reads_like(dataset, ConcatDataset):
+            parts, starts = np.searchsorted(dataset.cumulative_sizes, indices, "right"), [0, *dataset.cumulative_sizes]
+            self._add_value(parts)
+            for part in np.unique(parts).tolist():
+                self.add_rows(dataset.datasets[part], indices[parts == part] - starts[part])
+        elif _reads_like(dataset, TensorDataset):
+            for tensor in dataset.tensors:
+                self.add_rows(tensor, indices)
+        elif _is_dense(dataset):
+            self._add_value(dataset.detach()[torch.from_numpy(indices)])
+        elif type(dataset) in (np.ndarray, np.memmap):
+            self._add_value(dataset[indices])
+        elif type(dataset) in (list, tuple, range):
+            for index in indices.tolist():
+                self._add_value(dataset[index])
+        elif (type(dataset).__module__, type(dataset).__name__) == ("datasets.arrow_dataset", "Dataset"):
+            self._add_table(dataset, indices)
+        else:
+            raise _UnreadableError(dataset)
+
+    def _add(self, label: str, data: Any = b"") -> None:
+        num_bytes = memoryview(data).nbytes
+        self.hash.update(f"{label} {num_bytes} ".encode())
+        self.hash.update(data)
+        self.cost += _VALUE_COST + num_bytes
+
+    def _add_value(self, value: Any) -> None:
+        match value:
+            case np.generic() if not isinstance(item := value.item(), np.generic):
+                self._add_value(item)
+            case str() | PurePath():
+                path = _ABSOLUTE_PATH.fullmatch(str(value))
+                self._add("str", (path[1] if path else str(value)).encode(errors="backslashreplace"))
+            case None | int() | float():
+                self._add(repr(value))
+            case bytes():
+                self._add("bytes", value)
+            case list() | tuple():
+                self._add_sequence(value)
+            case Tensor() if _is_dense(value):
+                self.cost += _TENSOR_COST
+                self._add(
+                    f"{value.dtype} {[*value.shape]}", tensor_bytes(value.resolve_conj()) if value.numel() else b""
+                )
+            case np.ndarray() if value.dtype.kind in "biufc":
+                self._add(f"{value.dtype.str} {value.shape}", value.tobytes())
+            case np.ndarray():
+                self._add_value(value.tolist())
+            case Mapping():
+                self._add_sequence([each for key in sorted(value, key=str) for each in (key, value[key])])
+            case _ if dataclasses.is_dataclass(value):
+                self._add_sequence([getattr(value, field.name, None) for field in dataclasses.fields(value)])
+            case _:
+                raise _UnreadableError(value)
+
+    def _add_sequence(self, values: Sequence[Any]) -> None:
+        if values and (code := {int: "q", float: "d"}.get(type(values[0]))) and len({*map(type, values)}) == 1:
+            with suppress(OverflowError):  # token ids are much faster to hash at once
+                self._add(code, array.array(code, values))
+                self.cost += _NUMBER_COST * len(values)
+                return
+        self._add(f"{len(values)} values")
+        for value in values:
+            self._add_value(value)
+
+    def _add_table(self, dataset: Any, indices: Indices) -> None:
+        """Add rows of a Hugging Face dataset. Its own fingerprint is random if a `map` can't be hashed."""
+        if not len(indices):
+            return
+        if id(dataset) not in self._tables:
+            self._tables[id(dataset)] = dataset.with_format("arrow")
+        is_consecutive = bool((np.diff(indices) == 1).all())
+        key = slice(int(indices[0]), int(indices[-1]) + 1) if is_consecutive else indices.tolist()
+        table = self._tables[id(dataset)][key]
+        self.cost += _ARROW_ROW_COST * len(indices)
+        for name in sorted(table.column_names):
+            self._add_value(name)
+            self._add_column(table[name].combine_chunks())
+
+    def _add_column(self, column: Any) -> None:
+        """Add the values of an Arrow array. Its buffers may hold more, such as other rows or what a null hides."""
+        pa, compute = import_module("pyarrow"), import_module("pyarrow.compute")
+        if isinstance(column, pa.ExtensionArray):
+            column = column.storage
+        if isinstance(column, pa.DictionaryArray):
+            column = column.dictionary_decode()
+        if column.null_count:
+            self._add_value(column.is_null().to_numpy(zero_copy_only=False))
+            column = column.drop_null()
+        if not len(column):
+            return
+        if isinstance(column, pa.StructArray):
+            for name in sorted(field.name for field in column.type):
+                self._add_value(name)
+                self._add_column(column.field(name))
+        elif type(column) in (pa.ListArray, pa.LargeListArray, pa.FixedSizeListArray):
+            self._add_value(compute.list_value_length(column).to_numpy().astype(np.int64))
+            self._add_column(column.flatten())
+        elif pa.types.is_temporal(column.type):
+            self._add_value(column.view(pa.binary(column.type.byte_width)).to_pylist())
+        elif pa.types.is_primitive(column.type):
+            self._add_value(column.to_numpy(zero_copy_only=False))
+        else:
+            self._add_value(column.to_pylist())
+
+
+def _is_dense(value: Any) -> bool:
+    is_special = type(value) is not Tensor or value.is_nested or value.is_meta or value.is_quantized
+    return not is_special and value.layout == torch.strided
