@@ -150,7 +150,11 @@ def main(case: str, output: str) -> None:
         trainer.__class__ = type("CopiedTrainer", (type(trainer),), {"train_step": lambda self, batches: next(batches)})
     if "plain" not in words:
         outlast.titan.survive(
-            trainer, data_shards=words.get("shards"), digest_every=1, accumulate_in_backward="fold" in words or None
+            trainer,
+            store="store" if "store" in words else "",
+            data_shards=words.get("shards"),
+            digest_every=1,
+            accumulate_in_backward="fold" in words or None,
         )
     trainer.train()
     trainer.close()

@@ -225,7 +225,7 @@ class Session:
         options |= {"resume": self._resumes, **t._run_options}
         if self._resumes:  # as in transformers, there may be more steps now, and the initial weights don't matter
             options["allow_change"] = [*options.get("allow_change", ()), "steps", INITIAL_STATE]
-            options["steps"] += self._starting_point.abandoned_steps()
+        options["steps"] += self.ranks.first(self._starting_point.abandoned_steps(self._resumes))
         return {name: value for name, value in options.items() if name not in trl.OPTIONS}
 
     def _save_interval(self) -> Candidate:

@@ -1,13 +1,15 @@
 """The run directory and initial checkpoint of a `Trainer.train` call, shared by all processes that join or restart."""
 
-import os
-import shutil
-from functools import partial
 from pathlib import Path
 from typing import Any
 
-from outlast.api.integrations.starting_point import copied_checkpoint, first_values, run_dir_in
+from outlast.api.integrations.starting_checkpoint import starting_checkpoint
+from outlast.api.integrations.starting_point import first_values, run_dir_in
 from outlast.config.launch_context import launch_context
+from outlast.data.open_source import stored_metadata
+from outlast.errors import ConfigError
+from outlast.state.storage.startup_files import ABANDONED_STEPS, read_startup_files
+from outlast.utils.background import run_briefly
 
 
 def choose_run_dir(output_dir: str, requested: str | None, last: str | None, num_runs: int) -> Path:
@@ -30,6 +32,7 @@ class StartingPoint:
 
     Args:
         run_dir: The run directory.
+        store: The run's store, or "".
         checkpoint: The transformers checkpoint that this process would start from.
         tracker_ids: The experiment tracker ids that this process would use.
 
@@ -38,24 +41,26 @@ class StartingPoint:
         tracker_ids: The experiment tracker ids of the run.
     """
 
-    def __init__(self, run_dir: Path, checkpoint: str | None, tracker_ids: dict[str, Any]) -> None:
-        self.run_dir, self._file = run_dir, run_dir / "trainer" / "facts.json"
-        copy = partial(shutil.copytree, checkpoint, copy_function=_link_or_copy) if checkpoint else None
-        self.tracker_ids = first_values(self._file, tracker_ids, copy=copy)
-        self.checkpoint = copied_checkpoint(self._file)
+    def __init__(self, run_dir: Path, store: str, checkpoint: str | None, tracker_ids: dict[str, Any]) -> None:
+        self.run_dir, self._store, self._file = run_dir, store, run_dir / "trainer" / "facts.json"
+        self.checkpoint = starting_checkpoint(run_dir, store, checkpoint and str(checkpoint))
+        if self.checkpoint and not Path(self.checkpoint).is_dir():
+            raise ConfigError(f"the run starts from {self.checkpoint}: expected the directory of a checkpoint there")
+        self.tracker_ids = first_values(self._file, tracker_ids)
 
     def mark_abandoned(self, step: int) -> None:
         """Record that a step made no update, because a callback stopped training between its microbatches."""
         self._file.with_name(f"abandoned-{step}").touch()
 
-    def abandoned_steps(self) -> int:
-        """Return the number of steps that a callback stopped before their update, which the run must make up for."""
-        return len([*self._file.parent.glob("abandoned-*")])
+    def abandoned_steps(self, reopens: bool) -> int:
+        """Return the number of steps that a callback stopped before their update, which the run must make up for.
 
-
-def _link_or_copy(source: str, destination: str) -> None:
-    """Hard-link a file, or copy it if that isn't possible."""
-    try:
-        os.link(source, destination)
-    except OSError:
-        shutil.copy2(source, destination)
+        Such a step ends the run, so it counts only if this process `reopens` the run, or an earlier one has.
+        """
+        run_dir, store = self.run_dir, self._store
+        stored = store and run_briefly(lambda: read_startup_files(store, run_dir, [ABANDONED_STEPS]))
+        steps = {int(str(path).rpartition("-")[2]) for path in (*run_dir.glob(ABANDONED_STEPS), *(stored or ()))}
+        if reopens or not steps:
+            return len(steps)
+        newest = stored_metadata(run_dir, store, is_newest=True) or {"step": 0}
+        return sum(step < newest["step"] for step in steps)

@@ -22,6 +22,7 @@ from transformers import Trainer
 from outlast.api.integrations.mixins import mix_in, remove_mixin
 from outlast.api.integrations.rejection import reject_unsupported
 from outlast.api.integrations.run_options import with_current_names
+from outlast.api.integrations.starting_checkpoint import starting_store
 from outlast.api.integrations.starting_point import run_dir_in
 from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError, UserError, exit_for_error, exit_on_user_error
@@ -130,7 +131,10 @@ class FaultTolerantMixin(TrainerOverrides):
         requested = last if resume_from_checkpoint is True else resume_from_checkpoint or None
         run_dir = choose_run_dir(str(self.args.output_dir), requested, last, self._num_runs)
         with exit_on_user_error():
-            starting_point, seed = StartingPoint(run_dir, requested, self._new_tracker_ids()), torch.initial_seed()
+            starting_point = StartingPoint(
+                run_dir, starting_store(self._run_options), requested, self._new_tracker_ids()
+            )
+        seed = torch.initial_seed()
         with (
             ExitStack() as stack,
             self._without_empty_data_warning(),

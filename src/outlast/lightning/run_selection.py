@@ -9,16 +9,16 @@ from pathlib import Path
 from types import CodeType
 from typing import Any
 
-from fsspec.core import url_to_fs
-
 from outlast.api.integrations.ddp_sampling import DdpSampling
 from outlast.api.integrations.resume_check import Experiment, skip_finished_runs, stored_fingerprint
-from outlast.api.integrations.starting_point import copied_checkpoint, first_values, run_dir_in
+from outlast.api.integrations.starting_checkpoint import starting_checkpoint, starting_store
+from outlast.api.integrations.starting_point import run_dir_in
 from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError, exit_on_user_error
 from outlast.lightning.attributes import tracked_callbacks
 from outlast.lightning.data import TrainingData
 from outlast.lightning.hooks import inherits, is_builtin
+from outlast.state.fingerprint.dataset import digest_datasets
 from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.state.fingerprint.hyperparameters import settings_entries, short_hash
 from outlast.state.storage import checkpoint_files
@@ -49,8 +49,9 @@ def fingerprint_entries(trainer: Any, data: TrainingData) -> FingerprintEntries:
         "scheduler intervals": [f"{c.frequency} {c.interval}" for c in trainer.lr_scheduler_configs],
         **data.sampling.settings,
     }
+    dataset = digest_datasets(data.loaders)
     first_batch = data.first_batch() if data.source.available(0, 0, 1) else None
-    return FingerprintEntries({"the module": module, "the first batch": first_batch}, settings)
+    return FingerprintEntries({"the module": module, "the first batch": first_batch}, settings, dataset)
 
 
 def sampling_of(trainer: Any, options: Mapping[str, Any]) -> DdpSampling:
@@ -98,26 +99,21 @@ def _code_parts(code: CodeType) -> Iterator[str | bytes]:
             yield repr(constant)
 
 
-def _start_record() -> Path | None:
-    return (run_dir := launch_context.run_dir) and run_dir / "trainer" / "start.json"
-
-
-def select_checkpoint(trainer: Any, select: Callable[..., Any], stage: Any, requested: Any, **kwargs: Any) -> Any:
+def select_checkpoint(
+    trainer: Any, options: Mapping[str, Any], select: Callable[..., Any], stage: Any, requested: Any, **kwargs: Any
+) -> Any:
     """Return the checkpoint from which an existing run has started, or for a new run, the one that `select` returns."""
-    selected, file = select(stage, requested, **kwargs), _start_record()
+    selected = select(stage, requested, **kwargs)
     is_tuning = any(getattr(callback, "_early_exit", False) for callback in trainer.callbacks)
     if trainer.state.fn != "fit" or is_tuning:
         return selected
     if not (launch_context.is_launched or launch_context.run_dir):
         is_automatic = selected and not requested and not trainer.ckpt_path  # as with `OnExceptionCheckpoint`
         return None if is_automatic and _continues_first_run(trainer, selected) else selected
-    if not (file and file.exists()):
+    if not launch_context.run_dir:
         return selected
     with exit_on_user_error():
-        first = first_values(file, {"checkpoint": None})["checkpoint"]
-    if selected and str(selected) != first:
-        logger.info(f"outlast: continuing the existing run; to start from {selected}, use another run directory")
-    return copied_checkpoint(file) or first
+        return starting_checkpoint(launch_context.run_dir, starting_store(options), str(selected) if selected else None)
 
 
 def _continues_first_run(trainer: Any, selected: str | Path) -> bool:
@@ -126,19 +122,6 @@ def _continues_first_run(trainer: Any, selected: str | Path) -> bool:
     if trainer.global_step or run_dir_in(root, Path(selected).stem).exists():
         return False
     return checkpoint_files.newest_unverified_step(run_dir_in(root)) > 0
-
-
-def _record_start(trainer: Any) -> None:
-    """Record the checkpoint that `fit` has loaded, with a copy, because Lightning overwrites and deletes its own."""
-
-    def copy(destination: Path) -> None:
-        fs, source = url_to_fs(path)
-        if fs.isfile(source):  # a CheckpointIO plugin may store it otherwise
-            fs.get_file(source, str(destination))
-
-    path = trainer.ckpt_path and str(trainer.ckpt_path)
-    if (file := _start_record()) and trainer.global_rank == 0:
-        first_values(file, {"checkpoint": path}, copy=copy if path else None)
 
 
 def choose_run_dir(trainer: Any, objects: Sequence[Any], options: dict[str, Any]) -> tuple[Path, Callable[[], None]]:
@@ -153,7 +136,7 @@ def choose_run_dir(trainer: Any, objects: Sequence[Any], options: dict[str, Any]
     label = Path(trainer.ckpt_path).stem if trainer.ckpt_path else first_step
     run_dir = run_dir_in(root, label if first_step else None)
     if launch_context.is_launched or launch_context.run_dir:
-        return run_dir, partial(_record_start, trainer)
+        return run_dir, lambda: None
     program = _program_entries(trainer)
     experiment = cache(partial(Experiment, trainer.lightning_module, *objects, **options))
     if first_step or trainer.ckpt_path or root.resolve() == Path.cwd():

@@ -147,7 +147,7 @@ def _adapted(trainer: Any, options: Mapping[str, Any]) -> Iterator[None]:
         ):
             mix_in(part, mixin)
             stack.callback(remove_mixin, part)
-        select = functools.partial(select_checkpoint, trainer, checkpoints._select_ckpt_path)
+        select = functools.partial(select_checkpoint, trainer, options, checkpoints._select_ckpt_path)
         stack.enter_context(replaced(checkpoints, "_select_ckpt_path", select))
         stack.enter_context(replaced(signals, "_has_already_handler", has_program_handler))
         if launch_context.is_launched and trainer.progress_bar_callback:

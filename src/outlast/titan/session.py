@@ -12,6 +12,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from outlast.api.integrations.folding import OPTION, is_defined_in
 from outlast.api.integrations.interface import IntegrationRun
+from outlast.api.integrations.starting_checkpoint import starting_store
 from outlast.api.integrations.subclasses import user_attributes
 from outlast.api.step import Step
 from outlast.config.launch_context import launch_context
@@ -23,6 +24,7 @@ from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.titan import internals, logger_internals
 from outlast.titan.data import TrainingData
 from outlast.titan.data_checkpoint import RestoreShard
+from outlast.titan.data_fingerprint import digest_files
 from outlast.titan.fingerprint import config_settings
 from outlast.titan.metrics import LeaderLogger
 from outlast.titan.microbatches import MicrobatchLoop
@@ -87,7 +89,8 @@ class Session:
         parts = self._core.model_parts
         self._model: nn.Module = parts[0] if len(parts) == 1 else nn.ModuleList(parts)
         timeout = Timeouts.from_config(launched.fault_tolerance).rank_collective
-        self._start = StartingPoint(trainer, self._run_dir, Ranks(RankEnv.from_env(), self._core.device, timeout))
+        ranks = Ranks(RankEnv.from_env(), self._core.device, timeout)
+        self._start = StartingPoint(trainer, self._run_dir, starting_store(options), ranks)
         self._step: Step | None = None
         self._initial_step = self._initial_tokens = 0
         self._extra_step_logs: dict[int, Callable[[], None]] = {}
@@ -119,7 +122,8 @@ class Session:
         t, optimization = self._trainer, internals.optimization(self._trainer)
         hashed, settings = self._data.fingerprint()
         objects = [*optimization.optimizers, *optimization.lr_schedulers, self._data]
-        objects.append(FingerprintEntries(hashed, config_settings(t.config, self._initial_step) | settings))
+        settings = config_settings(t.config, self._initial_step) | settings
+        objects.append(FingerprintEntries(hashed, settings, digest_files(t)))
         if (ema := getattr(optimization, "ema", None)) is not None:
             objects.append(_Averages(ema))
         self._loop = MicrobatchLoop(t, self._model, self._data)

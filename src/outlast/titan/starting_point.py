@@ -1,15 +1,16 @@
 """The torchtitan checkpoint and the tracker ids that a run started with, shared by all processes that join it."""
 
 import time
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 from torchtitan.tools import filesystem
 
+from outlast.api.integrations.starting_checkpoint import starting_checkpoint
 from outlast.api.integrations.starting_point import first_values
 from outlast.errors import ConfigError
 from outlast.parallel import Ranks
+from outlast.state.storage.starting_checkpoint import LOCAL_DIR
 from outlast.state.storage.tracker_ids import new_id
 from outlast.titan import internals
 from outlast.utils.patching import replaced
@@ -26,7 +27,7 @@ class StartingPoint:
         ConfigError: The record can't be read, or the checkpoint is missing.
     """
 
-    def __init__(self, trainer: Any, run_dir: Path, ranks: Ranks) -> None:
+    def __init__(self, trainer: Any, run_dir: Path, store: str, ranks: Ranks) -> None:
         self._trainer, self._manager, self._ranks = trainer, internals.checkpointer(trainer), ranks
         self._file = run_dir / "torchtitan" / "start.json"
         self._requested: int = internals.checkpoint_config(trainer.config).load_step if self._manager else -1
@@ -34,7 +35,11 @@ class StartingPoint:
         self._step = self._newest if self._requested < 0 else self._requested
         self.tensorboard, self.wandb = time.strftime("%Y%m%d-%H%M"), new_id(run_dir)
         self._synchronize(writes=False)
-        if ranks.any(self._step >= 0 and not (self._manager and filesystem.isdir(self._folder(self._step)))):
+        self._path = self._folder(self._step) if self._manager and self._step >= 0 else None
+        if self._manager and (store or (run_dir / LOCAL_DIR).exists()):  # otherwise the original stays at hand
+            self._path = starting_checkpoint(run_dir, store, self._path)
+            self._step = int(self._path.rpartition("-")[2]) if self._path else -1
+        if ranks.any(self._step >= 0 and not (self._path and filesystem.isdir(self._path))):
             where = f"is not in {self._manager.folder}" if self._manager else "can't be read with checkpointing off"
             raise ConfigError(
                 f"the run starts from torchtitan's checkpoint of step {self._step}, which {where}: expected it there "
@@ -44,8 +49,8 @@ class StartingPoint:
     def load(self) -> int:
         """Load the checkpoint or the initial weights, if the config has any. Return the number of completed steps."""
         if manager := self._manager:
-            no_checkpoints = replaced(manager, "folder", self._folder(-1))
-            with no_checkpoints if self._step < 0 else nullcontext():
+            folder = self._path.rpartition("/")[0] if self._path else self._folder(-1)  # which has no checkpoints
+            with replaced(manager, "folder", folder):
                 manager.load(step=self._step)
         return internals.completed_steps(self._trainer)
 

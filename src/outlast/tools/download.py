@@ -8,6 +8,7 @@ from pathlib import Path
 from outlast.config.launch_context import training_location
 from outlast.config.store_urls import check_store
 from outlast.errors import EXIT_FAILED, EXIT_OK, UserError, report_exit
+from outlast.state.outputs.finished import finished_step
 from outlast.state.outputs.index import OutputIndex, describe_lost, pending_rollbacks
 from outlast.state.outputs.selection import APPENDED, FINISHED, PARTIAL
 from outlast.state.storage import checkpoint_files
@@ -40,8 +41,8 @@ def download_command(args: Sequence[str]) -> int:
         raise UserError(f"{store.address} has no outputs and no checkpoint: expected a run's checkpoint.store")
     if wants_weights and run_briefly(CheckpointStore(later := training_location(store.address, 2)).valid_steps):
         logger.warning(f"warning: these are the weights of the program's first training; its second is in {later}")
-    newest = max(steps, default=0)
-    is_finished = f"{FINISHED}{newest}" in stored
+    last_step = finished_step(stored, steps)
+    newest, is_finished = last_step or max(steps, default=0), last_step is not None
     try:
         directory.mkdir(parents=True, exist_ok=True)
         staging = tempfile.TemporaryDirectory(dir=directory)  # so that an interruption leaves no truncated file

@@ -172,6 +172,16 @@ def test_an_explicit_resume_continues_a_run_that_a_callback_stopped(event: str, 
     assert_weights(resumed, plain)
 
 
+def test_a_new_host_makes_up_for_a_step_that_a_callback_abandoned(tmp_path: Path) -> None:
+    (plain := make(tmp_path / "plain")).train()
+    hosts = {"first": [flag("should_training_stop", "on_substep_end", 4)], "second": [], "third": []}
+    for name, callbacks in hosts.items():
+        launch_context.finished_dirs.clear()  # as in a new process
+        trainer = survive(make(tmp_path / name, callbacks=callbacks), store=str(tmp_path / "store"))
+        assert trainer.train(resume_from_checkpoint=name == "second").global_step == (4 if callbacks else 9)
+    assert_weights(trainer, plain)
+
+
 @pytest.mark.parametrize("restores", [True, *in_full(False)])
 def test_a_callbacks_arguments_are_restored_as_by_transformers(restores: bool, tmp_path: Path) -> None:
     class Limit(TrainerCallback, ExportableState):

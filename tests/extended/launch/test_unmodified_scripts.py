@@ -233,7 +233,7 @@ def test_lightning_script_that_asks_for_its_last_checkpoint_survives_a_kill(
     options = "--groups=1", "--default-seed=1", "--checkpoint.interval=5", "--", "--kill"
     code, out = launch(directory, script.replace("STEPS", "24"), *options)
     assert code == EXIT_OK and "1 restart" in out, out
-    assert (directory / "run/trainer/checkpoint").exists() == bool(prior_steps)
+    assert (directory / "run/starting_point/copy").exists() == bool(prior_steps)
     torch.testing.assert_close(final_weights(directory), expected)
 
 

@@ -97,6 +97,17 @@ def test_an_unsupported_trainer_is_rejected(
     assert message in text and "Traceback" not in text, text
 
 
+def test_a_new_host_takes_the_starting_point_from_the_store(titan: Servers, tmp_path: Path) -> None:
+    server, case = titan("0.3"), "llama-steps4-checkpoint2"
+    train(server, tmp_path, f"{case}-plain", "plain")
+    shutil.copytree(tmp_path / "plain/checkpoint/step-2", tmp_path / "first/checkpoint/step-2")
+    train(server, tmp_path, f"{case}-store", "first")
+    assert_parity(server, tmp_path / "first", tmp_path / "plain", range(3, 5))
+    shutil.rmtree(tmp_path / "first")
+    assert "resumed from step 2" in train(server, tmp_path, f"{case}-store", "second")
+    assert (tmp_path / "second/checkpoint/step-4").is_dir()
+
+
 def test_a_seed_checkpoint_starts_a_run_and_load_step_goes_back(titan: Servers, tmp_path: Path) -> None:
     server, case = titan("0.3"), "llama-steps4-checkpoint2"
     train(server, tmp_path, f"{case}-seed7-plain", "seed")

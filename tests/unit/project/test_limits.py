@@ -40,7 +40,7 @@ CONSTANTS = {
     "New values in one variable; a tensor counts as 20": "state/tracking/records.py:MAX_VALUES",
     "Changed arrays of one dataset": "state/tracking/program.py:MAX_DATASET_BYTES",
     "Side effects of a Lightning batch": "lightning/batch_effects.py:MAX_BYTES",
-    "A dataset that is hashed whole": "state.fingerprint.dataset:MAX_COST",
+    "A dataset that is hashed whole": "state/fingerprint/dataset.py:MAX_COST",
     "Outputs that a replay copies in advance": "tools/replay/mirror_tree.py:MAX_COPIED_BYTES",
     "Files searched for those outputs": "tools/replay/mirror_tree.py:MAX_SEARCHED_FILES",
     "Failed heals": "replication/protocol/planning.py:MAX_HEALS",

@@ -18,12 +18,15 @@ from outlast.errors import ConfigError, StorageError, UserError
 from outlast.events import event_files, rollback_log, seconds_since
 from outlast.lifecycle.commit_id import CommitId
 from outlast.state.outputs import hooks
+from outlast.state.outputs.finished import read_finished_step
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_store import CheckpointStore, valid_checkpoints
 from outlast.state.storage.event_sync import upload_events
 from outlast.state.storage.remote_fs import RemoteFS, describe_error, is_permanent
 from outlast.state.storage.run_id import check_run_id, share_run_id
 from outlast.state.storage.run_identity import Metadata, differences, fork_between
+from outlast.state.storage.starting_checkpoint import LOCAL_DIR, StartingCheckpoint
+from outlast.state.storage.startup_files import StartupUploader
 from outlast.state.storage.store_outage import POOL_OUTAGE_S
 from outlast.state.storage.store_ownership import ForeignStoreError, StoreClaim
 from outlast.utils.atomic_fs import write_atomic
@@ -83,6 +86,10 @@ class StoreSync:
         self.upload_s = 0.0
         """Seconds that the last upload of a checkpoint took, or 0 if there was none."""
         self._claim = StoreClaim(self.settings.store, self.run_dir)
+        self._startup = StartupUploader(self.run_dir, self.settings.store)
+        start = StartingCheckpoint.read(self.run_dir / LOCAL_DIR)
+        self._unsent_start = start if start and start.files else None
+        """The framework's checkpoint from which the run has started, until the store is known to have it."""
         self._prefers_store = bool(config.fault_tolerance.bucket)
         """Whether a peer's state would travel through the store too."""
         self._outage = self._reachable = False
@@ -181,12 +188,20 @@ class StoreSync:
                 now = self._is_expedited or "checkpoints" in self._uploading
                 if not upload_events(self.run_dir, self.store.address, 0.0 if now else EVENTS_S / 2):
                     self._event_bytes = 0  # so that the next check still finds them new
+                self._upload_startup()
                 while "checkpoints" in self._uploading and self._upload_one():
                     upload_events(self.run_dir, self.store.address)  # so that a reader learns of the checkpoint
                 self._upload_losses()
             self.error, self.is_foreign = "", False
         except Exception as e:  # each storage backend has its own exception types
             self.error, self.is_foreign = describe_error(e), isinstance(e, ForeignStoreError)
+
+    def _upload_startup(self) -> None:
+        """Upload what a new host needs before it can load any of the run's checkpoints."""
+        self._startup.upload(replaces=not self.stored)
+        turn_s = DOWNLOAD_TURN_S if "checkpoints" in self._uploading else 0.0
+        if self._unsent_start and self._unsent_start.upload(self.run_dir / LOCAL_DIR, self.store.address, turn_s):
+            self._unsent_start = None
 
     def _upload_losses(self) -> None:
         """Upload the losses by which a resume is verified, if they have changed."""
@@ -309,6 +324,10 @@ class StoreSync:
                 if not self.stored:
                     upload_events(self.run_dir, self.store.address)  # so that other runs see the launcher's heartbeats
                     self._claim.check_download()
+                    self._startup.upload(replaces=True)
+                if self._unsent_start:  # other hosts can't join without it, and the first step may wait for them
+                    self.schedule_upload("events")
+                    self.poll()
         except ConfigError:
             raise
         except Exception:  # each storage backend has its own exception types
@@ -401,6 +420,7 @@ class StoreSync:
             return [step] if step in stored and not checkpoint_files.is_valid(self.run_dir, step) else []
         if local:
             self._claim.check_history(local[max(local)], stored)
+        self._check_not_deleted({*steps, *checkpoint_files.checkpoint_steps(self.run_dir)})
         newest = max(local, default=0)
         if newest == max(stored, default=0):  # the copy on disk may be damaged although its sizes are right
             newest = checkpoint_files.newest_step(self.run_dir) or 0
@@ -409,6 +429,16 @@ class StoreSync:
                 self._report_damaged(step, problem)
         intact = {step: metadata for step, metadata in local.items() if step <= newest}
         return sorted((step for step in _newer_steps(stored, intact) if step >= newest), reverse=True)
+
+    def _check_not_deleted(self, steps: Collection[int]) -> None:
+        """Reject a finished run whose last checkpoint isn't among some steps, because it would be trained again."""
+        address = self.store.address
+        finished = read_finished_step(address, steps, rollback_log.read_all(self.run_dir))
+        if finished and finished not in steps:
+            raise ConfigError(
+                f"the run in {address} has finished at step {finished}, and that checkpoint was deleted: fetch the "
+                f"results with `outlast download {address} DIR`, or train again in another checkpoint.store"
+            )
 
     def _download_first(self, steps: Sequence[int], validate: Validator) -> None:
         for step in steps:

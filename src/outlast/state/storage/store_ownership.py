@@ -115,6 +115,11 @@ class StoreClaim:
                 self._remote.remove(name)
             self._remote.publish(CLAIM, data)
 
+    def is_held(self) -> bool:
+        """Return whether a run has claimed the store, and has either committed a step or may still be alive."""
+        claim = self._read()
+        return claim is not None and not self._is_abandoned(claim["time_s"])
+
     def check_download(self) -> None:
         """Check that the claim can be downloaded as a checkpoint would be, so that a resume can read the store.
 

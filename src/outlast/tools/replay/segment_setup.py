@@ -20,7 +20,7 @@ from outlast.tools.replay.record import Segment
 from outlast.tools.replay.request import ReplayRequest
 from outlast.utils.user_program import Program
 
-STARTING_POINTS = ("trainer", "torchtitan")
+STARTING_POINTS = ("starting_point", "trainer", "torchtitan")
 """Where the integrations record, in the run directory, the framework checkpoint from which a run began."""
 _STARTUP_S = 3600.0
 """How long before its first step a program may have written its first outputs."""
