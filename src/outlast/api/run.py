@@ -186,7 +186,7 @@ def run(
         is_semi_sync = bool(config.fault_tolerance.semi_sync_method)
 
         # Connect the group's ranks, and give them the same seed, run directory and weights.
-        device = _set_up_device([model, *others], config.training, settings)
+        device = _set_up_device([model, *others], config.training, exact, settings)
         ranks = _connect_ranks(config, device, mesh)
         if ranks.layout:
             check_mesh_options(ranks.layout, others, has_data=data is not None)
@@ -239,12 +239,14 @@ def run(
         return run_class(loop, built_in, check, check_data, epochs, settings, accelerator)
 
 
-def _set_up_device(objects: Sequence[Any], training: TrainingSettings, settings: ExitStack) -> torch.device:
+def _set_up_device(
+    objects: Sequence[Any], training: TrainingSettings, exact: bool | None, settings: ExitStack
+) -> torch.device:
     """Return the device of the objects' weights, after selecting it and its kernels until `settings` is closed."""
     device = device_of(objects)
     modules = [o for o in objects if isinstance(o, nn.Module)]
     settings.push(use_script_device(device, training.deterministic, training.require_deterministic, modules))
-    if training.accumulation == "float" and training.deterministic and device.type == "cuda":
+    if exact is False and training.deterministic and device.type == "cuda":
         pin_nccl_algorithm()
     return device
 

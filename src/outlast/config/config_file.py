@@ -8,7 +8,15 @@ from typing import Any
 
 from outlast.config import bounded_toml
 from outlast.config.bundled_files import missing_config_hint
-from outlast.config.setting_types import IGNORED, Types, describe_type, matches_type, parse_value, suggestion
+from outlast.config.setting_types import (
+    IGNORED,
+    Types,
+    describe_type,
+    matches_type,
+    parse_value,
+    parse_words,
+    suggestion,
+)
 from outlast.errors import ConfigError
 from outlast.utils.bounded_json import LimitError
 from outlast.utils.text_io import NotTextError
@@ -66,11 +74,9 @@ def _convert(file: str | Path, key: str, value: Any, kind: Any) -> Any:
         return None
     shown = "" if key == "alerts.to" else f" = {value!r:.200}"  # alerts.to may hold secrets
     found = f"config file {file}: {key}{shown}"
-    if isinstance(value, list) and matches_type(value, kind):
-        if not all(isinstance(item, str) for item in value):
+    if matches_type(value, kind):
+        if isinstance(value, list) and not all(isinstance(item, str) for item in value):
             raise ConfigError(f"{found}: expected a list of strings")
-        return tuple(value)
-    with contextlib.suppress(ValueError):
-        if matches_type(value, kind):
-            return parse_value(str(value), kind)
+        with contextlib.suppress(ValueError):
+            return parse_words(value, kind) if isinstance(value, list) else parse_value(str(value), kind)
     raise ConfigError(f"{found} has the wrong type or value; expected {describe_type(kind)}")

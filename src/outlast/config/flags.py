@@ -6,7 +6,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from outlast.config.setting_types import IGNORED, Types, closest_name, describe_type, parse_value, suggestion
+from outlast.config.setting_types import (
+    IGNORED,
+    Types,
+    closest_name,
+    describe_type,
+    parse_list,
+    parse_value,
+    parse_words,
+    suggestion,
+)
 from outlast.errors import ConfigError
 
 
@@ -59,9 +68,7 @@ class Flag:
             message = f"unknown setting --{self.name}{suggestion(self.name, list(types), '--')}"
             raise UnknownArgumentError(message, self.typed, closest_name(self.name, list(types)))
         kind = types[key]
-        if typing.get_origin(kind) is tuple:
-            return key, (*self._parse(kind), *self.words[1:])
-        if len(self.words) > 1:
+        if len(self.words) > 1 and typing.get_origin(kind) is not tuple:
             raise _unexpected(self.words[1])
         if kind is bool:
             is_on = self._parse(bool) if any(self.words) else True
@@ -72,6 +79,8 @@ class Flag:
         if not self.words:
             raise ConfigError(f"{self.typed}: a value is missing; write {self.typed}=VALUE")
         try:
+            if typing.get_origin(kind) is tuple:
+                return parse_words([*parse_list(self.words[0]), *self.words[1:]], kind)
             return parse_value(self.words[0], kind)
         except ValueError:
             expected = "true or false" if kind is bool else describe_type(kind)

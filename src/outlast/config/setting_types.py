@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import difflib
+import io
 import typing
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal
@@ -57,6 +58,8 @@ def parse_value(text: str, kind: Any) -> Any:
         ValueError: The text is no value of the type.
     """
     members = union_members(kind)
+    if not all(each in (bool, int, float, str, type(None)) or typing.get_origin(each) is Literal for each in members):
+        return parse_words([text], kind)
     if type(None) in members and (text.capitalize() if bool in members else text) == "None":
         return None
     for member in (each for each in members if each is not type(None)):
@@ -66,15 +69,30 @@ def parse_value(text: str, kind: Any) -> Any:
 
 
 def _parse_member(text: str, kind: Any) -> Any:
-    generic, parameters = typing.get_origin(kind), typing.get_args(kind)
-    if generic is Literal:
-        return {str(choice): choice for choice in parameters}[text]
-    if generic in (tuple, list):
-        return generic(parse_value(item, parameters[0]) for item in _parse_list(text))
+    if typing.get_origin(kind) is Literal:
+        return {str(choice): choice for choice in typing.get_args(kind)}[text]
     return _BOOLEANS[text.lower()] if kind is bool else kind(text)
 
 
-def _parse_list(value: str) -> list[str]:
+def parse_words(words: Sequence[str], kind: Any) -> Any:
+    """Return the value of a type that isn't a scalar. tyro converts those that only a subclass of `Config` can have.
+
+    Raises:
+        ValueError: The words are no value of the type.
+    """
+    if kind == tuple[str, ...]:
+        return tuple(words)
+    import tyro  # slow to import
+
+    try:
+        with contextlib.redirect_stderr(io.StringIO()):
+            setting: Any = tyro.cli(dataclasses.make_dataclass("Setting", [("value", kind)]), args=["--value", *words])
+    except SystemExit:
+        raise ValueError(words) from None
+    return setting.value
+
+
+def parse_list(value: str) -> list[str]:
     """Parse a list-valued flag, which is either comma-separated or a TOML array."""
     with contextlib.suppress(ValueError):
         given = bounded_toml.loads(f"given = {value}")["given"]

@@ -194,14 +194,38 @@ def with_values(c: S, values: Mapping[str, Any]) -> S:
     return _with_fields(c, values, "")
 
 
+def from_values(cls: type[Any], values: Mapping[str, Any], prefix: str = "") -> Any:
+    """Construct settings or a section from values by `section.key`, so that a `__post_init__` sees only the result.
+
+    Raises:
+        ConfigError: A field has neither a value nor a default.
+    """
+    arguments, kinds = dict[str, Any](), typing.get_type_hints(cls)
+    for f in (f for f in dataclasses.fields(cls) if f.init):
+        key, kind = prefix + f.name, kinds[f.name]
+        is_section = isinstance(kind, type) and dataclasses.is_dataclass(kind)
+        is_required = f.default is f.default_factory is dataclasses.MISSING
+        if key in values:
+            arguments[f.name] = values[key]
+        elif is_section and (is_required or f.default_factory is kind):
+            arguments[f.name] = from_values(kind, values, f"{key}.")
+        elif is_section:
+            default = f.default if f.default_factory is dataclasses.MISSING else f.default_factory()
+            arguments[f.name] = _with_fields(default, values, f"{key}.")
+        elif is_required:
+            raise ConfigError(f"{key} has no default: pass --{key}=VALUE")
+    return cls(**arguments)
+
+
 def _with_fields(part: Any, values: Mapping[str, Any], prefix: str) -> Any:
     changes = dict[str, Any]()
     for f in dataclasses.fields(part):
         key, current = prefix + f.name, getattr(part, f.name)
-        if dataclasses.is_dataclass(current):
+        if dataclasses.is_dataclass(current) and not prefix:
             changes[f.name] = _with_fields(current, values, f"{key}.")
         elif key in values:
-            changes[f.name] = tuple(values[key]) if isinstance(values[key], list) else values[key]
+            is_json_tuple = isinstance(values[key], list) and not isinstance(current, list)
+            changes[f.name] = tuple(values[key]) if is_json_tuple else values[key]
     return dataclasses.replace(part, **changes) if changes else part
 
 

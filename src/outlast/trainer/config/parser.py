@@ -8,7 +8,7 @@ from outlast.config.flags import split_flags
 from outlast.config.parser import Sources, exit_if_settings_help, value_in_file
 from outlast.config.precedence import Decision, Origin, decide
 from outlast.config.setting_types import types_of
-from outlast.config.settings import with_values
+from outlast.config.settings import from_values
 from outlast.trainer.config.default_lr import with_default_lr
 from outlast.trainer.config.sections import Config
 from outlast.trainer.config.validation import check_config
@@ -42,7 +42,7 @@ def load_config(
 
 def build_config(decision: Decision, cls: type[C]) -> C:
     """Return the config with the decided values, and with the defaults that depend on those."""
-    config = with_values(cls(), decision.values)
+    config: C = from_values(cls, decision.values)
     if decision.origin("optimizer.lr") is Origin.DEFAULT:
         run_dir = getattr(config, "run_dir", "") or config.job.run_dir
         # Without a checkpoint, the directory's config is left over from an aborted start.
