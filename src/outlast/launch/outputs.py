@@ -1,6 +1,7 @@
 """Copying of a host's outputs to the store, by the process that outlives its ranks: a launcher or a Ray actor."""
 
 import math
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -17,17 +18,21 @@ from outlast.lifecycle.effects import drive
 from outlast.lifecycle.ending import store_outputs
 from outlast.state.outputs.hooks import lost_outputs
 from outlast.state.outputs.index import OutputIndex, OutputVersion
-from outlast.state.outputs.journal import Journal, leads
-from outlast.state.outputs.selection import FINISHED, find_left_out, find_outputs
-from outlast.state.outputs.transfer import copy_files, copy_logs, update_index, version_of
+from outlast.state.outputs.journal import HEARTBEAT_S, Journal, leads
+from outlast.state.outputs.log_transfer import MAX_CHUNK_BYTES, copy_logs, join_chunks
+from outlast.state.outputs.selection import FINISHED, find_left_out, find_outputs, version_of
+from outlast.state.outputs.transfer import copy_files, update_index
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS, describe_error
 from outlast.state.storage.run_id import check_run_id
 from outlast.utils.background import run_cancellable
+from outlast.utils.file_lock import file_lock
 from outlast.utils.formatting import join_some, pluralize
 
 INTERVAL_S = 30.0
 """Interval between copies while the program runs."""
+CHECKPOINT_TURN_S = 600.0
+"""The longest time for which such a copy leaves the link to a checkpoint's upload."""
 RETRY_DELAYS_S = (1, 2, 4, 8)
 """Delays between the attempts at the last copy."""
 
@@ -47,7 +52,9 @@ class OutputCopier:
         self.end: EndWatcher | None = None
         self.summary, self.lost = "", list[str]()
         self._address, self._lock = f"{journal.store}/outputs", threading.Lock()
-        journal.note("launch")
+        self._is_requested = threading.Event()
+        journal.note_launch()
+        threading.Thread(target=self._watch_journal, name="journal", daemon=True).start()
         threading.Thread(target=self._copy_periodically, name="outputs", daemon=True).start()
 
     def finish(self, has_ended: bool, is_finished: bool, is_late: Callable[[], bool]) -> tuple[bool, str]:
@@ -87,24 +94,43 @@ class OutputCopier:
             return f"the outputs can't all be copied to {self._address}: {describe_error(e)}"
         return ""
 
-    def _copy_periodically(self) -> None:
-        remote = RemoteFS(self._address, is_cancelled=lambda: self.is_paused)
+    def _watch_journal(self) -> None:
+        """Keep showing that this launcher is running, and take the ranks' requests for a copy."""
         while True:
-            time.sleep(INTERVAL_S)
+            time.sleep(HEARTBEAT_S)
+            with suppress(OSError):
+                os.utime(self.journal.file)
+            with suppress(OSError):
+                self.journal.copy_request.unlink()
+                self._is_requested.set()
+
+    def _copy_periodically(self) -> None:
+        while True:
+            self._is_requested.wait(INTERVAL_S)
+            with suppress(OSError), file_lock(self.journal.lock_file("checkpoint"), CHECKPOINT_TURN_S):
+                pass
+            self._is_requested.clear()
             with suppress(Exception):  # the ranks report an outage, and the last copy anything else
                 if not self.is_paused and self.journal.read()["leads"]:
-                    self._copy(remote, is_last=False, is_finished=False)
+                    self._copy(lambda: self.is_paused, is_last=False, is_finished=False)
 
-    def _copy(self, remote: RemoteFS, is_last: bool, is_finished: bool) -> set[Path]:
+    def _copy(self, is_cancelled: Callable[[], bool], is_last: bool, is_finished: bool) -> set[Path]:
         with self._lock:
             check_run_id(self.journal.store, Path(self.journal.run_dir))  # this host may have been paused for long
             if self.end:
                 self.end.poll()
-            copy_logs(self.journal)
-            return copy_files(self.journal, remote, is_last=is_last, is_finished=is_finished)
+            # If the time runs out, a model matters more than a large log.
+            has_all_logs = copy_logs(self.journal, is_cancelled, MAX_CHUNK_BYTES)
+            remote = RemoteFS(self._address, is_cancelled)
+            copied = copy_files(self.journal, remote, is_last=is_last, is_finished=is_finished)
+            if not has_all_logs:
+                copy_logs(self.journal, is_cancelled)
+            if is_finished or (is_last and self.journal.read()["superseded"]):
+                join_chunks(self.journal)
+            return copied
 
     def _copy_last(self, is_finished: bool) -> None:
-        copied = self._copy(RemoteFS(self._address), is_last=True, is_finished=is_finished)
+        copied = self._copy(lambda: False, is_last=True, is_finished=is_finished)
         if (records := self.journal.read())["superseded"]:
             self.summary = (
                 f"the run had finished, so no file in {self._address} is replaced; see `outlast docs machines`"
@@ -128,7 +154,7 @@ class OutputCopier:
         # The marker belongs to the last step, so a rollback to an earlier one withdraws it.
         rollbacks = [each.machine for each in rollback_log.read_all(journal.run_dir)]
         journal.note("stored", f"{FINISHED}{step}", astuple(OutputVersion(time.time(), step - 1, rollbacks)))
-        update_index(journal)
+        update_index(journal, is_finished=True)
         RemoteFS(self._address).write(f"{FINISHED}{step}", b"")
 
 

@@ -2,7 +2,7 @@
 
 import re
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from outlast.config.launch_context import training_location
@@ -10,7 +10,8 @@ from outlast.config.store_urls import check_store
 from outlast.errors import EXIT_FAILED, EXIT_OK, UserError, report_exit
 from outlast.state.outputs.finished import finished_step
 from outlast.state.outputs.index import OutputIndex, describe_lost, pending_rollbacks
-from outlast.state.outputs.selection import APPENDED, FINISHED, PARTIAL
+from outlast.state.outputs.log_chunks import fetch_outputs, stored_outputs
+from outlast.state.outputs.selection import FINISHED
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS, explain_read_errors
@@ -34,7 +35,8 @@ def download_command(args: Sequence[str]) -> int:
     if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
         raise UserError(f"{directory} already exists: expected a new or empty directory")
     with explain_read_errors(store.address):
-        steps, stored = store.valid_steps(), {name.removeprefix("outputs/") for name in remote.files("outputs")}
+        objects = {name.removeprefix("outputs/"): size for name, size in remote.files("outputs").items()}
+        steps, stored = store.valid_steps(), {*objects}
         index, rollbacks = OutputIndex.read(store.address), store.rollbacks()
         stored -= index.discarded(stored, pending_rollbacks(store.address, rollbacks), steps).keys()
     if not (steps or stored):
@@ -52,7 +54,7 @@ def download_command(args: Sequence[str]) -> int:
         if wants_weights:
             what = _fetch_weights(store, steps, newest if parsed.step is None else parsed.step, Path(staged))
         else:
-            what = _fetch_outputs(remote, stored, Path(staged))
+            what = _fetch_outputs(store.address, {name: objects[name] for name in stored}, Path(staged))
         for path in [*Path(staged).iterdir()]:
             path.rename(directory / path.name)
     logger.info(f"downloaded {what} to {directory}")
@@ -69,15 +71,19 @@ def download_command(args: Sequence[str]) -> int:
     return EXIT_OK if is_finished or wants_weights else EXIT_FAILED
 
 
-def _fetch_outputs(remote: RemoteFS, stored: set[str], directory: Path) -> str:
-    files = dict[str, Path]()
-    for name in sorted(name for name in stored if not name.startswith((APPENDED, FINISHED, PARTIAL))):
-        if directory.resolve() in (directory / name).resolve().parents:
-            files[f"outputs/{name}"] = directory / name
-        else:
+def _fetch_outputs(store: str, objects: Mapping[str, int], directory: Path) -> str:
+    outputs = stored_outputs(objects)
+    for name in sorted(outputs):
+        if directory.resolve() not in (directory / name).resolve().parents:
             logger.warning(f"warning: skipping {name!r}, which would be outside the directory")
-    remote.get_files(files)
-    return pluralize(len(files), "file")
+            del outputs[name]
+
+    def move(name: str, file: Path) -> None:
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        file.replace(directory / name)
+
+    fetch_outputs(RemoteFS(f"{store}/outputs"), outputs, directory, move)
+    return pluralize(len(outputs), "file")
 
 
 def _fetch_weights(store: CheckpointStore, steps: list[int], step: int, directory: Path) -> str:

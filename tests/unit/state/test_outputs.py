@@ -13,9 +13,10 @@ from outlast.launch import outputs
 from outlast.launch.outputs import OutputCopier
 from outlast.state.outputs.index import OutputIndex
 from outlast.state.outputs.journal import Journal
-from outlast.state.outputs.restore import join_logs, restore_files, restore_logs
+from outlast.state.outputs.log_transfer import copy_logs
+from outlast.state.outputs.restore import FileRestorer, join_logs, restore_logs
 from outlast.state.outputs.selection import find_left_out
-from outlast.state.outputs.transfer import copy_files, copy_logs
+from outlast.state.outputs.transfer import copy_files
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.state.storage.script_arguments import changed_arguments
 
@@ -144,7 +145,7 @@ def test_a_host_that_has_waited_takes_the_other_launchs_files(tmp_path: Path) ->
     other.copy()
     copier.resume_after_other_launch()
     assert waiting.copy() == {"best.pt": "later"}
-    restore_files(waiting.journal, OutputIndex.read(waiting.journal.store), 10, bool)
+    FileRestorer(waiting.journal, OutputIndex.read(waiting.journal.store), 10, bool).restore()
     assert file.read_text() == "later"
 
 

@@ -19,21 +19,21 @@ _EVENTS |= {"tempfile.mkstemp", "tempfile.mkdtemp", "outlast.output_dir"}
 _CACHE_VARIABLE = re.compile(r".*CACHE.*|(HF|TORCH)_HOME")
 
 
-def _lightning_checkpoint(callback: Any, trainer: Any, filepath: str) -> tuple[str, str]:
+def _lightning_checkpoint(callback: Any, trainer: Any, filepath: str) -> tuple[Any, ...]:
     is_result = callback.save_weights_only or (callback.monitor and filepath != callback.last_model_path)
-    return "weights" if is_result else "resumable", filepath
+    return ("file", filepath) if is_result else ("resumable", filepath, trainer.global_step)
 
 
-_CALLS: dict[str, Callable[..., tuple[str, Any]]] = {
+_CALLS: dict[str, Callable[..., tuple[Any, ...]]] = {
     "torch:save": lambda obj, f, *_, **__: ("weights", f),
     "torch.jit:RecursiveScriptModule.save": lambda module, f, **_: ("weights", f),
     "safetensors.torch:serialize_file": lambda data, filename, *_, **__: ("weights", filename),
     "tokenizers:Tokenizer.save": lambda tokenizer, path, *_, **__: ("file", path),
     "transformers.trainer:Trainer._save_checkpoint": (
-        lambda t, *_, **__: ("resumable", f"{t.args.output_dir}/checkpoint-{t.state.global_step}")
+        lambda t, *_, **__: ("resumable", f"{t.args.output_dir}/checkpoint-{t.state.global_step}", t.state.global_step)
     ),
 }
-"""A function -> the kind and path of the record that a call of it implies, given the call's arguments."""
+"""A function -> the kind, path and any value of the record that a call of it implies, given the call's arguments."""
 for _package in ("lightning.pytorch", "pytorch_lightning"):
     _CALLS[f"{_package}.callbacks:ModelCheckpoint._save_checkpoint"] = _lightning_checkpoint
     # Lightning itself deletes only what is on this host's disk.
@@ -95,11 +95,11 @@ def _is_internal(journal: Journal, path: Path) -> bool:
     return is_below or "__pycache__" in path.parts
 
 
-def _wrap(name: str, describe: Callable[..., tuple[str, Any]], module: Any) -> None:
+def _wrap(name: str, describe: Callable[..., tuple[Any, ...]], module: Any) -> None:
     def noting(*args: Any, **kwargs: Any) -> Any:
         with suppress(OSError, TypeError):  # a file object, or a call that is about to fail
-            kind, path = describe(*args, **kwargs)
-            note(kind, str(_absolute(path)))
+            kind, path, *value = describe(*args, **kwargs)
+            note(kind, str(_absolute(path)), *value)
         return function(*args, **kwargs)
 
     with suppress(AttributeError, TypeError):  # with another version, the launcher names the file as left out

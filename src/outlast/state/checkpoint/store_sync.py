@@ -7,7 +7,7 @@ first, so a store outage never stops training; missing uploads are retried later
 import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from threading import Condition, Thread
 from typing import Any, Literal
@@ -234,9 +234,9 @@ class StoreSync:
         directory, started = checkpoint_files.checkpoint_path(self.run_dir, step), time.perf_counter()
         self.in_use.add(step)
         try:
-            if step >= max(stored, default=0):  # otherwise another host has stored later logs
-                hooks.before_checkpoint_upload(is_urgent=self._is_expedited)
-            size, self.upload_s = self.store.send(directory, step), seconds_since(started)
+            is_newest = step >= max(stored, default=0)  # otherwise another host has stored later logs
+            with hooks.checkpoint_upload(is_urgent=self._is_expedited) if is_newest else nullcontext():
+                size, self.upload_s = self.store.send(directory, step), seconds_since(started)
             self.stored |= {commit}
             self._emit_transfer("store", commit, bytes=size, seconds=self.upload_s)
         except Exception:  # each storage backend has its own exception types

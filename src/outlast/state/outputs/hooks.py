@@ -1,27 +1,37 @@
 """What a rank does about the outputs at points of the run. Each call does nothing unless its launcher copies them."""
 
+import math
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from threading import Thread
 
 from outlast.config import Settings
 from outlast.config.launch_context import launch_context
 from outlast.events import rollback_log
 from outlast.state.outputs.index import OutputIndex, describe_lost, withdraw
 from outlast.state.outputs.journal import Journal, leads, note
-from outlast.state.outputs.restore import restore_files, restore_logs
-from outlast.state.outputs.selection import path_of
-from outlast.state.outputs.transfer import copy_files, copy_logs, update_index, version_of
+from outlast.state.outputs.log_transfer import MAX_CHUNK_BYTES, copy_logs
+from outlast.state.outputs.restore import FileRestorer, restore_logs
+from outlast.state.outputs.selection import path_of, version_of
+from outlast.state.outputs.transfer import awaited_outputs, copy_files, update_index
 from outlast.state.storage.remote_fs import RemoteFS, describe_error
 from outlast.state.storage.script_arguments import warn_of_other_arguments
 from outlast.utils.background import run_briefly, run_cancellable
-from outlast.utils.formatting import join_some, pluralize
+from outlast.utils.file_lock import file_lock
+from outlast.utils.formatting import join_some
 from outlast.utils.log import logger
 
 CHECKPOINT_WAIT_S = 10.0
 """How long a checkpoint's upload waits for the files that were written before it."""
 URGENT_WAIT_S = 3.0
 """The same for the last checkpoint, which may have little time."""
+SMALL_FILE_BYTES = 16 << 20
+"""A checkpoint doesn't wait for a larger file in a trainer's own checkpoint, which is uploaded after it."""
+RESTORE_TURN_S = 600.0
+"""How long a group leaves the download of outputs to another one of its host. After that, both download."""
+RESTORE_RETRY_DELAYS_S = (1, 4)
 FOLLOWER_NOTE_S = 10.0
 """The interval at which a host that writes no checkpoints notes the step, so that a rollback can discard its files."""
 
@@ -45,34 +55,59 @@ def on_start(config: Settings, step: int, is_cancelled: Callable[[], bool]) -> N
             note_step(step, _process_started_ns)
         elif step:
             note_step(step)
-        journal.note("start")
+        journal.note("start", None, launch_context.training)
+        journal.note("setting", "upload_trainer_checkpoints", config.checkpoint.upload_trainer_checkpoints)
+        journal.note("setting", "max_restore_gb", config.checkpoint.max_restore_gb)
         if withdrawn := run_briefly(lambda: withdraw(journal.store, rollbacks), 120.0):
             logger.info(f"the rollback has withdrawn the later outputs from the store: {join_some(withdrawn)}")
-        restore_logs(journal)
-        if step:
-            restore_outputs(step, is_cancelled)
+        restore_outputs(journal, step, is_cancelled)
     if config.checkpoint.store and (program := launch_context.plan.program):
         warn_of_other_arguments(config.checkpoint.store, program.args, step, bool(config.checkpoint.allow_change))
 
 
-def restore_outputs(step: int, is_cancelled: Callable[[], bool] = bool) -> None:
-    """Download the files that the program has written on other hosts before a step, and name those that are lost."""
-    if not (journal := Journal.of_this_rank()) or not launch_context.plan.program:
-        return
+def restore_outputs(
+    journal: Journal, step: int, is_cancelled: Callable[[], bool] = bool, has_logs: bool = False
+) -> None:
+    """Download what the program has written on other hosts before a step, and the logs unless `has_logs` is true."""
+    max_gb = journal.read()["setting"].get("max_restore_gb")
+    max_bytes = math.inf if max_gb is None else max_gb * 1e9
+
+    def restore(delay_s: float) -> None:
+        if delay_s:
+            time.sleep(delay_s)
+        num_bytes = _restore_files(journal, step, is_cancelled, max_bytes) if step else 0
+        if not has_logs:
+            restore_logs(journal, is_cancelled, max_bytes - num_bytes)
+
+    error = ""
+    for delay_s in (0, *RESTORE_RETRY_DELAYS_S):
+        try:
+            run_cancellable(partial(restore, delay_s), lambda: InterruptedError() if is_cancelled() else None)
+            return
+        except Exception as e:  # each driver has its own types
+            if is_cancelled():
+                return
+            error = describe_error(e)
+    logger.warning(f"warning: the files that the script wrote earlier can't be downloaded: {error}")
+
+
+def _restore_files(journal: Journal, step: int, is_cancelled: Callable[[], bool], max_bytes: float) -> int:
+    """Download the outputs other than logs, and name those that are lost. Return how much of the limit they take."""
+    if not launch_context.plan.program:
+        return 0
     if (index := run_briefly(lambda: OutputIndex.read(journal.store))) is None:
-        return  # the uploads report the outage
-    try:
-        restored = run_cancellable(
-            lambda: restore_files(journal, index, step, is_cancelled),
-            lambda: InterruptedError("this group was asked to stop") if is_cancelled() else None,
+        return 0  # the uploads report the outage
+    with file_lock(journal.lock_file("restore"), RESTORE_TURN_S):
+        restorer = FileRestorer(journal, index, step, is_cancelled)
+        num_bytes = restorer.restore(max_bytes)
+    if restorer.conflicts:
+        logger.warning(
+            f"warning: this disk has another version of {join_some(restorer.conflicts)} than the run has stored, "
+            "perhaps another run's: if the script reads that, move it away and repeat the command"
         )
-    except Exception as e:  # each driver has its own types
-        logger.warning(f"warning: the files that the script wrote earlier can't be downloaded: {describe_error(e)}")
-        return
-    if restored:
-        logger.info(f"downloaded {pluralize(len(restored), 'file')} that the script wrote earlier in this run")
     if lost := lost_outputs(journal, index, step):
         logger.warning(describe_lost(lost))
+    return num_bytes
 
 
 def lost_outputs(journal: Journal, index: OutputIndex, step: float) -> list[str]:
@@ -101,7 +136,7 @@ def on_taking_the_end(rank_name: str, step: int, has_other_hosts: bool) -> None:
     if has_other_hosts and (journal := Journal.of_this_rank()):
         if not leads(journal.read()):
             on_commit(rank_name, True, step)
-        restore_outputs(step)
+        restore_outputs(journal, step, has_logs=True)
 
 
 def note_step(step: int, time_ns: int | None = None) -> None:
@@ -110,21 +145,48 @@ def note_step(step: int, time_ns: int | None = None) -> None:
         journal.note("step", time_ns, [step, [each.machine for each in rollback_log.read_all(journal.run_dir)]])
 
 
-def before_checkpoint_upload(is_urgent: bool) -> None:
-    """Upload the files that were written before a checkpoint, and list those that take too long.
+@contextmanager
+def checkpoint_upload(is_urgent: bool) -> Iterator[None]:
+    """Context manager for a checkpoint's upload, which follows the earlier outputs unless those take too long.
 
-    The launcher uploads the rest. The driver's errors propagate only if the list can't be written.
+    It lists the remaining ones in the store, and the launcher uploads them afterwards. The driver's errors propagate
+    only if the list can't be written.
     """
-    if not (journal := Journal.of_this_rank()):
-        return
-    with suppress(Exception):  # each driver has its own types
-        copy_logs(journal)
+    with ExitStack() as stack:
+        if journal := Journal.of_this_rank():
+            stack.enter_context(file_lock(journal.lock_file("checkpoint"), 0.0))
+            _copy_briefly(journal, is_urgent)
+            if awaited_outputs(journal, journal.read()):
+                with suppress(OSError):
+                    journal.copy_request.touch()
+        yield
+
+
+def _copy_briefly(journal: Journal, is_urgent: bool) -> None:
+    """Upload logs and other outputs side by side, until the time that a checkpoint waits for them is up."""
     timeout_s = URGENT_WAIT_S if is_urgent else CHECKPOINT_WAIT_S
     deadline = time.monotonic() + timeout_s
-    remote = RemoteFS(f"{journal.store}/outputs", is_cancelled=lambda: time.monotonic() > deadline)
 
-    def copy() -> object:
-        return copy_files(journal, remote, is_last=False, is_finished=False, timeout_s=timeout_s)
+    def is_late() -> bool:
+        return time.monotonic() > deadline
 
-    if run_briefly(copy, timeout_s) is None:
+    def send_logs() -> None:
+        with suppress(Exception):  # each driver has its own types
+            copy_logs(journal, is_late, MAX_CHUNK_BYTES if is_urgent else math.inf)
+
+    def send_files() -> object:
+        remote = RemoteFS(f"{journal.store}/outputs", is_late)
+        return copy_files(
+            journal,
+            remote,
+            is_last=False,
+            is_finished=False,
+            timeout_s=timeout_s,
+            max_checkpoint_bytes=SMALL_FILE_BYTES,
+        )
+
+    logs = Thread(target=send_logs, name="log upload", daemon=True)
+    logs.start()
+    if run_briefly(send_files, timeout_s) is None:
         update_index(journal)
+    logs.join(max(0.0, deadline - time.monotonic()))

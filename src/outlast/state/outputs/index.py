@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import astuple, dataclass, field
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 import xxhash
 
@@ -102,12 +102,20 @@ class OutputIndex:
         """Return the version that the store has under a name, unless an earlier release has uploaded it."""
         return self.uploads[name][-1] if self.uploads.get(name) else None
 
+    def is_deleted(self, name: str) -> bool:
+        """Return whether the program has deleted an output, or its directory, since it was last uploaded."""
+        stored = self.stored(name)
+        return self._deletion_time(name) > (stored.time_s if stored else 0.0)
+
+    def _deletion_time(self, name: str) -> float:
+        return max(self.deleted_at.get(str(each), 0.0) for each in (name, *PurePosixPath(name).parents))
+
     def missing(self, rollbacks: Collection[Rollback], before_step: float) -> list[str]:
         """Return the outputs that were written before a step, and whose newest version has never reached the store."""
         found = list[str]()
         for name, version in sorted(self.awaited.items()):
             stored = self.stored(name)
-            settled_at = max(stored.time_s if stored else 0.0, self.deleted_at.get(name, 0.0))
+            settled_at = max(stored.time_s if stored else 0.0, self._deletion_time(name))
             if version.step < before_step and version.time_s > settled_at and not version.discarded_by(rollbacks):
                 found.append(name)
         return found
@@ -139,13 +147,13 @@ def describe_lost(names: list[str]) -> str:
 
 
 def write_index(
-    journal: Journal, records: Records, awaited: Mapping[str, OutputVersion], deleted: Iterable[str]
+    journal: Journal, records: Records, awaited: Mapping[str, OutputVersion], deleted_at: Mapping[str, float]
 ) -> None:
     """Replace this host's file in the index. The driver's errors propagate."""
     contents = {
         "stored": records["stored"],
         "awaited": {name: astuple(version) for name, version in awaited.items()},
-        "deleted": {name: [time.time()] for name in deleted},
+        "deleted": {name: [time_s] for name, time_s in deleted_at.items()},
     }
     if any(contents.values()):
         host = f"{journal.file.stem}-{min(records['launch'], default=0)}"  # a new disk may have the same paths

@@ -1,68 +1,203 @@
 """Copying of a run's outputs from its store back to a host, so that the program finds what it has written elsewhere.
 
 The store's names are untrusted. So a file goes only below a directory that the program has named, is never hidden or
-importable, and never replaces a file that the run hasn't written.
+importable, and never replaces a file that the run hasn't written, except in the trainer's checkpoints.
 """
 
+import filecmp
+import math
+import os
 import re
 import shutil
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from importlib.machinery import all_suffixes
 from pathlib import Path
 
-from outlast.state.outputs.index import OutputIndex
+from outlast.events import rollback_log
+from outlast.state.outputs.index import OutputIndex, OutputVersion
 from outlast.state.outputs.journal import Journal, Records
-from outlast.state.outputs.selection import APPENDED, FINISHED, LOGS, PARTIAL, is_run_file, name_of, path_of
-from outlast.state.outputs.transfer import MAX_LOG_BYTES, logs_lock, version_of
+from outlast.state.outputs.log_chunks import Chunk, fetch_outputs, stored_outputs
+from outlast.state.outputs.log_transfer import MAX_CHUNK_BYTES, hash_of
+from outlast.state.outputs.restore_progress import RestoreProgress
+from outlast.state.outputs.selection import (
+    APPENDED,
+    LOGS,
+    files_in,
+    is_foreign,
+    is_run_file,
+    is_within,
+    name_of,
+    path_of,
+    version_of,
+)
 from outlast.state.storage.checkpoint_files import checkpoints_dir
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.utils.atomic_fs import unique_suffix
-from outlast.utils.background import run_briefly
+from outlast.utils.background import run_briefly, run_cancellable
+from outlast.utils.formatting import join_some
+from outlast.utils.log import logger
 from outlast.utils.shutdown import flush_files
 
 _RESTORABLE_LOG = re.compile(r"([^./][^/]*/)*([^./]+|[^./][^/]*\.(log|txt|out|[ct]sv|jsonl|[0-9]+))")
 
 
-def restore_files(journal: Journal, index: OutputIndex, step: int, is_cancelled: Callable[[], bool]) -> list[str]:
-    """Download the outputs that were written before a step, unless this host has them. The driver's errors propagate.
+class FileRestorer:
+    """Downloads the outputs other than logs that were written before a step. The driver's errors propagate.
 
-    Returns:
-        The names of the downloaded files.
+    Attributes:
+        conflicts: The outputs in whose place this host has another file, which is kept.
     """
-    remote, records = RemoteFS(f"{journal.store}/outputs", is_cancelled), journal.read()
-    stored, (_, places) = remote.files(), _known_paths(journal, records)
-    deleted = {name_of(journal, Path(path)) for path in records["deleted"] if not Path(path).exists()}
 
-    def is_wanted(name: str) -> bool:
-        version, path = index.stored(name), path_of(journal, name)
-        is_log = APPENDED + name in stored
-        if is_log or not _is_restorable_file(name) or places.isdisjoint(path.resolve().parents):
-            return False
-        if name in deleted or index.deleted_at.get(name, 0.0) > (version.time_s if version else 0.0):
-            return False
-        if version is None:  # an earlier release has uploaded it
-            return not path.exists()
-        return version.step < step and (not path.exists() or _is_outdated(name, path, index, records))
+    def __init__(self, journal: Journal, index: OutputIndex, step: int, is_cancelled: Callable[[], bool]) -> None:
+        self._journal, self._index, self._step, self._is_cancelled = journal, index, step, is_cancelled
+        self._records = journal.read()
+        _, self._places = _known_paths(journal, self._records)
+        self._deleted = {
+            Path(name_of(journal, path)) for path in map(Path, self._records["deleted"]) if not path.exists()
+        }
+        self._unsent = index.missing(rollback_log.read_all(journal.run_dir), step)
+        self.conflicts = list[str]()
 
-    names = [*filter(is_wanted, stored)]
-    if names:
-        checkpoints_dir(journal.run_dir).mkdir(exist_ok=True)  # whose files don't count as the program's
-        with tempfile.TemporaryDirectory(prefix=".outputs-", dir=checkpoints_dir(journal.run_dir)) as staging:
-            staged = {name: Path(staging, str(number)) for number, name in enumerate(names)}
-            remote.get_files(staged)
-            for name, file in staged.items():
-                _install(file, path := path_of(journal, name))
-                journal.note("sent", name, version_of(path))
-                journal.note("restored", name, index.stored(name) and index.uploads[name][-1].time_s)
-    return names
+    def restore(self, max_bytes: float = math.inf) -> int:
+        """Download those of the newest outputs, up to a total size, that this host lacks. Return that total."""
+        objects = RemoteFS(f"{self._journal.store}/outputs").files()
+        stored = stored_outputs(objects)
+        names = [name for name in stored if APPENDED + name not in objects and self._is_wanted(name)]
+        names.sort(key=lambda name: self._version(name).time_s, reverse=True)
+        for name in filter(self._is_allowed, {*names, *self._unsent}):
+            self._adopt_if_equal(name)
+        self._records = self._journal.read()
+        needed = {*filter(self._is_needed, names)}
+        chosen = _within_limit({name: stored[name] for name in names}, needed, max_bytes)
+        try:
+            outputs = {name: stored[name] for name in chosen if name in needed}
+            _download(self._journal, outputs, self._receive, self._is_cancelled)
+        finally:
+            self._note_absent(needed)
+        return sum(objects[name] for name in chosen)
+
+    def _version(self, name: str) -> OutputVersion:
+        """Return an output's stored version. That of a release without an index is older than any other."""
+        return self._index.stored(name) or OutputVersion(0.0)
+
+    def _is_allowed(self, name: str) -> bool:
+        return _is_restorable_file(name) and not self._places.isdisjoint(path_of(self._journal, name).resolve().parents)
+
+    def _is_wanted(self, name: str) -> bool:
+        is_deleted = is_within(Path(name), self._deleted) or self._index.is_deleted(name)
+        may_be_partial = name in self._index.awaited and not self._index.stored(name)
+        return self._is_allowed(name) and not (is_deleted or may_be_partial) and self._version(name).step < self._step
+
+    def _is_needed(self, name: str) -> bool:
+        path = path_of(self._journal, name)
+        if not path.exists():
+            return True
+        if not (self._index.stored(name) and path.is_file()):
+            return False
+        return is_foreign(path, self._records) or _is_outdated(name, path, self._index, self._records)
+
+    def _adopt_if_equal(self, name: str) -> None:
+        """Recognize a file that an earlier host has left on this disk, so that it is uploaded only if it wasn't."""
+        path = path_of(self._journal, name)
+        version = self._index.awaited[name] if name in self._unsent else self._version(name)
+        if is_foreign(path, self._records) and version_of(path) == [version.num_bytes, version.mtime_ns]:
+            self._journal.note("adopted", str(path), version_of(path))
+            if name not in self._unsent:
+                self._note_restored(name, path)
+
+    def _receive(self, name: str, file: Path) -> None:
+        path = path_of(self._journal, name)
+        if is_foreign(path, self._records) and not _is_outdated(name, path, self._index, self._records):
+            if filecmp.cmp(file, path, shallow=False):
+                self._journal.note("adopted", str(path), version_of(path))
+                self._records["adopted"][str(path)] = version_of(path)
+                self._note_restored(name, path)
+                return
+            if name in self._unsent or not (checkpoint := self._checkpoint_of(path)):
+                self.conflicts.append(name)
+                return
+            for each in files_in(checkpoint):  # another run's optimizer state must not stay beside these weights
+                if is_foreign(each, self._records):
+                    each.unlink()
+        _install(file, path)
+        self._set_times(path, self._version(name))
+        self._note_restored(name, path)
+
+    def _note_restored(self, name: str, path: Path) -> None:
+        self._journal.note("sent", name, version_of(path))
+        self._journal.note("restored", name, self._version(name).time_s)
+
+    def _checkpoint_of(self, path: Path) -> Path | None:
+        """Return the trainer's checkpoint to which a file belongs, if any."""
+        patterns = self._records["checkpoint pattern"]
+        return next((each for each in (path, *path.parents) if any(map(each.resolve().match, patterns))), None)
+
+    def _set_times(self, path: Path, version: OutputVersion) -> None:
+        """Give a file and its checkpoint their original age, by which trainers find the oldest and the newest one."""
+        for each in {path, self._checkpoint_of(path) or path} if version.mtime_ns else ():
+            with suppress(OSError, OverflowError):
+                os.utime(each, ns=(version.mtime_ns, version.mtime_ns))
+
+    def _note_absent(self, needed: Collection[str]) -> None:
+        """Record the files of the trainer's checkpoints that haven't arrived."""
+        self._records = self._journal.read()
+        absent = {name: self._version(name) for name in needed if self._is_needed(name)}
+        absent |= {name: self._index.awaited[name] for name in self._unsent if self._is_allowed(name)}
+        for name, version in absent.items():
+            path = path_of(self._journal, name)
+            if not self._checkpoint_of(path) or version_of(path) == [version.num_bytes, version.mtime_ns]:
+                continue
+            self._journal.note("absent", str(path), version_of(path))
+            if not path.parent.exists():  # the trainer deletes an old checkpoint only if it finds its directory
+                path.parent.mkdir(parents=True, exist_ok=True)
+                self._set_times(path, version)
+
+
+def _within_limit(outputs: Mapping[str, Sequence[Chunk]], needed: Collection[str], max_bytes: float) -> list[str]:
+    """Return the first outputs that fit into a total size, and log which of the needed ones don't."""
+    chosen, skipped = list[str](), list[str]()
+    for name, chunks in outputs.items():
+        if chunks[-1].end <= max_bytes:
+            max_bytes -= chunks[-1].end
+            chosen.append(name)
+        elif name in needed:
+            skipped.append(name)
+    if skipped:
+        logger.info(f"checkpoint.max_restore_gb leaves these earlier outputs in the store: {join_some(skipped)}")
+    return chosen
+
+
+def _download(
+    journal: Journal,
+    outputs: Mapping[str, Sequence[Chunk]],
+    receive: Callable[[str, Path], None],
+    is_cancelled: Callable[[], bool],
+    announces: bool = True,
+) -> None:
+    """Pass each output to `receive` as soon as it has arrived, so that an interruption loses only the others."""
+    if not outputs:
+        return
+    remote, parent = RemoteFS(f"{journal.store}/outputs", is_cancelled), checkpoints_dir(journal.run_dir)
+    parent.mkdir(exist_ok=True)  # whose files don't count as the program's
+    with tempfile.TemporaryDirectory(prefix=".outputs-", dir=parent, ignore_cleanup_errors=True) as staging:
+        progress = RestoreProgress([chunks[-1].end for chunks in outputs.values()], Path(staging))
+        if announces:
+            progress.announce()
+
+        def on_done(name: str, file: Path) -> None:
+            receive(name, file)
+            file.unlink(missing_ok=True)
+            progress.moved_bytes += outputs[name][-1].end
+
+        run_cancellable(lambda: fetch_outputs(remote, outputs, Path(staging), on_done), progress.report)
 
 
 def _is_restorable_file(name: str) -> bool:
     parts = name.split("/")
     is_ordinary = all(part and not part.startswith(".") and not part.endswith("-packages") for part in parts)
-    is_internal = name.startswith((APPENDED, FINISHED, PARTIAL, f"{LOGS}/")) or is_run_file(name)
+    is_internal = name.startswith(f"{LOGS}/") or is_run_file(name)
     return is_ordinary and not is_internal and not name.endswith(tuple(all_suffixes()))
 
 
@@ -91,36 +226,52 @@ def _known_paths(journal: Journal, records: Records) -> tuple[set[Path], set[Pat
     return written, places | {path.parent for path in written}
 
 
-def restore_logs(journal: Journal) -> None:
-    """Put the stored logs where the program continues them. If that fails, `copy_logs` keeps them under other names."""
-    remote, records = RemoteFS(f"{journal.store}/outputs"), journal.read()
+def restore_logs(journal: Journal, is_cancelled: Callable[[], bool] = bool, max_bytes: float = math.inf) -> None:
+    """Put the stored logs where the program continues them. Otherwise, `copy_logs` keeps them under other names.
+
+    `max_bytes` limits the total size of the large logs. The driver's errors propagate, unless the listing fails.
+    """
+    objects = run_briefly(RemoteFS(f"{journal.store}/outputs").files) or {}
+    records = journal.read()
     written, places = _known_paths(journal, records)
 
     def is_wanted(name: str, size: int) -> bool:
+        if not (APPENDED + name in objects and _RESTORABLE_LOG.fullmatch(name)):
+            return False
         path = path_of(journal, name).resolve()
-        is_known = path.exists() and (path not in written or records["sent"].get(name, [-1])[0] == size)
-        return size <= MAX_LOG_BYTES and not is_known and not places.isdisjoint(path.parents)
+        is_known = path.exists() and (path not in written or records["appended"].get(name, [-1])[0] == size)
+        return not is_known and not places.isdisjoint(path.parents)
 
-    def download() -> dict[str, bytes]:
-        stored = remote.files()
-        logs = (name for name in stored if APPENDED + name in stored and _RESTORABLE_LOG.fullmatch(name))
-        return {name: remote.read(name) for name in logs if is_wanted(name, stored[name])}
+    def receive(name: str, file: Path) -> None:
+        with suppress(OSError), journal.lock("logs"):
+            path, size = path_of(journal, name), file.stat().st_size
+            _prepend(file, path)
+            journal.note("appended", name, [size, hash_of(file, size)])
+            if (version := version_of(path)) and version[0] == size:
+                journal.note("sent", name, version)
 
-    for name, data in (run_briefly(download) or {}).items():
-        with suppress(OSError), logs_lock(journal):
-            path = path_of(journal, name)
-            path.parent.mkdir(parents=True, exist_ok=True)
-            if path.exists():
-                flush_files()
-            path.touch()
-            with path.open("r+b") as file:  # in place, because the program may have it open
-                local = file.read()
-                joined = join_logs(data, local)
-                if joined != local:
-                    file.seek(0)
-                    file.write(joined)
-            if joined == data:
-                journal.note("sent", name, version_of(path))
+    logs = {name: chunks for name, chunks in stored_outputs(objects).items() if is_wanted(name, chunks[-1].end)}
+    large = {name: chunks for name, chunks in logs.items() if chunks[-1].end > MAX_CHUNK_BYTES}
+    chosen = _within_limit(large, large, max_bytes)
+    outputs = {name: logs[name] for name in (*(logs.keys() - large.keys()), *chosen)}
+    _download(journal, outputs, receive, is_cancelled, announces=bool(chosen))
+
+
+def _prepend(stored: Path, path: Path) -> None:
+    """Make a local log begin with a stored one. This writes in place, because the program may have the log open."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    if path.exists():
+        flush_files()
+    path.touch()
+    with stored.open("rb") as source, path.open("r+b") as file:
+        local = file.read()
+        beginning = source.read(len(local) + 1)  # enough to find where they differ
+        joined = join_logs(beginning, local)
+        if joined != local:
+            source.seek(0)
+            file.seek(0)
+            shutil.copyfileobj(source, file)
+            file.write(joined[len(beginning) :])
 
 
 def join_logs(stored: bytes, local: bytes) -> bytes:

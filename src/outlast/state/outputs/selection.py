@@ -9,8 +9,12 @@ from outlast.state.outputs.journal import Journal, Records
 
 OUTSIDE, LOGS = "_root", "_logs"
 """The directories in the store for files outside the working directory, and for the logs of the ranks."""
-APPENDED, FINISHED, PARTIAL = "_appended/", "_finished/", "_partial/"
-"""The directories in the store that hold no outputs; see `transfer`."""
+APPENDED, CHUNKS, FINISHED, PARTIAL = "_appended/", "_chunks/", "_finished/", "_partial/"
+"""The directories in the store that hold no outputs; see `transfer` and `log_chunks`."""
+INCOMPLETE_PREFIX = "_begun-"
+"""The prefix of a marker that exists while transformers writes a checkpoint. `push_to_hub` skips a leading `_`."""
+_TRAINING_STATE = ("optimizer*", "scheduler.pt", "scaler.pt", "rng_state*.pth", "pytorch_model_fsdp.bin")
+"""What a checkpoint of transformers contains only in order to resume."""
 _RUN_LOGS = ("logs/g*.log", "tensorboard/**/*")
 _RUN_FILES = (*_RUN_LOGS, "profile/**/*", "wandb/offline-*/**/*", "samples.md")
 """What the launcher and the built-in trainer write into the run directory, besides checkpoints and events."""
@@ -36,7 +40,8 @@ def path_of(journal: Journal, name: str) -> Path:
 def find_outputs(journal: Journal, records: Records, is_finished: bool = False) -> dict[str, tuple[Path, bool]]:
     """Return each output's name -> its path, and whether it is a log.
 
-    A trainer's resumable checkpoints are none, except the newest of a finished run that has saved no other weights.
+    By default, a trainer's checkpoints are none. The exceptions are the model in the best one, and the newest one of a
+    finished run that has saved no other weights.
     """
     launched_ns = min(records["launch"], default=0)
     logs = {*map(Path, records["log"])}
@@ -45,7 +50,12 @@ def find_outputs(journal: Journal, records: Records, is_finished: bool = False) 
     found = _without_preparation(written, records, logs, cwd)
     if journal.is_private:
         found |= {path for path in cwd.rglob("*") if _is_new_file(path, launched_ns) and path.suffix != ".pyc"}
-    results = _without_resumable(found, records, is_finished)
+    found |= {path for path in map(Path, records["adopted"]) if path.is_file()}
+    results = {
+        path
+        for path in _select_checkpoints(found, records, is_finished)
+        if (path in logs or not is_foreign(path, records)) and not path.name.startswith(INCOMPLETE_PREFIX)
+    }
     names = {path: (name_of(journal, path), path in logs) for path in results}
     names |= _run_files(journal, launched_ns)
     return {name: (path, is_log) for path, (name, is_log) in sorted(names.items()) if name.isprintable()}
@@ -69,15 +79,52 @@ def _without_preparation(written: set[Path], records: Records, logs: set[Path], 
     return {path for path in written if path in logs or path.parent in beside or not above.isdisjoint(path.parents)}
 
 
-def _without_resumable(found: set[Path], records: Records, is_finished: bool) -> set[Path]:
-    """Omit a trainer's resumable checkpoints, but add the newest if it has a finished run's only weights."""
-    resumable = [path for path in map(Path, records["resumable"]) if path.exists()]
-    skipped = set(resumable)
-    results = {path for path in found if skipped.isdisjoint((path, *path.parents))}
-    if is_finished and resumable and results.isdisjoint(map(Path, records["weights"])):
-        newest = resumable[-1]
-        results |= {path for path in (newest, *newest.rglob("*")) if path.is_file()}
+def _select_checkpoints(found: set[Path], records: Records, is_finished: bool) -> set[Path]:
+    """Return the files outside a trainer's checkpoints, and those within them that are uploaded."""
+    checkpoints = trainer_checkpoints(records)
+    if _uploads_all(records):
+        return found.union(*map(files_in, checkpoints))
+    results = {path for path in found if not is_within(path, checkpoints)}
+    if is_finished and wants_last_checkpoint(results, records):
+        results.update(*map(files_in, _newest_checkpoints(records)))
+    for best in _best_checkpoints(records):
+        model = (path for path in best.glob("[!.]*") if not any(map(path.match, _TRAINING_STATE)))
+        results.update(*map(files_in, model))
     return results
+
+
+def trainer_checkpoints(records: Records) -> set[Path]:
+    """Return the trainer's checkpoints, except for those of Lightning that are ordinary outputs."""
+    return {*map(Path, records["resumable"]), *map(Path, records["best"])}
+
+
+def wants_last_checkpoint(outputs: set[Path], records: Records) -> bool:
+    """Return whether a finished run with these outputs needs its trainer's last checkpoint in the store."""
+    checkpoints, weights = trainer_checkpoints(records), outputs.intersection(map(Path, records["weights"]))
+    return _uploads_all(records) or all(is_within(path, checkpoints) for path in weights)
+
+
+def former_best_checkpoints(records: Records) -> set[Path]:
+    """Return the checkpoints that the store no longer needs, because there is a better one."""
+    return set() if _uploads_all(records) else {*map(Path, records["best"])} - _best_checkpoints(records)
+
+
+def _best_checkpoints(records: Records) -> set[Path]:
+    by_training = {training: Path(path) for path, training in records["best"].items()}
+    return {*by_training.values()}
+
+
+def _newest_checkpoints(records: Records) -> list[Path]:
+    """Return the resumable checkpoints of the last step that has any on this disk."""
+    steps = {Path(path): step for path, step in records["resumable"].items() if Path(path).exists()}
+    last_step = next(reversed(steps.values()), None)
+    if last_step is True:  # releases up to 0.4.0 recorded no step
+        return [*steps][-1:]
+    return [path for path, step in steps.items() if step == last_step]
+
+
+def _uploads_all(records: Records) -> bool:
+    return records["setting"].get("upload_trainer_checkpoints") == "all"
 
 
 def _run_files(journal: Journal, launched_ns: int) -> dict[Path, tuple[str, bool]]:
@@ -104,6 +151,37 @@ def find_left_out(journal: Journal, records: Records, copied: set[Path]) -> list
     found = {path.resolve() for d in directories for path in d.glob("[!._]*") if _changed_since(path, launched_ns)}
     found = {path for path in found - known - {console} if not path.is_dir() or any(path.glob("*"))}
     return sorted(str(path).removeprefix(f"{journal.cwd}/") for path in found if found.isdisjoint(path.parents))
+
+
+def is_foreign(path: Path, records: Records) -> bool:
+    """Return whether a file was last written while this run had no launcher here, so that it may be another run's."""
+    try:
+        status = path.stat()
+    except OSError:
+        return False
+    if records["adopted"].get(str(path)) == [status.st_size, status.st_mtime_ns]:
+        return False
+    # Mounting a volume can change one of these times, and copying a file can keep the other.
+    times_ns = status.st_ctime_ns, status.st_mtime_ns
+    was_idle = any(start < min(times_ns) and max(times_ns) < end for start, end in records["idle"].items())
+    return was_idle or status.st_ctime_ns < min(records["launch"], default=0)
+
+
+def version_of(path: Path) -> list[int] | None:
+    """Return a file's size and modification time, or None if there is no such file."""
+    with suppress(OSError):
+        return [(status := path.stat()).st_size, status.st_mtime_ns]
+    return None
+
+
+def files_in(path: Path) -> list[Path]:
+    """Return the files below a directory, or the path itself if it is a file."""
+    return [each for each in (path, *path.rglob("*")) if each.is_file()]
+
+
+def is_within(path: Path, roots: set[Path]) -> bool:
+    """Return whether a path is one of some others, or below one."""
+    return not roots.isdisjoint((path, *path.parents))
 
 
 def _is_new_file(path: Path, time_ns: int) -> bool:

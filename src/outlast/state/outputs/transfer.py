@@ -1,4 +1,4 @@
-"""Copying of a run's outputs to its store.
+"""Copying of a run's outputs to its store. For logs, see `log_transfer`.
 
 STORE/outputs/NAME              an output; see `selection.name_of`
 STORE/outputs/_appended/NAME    empty; says that NAME is a log, which a new host restores
@@ -6,29 +6,35 @@ STORE/outputs/_finished/STEP    empty; says that the run ended at this step, and
 STORE/outputs/_partial/         uploads that are about to replace an output
 """
 
+import math
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import astuple
 from pathlib import Path
 from typing import NamedTuple
 
-import xxhash
-
 from outlast.events import rollback_log
-from outlast.state.outputs.index import OutputVersion, withdraw, write_index
-from outlast.state.outputs.journal import Journal, Records, leads
-from outlast.state.outputs.selection import APPENDED, LOGS, PARTIAL, find_outputs, name_of, path_of
+from outlast.state.outputs.index import OutputIndex, OutputVersion, withdraw, write_index
+from outlast.state.outputs.journal import LOCK_TIMEOUT_S, Journal, Records, leads
+from outlast.state.outputs.selection import (
+    PARTIAL,
+    find_outputs,
+    former_best_checkpoints,
+    is_within,
+    name_of,
+    path_of,
+    trainer_checkpoints,
+    version_of,
+    wants_last_checkpoint,
+)
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.utils.atomic_fs import unique_suffix
-from outlast.utils.file_lock import file_lock
 
-MAX_LOG_BYTES = 128 << 20
-"""A larger log is copied like any other file, so that it doesn't delay checkpoints."""
 SETTLED_S = 2.0
 """Time without a change after which a file counts as complete, while the program runs."""
-LOCK_TIMEOUT_S = 120.0
-"""The longest wait for another process of this host that is copying logs."""
+_ANY_VERSION = OutputVersion(time_s=1.0)
+"""The version of a missing file of which only the name is known. Every upload and deletion is later."""
 
 
 class _Upload(NamedTuple):
@@ -39,31 +45,14 @@ class _Upload(NamedTuple):
     version: list[int]
 
 
-def copy_logs(journal: Journal) -> None:
-    """Upload the logs that have grown. No line that another host has stored is lost. The driver's errors propagate."""
-    with logs_lock(journal):
-        records, remote = journal.read(), RemoteFS(f"{journal.store}/outputs")
-        logs = {name: path for name, (path, is_log) in find_outputs(journal, records).items() if _is_log(path, is_log)}
-        stored = remote.files() if logs else {}
-        for name, path in logs.items():
-            version, sent = version_of(path), records["sent"].get(name) if name in stored else None
-            is_foreign = name in stored and not (sent and sent[0] == stored[name])
-            is_kept = name in stored if records["superseded"] else is_foreign and not leads(records)
-            if not version or version == sent or (is_kept and not name.startswith(LOGS)):
-                continue
-            data, theirs = path.read_bytes()[: version[0]], remote.read(name) if is_foreign else b""
-            if is_foreign and theirs.startswith(data):
-                continue
-            if not data.startswith(theirs):
-                remote.publish(f"{name}.{xxhash.xxh32_hexdigest(theirs)}", theirs)
-            if APPENDED + name not in stored and path_of(journal, name).resolve() == path.resolve():
-                remote.write(APPENDED + name, b"")
-            remote.publish(name, data)
-            journal.note("sent", name, version)
-
-
 def copy_files(
-    journal: Journal, remote: RemoteFS, *, is_last: bool, is_finished: bool, timeout_s: float = LOCK_TIMEOUT_S
+    journal: Journal,
+    remote: RemoteFS,
+    *,
+    is_last: bool,
+    is_finished: bool,
+    timeout_s: float = LOCK_TIMEOUT_S,
+    max_checkpoint_bytes: float = math.inf,
 ) -> set[Path]:
     """Upload the changed outputs other than logs, and remove the deleted ones. The driver's errors propagate.
 
@@ -73,29 +62,52 @@ def copy_files(
         is_last: Whether the program has exited, so that no file is still being written.
         is_finished: Whether it has also completed the run.
         timeout_s: The longest wait for another process of this host that is copying files.
+        max_checkpoint_bytes: A larger file in a trainer's checkpoint is left to a later call.
 
     Returns:
         The outputs, without those of which the leader's host has stored a larger or later version.
     """
-    with _locked(journal.file.with_suffix(".files.lock"), timeout_s):
+    with journal.lock("files", timeout_s):
         withdraw(journal.store, rollback_log.read_all(journal.run_dir))
-        copied = _copy_files(journal, remote, is_last, is_finished)
-    update_index(journal)
+        copied = _copy_files(journal, remote, is_last, is_finished, max_checkpoint_bytes)
+    update_index(journal, is_finished)
     return copied
 
 
-def update_index(journal: Journal) -> None:
+def update_index(journal: Journal, is_finished: bool = False) -> None:
     """Record in the store what this host has uploaded, and which files of its newest checkpoint it hasn't yet."""
-    with logs_lock(journal):
-        records, awaited = journal.read(), dict[str, OutputVersion]()
-        outputs = _current_outputs(journal, records, is_finished=False) if leads(records) else {}
-        for name, (path, is_log) in outputs.items():
-            is_sent = version_of(path) == records["sent"].get(name)
-            if _precedes_checkpoint(path, records) and not (is_sent or _is_log(path, is_log)):
-                with suppress(FileNotFoundError):
-                    awaited[name] = OutputVersion.of(path, records)
-        deleted = (name_of(journal, Path(path)) for path in records["deleted"] if not Path(path).exists())
-        write_index(journal, records, awaited, deleted if leads(records) else ())
+    with journal.lock("index"):
+        records = journal.read()
+        deleted_at = dict.fromkeys(_deleted_names(journal, records), time.time()) if leads(records) else {}
+        for name in deleted_at.keys() - records["removed"].keys():
+            journal.note("removed", name, deleted_at[name])
+        write_index(journal, records, awaited_outputs(journal, records, is_finished), records["removed"] | deleted_at)
+
+
+def awaited_outputs(journal: Journal, records: Records, is_finished: bool = False) -> dict[str, OutputVersion]:
+    """Return the files of its newest checkpoint that the leader's host hasn't uploaded, and those that it has lost."""
+    if not leads(records):
+        return {}
+    outputs, awaited = _current_outputs(journal, records, is_finished), dict[str, OutputVersion]()
+    wants_last = is_finished and wants_last_checkpoint({path for path, _ in outputs.values()}, records)
+    for path, (is_best, training) in records["lost"].items():
+        if is_best or (wants_last and training == max(records["start"].values())):
+            awaited[name_of(journal, Path(path))] = _ANY_VERSION
+    for name, (path, is_log) in outputs.items():
+        if (
+            (is_finished or _precedes_checkpoint(path, records))
+            and not is_log
+            and version_of(path) != records["sent"].get(name)
+        ):
+            with suppress(FileNotFoundError):
+                awaited[name] = OutputVersion.of(path, records)
+    return awaited
+
+
+def _deleted_names(journal: Journal, records: Records) -> set[str]:
+    """Return the names of the files and directories that are no longer outputs."""
+    deleted = {path for path in map(Path, records["deleted"]) if not path.exists()}
+    return {name_of(journal, path) for path in deleted | former_best_checkpoints(records)}
 
 
 def _current_outputs(journal: Journal, records: Records, is_finished: bool) -> dict[str, tuple[Path, bool]]:
@@ -116,29 +128,39 @@ def _precedes_checkpoint(path: Path, records: Records) -> bool:
     return False
 
 
-def _copy_files(journal: Journal, remote: RemoteFS, is_last: bool, is_finished: bool) -> set[Path]:
+def _copy_files(
+    journal: Journal, remote: RemoteFS, is_last: bool, is_finished: bool, max_checkpoint_bytes: float
+) -> set[Path]:
     """Do the work of `copy_files`, while its lock is held."""
     records = journal.read()
     stored = remote.files()
     outputs = _current_outputs(journal, records, is_finished)
     uploads: dict[str, _Upload] = {}
-    for name, (path, is_log) in [*outputs.items()]:
+    checkpoints, has_postponed = trainer_checkpoints(records), False
+    # Small files go first, in case the time runs out.
+    for name, (path, is_log) in sorted(outputs.items(), key=lambda item: version_of(item[1][0]) or []):
         version = version_of(path)
         sent = records["sent"].get(name) if name in stored else None
-        if not version or version == sent or _is_log(path, is_log):
+        if not version or version == sent or is_log:
             continue
-        if name in records["restored"] and version == records["sent"].get(name):  # the leader has removed it since
+        was_removed = version == records["sent"].get(name)
+        if was_removed and (name in records["restored"] or not leads(records)):
             del outputs[name]
             continue
         is_settled = abs(time.time() - version[1] / 1e9) > SETTLED_S or _precedes_checkpoint(path, records)
         if name in stored and _keeps_stored_version(records, stored[name], version[0], sent):
             del outputs[name]
+        elif is_within(path, checkpoints) and (version[0] > max_checkpoint_bytes or not (is_last or is_settled)):
+            has_postponed = True
         elif is_last or is_settled:
             # A file that changes during its upload must not replace a complete one.
             target = name if is_last or name not in stored else PARTIAL + unique_suffix()
             uploads[target] = _Upload(name, path, version)
+    if any(is_within(upload.path, checkpoints) for upload in uploads.values()):
+        update_index(journal, is_finished)  # so that no host takes a part of a checkpoint for all of it
     _upload_files(journal, remote, records, uploads, is_last)
-    _remove_obsolete(journal, remote, records, stored, is_finished)
+    if leads(records) and not has_postponed:  # a checkpoint stays until its successor has arrived
+        _remove_obsolete(journal, remote, records, stored.keys() - outputs.keys(), is_finished)
     return {path for path, _ in outputs.values()}
 
 
@@ -172,40 +194,13 @@ def _upload_files(
     remote.put_files({target: upload.path for target, upload in uploads.items()}, on_done)
 
 
-def _remove_obsolete(
-    journal: Journal, remote: RemoteFS, records: Records, stored: Mapping[str, int], is_finished: bool
-) -> None:
-    """On the leader's host, remove the outputs that the program has deleted, and a finished run's partial uploads."""
+def _remove_obsolete(journal: Journal, remote: RemoteFS, records: Records, stored: set[str], is_finished: bool) -> None:
+    """Remove the stored files that are no longer outputs. In a finished run, also remove what lost hosts have left."""
     deleted = {Path(name_of(journal, Path(path))) for path in records["deleted"]}
-    if not leads(records):
-        return
+    former_best = {Path(name_of(journal, path)) for path in former_best_checkpoints(records)}
+    index = OutputIndex.read(journal.store) if is_finished else OutputIndex()
     for name in stored:
-        is_deleted = not deleted.isdisjoint((Path(name), *Path(name).parents)) and not path_of(journal, name).exists()
-        if is_deleted or (is_finished and name.startswith(PARTIAL)):
+        is_deleted = is_within(Path(name), deleted) or (index.stored(name) and index.is_deleted(name))
+        is_obsolete = (is_deleted and not path_of(journal, name).exists()) or is_within(Path(name), former_best)
+        if is_obsolete or (is_finished and name.startswith(PARTIAL)):
             remote.remove(name)
-
-
-def _is_log(path: Path, is_appended: bool) -> bool:
-    return is_appended and (version_of(path) or [0])[0] <= MAX_LOG_BYTES
-
-
-def version_of(path: Path) -> list[int] | None:
-    """Return a file's size and modification time, or None if there is no such file."""
-    with suppress(OSError):
-        return [(status := path.stat()).st_size, status.st_mtime_ns]
-    return None
-
-
-@contextmanager
-def logs_lock(journal: Journal) -> Iterator[None]:
-    """Context manager in which no other thread or process copies logs or the index, so that no older copy follows."""
-    with _locked(journal.file.with_suffix(".lock"), LOCK_TIMEOUT_S):
-        yield
-
-
-@contextmanager
-def _locked(path: Path, timeout_s: float) -> Iterator[None]:
-    with file_lock(path, timeout_s) as is_held:
-        if not is_held:
-            raise TimeoutError(f"another process has held {path} for {timeout_s:g} s")
-        yield

@@ -1,0 +1,51 @@
+"""What an integration records and asks about its trainer's own checkpoints. Without a store, nothing is recorded."""
+
+import glob
+import os
+from pathlib import Path
+
+from outlast.state.outputs.journal import Journal, note
+from outlast.state.outputs.selection import files_in, is_foreign, version_of
+
+
+def note_location(directory: str | Path, pattern: str) -> None:
+    """Record a glob pattern for the trainer's checkpoints in a directory, where this run's replace another run's."""
+    note("place", _absolute(directory))
+    note("checkpoint pattern", f"{glob.escape(os.path.realpath(directory))}/{pattern}")
+
+
+def note_best(path: str | Path, training: int) -> None:
+    """Record that a directory is now the best checkpoint of a training, which replaces the previous one."""
+    if journal := Journal.of_this_rank():
+        journal.note("best", _absolute(path), training)
+
+
+def adopt(path: str | Path) -> None:
+    """Record that a checkpoint is known to be this run's, even if it was written before this launch."""
+    for file in files_in(Path(_absolute(path))):
+        note("adopted", str(file), version_of(file))
+
+
+def note_lost(file: str | Path, training: int, is_best: bool) -> None:
+    """Record that this host has ended training without a file of a best checkpoint or, if it has none, its last one."""
+    note("lost", _absolute(file), [is_best, training])
+
+
+def is_incomplete(path: str | Path) -> bool:
+    """Return whether an earlier host has written a file of a checkpoint that this host hasn't received."""
+    journal = Journal.of_this_rank()
+    absent = journal.read()["absent"] if journal else {}
+    below = (file for file in absent if Path(file).resolve().is_relative_to(Path(path).resolve()))
+    return any(version_of(Path(file)) == absent[file] for file in below)
+
+
+def is_missing(file: str | Path) -> bool:
+    """Return whether outputs are copied to a store, and this host lacks this run's newest version of a file."""
+    if not (journal := Journal.of_this_rank()):
+        return False
+    path = Path(_absolute(file))
+    return not path.exists() or is_foreign(path, journal.read()) or is_incomplete(path)
+
+
+def _absolute(path: str | Path) -> str:
+    return os.path.abspath(path)  # noqa: PTH100 (`resolve` would follow links)
