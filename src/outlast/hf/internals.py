@@ -1,7 +1,6 @@
 """Overrides of private methods of `transformers.Trainer`. Tested with transformers 4.57 and 5.27."""
 
 import logging
-import shutil
 import socket
 import time
 import uuid
@@ -21,7 +20,6 @@ from outlast.api.integrations.rejection import check_version
 from outlast.config.launch_context import launch_context
 from outlast.hf.session import Session
 from outlast.hf.sharding import FsdpSharding, accelerate_states
-from outlast.parallel import Ranks
 from outlast.utils.default_env import default_env_vars
 
 METHODS = (
@@ -31,8 +29,6 @@ METHODS = (
 """The methods of `Trainer` that its loop calls and that the integration overrides."""
 ATTRIBUTES = ("_globalstep_last_logged", "_total_loss_scalar", "current_flos", "current_gradient_accumulation_steps")
 """The attributes that the trainer's loop maintains and that the integration reads or sets."""
-INCOMPLETE_PREFIX = "_begun-"
-"""The prefix of a marker that exists while a checkpoint is written. `push_to_hub` skips names with a leading `_`."""
 
 
 def check_private_api() -> None:
@@ -100,31 +96,21 @@ class TrainerOverrides(Trainer):
         return shared.swapped_in()
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        """Write a transformers checkpoint on the leader group, and remove any that a killed leader left incomplete."""
-        state, output_dir = self.state, Path(str(self.args.output_dir))
+        """Write a transformers checkpoint on the leader group, and have the run checkpoint the step too."""
         self.store_flos()  # the writer calls this too, and all groups must keep the same counters
-        if self._session and self._session.best and state.best_global_step == state.global_step:
-            self._session.best.save()
-            state.best_model_checkpoint = str(output_dir / f"checkpoint-{state.global_step}")
         if self._session and self._session.run:
+            self._session.checkpoint_dirs.on_save()
             self._session.run.request_checkpoint()
-        is_leader = self.is_world_process_zero()
-        if not (is_leader or self._is_leader_group()):
-            return
-        marker = output_dir / f"{INCOMPLETE_PREFIX}checkpoint-{state.global_step}"
-        if is_leader:
-            output_dir.mkdir(parents=True, exist_ok=True)
-            for incomplete in {marker, *output_dir.glob(f"{INCOMPLETE_PREFIX}*")}:
-                shutil.rmtree(output_dir / incomplete.name.removeprefix(INCOMPLETE_PREFIX), ignore_errors=True)
-                incomplete.unlink(missing_ok=True)
-            marker.touch()
-        ranks = self._session.run.ranks if self._session and self._session.run else Ranks()
+            if self._is_leader_group():
+                with self._session.checkpoint_dirs.writing(self.state.global_step):
+                    self._write_checkpoint(*args, **kwargs)
+        elif self.is_world_process_zero():
+            self._write_checkpoint(*args, **kwargs)
+
+    def _write_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+        """Call the trainer's own `_save_checkpoint`. All ranks of the group call this together."""
         with self._on_ranks():
-            ranks.any(False)  # a barrier
             super()._save_checkpoint(*args, **kwargs)
-            ranks.any(False)
-        if is_leader:
-            marker.unlink()
 
     def _save_rng_state(self, output_dir: str) -> None:
         """Save the RNG state. The ranks of a replicated model would all write one file, so only rank 0's is kept."""
@@ -158,15 +144,13 @@ class TrainerOverrides(Trainer):
 
     def _load_best_model(self) -> None:
         """Restore the best weights from memory, and save them if their checkpoint was lost with an earlier leader."""
-        if not (self._session and self._session.best):
-            super()._load_best_model()
+        if not (self._session and self._session.best and self._session.checkpoint_dirs.has_best_weights):
+            with self._on_ranks(reads=True):
+                super()._load_best_model()
             return
         self._session.best.restore()
-        path = Path(str(self.state.best_model_checkpoint))
-        marker = path.with_name(INCOMPLETE_PREFIX + path.name)
-        if self._is_leader_group() and self._session.ranks.first(marker.exists() or not path.is_dir()):
-            self.save_model(str(path), _internal_call=True)
-            marker.unlink(missing_ok=True)
+        if self._is_leader_group():
+            self._session.checkpoint_dirs.write_best_if_lost()
 
     def _disable_distributed(self) -> None:
         """Make transformers and accelerate see a single process: the run divides microbatches among ranks itself."""

@@ -26,6 +26,7 @@ from outlast.data.prepared_loader import PreparedLoader
 from outlast.errors import ConfigError, UserError, exit_on_user_error
 from outlast.hf import fingerprint, fused_backward, gradient_access, trl
 from outlast.hf.attributes import TrainerAttributes
+from outlast.hf.checkpoint_dirs import CheckpointDirs
 from outlast.hf.data import StepLoader
 from outlast.hf.ddp_loader import split_batches
 from outlast.hf.epochs import EpochHooks
@@ -57,6 +58,7 @@ class Session:
     run: IntegrationRun | None = None
     steps: StepLoader
     microbatches: MicrobatchRunner
+    checkpoint_dirs: CheckpointDirs
     best: BestWeights | None = None
     wants_loader = False
     """Whether the trainer's loop is about to ask for its DataLoader."""
@@ -204,6 +206,7 @@ class Session:
         if t.args.load_best_model_at_end:
             self.best = BestWeights(t.model)
             objects.append(self.best)
+        self.checkpoint_dirs = CheckpointDirs(t, self.ranks, history, self.best)
         if getattr(t.args, "sync_ref_model", False):
             objects.append(t.ref_model)  # TRL updates it from the model
         objects += [self._epochs.position, self._attributes]
@@ -236,8 +239,11 @@ class Session:
         return Candidate("checkpoint.interval", steps, origin, f"save_steps={args.save_steps}")
 
     def _with_leader(self, steps: Iterator[Step]) -> Iterator[Step]:
+        assert self.run
         for step in steps:
             self._update_leader()
+            if not self._has_begun and self.run.is_leader_group and not launch_context.is_semi_sync:
+                self.checkpoint_dirs.on_resume()
             yield step
 
     def _update_leader(self) -> None:
@@ -250,6 +256,8 @@ class Session:
             self._leader_setup.update(lambda: self._epochs.repeating("on_train_begin", self._num_groups))
         if is_leader and not self._was_leader and self._has_begun:
             t._start_reporting()
+        if is_leader and not self._was_leader:
+            self.checkpoint_dirs.on_becoming_leader()
         self._was_leader = is_leader
 
     def _backward(self, *args: Any, **kwargs: Any) -> None:
@@ -289,6 +297,8 @@ class Session:
         self._run_context.close()
         self._attributes.tracker.restore()
         self._update_leader()
+        if self.run.is_leader_group:
+            self.checkpoint_dirs.on_end()
 
     def after_log_save_evaluate(self) -> None:
         """If an epoch has just ended, move the data to the next epoch, or close the run if training is over."""

@@ -70,6 +70,9 @@ class LogHistory(SummarizedState):
     """The trainer's log history and its callbacks' arguments. They contain timings and paths, so groups may differ.
 
     The history is serialized from the trainer's list when a checkpoint or a peer needs it, so edits to it are kept.
+
+    Attributes:
+        saved_step: The step of the last checkpoint that the trainer has saved in this run, or 0.
     """
 
     _outlast_label = "History"
@@ -77,6 +80,7 @@ class LogHistory(SummarizedState):
     def __init__(self, trainer: Any) -> None:
         self._trainer, self._entries = trainer, list[Any]()
         self._began_at, self._earlier_s = time.time(), 0.0
+        self.saved_step = 0
 
     def speed_metrics(self, split: str, start_time: float, *args: Any, **kwargs: Any) -> dict[str, float]:
         """Call transformers' function, with the time that earlier processes have spent on the steps that it counts."""
@@ -93,6 +97,7 @@ class LogHistory(SummarizedState):
             "step": state.global_step,
             "recent": json.dumps(entries[_first_of_step(entries, state.global_step) :], default=_as_json),
             "best_model_checkpoint": state.best_model_checkpoint,
+            "saved_step": self.saved_step,
         }
 
     def expand(self, summary: Mapping[str, Any]) -> dict[str, Any]:
@@ -104,6 +109,7 @@ class LogHistory(SummarizedState):
             "log_history": text,
             "runtime_s": summary["runtime_s"],
             "best_model_checkpoint": summary["best_model_checkpoint"],
+            "saved_step": summary["saved_step"],
             "callback arguments": {name: _arguments(c) for name, c in self._callbacks().items()},
         }
 
@@ -111,6 +117,7 @@ class LogHistory(SummarizedState):
         """Restore the history, or replace the entries of a replayed step with those in a peer's summary."""
         state = self._trainer.state
         state.best_model_checkpoint = values["best_model_checkpoint"]
+        self.saved_step = values.get("saved_step", 0)  # releases up to 0.4.0 didn't store it
         if "runtime_s" in values:  # earlier releases didn't store it
             self._earlier_s = values["runtime_s"] - (time.time() - self._began_at)
         if "log_history" in values:

@@ -71,6 +71,8 @@ class FitLoop(Mixin):
                             session.commit()
         self._restarting = False
         self.on_run_end()
+        if self.trainer.is_global_zero:
+            self.leader_role.checkpoint_files.note_lost()
 
     def _open(self, cleanup: ExitStack) -> Session:
         fetcher, self._data_fetcher = self._data_fetcher, None
@@ -139,6 +141,7 @@ class FitLoop(Mixin):
             session.data.enter(current)
         session.apply_state()
         session.accept_state()
+        session.write_lost_checkpoints()
         has_batches = self.continues_epoch and self.epoch_loop.batch_progress.current.ready
         trainer._logger_connector._first_loop_iter = False if has_batches else None
 

@@ -26,7 +26,7 @@ PRIVATE_NAMES: Mapping[str, tuple[str, ...]] = {
         *("_logged_metrics", "_progress_bar_metrics"),
     ),
     "callbacks.model_checkpoint": (
-        *("_last_checkpoint_saved", "_last_global_step_saved", "_enable_version_counter", "_last_time_checked"),
+        *("_last_checkpoint_saved", "_last_global_step_saved", "_save_checkpoint", "_last_time_checked"),
     ),
     "trainer.connectors.checkpoint_connector": ("_ckpt_path", "_select_ckpt_path", "hpc_save_path"),
     "trainer.trainer": ("_fit_impl",),

@@ -15,6 +15,7 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.integrations.mixins import mix_in, remove_mixin
 from outlast.config.launch_context import launch_context
+from outlast.lightning.checkpoint_files import CheckpointFiles
 from outlast.lightning.hooks import inherits
 from outlast.lightning.internals import import_for, package_of
 from outlast.lightning.local_logs import LOCAL_LOGGERS, continue_csv, csv_restorer, share_versions, switch_version
@@ -67,7 +68,7 @@ class LeaderRole:
         self._is_leader = RankEnv.from_env().rank == 0
         self._is_leader_group = not launch_context.is_launched
         self._until_elected, self._until_fit_ends = ExitStack(), ExitStack()
-        self._earlier_saves = [*map(_last_save, trainer.checkpoint_callbacks)]
+        self.checkpoint_files = CheckpointFiles(trainer)
         self._leader_name: str | None = None
         """The process that has led the previous step, or "" if this group has only replayed that."""
 
@@ -132,8 +133,7 @@ class LeaderRole:
 
     def overwrite_checkpoints(self) -> None:
         """Have checkpoint callbacks replace files, which a resumed run writes again, instead of adding versions."""
-        for callback in self._trainer.checkpoint_callbacks:
-            self._until_fit_ends.enter_context(replaced(callback, "_enable_version_counter", False))
+        self.checkpoint_files.ignore_the_disk(self._until_fit_ends)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the loggers' versions."""
@@ -189,11 +189,8 @@ class LeaderRole:
             for log in self._buffered:
                 log()
         was_leader_group, self._is_leader_group = self._is_leader_group, run.is_leader_group
-        if run.is_leader_group and not was_leader_group:  # on all ranks, because checkpoint hooks may communicate
-            for callback in self._trainer.checkpoint_callbacks:
-                path, step = _last_save(callback)
-                if path and step == self._trainer.global_step and (path, step) not in self._earlier_saves:
-                    self._trainer.save_checkpoint(path, callback.save_weights_only)
+        if run.is_leader_group and not was_leader_group:
+            self.checkpoint_files.write_again()
         self._buffered.clear()
 
     def _start_throughput_monitors(self) -> None:
@@ -211,11 +208,6 @@ class LeaderRole:
                 callback.overwrite = True  # an earlier leader may have written it
                 with replaced(trainer.strategy, "broadcast", lambda value, src=0: value):  # the other ranks don't call
                     callback.setup(trainer, trainer.lightning_module, "fit")
-
-
-def _last_save(callback: Any) -> tuple[str, int]:
-    """Return the path and the step of a checkpoint callback's last file. The path is empty if there is none."""
-    return getattr(callback, "_last_checkpoint_saved", ""), getattr(callback, "_last_global_step_saved", 0)
 
 
 def _rank_zero_warn(message: str | Warning, stacklevel: int = 4, **kwargs: Any) -> None:

@@ -39,6 +39,7 @@ from outlast.lightning.run_selection import choose_run_dir, fingerprint_entries,
 from outlast.lightning.shared_clock import SharedClock
 from outlast.lightning.state import CallbackStates, KeptGradients, LoopProgress, callback_models
 from outlast.lightning.weight_changes import StagedWeights, Weights
+from outlast.state.outputs.trainer_checkpoints import is_missing
 from outlast.utils.log import logger
 from outlast.utils.patching import replaced
 from outlast.utils.startup_notices import StartupNotice
@@ -74,7 +75,10 @@ class Session:
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         registered = [*trainer.optimizers, *schedulers, *callback_models(trainer), *_loss_scalers(trainer)]
         self.progress, self.logged = LoopProgress(loop), LoggedMetrics(trainer)
-        callbacks = CallbackStates(trainer, self.clock, other_limits(loop, self.reader.length, self.clock.timers))
+        self._files = leader_role.checkpoint_files
+        self._files.note_locations()
+        limits = other_limits(loop, self.reader.length, self.clock.timers)
+        callbacks = CallbackStates(trainer, self.clock, limits, self._files)
         self.attributes = UserAttributes(trainer, data.loader)
         sharing = BatchSharingPolicy(trainer, options.pop("sequential", None))
         keeps_gradients = self._manual or (has_hook(trainer, "optimizer_zero_grad") and not launch_context.is_semi_sync)
@@ -157,6 +161,11 @@ class Session:
             state.loaded = None
         self._global_step = self._trainer.global_step
 
+    def write_lost_checkpoints(self) -> None:
+        """Write the Lightning checkpoints of a loaded step that an earlier host has saved, but hasn't uploaded."""
+        if self.step is not None and self._run.is_leader_group and not launch_context.is_semi_sync:
+            self._files.write_again(lambda path: self._run.ranks.first(is_missing(path)))
+
     def _save(self, save: Callable[..., None], filepath: Any, *args: Any, **kwargs: Any) -> None:
         """Write a Lightning checkpoint, and have the run checkpoint the step too.
 
@@ -164,6 +173,7 @@ class Session:
         """
         if filepath != self._trainer._checkpoint_connector.hpc_save_path(self._trainer.default_root_dir):
             self._run.request_checkpoint()
+            self._files.on_save(str(filepath))
             save(filepath, *args, **kwargs)
 
     def _validate(self, validate: Callable[[], list[dict[str, Any]]]) -> list[dict[str, Any]]:

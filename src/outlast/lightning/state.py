@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from outlast.lightning.checkpoint_files import CheckpointFiles
 from outlast.lightning.shared_clock import SharedClock
 from outlast.utils.stored_types import SCALARS
 
@@ -16,6 +17,7 @@ _PATIENCE = "configured patience"
 _CLOCK = "shared clock"
 _LIMITS = "limits"
 _LAST_SAVED = "last saved"
+_RECENT_FILES = "recent files"
 _UNUSED_STATE_DICTS = ("Callback.state_dict", "SpikeDetection.state_dict")
 """The first is empty. Lightning fails to load the second, so that callback's attributes are tracked instead."""
 
@@ -87,14 +89,15 @@ class CallbackStates(DeferredState):
         trainer: Lightning's trainer.
         clock: The training time.
         limits: The trainer's limits that the run's number of steps doesn't reflect, by name.
+        files: The files of the checkpoint callbacks.
     """
 
     _outlast_label = "Callbacks"
     compared = False
     """Not compared between groups, because checkpoint paths and times differ."""
 
-    def __init__(self, trainer: Any, clock: SharedClock, limits: Mapping[str, float]) -> None:
-        self._clock, self._limits = clock, dict(limits)
+    def __init__(self, trainer: Any, clock: SharedClock, limits: Mapping[str, float], files: CheckpointFiles) -> None:
+        self._clock, self._limits, self._files = clock, dict(limits), files
         self._callbacks = [c for c in trainer.callbacks if type(c).state_dict.__qualname__ not in _UNUSED_STATE_DICTS]
         self._patience = {c.state_key: c.patience for c in trainer.early_stopping_callbacks}
         """The configured patience by callback. If a resumed run changes it, it replaces the one in the state dict."""
@@ -111,12 +114,14 @@ class CallbackStates(DeferredState):
             if (path := getattr(callback, "_last_checkpoint_saved", ""))
         }
         states |= {_LAST_SAVED: saved} if saved else {}  # a healed group that becomes the leader writes that file
+        states |= {_RECENT_FILES: self._files.recent} if self._files.recent else {}
         return states | ({_PATIENCE: self._patience} if self._patience else {})
 
     def write(self, values: Mapping[str, Any]) -> None:
         """Load the callbacks' state dicts, and keep writing Lightning checkpoints to the directory saved in them."""
         if _CLOCK in values:
             self._clock.load_state_dict(values[_CLOCK])
+        self._files.recent = dict(values.get(_RECENT_FILES, {}))
         for callback in self._callbacks:
             if state := _unpack(values.get(callback.state_key)):
                 if "dirpath" in state:

@@ -131,6 +131,7 @@ def test_a_step_captures_only_its_own_log_entries_and_a_checkpoint_all_of_them(m
         "log_history": committed,
         "runtime_s": 0.0,
         "best_model_checkpoint": "donor",
+        "saved_step": 0,
         "callback arguments": {},
     }
     replayer.load_state_dict(summary)

@@ -239,6 +239,10 @@ ELSEWHERE = {
         "--ray": "test_a_run_is_bitwise_identical_after_a_node_is_killed_and_another_added",
         "--ray-resources": "test_mistakes_on_a_cluster_end_the_launch_with_their_exit_codes",
     },
+    "launch/test_saved_models.py": dict.fromkeys(
+        ("--checkpoint.upload_trainer_checkpoints", "--checkpoint.max_restore_gb"),
+        "test_all_checkpoints_are_stored_and_rotated_without_a_download",
+    ),
     "launch/test_remedies.py": {"--survive": "test_an_unmodified_script_is_given_a_flag_that_works"},
     "faults/test_mixed_hardware.py": {
         f"{FT}mixed_hardware": "test_the_rejection_names_the_option_with_which_the_run_resumes",

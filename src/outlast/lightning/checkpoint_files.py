@@ -1,0 +1,86 @@
+"""The files of Lightning's `ModelCheckpoint`, which a run may have lost with a leader or a host."""
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from outlast.config.launch_context import launch_context
+from outlast.lightning.hooks import inherits
+from outlast.state.outputs import trainer_checkpoints
+from outlast.utils.patching import replaced
+
+
+class CheckpointFiles:
+    """Tracks the files that checkpoint callbacks save in one call of `fit`, and writes those of a step again.
+
+    Attributes:
+        recent: Path -> step of the files that were saved last. All groups have this in their state.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer, self.recent = trainer, dict[str, int]()
+        self._training = launch_context.training  # which advances when the run ends
+        self._earlier_saves = [*map(_last_save, self._callbacks)]
+        self._directories, self._written = set[Path](), set[str]()
+
+    @property
+    def _callbacks(self) -> list[Any]:
+        return _model_checkpoints(self._trainer)
+
+    def note_locations(self) -> None:
+        """Record where the callbacks write on this host, before the run's outputs are downloaded."""
+        for callback in self._callbacks:
+            if callback.dirpath and "://" not in str(callback.dirpath):
+                self._directories.add(Path(callback.dirpath))
+                trainer_checkpoints.note_location(callback.dirpath, f"*{callback.FILE_EXTENSION}")
+
+    def ignore_the_disk(self, stack: ExitStack) -> None:
+        """Have the callbacks add a version such as `-v1` only to a name that one of this run's checkpoints has.
+
+        A resumed run writes some files again, and each host has other files on its disk.
+        """
+        for callback in self._callbacks:
+            stack.enter_context(replaced(callback, "file_exists", _is_taken))
+
+    def on_save(self, path: str) -> None:
+        """Record that the trainer saves the current step. Every group calls this."""
+        step = self._trainer.global_step
+        self.recent = {other: step for other in self.recent if self.recent[other] == step} | {path: step}
+        if self._trainer.is_global_zero:
+            self._written.add(path)
+
+    def write_again(self, is_needed: Callable[[str], bool] = lambda _: True) -> None:
+        """Write the files of the current step. All ranks of the leader group call this, as hooks may communicate."""
+        for callback in self._callbacks:
+            last, step = _last_save(callback)
+            if not last or step != self._trainer.global_step or (last, step) in self._earlier_saves:
+                continue
+            others = [path for path in _kept_paths(callback) if self.recent.get(path) == step and path != last]
+            for path in filter(is_needed, (*others, last)):
+                callback._save_checkpoint(self._trainer, path)
+            callback._last_checkpoint_saved = last
+
+    def note_lost(self) -> None:
+        """Record which best checkpoints the leader's host lacks at the end, or which last ones if none is the best."""
+        best = {path for callback in self._callbacks if callback.monitor for path in callback.best_k_models}
+        for path in (best or {_last_save(callback)[0] for callback in self._callbacks}) - self._written:
+            if not self._directories.isdisjoint(Path(path).parents) and trainer_checkpoints.is_missing(path):
+                trainer_checkpoints.note_lost(path, self._training, is_best=bool(best))
+
+
+def _model_checkpoints(trainer: Any) -> list[Any]:
+    return [callback for callback in trainer.checkpoint_callbacks if inherits(callback, ["ModelCheckpoint"])]
+
+
+def _last_save(callback: Any) -> tuple[str, int]:
+    """Return the path and the step of a callback's last file. The path is empty if there is none."""
+    return str(callback._last_checkpoint_saved), callback._last_global_step_saved
+
+
+def _kept_paths(callback: Any) -> list[str]:
+    return sorted({*map(str, (*callback.best_k_models, callback.best_model_path, callback.last_model_path))})
+
+
+def _is_taken(filepath: Any, trainer: Any) -> bool:
+    return any(str(filepath) in _kept_paths(callback) for callback in _model_checkpoints(trainer))
