@@ -60,7 +60,7 @@ import importlib, json, pkgutil, sys
 for name in {TORCH_FREE_MODULES}:
     module = importlib.import_module("outlast." + name)
     for sub in pkgutil.iter_modules(getattr(module, "__path__", [])):
-        if sub.name not in ("rank_setup", "script_rank"):  # only ranks import them
+        if sub.name not in ("rank_setup", "script_rank", "standalone"):  # only ranks import them
             importlib.import_module(f"outlast.{{name}}.{{sub.name}}")
 print(json.dumps(sorted(sys.modules)))
 """
