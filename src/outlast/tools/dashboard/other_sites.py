@@ -16,7 +16,7 @@ from outlast.state.storage.remote_fs import RemoteFS, describe_error, explain_re
 
 DIRECTORY = "other_sites"
 INTERVAL_S = 5.0
-_CHUNK = re.compile(r"events/(\w+\.\w+)\.([0-9]{8,})\.jsonl")
+_CHUNK = re.compile(r"events/(\w+\.[\w-]+)\.([0-9]{8,})\.jsonl")
 
 
 def download_new_events(run_dir: Path, store: str = "") -> str:

@@ -10,6 +10,7 @@ from runs import eventually
 from werkzeug.test import Client
 
 from outlast.audit import audit
+from outlast.config.launch_context import training_suffix
 from outlast.events import OPEN_ENDED_STEPS
 from outlast.launch.bucket import upload_last_events
 from outlast.launch.console import Progress
@@ -151,6 +152,7 @@ def test_a_later_training_is_followed(tmp_path: Path, monkeypatch: pytest.Monkey
     wait_for("finishing  step 8/8")
 
     second.start(0)
+    second.life[0] = second.events[0]["life"] = first.life[0] + training_suffix(2)
     write_run(run_dir / "trainings/2", second.events)
     upload_events(run_dir / "trainings/2", f"{store}/trainings/2")
     write_run(run_dir / "trainings/2", second.run(3).events[1:])
