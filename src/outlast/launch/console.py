@@ -335,7 +335,8 @@ class Progress:
         """Return the number of training groups, and the expected number if all belong to this launcher."""
         if self.members <= self._local_groups:
             training = (self.training & self.groups) - self._late_starters().keys()
-            if self.members:  # a paused or hung group is running, but the others have formed a quorum without it
+            # A quorum lacks a paused or hung group. After the last step, it also lacks those that have left the loop.
+            if self.members and not 0 < self.steps <= self.step:
                 training &= self.members
             return format_groups(len(training), self._shape.max_groups, len(self.groups))
         return format_groups(len(self.members), self._shape.max_groups)

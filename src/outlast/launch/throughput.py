@@ -76,9 +76,10 @@ def estimate_remaining_s(commits: Sequence[tuple[float, int]], total_steps: int)
         commits: The Unix times and the steps of the recent commits, ascending.
         total_steps: The run's number of steps, or 0 if that is unknown.
     """
-    pairs = pairwise(commits[-ETA_COMMITS:])
     intervals = [
-        (t - earlier_t, step - earlier_step) for (earlier_t, earlier_step), (t, step) in pairs if t > earlier_t
+        (t - earlier_t, step - earlier_step)
+        for (earlier_t, earlier_step), (t, step) in pairwise(commits[-ETA_COMMITS:])
+        if t > earlier_t and step > earlier_step
     ]
     if not (intervals and total_steps):
         return None

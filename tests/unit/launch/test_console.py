@@ -39,6 +39,8 @@ def test_the_eta_leaves_out_the_time_in_which_nothing_ran(progress: Progress) ->
 def test_a_paused_group_is_not_counted(progress: Progress) -> None:
     progress.add(rank_event("quorum", 11.0, step=11, members={"g0:life0": [10, ""]}))
     assert "groups 1/3" in progress.line(11.0)
+    progress.add(rank_event("commit", 12.0, step=50, loss=1.5, tokens=100))
+    assert "groups 2/3" in progress.line(12.0), "at the end, groups leave the quorum one by one"
 
 
 def test_progress_of_a_user_program_shows_samples_once_they_are_known() -> None:
