@@ -23,10 +23,12 @@ def share_versions(loggers: Sequence[Any]) -> None:
     """Give loggers the versions of the launch's first process, since each that logs before `fit` picks the next one."""
     for i, logger in enumerate(loggers):
         if launch_context.run_dir and inherits(logger, LOCAL_LOGGERS) and isinstance(logger.version, int):
-            logger.finalize("success")
+            if vars(logger).get("_experiment"):  # otherwise this would write an empty log, and empty hyperparameters
+                logger.finalize("success")
             name = f"logger-{i}-{short_hash([str(logger.root_dir)])}"
             with exit_on_user_error():
                 switch_version(logger, first_value(launch_context.run_dir / RECORDS, name, logger.version))
+            logger._fs.makedirs(logger.log_dir, exist_ok=True)  # so that no other experiment picks this version
 
 
 def switch_version(logger: Any, version: object) -> None:
