@@ -25,7 +25,7 @@ from typing import Any, TypeVar
 import pytest
 from forked import TORCH, Forked, ForkServer
 from holds import Hold, StepLimit, hold_env
-from paths import PROGRAMS_DIR
+from paths import PROGRAMS_DIR, ROOT
 from shared_session import shared_directory
 
 from outlast.audit import Audit, audit, compare
@@ -211,7 +211,13 @@ class Process:
         args: The command's arguments.
         env: Additional environment variables.
         module: The module to run instead of the CLI.
+
+    Attributes:
+        cwd: The working directory. A subclass may set this and `server` before it calls the constructor.
+        server: The server that forks the process.
     """
+
+    cwd, server = ROOT, TORCH
 
     def __init__(
         self, out: Path, *args: str | Path, env: dict[str, str] | None = None, module: str = "outlast.cli"
@@ -219,7 +225,8 @@ class Process:
         self.out = out
         out.parent.mkdir(parents=True, exist_ok=True)
         words = ["-m", module, *map(str, args)]
-        self.popen: Forked | subprocess.Popen[bytes] = Forked(words, out, None, user_env() | (env or {}))
+        env = {**user_env(), **self.server.env, **(env or {})}
+        self.popen: Forked | subprocess.Popen[bytes] = Forked(words, out, None, env, self.cwd, server=self.server)
         _started.append(self)
 
     @property

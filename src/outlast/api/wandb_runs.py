@@ -2,23 +2,25 @@
 
 import functools
 import os
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from outlast.engine.run_context import RunContext
 from outlast.state.storage.script_start import first_value
+from outlast.trackers.leadership import leadership
+from outlast.trackers.wandb_client import protect_random_state
+from outlast.trackers.wandb_shared_run import SharedRun
 from outlast.utils.rank_env import RankEnv
 
-opened: list["SharedRun"] = []
-"""The runs that the program has opened in this process."""
+opened: list[SharedRun | None] = []
+"""The runs that the program has opened in this process. None stands for one with `reinit="create_new"`."""
 
 
-def share_runs(records: Path, store: str, given: str | None, wandb: Any) -> None:
+def share_runs(records: Path | None, store: str, given: str | None, wandb: Any) -> None:
     """Make each call of `wandb.init` continue the run that the same call opened in the first process.
 
     Args:
-        records: A directory in the run directory.
+        records: A directory in the run directory, if that is known. Otherwise, only runs with an id are shared.
         store: The checkpoint store, or "".
         given: The launch's `WANDB_RUN_ID`, which always applies. An id that the script sets may be random.
         wandb: The `wandb` module.
@@ -26,76 +28,45 @@ def share_runs(records: Path, store: str, given: str | None, wandb: Any) -> None
     from outlast.state.storage.tracker_ids import first_id, new_id  # it loads the code for stores
 
     init = wandb.init
+    protect_random_state()
 
-    @functools.wraps(init)
-    def init_shared(*args: Any, **kwargs: Any) -> Any:
-        if kwargs.get("fork_from") or kwargs.get("resume_from"):  # neither can be combined with `resume`
-            return init(*args, **kwargs)
-        own = kwargs.get("id") or os.environ.get("WANDB_RUN_ID")
+    def shared_id(own: str | None) -> str | None:
+        if not records:
+            return own
         call = f"{RankEnv.from_env().rank}-{len(opened)}"
         first = first_value(records, f"wandb-{call}", own or f"{new_id(records.parent)}-{call}")
         shared = first_id(store, f"wandb-{call}", str(first))
-        run_id = given if given and own == given else shared
+        return given if given and own == given else shared
+
+    @functools.wraps(init)
+    def init_shared(*args: Any, **kwargs: Any) -> Any:
+        is_branch = kwargs.get("fork_from") or kwargs.get("resume_from")  # neither can be combined with `resume`
+        if is_branch or not (run_id := shared_id(kwargs.get("id") or os.environ.get("WANDB_RUN_ID"))):
+            return init(*args, **kwargs)
         resume = functools.partial(init, *args, **kwargs | {"id": run_id, "resume": "allow"})
-        previous, run = wandb.run, resume()
-        if run is not previous:
-            opened.append(SharedRun(wandb, run, resume))
-        return run
+        settings = kwargs.get("settings") or {}
+        settings = wandb.Settings(**settings) if isinstance(settings, dict) else settings
+        reinit = wandb.Settings(reinit=kwargs.get("reinit") or os.environ.get("WANDB_REINIT") or settings.reinit).reinit
+        if reinit == "create_new":
+            opened.append(None)
+            return resume()
+        if reinit in (True, "finish_previous"):
+            wandb.finish()
+        # wandb itself would replace the disabled run of a follower, as it does one that the program has disabled.
+        is_active = wandb.run and not wandb.run.disabled
+        if not is_active and not any(each and each.is_current and each.is_suspended for each in opened):
+            if (kwargs.get("mode") or settings.mode) != "disabled":
+                wandb.setup()  # it registers wandb's exit handler, which must run after that of `SharedRun`
+            opened.append(SharedRun(wandb, resume, settings))
+        return wandb.run
 
     wandb.init = init_shared
 
 
 def follow_leader(context: RunContext, is_leader: bool) -> None:
-    """Open the program's current run if this group leads, and otherwise replace it with a disabled one."""
+    """Tell the trackers whether this group leads, and open or close the program's current run accordingly."""
+    leadership.update(is_leader)
     for each in opened:
-        if each.is_open != is_leader and each.is_current:
+        if each and each.is_current and each.needs_update:
             with context.coordinator.busy():
-                each.switch(is_leader, context.log)
-
-
-class SharedRun:
-    """A run that is closed while another group leads, because a writer learns the run's position only on opening it.
-
-    Args:
-        wandb: The `wandb` module.
-        run: The result of the program's `wandb.init`.
-        resume: Repeats that call.
-    """
-
-    is_open = True
-
-    def __init__(self, wandb: Any, run: Any, resume: Callable[..., Any]) -> None:
-        self._wandb, self._runs, self._resume, self._metrics = wandb, [run], resume, list[Any]()
-        self._record_metrics(run)
-
-    @property
-    def is_current(self) -> bool:
-        """Whether `wandb.log` writes to this run, which the program then hasn't finished."""
-        return self._wandb.run is self._runs[-1]
-
-    def switch(self, is_open: bool, log: Callable[[str], None]) -> None:
-        """Finish the run, and continue with an open or a disabled one that has the same config and metrics."""
-        self.is_open, config = is_open, dict(self._runs[-1].config)
-        self._runs[-1].finish()
-        try:
-            run = self._resume(config=config, **({} if is_open else {"mode": "disabled"}))
-        except self._wandb.Error as e:
-            log(f"warning: metrics are not sent to Weights & Biases: {e}")
-            run = self._resume(config=config, mode="disabled")
-        for args, kwargs in self._metrics:
-            run.define_metric(*args, **kwargs)
-        self._record_metrics(run)
-        for earlier in self._runs:  # the program and its loggers still hold these
-            earlier.__class__, earlier.__dict__ = type(run), vars(run)
-        self._runs.append(run)
-
-    def _record_metrics(self, run: Any) -> None:
-        define = run.define_metric
-
-        def define_metric(*args: Any, **kwargs: Any) -> Any:
-            self._metrics.append((args, kwargs))
-            return define(*args, **kwargs)
-
-        run.define_metric, run.finish = define_metric, run.finish  # bound to this object, which wandb knows
-        if self._wandb.run is run:
-            self._wandb.define_metric = define_metric
+                each.update()

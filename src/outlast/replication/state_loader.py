@@ -19,6 +19,7 @@ from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed
 from outlast.replication.transfer.client import FetchedPayload, TransferError
 from outlast.state.checkpoint.state_dict import StoredState, slice_digest
+from outlast.trackers.leadership import leadership
 
 if TYPE_CHECKING:
     from outlast.semisync.strategy import SemiSync
@@ -75,6 +76,7 @@ class StateLoader(ABC):
             engine.state.load(stored)
         engine.discard()
         engine.jump_to(request.step)
+        leadership.update(is_leader=False)  # a peer has logged the missed steps, even if this group leads the next
         engine.load_metadata(fetched.metadata)
         return self._result(fetched, began_at)
 
@@ -88,6 +90,7 @@ class StateLoader(ABC):
     ) -> effects.FetchResult:
         with self._heartbeat.phase(self._timeouts.phase):
             self._sync.replay(fetched.tensors, fetched.metadata, request.unsharded and self._ranks.size > 1)
+        leadership.update(is_leader=False)
         return self._result(fetched, began_at)
 
     def hash_step(

@@ -16,7 +16,9 @@ from outlast.utils.log import logger
 
 
 class LeaderLogger:
-    """Stands in for the logger of torchtitan's metrics processor, and has writers open only while its group leads.
+    """Stands in for the logger of torchtitan's metrics processor, and writes only while its group leads.
+
+    The writers stay open when another group takes over, because closing one marks the tracker's run as finished.
 
     Args:
         trainer: torchtitan's trainer. The writers that it has opened from its config are closed.
@@ -32,7 +34,6 @@ class LeaderLogger:
     def log(self, metrics: dict[str, Any], step: int) -> None:
         """Write a step's metrics, if this group leads."""
         if not self._is_leader():
-            self.close()
             return
         if self._writers is None:
             self._writers = self._open()

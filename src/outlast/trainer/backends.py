@@ -15,6 +15,9 @@ from functools import partial
 from pathlib import Path
 
 from outlast.config.class_loader import load_class
+from outlast.trackers.leadership import leadership
+from outlast.trackers.tensorboard_files import order_event_files
+from outlast.trackers.wandb_client import RETRY_SETTINGS, keep_running, protect_random_state
 from outlast.trainer.config import Metrics
 from outlast.utils.log import STDERR, logger
 
@@ -48,6 +51,7 @@ class TensorBoard(Backend):
     def __init__(self, run_dir: Path, config: Metrics) -> None:
         from torch.utils.tensorboard import SummaryWriter
 
+        order_event_files()
         self.writer = SummaryWriter(str(run_dir / "tensorboard"))
 
     def scalars(self, step: int, values: Mapping[str, float]) -> None:
@@ -74,7 +78,8 @@ class WandB(Backend):
 
         from outlast.state.storage.tracker_ids import first_id, new_id  # it loads the code for stores
 
-        settings = wandb.Settings(console="off", silent=True, disable_git=True)
+        protect_random_state()
+        settings = wandb.Settings(console="off", silent=True, disable_git=True, **RETRY_SETTINGS)
         (run_dir / "wandb").mkdir(exist_ok=True)
         id_file, given = run_dir / "wandb" / "id", os.environ.get("WANDB_RUN_ID")
         with suppress(FileExistsError), id_file.open("x") as f:
@@ -82,7 +87,8 @@ class WandB(Backend):
         shared = first_id(store, "wandb-trainer", id_file.read_text())
         if wandb.setup().settings.mode == "online" and not wandb.login(prompt=False, verify=False):
             raise RuntimeError("no Weights & Biases API key found: run `wandb login`, or set WANDB_MODE=offline")
-        self.run = wandb.init(
+        self._init = partial(
+            wandb.init,
             project=config.wandb_project,
             dir=run_dir,
             name=run_dir.absolute().name,
@@ -90,15 +96,31 @@ class WandB(Backend):
             resume="allow",
             settings=settings,
         )
+        self._open()
+
+    def _open(self) -> None:
+        self.run, self._is_open = self._init(), True
         self.run.define_metric("*", step_metric="step")  # steps repeat after resuming from a checkpoint
 
+    def _log(self, values: dict[str, object]) -> None:
+        if not self._is_open:
+            self._open()
+        self.run.log(values)
+
+    def suspend(self) -> None:
+        """Close the run until the next value is logged, without marking it as finished."""
+        if self._is_open:
+            self._is_open = False
+            keep_running(self.run)
+            self.run.finish()
+
     def scalars(self, step: int, values: Mapping[str, float]) -> None:
-        self.run.log({"step": step, **values})
+        self._log({"step": step, **values})
 
     def text(self, step: int, name: str, text: str) -> None:
         import wandb
 
-        self.run.log({"step": step, name: wandb.Html(f"<pre>{html.escape(text)}</pre>")})
+        self._log({"step": step, name: wandb.Html(f"<pre>{html.escape(text)}</pre>")})
 
     def close(self) -> None:
         self.run.finish()
@@ -133,6 +155,16 @@ class Backends:
             for cls in load_backends(config)
         ]
         self._threads: list[_BackendThread] | None = None
+        self._num_interruptions: int | None = None
+        """`leadership.num_interruptions` at the last call, or None if another process has reported since."""
+
+    def follow_leader(self, is_leader: bool) -> None:
+        """Record whether this process reports, and close the Weights & Biases run if another has taken over."""
+        leadership.update(is_leader)
+        if self._num_interruptions not in (None, leadership.num_interruptions):
+            self._num_interruptions = None
+            for thread in self._threads or ():
+                thread.submit(lambda backend: backend.suspend() if isinstance(backend, WandB) else None)
 
     def scalars(self, step: int, values: Mapping[str, float]) -> None:
         """Send metrics to every backend."""
@@ -143,6 +175,8 @@ class Backends:
         self._dispatch(lambda backend: backend.text(step, name, text))
 
     def _dispatch(self, call: Callable[[Backend], None]) -> None:
+        self.follow_leader(is_leader=True)
+        self._num_interruptions = leadership.num_interruptions
         if self._threads is None:
             self._threads = [_BackendThread(name, make) for name, make in self._makers]
         for thread in self._threads:

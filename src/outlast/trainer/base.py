@@ -398,7 +398,7 @@ class Trainer(ReleasedTrainerApi):
     def finish(self) -> None:
         """Wait for the final checkpoint, mark the run as finished if no steps remain, and close the metric loggers."""
         self._outlast_engine.finish(**self._outlast_engine.code_check.metadata())
-        self.metrics.close()
+        self.metrics.close(is_finished=self.step >= self.steps)
 
     def say(self, text: str) -> None:
         """Log a line, on rank 0 only."""

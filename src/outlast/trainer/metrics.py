@@ -71,6 +71,7 @@ class Metrics:
             values: The loss, the learning rate, and any other scalars to report.
             speaks: Whether this process is the leader, which reports for the run.
         """
+        self.backends.follow_leader(speaks)
         self._tokens += tokens
         self._computed_tokens += computed
         self._steps += len(steps)
@@ -128,8 +129,10 @@ class Metrics:
         logger.info(f"step {step}: evaluation: " + "  ".join(f"{k} {v:.4g}" for k, v in values.items()))
         self.backends.scalars(step, {f"evaluation/{k}": v for k, v in values.items()})
 
-    def close(self) -> None:
-        """Flush and close the backends."""
+    def close(self, is_finished: bool = True) -> None:
+        """Flush and close the backends. Unless the run is finished, another process will continue their logs."""
+        if not is_finished:
+            self.backends.follow_leader(is_leader=False)
         self.backends.close()
 
 

@@ -85,7 +85,7 @@ def run_rank(config: Config, incarnation: str, may_have_threads: Callable[[], No
     finally:
         settings.close()
     if trainer is not None:
-        trainer.metrics.close()  # the metrics of a failed run are the most useful ones
+        trainer.metrics.close(is_finished=False)  # the metrics of a failed run are the most useful ones
     if events is not None:
         events.emit("exit", code=code, step=trainer.step if trainer else 0, reason=reason)
         events.close()

@@ -19,6 +19,7 @@ from outlast.launch.unmodified.output_dirs import OutputDirs
 from outlast.launch.unmodified.plain_loop import supervise_training
 from outlast.launch.unmodified.torchft_scripts import reject_managers
 from outlast.launch.unmodified.trainer_hooks import TrainerHooks
+from outlast.trackers.tensorboard_files import order_event_files
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.log import logger
 from outlast.utils.rank_env import UNDER_TORCHRUN, RankEnv
@@ -40,13 +41,15 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
     if (options.data_parallel or 1) > 1 and not config.fault_tolerance.semi_sync_method:
         watch_collectives()
     when_imported("torchft.manager", reject_managers)
+    order_event_files()
     arguments = options.survive_arguments()
     if arguments is None:
         return after_training
     output_dirs = OutputDirs(Path(config.job.run_dir).absolute()) if is_replicated and config.job.run_dir else None
-    if output_dirs:
-        records = Path(config.job.run_dir, RECORDS).absolute()
+    records = Path(config.job.run_dir, RECORDS).absolute() if output_dirs else None
+    if is_replicated:
         when_imported("wandb", partial(share_runs, records, config.checkpoint.store, os.environ.get("WANDB_RUN_ID")))
+    if records:
         when_imported("transformers.trainer_callback", partial(initialize_once, records))
 
     # The notices name options that the drop-in's command line doesn't have.

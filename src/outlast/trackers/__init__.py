@@ -1,0 +1,1 @@
+"""What TensorBoard and Weights & Biases need in order to show one run, although its leader changes."""

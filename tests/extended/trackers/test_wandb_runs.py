@@ -1,0 +1,86 @@
+"""A program's use of the real wandb client, in one process whose role the test chooses."""
+
+import json
+from pathlib import Path
+
+from forked import TORCH
+from tracker_services import wandb_service
+
+PRELUDE = """
+import os, pickle, random, urllib.request, wandb
+from pathlib import Path
+from unittest.mock import MagicMock
+from runs import eventually
+from outlast.api.wandb_runs import follow_leader, share_runs
+from outlast.config.launch_context import launch_context
+from outlast.trackers import wandb_shared_run
+from outlast.utils.shutdown import shut_down
+
+share_runs(Path("records").absolute(), "", None, wandb)
+
+def lead(is_leader=True):
+    launch_context.has_begun = True
+    follow_leader(MagicMock(), is_leader)
+    return not wandb.run.disabled
+"""
+IMPATIENT = "wandb_shared_run.SCRIPT_WAIT_S = wandb_shared_run.TRAINING_WAIT_S = 2.0"
+
+
+def run(directory: Path, env: dict[str, str], script: str) -> str:
+    (directory / "script.py").write_text(f"{PRELUDE}{script}shut_down(0, 30.0)")  # as a rank does
+    code, output = TORCH.run(directory, ["script.py"], **env)
+    assert code == 0 and "Traceback" not in output, output
+    return output
+
+
+def test_the_programs_run_behaves_as_in_wandb_when_the_leader_changes(tmp_path: Path) -> None:
+    script = """
+with wandb.init(settings=wandb.Settings(silent=True), config={"given": 1}) as run:
+    assert run is wandb.run is wandb.init() and run.name == "named-by-service" and run.url
+    pickle.dumps(run)
+    log = wandb.log
+    assert lead()
+    log({"step": 1})
+    assert not lead(False) and wandb.init() is run
+    log({"step": 2})
+    eventually(lead, "the run opens")
+    log({"step": 3})
+    launch_context.has_finished = True
+assert wandb.run is None
+second = wandb.init()
+assert wandb.init(reinit="finish_previous") is wandb.run is not second
+"""
+    with wandb_service() as service:
+        assert "warning: " not in run(tmp_path, service.env(tmp_path), script)
+    assert service.history("step") == [1, 3] and service.exit_codes == [0, 0, 0] and len(service.run_ids) == 3
+
+
+def test_a_process_that_starts_in_an_outage_sends_everything_later(tmp_path: Path) -> None:
+    script = """
+state, run, row = random.getstate(), wandb.init(config={"given": 1}), {}
+assert not lead()
+wandb.config.later, run.summary["best"] = 2, 3
+for row["step"] in range(3):
+    wandb.log(row)
+urllib.request.urlopen(os.environ["WANDB_BASE_URL"] + "/end-outage")
+eventually(lead, "the run opens")
+assert random.getstate() == state
+launch_context.has_finished = True
+"""
+    with wandb_service() as service:
+        service.is_down = True
+        assert "hasn't answered within" in run(tmp_path, service.env(tmp_path), IMPATIENT + script)
+    assert service.history("step") == [0, 1, 2] and service.exit_codes == [0]
+    assert json.loads(service.summary)["best"] == 3 and {"given", "later"} <= json.loads(service.config).keys()
+
+
+def test_a_process_exits_if_its_run_never_opens(tmp_path: Path) -> None:
+    script = """
+wandb.init()
+wandb.log({"step": 1})
+launch_context.has_finished = True
+wandb.finish()
+"""
+    with wandb_service() as service:
+        service.is_down = True
+        assert "is lost" in run(tmp_path, service.env(tmp_path), IMPATIENT + script)
