@@ -5,7 +5,7 @@ from collections import Counter
 
 from outlast.audit.incident_causes import Disruption
 from outlast.audit.records import Commit, Undo, Unit
-from outlast.audit.run_model import Incarnation, run_changes
+from outlast.audit.run_model import Incarnation, RecordedRun, run_changes
 from outlast.audit.timeline import Timeline
 
 
@@ -56,10 +56,9 @@ class RedoneWork:
 
     def _take(self, name: str, step: int, at_most: int | None = None) -> int:
         """Count the remaining microbatches that a member computed for a step, but that the weights don't contain."""
-        computed = sum(member == name for member, _ in self._run.computed(step))
         commit = self._run.final_commits.get(step)
-        kept = len(commit.holders.get(name, ())) if commit and not self._is_discarded(commit) else 0
-        remaining = max(0, computed - kept - self._counted[name, step])
+        kept = commit if commit and not self._is_discarded(commit) else None
+        remaining = _count_unused(self._run, name, step, kept) - self._counted[name, step]
         taken = remaining if at_most is None else min(remaining, at_most)
         self._counted[name, step] += taken
         return taken
@@ -68,6 +67,16 @@ class RedoneWork:
         """Return whether the run has gone back to before a commit, whether or not it has reached that step again."""
         writer = self._run.by_name[commit.life]
         return any(change.step < commit.step and _started_before(writer, change.t) for change in self._changes)
+
+
+def lost_units(run: RecordedRun, incarnation: Incarnation, step: int) -> int:
+    """Return how many microbatches a group process computed for a step but didn't contribute to its commit."""
+    return _count_unused(run, incarnation.name, step, run.final_commits.get(step))
+
+
+def _count_unused(run: RecordedRun, name: str, step: int, commit: Commit | None) -> int:
+    computed = sum(member == name for member, _ in run.computed(step))
+    return max(0, computed - len(commit.holders.get(name, ()))) if commit else computed
 
 
 def _started_before(incarnation: Incarnation, t: float) -> bool:
