@@ -1,16 +1,19 @@
 """A script for spot machines, which knows nothing of outlast: it resumes from the trainer's last checkpoint in `out`.
 
 Its argument is "transformers" or "lightning". `CRASH_AFTER` names a step, and `SEED` selects another experiment.
+`STOP_AT` stops training early, and with `HANG`, the script then never saves its model.
 """
 
 import os
 import sys
+import threading
 from pathlib import Path
 from typing import Any
 
 import torch
 
 EPOCHS, BATCH_SIZE = 4, 4
+STOP_AT = int(os.environ.get("STOP_AT", -1))
 torch.manual_seed(int(os.environ.get("SEED", 0)))
 DATA: Any = [{"x": x, "labels": x.square().sum()} for x in torch.randn(16, 4)]
 
@@ -32,6 +35,9 @@ def train_with_transformers(model: Line) -> None:
     class Crash(transformers.TrainerCallback):
         def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
             crash_if_due(state.global_step)
+
+        def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            control.should_training_stop |= state.global_step == STOP_AT
 
     args = transformers.TrainingArguments(
         "out",
@@ -61,6 +67,9 @@ def train_with_lightning(model: Line) -> None:
             crash_if_due(self.global_step)
             return self.model(**batch)
 
+        def on_train_epoch_end(self) -> None:
+            self.trainer.should_stop = self.global_step == STOP_AT
+
         def configure_optimizers(self) -> Any:
             optimizer = torch.optim.AdamW(self.parameters(), 0.05)
             return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.7)]
@@ -73,4 +82,7 @@ def train_with_lightning(model: Line) -> None:
 Path("out").mkdir(exist_ok=True)
 line = Line(4, 1)
 {"transformers": train_with_transformers, "lightning": train_with_lightning}[sys.argv[1]](line)
+if "HANG" in os.environ:
+    print("training has ended", flush=True)
+    threading.Event().wait()
 torch.save(line.state_dict(), "final.pt")

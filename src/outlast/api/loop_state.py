@@ -28,7 +28,7 @@ from outlast.state.checkpoint.manager import StateSnapshot
 from outlast.state.checkpoint.state_dict import StoredState, group_digest, slice_digest
 from outlast.state.export_restore import export_state, restore_flags, restore_state
 from outlast.state.fingerprint.custom_loop import script_fingerprint, stage_prefix
-from outlast.state.fingerprint.entries import omitted_settings, sampled_data_notices
+from outlast.state.fingerprint.entries import dataset_metadata, omitted_settings, sampled_data_notices
 from outlast.state.migration import migrate, with_outer_state
 from outlast.state.release_behavior import ReleaseBehavior
 from outlast.state.stateful_objects import StatefulObjects, numeric_leaves
@@ -96,6 +96,7 @@ class CustomLoopState:
         self.last_rates: dict[str, list[float]] = {}
         self.origin: dict[str, Any] = {}
         self.behavior = ReleaseBehavior()
+        self._dataset_metadata = dataset_metadata(objects.others)
         initial = self._fingerprint.get(INITIAL_STATE)
         self.end_salt = [xxhash.xxh3_64_intdigest(initial.encode()) >> 11] if initial else []
         self.keep_initial: Callable[[Mapping[str, Any]], bool] = lambda _: False
@@ -263,7 +264,8 @@ class CustomLoopState:
             check_changes(theirs, ours, engine.config.checkpoint.allow_change, engine.run_dir, flags=False)
         if is_initial:
             self._unseeded.on_first_load()
-            for notice in sampled_data_notices(self.objects.others) if _is_checkpoint(stored.facts) else ():
+        if is_initial and _is_checkpoint(stored.facts):
+            for notice in sampled_data_notices(self.objects.others, stored.facts):
                 engine.log(notice)
         with self.tracker.program.loading():
             self.load_objects(stored)
@@ -297,6 +299,7 @@ class CustomLoopState:
             "ends": self.is_ending,
             "origin": self.origin,
             **self.behavior.metadata(),
+            **self._dataset_metadata,
             "end_salt": self.end_salt,
             "loss": self.loss if math.isfinite(self.loss) else None,
             "losses": [],

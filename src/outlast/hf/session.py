@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 
 from outlast.api.integrations.ddp_sampling import DdpSampling
 from outlast.api.integrations.interface import IntegrationRun, is_extra
+from outlast.api.integrations.reopening import may_reopen
 from outlast.api.integrations.resume_check import Experiment, skip_finished_runs
 from outlast.api.rank_agreement import broadcast_weights
 from outlast.api.step import Step, clip_by_rows
@@ -51,7 +52,7 @@ class Session:
     Args:
         trainer: The trainer that was passed to `survive`.
         starting_point: The run's starting point.
-        resumes: Whether `resume_from_checkpoint` was passed.
+        resumes: The argument `resume_from_checkpoint`, or False.
         stack: An exit stack that is closed when `train` returns.
     """
 
@@ -64,7 +65,7 @@ class Session:
     """Whether the trainer's loop is about to ask for its DataLoader."""
     _was_streamed = False
 
-    def __init__(self, trainer: Any, starting_point: StartingPoint, resumes: bool, stack: ExitStack) -> None:
+    def __init__(self, trainer: Any, starting_point: StartingPoint, resumes: str | bool, stack: ExitStack) -> None:
         self._trainer, self._starting_point, self._resumes, self._stack = trainer, starting_point, resumes, stack
         self._run_context = stack.enter_context(ExitStack())
         self._has_begun = self._epoch_ends = self._was_leader = False
@@ -225,10 +226,13 @@ class Session:
             options["check"] = "buffers"
         if t.args.save_strategy == "steps" and t.state.save_steps:
             options["checkpoint_every"] = self._save_interval()
-        options |= {"resume": self._resumes, **t._run_options}
-        if self._resumes:  # as in transformers, there may be more steps now, and the initial weights don't matter
+        reopens = self.ranks.first(bool(self._resumes) and may_reopen())
+        options |= {"resume": reopens, **t._run_options}
+        is_found_on_disk = self._resumes is not True and launch_context.plan.outputs  # another host may find none
+        if reopens or (self._resumes and not is_found_on_disk):
+            # As in transformers, there may be more steps now, and the initial weights don't matter.
             options["allow_change"] = [*options.get("allow_change", ()), "steps", INITIAL_STATE]
-        options["steps"] += self.ranks.first(self._starting_point.abandoned_steps(self._resumes))
+        options["steps"] += self.ranks.first(self._starting_point.abandoned_steps(reopens))
         return {name: value for name, value in options.items() if name not in trl.OPTIONS}
 
     def _save_interval(self) -> Candidate:

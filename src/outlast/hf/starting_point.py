@@ -3,13 +3,13 @@
 from pathlib import Path
 from typing import Any
 
+from outlast.api.integrations.reopening import read_ending
 from outlast.api.integrations.starting_checkpoint import starting_checkpoint
 from outlast.api.integrations.starting_point import first_values, run_dir_in
 from outlast.config.launch_context import launch_context
 from outlast.data.open_source import stored_metadata
 from outlast.errors import ConfigError
 from outlast.state.storage.startup_files import ABANDONED_STEPS, read_startup_files
-from outlast.utils.background import run_briefly
 
 
 def choose_run_dir(output_dir: str, requested: str | None, last: str | None, num_runs: int) -> Path:
@@ -58,8 +58,10 @@ class StartingPoint:
         Such a step ends the run, so it counts only if this process `reopens` the run, or an earlier one has.
         """
         run_dir, store = self.run_dir, self._store
-        stored = store and run_briefly(lambda: read_startup_files(store, run_dir, [ABANDONED_STEPS]))
+        stored = store and read_ending(run_dir, store, lambda: read_startup_files(store, run_dir, [ABANDONED_STEPS]))
         steps = {int(str(path).rpartition("-")[2]) for path in (*run_dir.glob(ABANDONED_STEPS), *(stored or ()))}
+        for step in steps:  # for a restart during an outage
+            self.mark_abandoned(step)
         if reopens or not steps:
             return len(steps)
         newest = stored_metadata(run_dir, store, is_newest=True) or {"step": 0}

@@ -140,7 +140,7 @@ class FaultTolerantMixin(TrainerOverrides):
             self._without_empty_data_warning(),
             self._shared_trackers(starting_point.tracker_ids),
         ):
-            self._session = session = Session(self, starting_point, bool(resume_from_checkpoint), stack)
+            self._session = session = Session(self, starting_point, resume_from_checkpoint or False, stack)
             try:
                 return (self._instance_train or super().train)(starting_point.checkpoint, *args, **kwargs)
             except UserError as e:

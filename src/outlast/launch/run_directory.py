@@ -24,7 +24,7 @@ from outlast.config import Settings, kept_toml
 from outlast.config.parser import new_run_dir
 from outlast.errors import StorageError
 from outlast.state.storage import checkpoint_files
-from outlast.state.storage.checkpoint_files import CONFIG
+from outlast.state.storage.checkpoint_files import CONFIG, SCRIPT_END
 from outlast.state.storage.run_lock import LockHolder, RunLock
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import refresh, sweep, write_atomic
@@ -55,10 +55,6 @@ def make_run_dir(given: str, config_file: str | None, keeps_saves: bool = True, 
     checkpoint_files.make_run_dir(path, keeps_saves)
     (path / "logs").mkdir(exist_ok=True)
     return path.absolute()
-
-
-SCRIPT_END = Path("after_training", "done.json")
-"""The file in a run directory with the step and time at which a group last left the code after that run's training."""
 
 
 def script_outcome(run_dir: Path, since_s: float, step: int | None = None) -> str:

@@ -2,19 +2,20 @@
 
 from pathlib import Path
 
-from outlast.state.outputs.finished import read_finished_step
-from outlast.state.storage.checkpoint_store import CheckpointStore
+from outlast.state.outputs.finished import is_finished
+from outlast.state.storage.read_retries import read_if_usable
 from outlast.state.storage.script_start import first_value
 from outlast.state.storage.startup_files import HASH_SEED, OPTIONS, RANDOM_INIT, read_startup_files
 from outlast.utils import bounded_json
-from outlast.utils.background import run_briefly
 
 
 def adopt_stored_seeds(run_dir: Path, store: str, new_seed: int) -> int:
     """Copy the stored run's hash seed and its record of the initial weights, and return its default seed.
 
-    Return `new_seed` if the directory has its own seeds, or the store has none or doesn't answer. The ranks then report
-    the outage, or the differences that another seed makes.
+    Return `new_seed` if the directory has its own seeds, or the store has none.
+
+    Raises:
+        StorageError: The store can't be read.
     """
     if not store or (run_dir / OPTIONS).exists():
         return new_seed
@@ -24,13 +25,9 @@ def adopt_stored_seeds(run_dir: Path, store: str, new_seed: int) -> int:
             return new_seed
         if HASH_SEED in files:
             first_value(run_dir, Path(HASH_SEED).parent.name, bounded_json.loads(files[HASH_SEED]))
-        if RANDOM_INIT in files and not _is_finished(CheckpointStore(store)):  # see `RandomInit.matches`
+        if RANDOM_INIT in files and not is_finished(store):  # see `RandomInit.matches`
             (run_dir / RANDOM_INIT).write_bytes(files[RANDOM_INIT])
         return int(bounded_json.loads(files[OPTIONS])["default_seed"])
 
-    seed = run_briefly(adopt)
+    seed = read_if_usable(store, adopt)
     return new_seed if seed is None else seed
-
-
-def _is_finished(store: CheckpointStore) -> bool:
-    return read_finished_step(store.address, store.valid_steps(), store.rollbacks()) is not None

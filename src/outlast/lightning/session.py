@@ -15,6 +15,7 @@ from typing import Any
 
 from outlast.api.integrations.epochs import EpochLayout
 from outlast.api.integrations.interface import IntegrationRun, is_extra
+from outlast.api.integrations.reopening import may_reopen
 from outlast.api.step import Step
 from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError
@@ -90,7 +91,7 @@ class Session:
         objects += tuple(optional)
         microbatches = self._num_microbatches * trainer.world_size
         options |= {"steps": self._num_steps, "microbatches": microbatches, "check_data": False}
-        options.setdefault("resume", bool(trainer.ckpt_path) or callbacks.is_limit_raised)
+        options.setdefault("resume", (bool(trainer.ckpt_path) and may_reopen()) or callbacks.is_limit_raised)
         run_dir, record_program = choose_run_dir(trainer, objects, options)
         cleanup.enter_context(replaced(trainer, "save_checkpoint", partial(self._save, trainer.save_checkpoint)))
         self._run_context = cleanup.enter_context(ExitStack())

@@ -11,7 +11,6 @@ from outlast.errors import EXIT_FAILED, EXIT_OK, UserError, report_exit
 from outlast.state.outputs.finished import finished_step
 from outlast.state.outputs.index import OutputIndex, describe_lost, pending_rollbacks
 from outlast.state.outputs.log_chunks import fetch_outputs, stored_outputs
-from outlast.state.outputs.selection import FINISHED
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS, explain_read_errors

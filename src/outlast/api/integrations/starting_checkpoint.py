@@ -6,30 +6,27 @@ counts its steps and its position in the data from its starting point, so every 
 
 import shutil
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from outlast.api.integrations.resume_check import stored_fingerprint
 from outlast.api.integrations.starting_point import first_values
 from outlast.config.launch_context import launch_context
-from outlast.errors import ConfigError, StorageError, UserError
+from outlast.errors import ConfigError, StorageError
 from outlast.state.storage.checkpoint_store import CheckpointStore
-from outlast.state.storage.remote_fs import describe_error, explain_read_errors, is_permanent
+from outlast.state.storage.read_retries import read_if_usable, read_with_retries
 from outlast.state.storage.starting_checkpoint import LOCAL_DIR, STORED_DIR, StartingCheckpoint, version_of
 from outlast.state.storage.startup_files import DIRECTORY, STARTING_POINT, read_startup_files
 from outlast.utils.atomic_fs import install_dir, refresh, staging_dir
 from outlast.utils.file_lock import file_lock
 from outlast.utils.log import logger
 
-RETRY_DELAYS_S = (1, 2, 4, 8, 16, 32)
 UPLOAD_WAIT_S = 600.0
 """How long a host waits for the run's first host to upload the checkpoint."""
 _POLL_S = 2.0
 _TURN_S = 3600.0
 """How long a process leaves the copying to another one of its run directory."""
-
-T = TypeVar("T")
 
 
 def starting_store(options: Mapping[str, Any]) -> str:
@@ -111,15 +108,8 @@ def _recorded_by_earlier_release(run_dir: Path, default: str | None) -> str | No
 
 
 def _read_stored(run_dir: Path, store: str) -> StartingCheckpoint | None:
-    def read() -> bytes | None:
-        try:
-            return read_startup_files(store, run_dir, [STARTING_POINT]).get(STARTING_POINT)
-        except Exception as e:  # each driver has its own types
-            if is_permanent(e):  # the run reports a wrong URL or wrong credentials
-                return None
-            raise
-
-    data = _with_retries(store, read)
+    files = read_if_usable(store, lambda: read_startup_files(store, run_dir, [STARTING_POINT])) or {}
+    data = files.get(STARTING_POINT)
     return None if data is None else StartingCheckpoint.parse(data, f"{store}/{DIRECTORY}/{STARTING_POINT}")
 
 
@@ -131,14 +121,14 @@ def _fetch(stored: StartingCheckpoint, staged: Path, store: str, requested: str 
         for other_copy in [*staged.iterdir()]:
             shutil.rmtree(other_copy)
     _wait_for_upload(stored, store)
-    _with_retries(store, lambda: stored.download(staged, store))
+    read_with_retries(store, lambda: stored.download(staged, store))
 
 
 def _wait_for_upload(stored: StartingCheckpoint, store: str) -> None:
     """Wait until a store has a run's starting point, which is uploaded before the run's first checkpoint."""
-    has_checkpoints = bool(_with_retries(store, CheckpointStore(store).steps))
+    has_checkpoints = bool(read_with_retries(store, CheckpointStore(store).steps))
     deadline, has_waited = time.monotonic() + (0.0 if has_checkpoints else UPLOAD_WAIT_S), False
-    while missing := _with_retries(store, lambda: stored.missing_from(store)):
+    while missing := read_with_retries(store, lambda: stored.missing_from(store)):
         if time.monotonic() >= deadline:
             raise StorageError(
                 f"the run in {store} starts from {stored.source}, but {STORED_DIR} there lacks {missing[0]}: launch "
@@ -148,17 +138,3 @@ def _wait_for_upload(stored: StartingCheckpoint, store: str) -> None:
             logger.info(f"waiting for another host to upload {stored.source}, the run's starting point")
         has_waited = True
         time.sleep(_POLL_S)
-
-
-def _with_retries(store: str, call: Callable[[], T]) -> T:
-    """Return the result of a call that reads a store, or raise `StorageError` if it keeps failing."""
-    for delay_s in RETRY_DELAYS_S:
-        try:
-            return call()
-        except UserError:
-            raise
-        except Exception as e:  # each driver has its own types
-            logger.info(f"{store} can't be read, retrying in {delay_s} s: {describe_error(e)}")
-            time.sleep(delay_s)
-    with explain_read_errors(store):
-        return call()

@@ -27,10 +27,11 @@ from outlast.errors import (
     exit_for_error,
     report_exit,
 )
-from outlast.launch.run_directory import SCRIPT_END, script_outcome
+from outlast.launch.run_directory import script_outcome
 from outlast.lifecycle import effects, takeover
 from outlast.lifecycle.effects import JobState, JobStatus
 from outlast.lifecycle.ending import Continuation, FinishedGroup, Role, claim_rest_of_script
+from outlast.state.storage.checkpoint_files import SCRIPT_END
 from outlast.utils.atomic_fs import write_atomic
 from outlast.utils.shutdown import flush_files
 

@@ -1,4 +1,4 @@
-"""A hash of the samples that a dataset stores, computed without running the user's code.
+"""A hash of the samples that a dataset stores, computed without running the user's transforms.
 
 The hash is part of stored fingerprints, so its definition is a format, and so are this module's constants. It depends
 only on the samples and their order, and not on the host, or on how they are chunked, cached or selected. The same holds
@@ -8,6 +8,7 @@ for the decision to hash only some of them.
 import array
 import dataclasses
 import re
+from collections import UserDict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
@@ -19,7 +20,7 @@ import torch
 import xxhash
 from numpy.typing import NDArray
 from torch import Tensor
-from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
+from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset, Subset, TensorDataset
 
 from outlast.data.prepared_loader import PreparedLoader
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
@@ -28,6 +29,7 @@ MAX_COST = 1 << 30
 """The largest dataset that is hashed whole, in bytes. The time spent on each object counts as further bytes."""
 _NUMBER_COST, _VALUE_COST, _ARROW_ROW_COST, _TENSOR_COST = 32, 1024, 2048, 3072
 _PROBED_ROWS, _SAMPLED_ROWS, _BATCH_ROWS = 64, 1024, 256
+_MAX_COLUMNS = 32
 _ABSOLUTE_PATH = re.compile(r"/\S*/(\S*)")
 """Only the last component of such a string is hashed, because a cache may be elsewhere on the next host."""
 TOO_LARGE = "it is too large to hash at each start"
@@ -42,11 +44,14 @@ class DatasetDigest(NamedTuple):
         digest: A hash of the samples that could be read, or "" if there are none.
         why_partial: A clause that says why it doesn't cover all samples, or "" if it does.
         length: The number of samples in the datasets that could be read, unless the fingerprint has it elsewhere.
+        attributes: A hash of the other datasets' attributes that have one entry for each sample, or "". Those may be
+            caches, so a difference doesn't prove that the data has changed.
     """
 
     digest: str
     why_partial: str = ""
     length: int | None = None
+    attributes: str = ""
 
 
 class _UnreadableError(Exception):
@@ -58,31 +63,35 @@ class _UnreadableError(Exception):
 
 def digest_datasets(loaders: Sequence[Any]) -> DatasetDigest:
     """Return the digest of some loaders, datasets or sequences of batches."""
-    combined, lengths, why_partial = xxhash.xxh3_64(), list[int](), ""
+    digests, attributes, length, why_partial = list[bytes](), list[bytes](), 0, ""
     for loader in (PreparedLoader(each).plain for each in loaders):
         dataset: Any = loader.dataset if isinstance(loader, DataLoader) else loader
         try:
-            indices = _choose_rows(dataset)
-            combined.update(_Hasher.of(dataset, indices).hash.digest())
-        except _UnreadableError as e:
-            why_partial = str(e)
+            digest, is_whole = _hash_rows(dataset, _Hasher)
+        except (_UnreadableError, RecursionError) as e:
+            why_partial = "its samples refer to each other" if isinstance(e, RecursionError) else str(e)
+            with suppress(Exception):  # a user's `__len__` may raise anything
+                attributes.append(_hash_rows(dataset, _AttributeHasher)[0])
             continue
-        except RecursionError:
-            why_partial = "its samples refer to each other"
-            continue
-        lengths.append(len(dataset))
-        if len(indices) < len(dataset):
+        digests.append(digest)
+        length += len(dataset)
+        if not is_whole:
             why_partial = TOO_LARGE
-    return DatasetDigest(combined.hexdigest(), why_partial, sum(lengths)) if lengths else DatasetDigest("", why_partial)
+    return DatasetDigest(_combine(digests), why_partial, length if digests else None, _combine(attributes))
 
 
-def _choose_rows(dataset: Any) -> Indices:
-    """Return all indices of a dataset, or evenly spaced ones if a few of its rows show that it is too large."""
-    _Hasher().add_rows(dataset, np.arange(0))  # first, because an unreadable dataset may have no length
+def _combine(digests: Sequence[bytes]) -> str:
+    return xxhash.xxh3_64_hexdigest(b"".join(digests)) if digests else ""
+
+
+def _hash_rows(dataset: Any, hasher: "type[_Hasher]") -> tuple[bytes, bool]:
+    """Return a dataset's hash, and whether it covers all rows. A few rows show whether it is too large for that."""
+    hasher().add_rows(dataset, np.arange(0))  # first, because an unreadable dataset may have no length
     length = len(dataset)
     probed = _evenly_spaced(length, _PROBED_ROWS)
-    affordable = MAX_COST * len(probed) // max(_Hasher.of(dataset, probed).cost, 1)
-    return _evenly_spaced(length, length if length <= affordable else max(1, min(affordable, _SAMPLED_ROWS)))
+    affordable = MAX_COST * len(probed) // max(hasher.of(dataset, probed).cost, 1)
+    count = length if length <= affordable else max(1, min(affordable, _SAMPLED_ROWS))
+    return hasher.of(dataset, _evenly_spaced(length, count)).hash.digest(), count == length
 
 
 def _evenly_spaced(length: int, count: int) -> Indices:
@@ -134,7 +143,10 @@ class _Hasher:
         elif (type(dataset).__module__, type(dataset).__name__) == ("datasets.arrow_dataset", "Dataset"):
             self._add_table(dataset, indices)
         else:
-            raise _UnreadableError(dataset)
+            self._add_other(dataset, indices)
+
+    def _add_other(self, dataset: Any, indices: Indices) -> None:
+        raise _UnreadableError(dataset)
 
     def _add(self, label: str, data: Any = b"") -> None:
         num_bytes = memoryview(data).nbytes
@@ -220,6 +232,29 @@ class _Hasher:
             self._add_value(column.to_numpy(zero_copy_only=False))
         else:
             self._add_value(column.to_pylist())
+
+
+class _AttributeHasher(_Hasher):
+    """Also hashes a user's dataset class, by its attributes that have one entry for each sample."""
+
+    def _add_other(self, dataset: Any, indices: Indices) -> None:
+        if isinstance(dataset, IterableDataset):
+            raise _UnreadableError(dataset)
+        length = len(dataset)
+        self.cost += _VALUE_COST * len(indices)
+        for _, value in sorted(vars(dataset).items()):
+            has_columns = isinstance(value, dict | UserDict) and len(value) <= _MAX_COLUMNS  # as a tokenizer returns
+            for column in [value[key] for key in sorted(value, key=str)] if has_columns else [value]:
+                with suppress(_UnreadableError, TypeError):  # the latter for a value without a length
+                    self._add_attribute(column, length, indices)
+
+    def _add_attribute(self, value: Any, length: int, indices: Indices) -> None:
+        package = type(value).__module__.partition(".")[0]
+        is_known = issubclass(type(value), list | tuple | Tensor | np.ndarray | Dataset) or package == "datasets"
+        if is_known and len(value) == length:
+            self.add_rows(value, indices)
+        elif package == "pandas" and len(value) == length:
+            self._add_value(value.take(indices).to_numpy())
 
 
 def _is_dense(value: Any) -> bool:

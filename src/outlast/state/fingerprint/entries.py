@@ -63,8 +63,7 @@ class FingerprintEntries:
             self.entries[STORED_SAMPLES] = f"#{dataset.digest}"
         if dataset and dataset.length is not None:
             self.entries[NUM_SAMPLES] = repr(dataset.length)
-        self.why_partial = dataset.why_partial if dataset else ""
-        """Why the entries cover only a sample of the training data, or ""."""
+        self.dataset = dataset or DatasetDigest("")
         self.previous = {k: f"#{short_hash([_layers(repr(v))])}" for k, v in hashed.items() if isinstance(v, nn.Module)}
         """The hashes of modules before numerics version 0.3.0, which included their wrappers."""
         self.released = {f"Given.{name}, hashed": _released_hash(hashed[name]) for name in _RELEASED if name in hashed}
@@ -92,9 +91,22 @@ def omitted_settings(objects: Sequence[Any]) -> list[str]:
     return sorted(name for name in names if describe(left_out[name]) not in ("None", "''"))
 
 
-def sampled_data_notices(objects: Sequence[Any]) -> list[str]:
-    """Return the line for a resume whose fingerprint covers only a sample of the training data, if it is one."""
-    reasons = (o.why_partial for o in objects if isinstance(o, FingerprintEntries) and o.why_partial)
+def dataset_metadata(objects: Sequence[Any]) -> dict[str, str]:
+    """Return the entry of a run's metadata with `DatasetDigest.attributes`, if its data has any."""
+    hashes = "".join(o.dataset.attributes for o in objects if isinstance(o, FingerprintEntries))
+    return {"dataset_attributes": hashes} if hashes else {}
+
+
+def sampled_data_notices(objects: Sequence[Any], stored: Mapping[str, Any]) -> list[str]:
+    """Return the lines for a resume whose fingerprint covers only some of the data, given the checkpoint's metadata."""
+    if any(stored.get(key, value) != value for key, value in dataset_metadata(objects).items()):
+        text = (
+            "warning: the training dataset's attributes have other contents than at the checkpoint, but the run "
+            f"continues with the weights of its step {stored['step']}; if the data was edited, train it in another "
+            "store or run directory"
+        )
+        return [StartupNotice("sampled_data", text)]
+    reasons = filter(None, (o.dataset.why_partial for o in objects if isinstance(o, FingerprintEntries)))
     text = "notice: only a sample of the training data was compared with the run's, so an edit may go unnoticed"
     return [StartupNotice("sampled_data", f"{text}: {reason}") for reason in reasons]
 

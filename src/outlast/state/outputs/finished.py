@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterable
 from outlast.events.rollback_log import Rollback
 from outlast.state.outputs.index import OutputIndex, pending_rollbacks
 from outlast.state.outputs.selection import FINISHED
+from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS
 
 
@@ -21,3 +22,9 @@ def read_finished_step(store: str, checkpoint_steps: Collection[int], rollbacks:
     if markers and (pending := pending_rollbacks(store, rollbacks)):
         markers -= OutputIndex.read(store).discarded(markers, pending, checkpoint_steps).keys()
     return finished_step(markers, checkpoint_steps)
+
+
+def is_finished(address: str) -> bool:
+    """Return whether a launch has completed the run in a store. The driver's errors propagate."""
+    store = CheckpointStore(address)
+    return read_finished_step(store.address, store.valid_steps(), store.rollbacks()) is not None

@@ -46,6 +46,8 @@ from outlast.utils.atomic_fs import install_dir, refresh, remove, staging_dir, s
 FORMAT = 2
 MANIFEST = "manifest.json"
 CONFIG = "config.toml"
+SCRIPT_END = Path("after_training", "done.json")
+"""The file in a run directory with the step and time at which a group last left the code after that run's training."""
 DONE = "done.json"
 NEXT_LOSSES = "next_losses.json"
 """The file, in a run directory and its store, with the losses of the step after each of a script's checkpoints."""

@@ -18,7 +18,7 @@ from outlast.events import rollback_log
 from outlast.events.rollback_log import Rollback
 from outlast.events.suspect_steps import SuspectSteps, as_list, find_suspects, stored_unchecked, unchecked_at
 from outlast.state.storage import checkpoint_files
-from outlast.state.storage.run_identity import NUMERICS_KEY, ROUNDED_BATCHES, shared_entries
+from outlast.state.storage.run_identity import DATASET_ENTRIES, NUMERICS_KEY, ROUNDED_BATCHES, shared_entries
 from outlast.utils.atomic_fs import move
 
 _LOAD_STEP = re.compile(r"rollback: checkpoint\.load_step = \d+ #(\d+)-\w+")
@@ -47,7 +47,8 @@ def load_step_key(step: int, trajectory: Mapping[str, Any], known: Collection[Ro
         return rollback_log.rollback_key(f"checkpoint.load_step = {step}", f"{number}-{settings}")
 
     shared = shared_entries(trajectory)  # nor must another GPU
-    applied = key(latest, shared), key(latest, trajectory)  # earlier releases logged the second
+    earlier = ({k: v for k, v in each.items() if k not in DATASET_ENTRIES} for each in (shared, trajectory))
+    applied = [key(latest, each) for each in (shared, *earlier)]  # as this release logs it, and as earlier ones did
     return None if any(u.machine in applied for u in known) else key(latest + 1, shared)
 
 

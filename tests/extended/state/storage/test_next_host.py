@@ -78,22 +78,24 @@ def wait_until(condition: Callable[[], object], launcher: Forked, log: Path) -> 
         time.sleep(0.2)
 
 
-def replace_disk(host: Path, scenario: Scenario) -> None:
+def replace_disk(host: Path, disk: str, framework: str) -> None:
     """Give a host's directory what the next host finds there."""
-    if scenario.disk == "same":
+    if disk == "same":
         return
     lost = host.rename(host.with_name("lost"))
-    if scenario.disk == "persistent_output":
+    if disk == "persistent_output":
         shutil.copytree(lost / "out", host / "out")
-    elif scenario.disk == "other_run":
-        shutil.copytree(plain(scenario.framework, SEED="1", CRASH_AFTER="4") / "out", host / "out")
+    elif disk == "other_run":
+        shutil.copytree(plain(framework, SEED="1", CRASH_AFTER="4") / "out", host / "out")
 
 
-def assert_plain_result(directory: Path, framework: str) -> None:
+def assert_plain_result(directory: Path, framework: str, **env: str) -> None:
     for words in (["download", "store", "result"], ["audit", "store"]):
         done = outlast(*words, cwd=directory, server=FRAMEWORKS)
         assert done.returncode == EXIT_OK and "changed settings" not in done.stdout, done.stdout + done.stderr
-    torch.testing.assert_close(torch.load(directory / "result/final.pt"), torch.load(plain(framework) / "final.pt"))
+    torch.testing.assert_close(
+        torch.load(directory / "result/final.pt"), torch.load(plain(framework, **env) / "final.pt")
+    )
 
 
 @pytest.mark.parametrize("scenario", scenarios()[: by_check(4, full=32)], ids=lambda each: "-".join(map(str, each)))
@@ -107,7 +109,7 @@ def test_the_next_host_ends_with_the_plain_scripts_weights(scenario: Scenario, t
     os.kill(first.pid, signal.SIGKILL if scenario.is_killed else signal.SIGTERM)
     assert first.wait(TIMEOUT_S) in (EXIT_STOPPED, -signal.SIGKILL), log.read_text()
 
-    replace_disk(host, scenario)
+    replace_disk(host, scenario.disk, framework)
     assert launch(host, framework, *(POOL if scenario.is_pool else ())).wait(TIMEOUT_S) == EXIT_OK, log.read_text()
     assert "resumed from step" in log.read_text()
     assert_plain_result(tmp_path, framework)
@@ -122,6 +124,24 @@ def test_an_empty_host_joins_an_adopted_run_before_its_first_step(framework: str
     second = launch(tmp_path / "second", framework, *POOL, **env)
     assert [first.wait(TIMEOUT_S), second.wait(TIMEOUT_S)] == [EXIT_OK] * 2, (tmp_path / "log").read_text()
     assert_plain_result(tmp_path, framework)
+
+
+@pytest.mark.parametrize("disk", by_check(["same"], full=[*DISKS]))
+@pytest.mark.parametrize("framework", ["transformers", "lightning"])
+def test_the_next_host_doesnt_train_past_an_early_stop(framework: str, disk: str, tmp_path: Path) -> None:
+    host, log = tmp_path / "host", tmp_path / "log"
+    shutil.copytree(plain(framework, CRASH_AFTER="4") / "out", host / "out")
+    first = launch(host, framework, STOP_AT="8", HANG="1")
+    wait_until(lambda: "training has ended" in log.read_text(), first, log)
+    first.kill()
+    first.wait(TIMEOUT_S)
+
+    replace_disk(host, disk, framework)
+    assert launch(host, framework, STOP_AT="8").wait(TIMEOUT_S) == EXIT_OK, log.read_text()
+    assert_plain_result(tmp_path, framework, STOP_AT="8")
+    if disk == "same":  # now that a launch has finished, the script asks for more
+        assert launch(host, framework).wait(TIMEOUT_S) == EXIT_OK, log.read_text()
+        assert "reopening the run" in log.read_text()
 
 
 def test_a_finished_run_stays_finished_without_its_checkpoints(tmp_path: Path) -> None:

@@ -13,8 +13,11 @@ import outlast
 from outlast.audit import audit
 from outlast.data.open_source import was_read_by_index
 from outlast.events import read_events
+from outlast.events.rollback_log import Rollback
 from outlast.state.fingerprint import dataset as hashing
 from outlast.state.fingerprint.dataset import TOO_LARGE, digest_datasets
+from outlast.state.storage.rollback import load_step_key
+from outlast.state.storage.run_identity import DATASET_ENTRIES
 
 LENGTH = 1100
 KINDS: dict[str, Callable[[torch.Tensor], Any]] = {
@@ -115,6 +118,28 @@ def test_a_resume_says_that_it_has_compared_a_sample(tmp_path: Path, capfd: Any)
     for is_resumed in (False, True):
         train(tmp_path, Doubled(torch.ones(30, 1)))
         assert ("only a sample of the training data" in capfd.readouterr().out) == is_resumed
+
+
+def test_a_resume_warns_of_an_edited_attribute_but_not_of_a_cache(tmp_path: Path, capfd: Any) -> None:
+    class Encoded(torch.utils.data.Dataset):
+        def __init__(self, last: float) -> None:
+            self.encodings, self.cache = {"x": [[1.0]] * 29 + [[last]]}, list[Any]([None] * 30)
+
+        def __len__(self) -> int:
+            return 30
+
+        def __getitem__(self, index: int) -> Any:
+            self.cache[index] = (torch.tensor(self.encodings["x"][index]),)
+            return self.cache[index]
+
+    for last in (1.0, 1.0, 2.0):
+        train(tmp_path, Subset(Encoded(last), range(1, 30)))
+        assert ("attributes have other contents" in "".join(capfd.readouterr())) == (last == 2.0)
+
+
+def test_the_digest_doesnt_repeat_an_earlier_releases_rollback() -> None:
+    key = load_step_key(5, {"steps": 9}, [])
+    assert key and load_step_key(5, {"steps": 9} | dict.fromkeys(DATASET_ENTRIES, "1"), [Rollback(key, 5)]) is None
 
 
 def test_the_advice_and_the_audit_say_that_appended_rows_may_skip_samples(tmp_path: Path, capfd: Any) -> None:

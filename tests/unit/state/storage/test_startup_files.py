@@ -4,6 +4,7 @@ import json
 import shutil
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -97,6 +98,13 @@ def test_a_new_run_directory_has_the_stored_seeds(tmp_path: Path, monkeypatch: A
     assert adopt_stored_seeds(tmp_path / "next", stored_run(tmp_path, None), 0) == 5
     assert stored_hash_seed(tmp_path / "next") == {"PYTHONHASHSEED": "7"}
     assert (tmp_path / "next" / RANDOM_INIT).read_text() == "samples"
+
+
+def test_an_outage_doesnt_give_a_new_run_directory_other_seeds(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr("outlast.state.storage.read_retries.RETRY_DELAYS_S", ())
+    monkeypatch.setattr("outlast.state.storage.remote_fs.RemoteFS.files", Mock(side_effect=TimeoutError))
+    with pytest.raises(StorageError, match="can't be read"):
+        adopt_stored_seeds(tmp_path, str(tmp_path / "store"), 0)
 
 
 @pytest.mark.parametrize(("checkpoints", "expected"), [([10, 12], 12), ([10], 12), ([], 12), ([12, 15], None)])
