@@ -43,7 +43,7 @@ from outlast.state.storage import checkpoint_files
 from outlast.state.storage.script_start import fix_options, stored_data_parallel
 from outlast.utils.log import logger
 from outlast.utils.parent_death import die_with_torchrun
-from outlast.utils.rank_env import GROUP_ENV, RankEnv
+from outlast.utils.rank_env import GROUP_ENV, UNDER_TORCHRUN, RankEnv
 from outlast.utils.safe_stdout import ignore_output_errors
 from outlast.utils.shutdown import flush_files
 from outlast.utils.signals import exit_on_stop_signal
@@ -88,6 +88,8 @@ def _read_plan(args: Sequence[str]) -> RankPlan:
         log_conflicts(decision, has_launcher=False)
         if warning := ignored_settings_warning(sources):
             logger.warning(warning)
+        if options.gpus_per_rank and (UNDER_TORCHRUN in os.environ or not decision.get("fault_tolerance.enable")):
+            logger.warning("outlast: warning: ignoring --gpus-per-rank; use `outlast launch` to have GPUs assigned")
     config = with_values(Settings(), decision.values)
     return RankPlan(config, program=program, options=options, origins=decision.origins)
 

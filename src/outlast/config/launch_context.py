@@ -9,6 +9,7 @@ from outlast.config.precedence import Candidate, Decision, Origin, decide
 from outlast.config.rank_plan import RankPlan
 from outlast.config.run_arguments import argument_candidates
 from outlast.config.settings import Settings, leaf_values
+from outlast.config.training_context import TrainingContext
 from outlast.utils.batch_multiplier import data_parallel
 
 
@@ -96,6 +97,21 @@ class LaunchContext:
     def store_for(self, arguments: Mapping[str, Any]) -> str:
         """Return the store of the current training, or "", given the arguments of `outlast.run`."""
         return training_location(self.decide_training(arguments).get("checkpoint.store"), self.training)
+
+    def training_context(self, arguments: Mapping[str, Any]) -> TrainingContext:
+        """Return what applies to the current or next training, given the arguments of `survive`."""
+        return TrainingContext(
+            plan=self.plan,
+            number=self.training,
+            run_dir=self.run_dir,
+            store=self.store_for(arguments),
+            ddp_ranks=self.ddp_ranks,
+            is_launched=self.is_launched,
+            is_semi_sync=self.is_semi_sync,
+            is_unmodified=self.is_unmodified,
+            is_replay=self.make_coordinator is not None,
+            has_finished_runs=bool(self.finished_dirs),
+        )
 
     @property
     def config(self) -> Settings:

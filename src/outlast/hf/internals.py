@@ -17,7 +17,6 @@ from transformers import ProgressCallback, Trainer
 from transformers.trainer_utils import get_last_checkpoint
 
 from outlast.api.integrations.rejection import check_version
-from outlast.config.launch_context import launch_context
 from outlast.hf.session import Session
 from outlast.hf.sharding import FsdpSharding, accelerate_states
 from outlast.utils.default_env import default_env_vars
@@ -89,7 +88,7 @@ class TrainerOverrides(Trainer):
         shared = session.run.shared_weights
         if self.args.eval_strategy != "no":
             shared.expect_evaluation()
-        if not (self.control.should_evaluate and launch_context.is_semi_sync):
+        if not (self.control.should_evaluate and session.context.is_semi_sync):
             ends_round = self.control.should_save and shared.end_round()
             return shared.swapped_in(evaluates=False) if ends_round else nullcontext()
         getattr(self.optimizer, "eval", lambda: None)()  # schedule-free: the next step undoes this on the local weights
@@ -184,10 +183,10 @@ class TrainerOverrides(Trainer):
             ):
                 vars(callback)["_initialized"] = False
 
-    def _new_tracker_ids(self) -> dict[str, str]:
+    def _new_tracker_ids(self, store: str) -> dict[str, str]:
         """Generate a TensorBoard directory name and a Weights & Biases run id for a new run."""
         run_name = f"{time.strftime('%b%d_%H-%M-%S')}_{socket.gethostname()}"  # the default format of transformers
-        if store := launch_context.config.checkpoint.store:  # a new host must continue the log
+        if store:  # a new host must continue the log
             run_name = f"{Path(store).name}-{uuid.uuid5(uuid.NAMESPACE_URL, store).hex[:6]}"
         directory = getattr(self.args, "logging_dir", None) or f"{self.args.output_dir}/runs/{run_name}"
         return {"tensorboard": directory, "wandb": uuid.uuid4().hex[:12]}

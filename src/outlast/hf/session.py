@@ -19,8 +19,9 @@ from outlast.api.integrations.reopening import may_reopen
 from outlast.api.integrations.resume_check import Experiment, skip_finished_runs
 from outlast.api.rank_agreement import broadcast_weights
 from outlast.api.step import Step, clip_by_rows
-from outlast.config.launch_context import launch_context, training_location
+from outlast.config.launch_context import training_location
 from outlast.config.precedence import Candidate, Origin
+from outlast.config.training_context import TrainingContext
 from outlast.data.custom_iteration import overrides
 from outlast.data.open_source import stored_metadata, was_read_by_index
 from outlast.data.prepared_loader import PreparedLoader
@@ -51,6 +52,7 @@ class Session:
 
     Args:
         trainer: The trainer that was passed to `survive`.
+        context: What the launch means for this training.
         starting_point: The run's starting point.
         resumes: The argument `resume_from_checkpoint`, or False.
         stack: An exit stack that is closed when `train` returns.
@@ -65,7 +67,15 @@ class Session:
     """Whether the trainer's loop is about to ask for its DataLoader."""
     _was_streamed = False
 
-    def __init__(self, trainer: Any, starting_point: StartingPoint, resumes: str | bool, stack: ExitStack) -> None:
+    def __init__(
+        self,
+        trainer: Any,
+        context: TrainingContext,
+        starting_point: StartingPoint,
+        resumes: str | bool,
+        stack: ExitStack,
+    ) -> None:
+        self.context = context
         self._trainer, self._starting_point, self._resumes, self._stack = trainer, starting_point, resumes, stack
         self._run_context = stack.enter_context(ExitStack())
         self._has_begun = self._epoch_ends = self._was_leader = False
@@ -79,12 +89,11 @@ class Session:
         stack.enter_context(assigned(trainer.args, "gradient_accumulation_steps", accumulation))
         self.ranks = Ranks(RankEnv.from_env(), trainer.args.device) if torch.distributed.is_initialized() else Ranks()
         trainer.args.seed = self.ranks.first(trainer.args.seed)
-        self._store = launch_context.store_for(trainer._run_options)
         # A generation batch is that of all ranks, so its trainer reads and scales as one process that has them all.
         self.sampling = (
             DdpSampling()
             if trl.generates_completions(trainer)
-            else DdpSampling(*self.ranks.first(astuple(DdpSampling.of_run(starting_point.run_dir, self._store))))
+            else DdpSampling(*self.ranks.first(astuple(DdpSampling.of_run(starting_point.run_dir, context))))
         )
         with exit_on_user_error():
             split_batches(trainer, self.sampling.num_ranks, stack)
@@ -101,10 +110,10 @@ class Session:
         """Set the batch sizes and the padding from which the trainer's loop is about to build its DataLoader."""
         self.wants_loader = True
         if self.ranks.first(trl.pads_by_gpu(self._trainer)):
-            stored = stored_metadata(self._starting_point.run_dir, self._store) or {}
+            stored = stored_metadata(self._starting_point.run_dir, self.context.store) or {}
             trl.use_common_padding(self._trainer, self.ranks.first(stored.get("trajectory", {})), self._stack)
         if trl.generates_completions(self._trainer):
-            stored = stored_metadata(self._starting_point.run_dir, self._store) or {}
+            stored = stored_metadata(self._starting_point.run_dir, self.context.store) or {}
             scale_generation_batch(self._trainer, self.ranks.first(stored.get("trajectory", {})), self._stack)
             self._was_streamed = self.ranks.first(
                 any(key.endswith(".StreamedSource") for key in stored.get("plain", ()))
@@ -115,9 +124,11 @@ class Session:
         args, self.wants_loader = self._trainer.args, False
         loader = loader if self._was_streamed else indexed_loader(loader)
         # Semi-synchronous ranks may be in different epochs.
-        ranks = Ranks() if launch_context.is_semi_sync else self.ranks
+        ranks = Ranks() if self.context.is_semi_sync else self.ranks
         is_custom = isinstance(plain := PreparedLoader(loader).plain, DataLoader) and overrides(plain)
-        was_indexed = self.ranks.first(is_custom and was_read_by_index(self._starting_point.run_dir, self._store))
+        was_indexed = self.ranks.first(
+            is_custom and was_read_by_index(self._starting_point.run_dir, self.context.store)
+        )
         self.steps = StepLoader(
             loader,
             args.gradient_accumulation_steps,
@@ -127,7 +138,7 @@ class Session:
             was_indexed=was_indexed,
         )
         self._stack.callback(self.steps.source.close)
-        if launch_context.is_semi_sync and not self.steps.source.is_indexed:
+        if self.context.is_semi_sync and not self.steps.source.is_indexed:
             raise ConfigError(
                 f"{type(self.steps.dataset).__name__} can only be read in order, but semi-synchronous groups read "
                 "batches by index: load the dataset without streaming=True, or train synchronously"
@@ -226,9 +237,9 @@ class Session:
             options["check"] = "buffers"
         if t.args.save_strategy == "steps" and t.state.save_steps:
             options["checkpoint_every"] = self._save_interval()
-        reopens = self.ranks.first(bool(self._resumes) and may_reopen())
+        reopens = self.ranks.first(bool(self._resumes) and may_reopen(self.context))
         options |= {"resume": reopens, **t._run_options}
-        is_found_on_disk = self._resumes is not True and launch_context.plan.outputs  # another host may find none
+        is_found_on_disk = self._resumes is not True and self.context.plan.outputs  # another host may find none
         if reopens or (self._resumes and not is_found_on_disk):
             # As in transformers, there may be more steps now, and the initial weights don't matter.
             options["allow_change"] = [*options.get("allow_change", ()), "steps", INITIAL_STATE]
@@ -238,7 +249,7 @@ class Session:
     def _save_interval(self) -> Candidate:
         """Return `save_steps`. If a script sets it and calls `survive`, it counts as an argument of that call."""
         args, steps = self._trainer.args, int(self._trainer.state.save_steps)
-        is_argument = not launch_context.is_unmodified and args.save_steps != type(args).save_steps
+        is_argument = not self.context.is_unmodified and args.save_steps != type(args).save_steps
         origin = Origin.SCRIPT if is_argument else Origin.TRAINER
         return Candidate("checkpoint.interval", steps, origin, f"save_steps={args.save_steps}")
 
@@ -246,7 +257,7 @@ class Session:
         assert self.run
         for step in steps:
             self._update_leader()
-            if not self._has_begun and self.run.is_leader_group and not launch_context.is_semi_sync:
+            if not self._has_begun and self.run.is_leader_group and not self.context.is_semi_sync:
                 self.checkpoint_dirs.on_resume()
             yield step
 
@@ -275,7 +286,7 @@ class Session:
         step = self.steps.current
         if norm_type != 2 or step is None or not step.settled:
             return self._clip_grad_norm(parameters, max_norm, norm_type)
-        if step.skipped or (launch_context.is_semi_sync and not step.weight):
+        if step.skipped or (self.context.is_semi_sync and not step.weight):
             return torch.tensor(step.grad_norm, device="cpu")
         if not self.run.is_exact:
             return full_tensor(self._clip_grad_norm(parameters, max_norm, norm_type))
@@ -293,7 +304,7 @@ class Session:
             if self._epochs.position.has_stopped:
                 self.run.end()
             self.steps.advance()
-        while launch_context.is_semi_sync and (step := self.steps.current):  # a peer has failed in the last round
+        while self.context.is_semi_sync and (step := self.steps.current):  # a peer has failed in the last round
             self._attributes.tracker.restore()
             self._step_outside_loop(step)
             self.microbatches.train_mode()
@@ -312,7 +323,7 @@ class Session:
         is_last = False
         if step is None:
             t.control.should_training_stop = True
-        elif not self.steps.jumped and not t.control.should_training_stop and not launch_context.is_semi_sync:
+        elif not self.steps.jumped and not t.control.should_training_stop and not self.context.is_semi_sync:
             is_last = self.steps.locate(step)[0] + 1 >= t.state.num_train_epochs
             self.steps.skip_rest_of_epoch(step)
         if t.control.should_training_stop or is_last:

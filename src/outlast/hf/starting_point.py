@@ -6,17 +6,17 @@ from typing import Any
 from outlast.api.integrations.reopening import read_ending
 from outlast.api.integrations.starting_checkpoint import starting_checkpoint
 from outlast.api.integrations.starting_point import first_values, run_dir_in
-from outlast.config.launch_context import launch_context
+from outlast.config.training_context import TrainingContext
 from outlast.data.open_source import stored_metadata
 from outlast.errors import ConfigError
 from outlast.state.storage.startup_files import ABANDONED_STEPS, read_startup_files
 
 
 def choose_run_dir(output_dir: str, requested: str | None, last: str | None, num_runs: int) -> Path:
-    """Return the directory for outlast's checkpoints, events and logs of one `Trainer.train` call.
+    """Return the directory for outlast's checkpoints, events and logs of a `Trainer.train` call without a launcher.
 
     Args:
-        output_dir: The trainer's output directory. It contains the run directory, unless the launcher names one.
+        output_dir: The trainer's output directory. It contains the run directory.
         requested: The transformers checkpoint to resume from, if any.
         last: The newest transformers checkpoint in `output_dir`. The run there wrote it, and resumes from its own
             checkpoint instead. Any other requested checkpoint starts a separate run.
@@ -24,7 +24,7 @@ def choose_run_dir(output_dir: str, requested: str | None, last: str | None, num
     """
     is_separate = requested and (not last or Path(requested).resolve() != Path(last).resolve())
     label = Path(requested).name if requested and is_separate else None
-    return launch_context.run_dir or run_dir_in(output_dir, num_runs + 1 if num_runs else label)
+    return run_dir_in(output_dir, num_runs + 1 if num_runs else label)
 
 
 class StartingPoint:
@@ -32,7 +32,7 @@ class StartingPoint:
 
     Args:
         run_dir: The run directory.
-        store: The run's store, or "".
+        context: What the launch means for this training.
         checkpoint: The transformers checkpoint that this process would start from.
         tracker_ids: The experiment tracker ids that this process would use.
 
@@ -41,9 +41,11 @@ class StartingPoint:
         tracker_ids: The experiment tracker ids of the run.
     """
 
-    def __init__(self, run_dir: Path, store: str, checkpoint: str | None, tracker_ids: dict[str, Any]) -> None:
-        self.run_dir, self._store, self._file = run_dir, store, run_dir / "trainer" / "facts.json"
-        self.checkpoint = starting_checkpoint(run_dir, store, checkpoint and str(checkpoint))
+    def __init__(
+        self, run_dir: Path, context: TrainingContext, checkpoint: str | None, tracker_ids: dict[str, Any]
+    ) -> None:
+        self.run_dir, self._store, self._file = run_dir, context.starting_store, run_dir / "trainer" / "facts.json"
+        self.checkpoint = starting_checkpoint(run_dir, self._store, checkpoint and str(checkpoint), context.is_replay)
         if self.checkpoint and not Path(self.checkpoint).is_dir():
             raise ConfigError(f"the run starts from {self.checkpoint}: expected the directory of a checkpoint there")
         self.tracker_ids = first_values(self._file, tracker_ids)

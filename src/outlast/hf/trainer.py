@@ -22,7 +22,6 @@ from transformers import Trainer
 from outlast.api.integrations.mixins import mix_in, remove_mixin
 from outlast.api.integrations.rejection import reject_unsupported
 from outlast.api.integrations.run_options import with_current_names
-from outlast.api.integrations.starting_checkpoint import starting_store
 from outlast.api.integrations.starting_point import run_dir_in
 from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError, UserError, exit_for_error, exit_on_user_error
@@ -127,20 +126,20 @@ class FaultTolerantMixin(TrainerOverrides):
         if self._session:  # `_instance_train` has called the class's method
             return super().train(resume_from_checkpoint, *args, **kwargs)
         launch_context.place_training(run_dir_in(str(self.args.output_dir)), is_custom_loop=False)
+        context = launch_context.training_context(self._run_options)
         last = last_checkpoint(self.args.output_dir)
         requested = last if resume_from_checkpoint is True else resume_from_checkpoint or None
-        run_dir = choose_run_dir(str(self.args.output_dir), requested, last, self._num_runs)
+        run_dir = context.run_dir or choose_run_dir(str(self.args.output_dir), requested, last, self._num_runs)
+        tracker_ids = self._new_tracker_ids(context.plan.config.checkpoint.store)
         with exit_on_user_error():
-            starting_point = StartingPoint(
-                run_dir, starting_store(self._run_options), requested, self._new_tracker_ids()
-            )
+            starting_point = StartingPoint(run_dir, context, requested, tracker_ids)
         seed = torch.initial_seed()
         with (
             ExitStack() as stack,
             self._without_empty_data_warning(),
             self._shared_trackers(starting_point.tracker_ids),
         ):
-            self._session = session = Session(self, starting_point, resume_from_checkpoint or False, stack)
+            self._session = session = Session(self, context, starting_point, resume_from_checkpoint or False, stack)
             try:
                 return (self._instance_train or super().train)(starting_point.checkpoint, *args, **kwargs)
             except UserError as e:

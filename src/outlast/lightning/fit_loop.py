@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack, nullcontext, suppress
 from typing import Any
 
+from outlast.config.training_context import TrainingContext
 from outlast.errors import ConfigError, exit_on_user_error
 from outlast.lightning.accumulation_window import StateReplaced
 from outlast.lightning.hooks import Phase, has_hook, reseed
@@ -22,6 +23,7 @@ class FitLoop(Mixin):
 
     options: Mapping[str, Any]
     """The options passed to `survive`."""
+    context: TrainingContext
     leader_role: LeaderRole
     session: Session | None = None
     """The session of the current `fit` call. While it is None, the loops behave as Lightning's."""
@@ -79,7 +81,7 @@ class FitLoop(Mixin):
         fetcher.teardown()
         with exit_on_user_error():
             _check_module(self, fetcher)
-            self.session = session = Session(self, self.leader_role, self.options, cleanup)
+            self.session = session = Session(self, self.context, self.leader_role, self.options, cleanup)
         self._data_fetcher = Fetcher(self.epoch_loop, session)
         cleanup.callback(setattr, self, "session", None)
         return session

@@ -11,9 +11,9 @@ from typing import Any
 
 from outlast.api.integrations.ddp_sampling import DdpSampling
 from outlast.api.integrations.resume_check import Experiment, skip_finished_runs, stored_fingerprint
-from outlast.api.integrations.starting_checkpoint import starting_checkpoint, starting_store
+from outlast.api.integrations.starting_checkpoint import starting_checkpoint
 from outlast.api.integrations.starting_point import run_dir_in
-from outlast.config.launch_context import launch_context
+from outlast.config.training_context import TrainingContext
 from outlast.errors import ConfigError, exit_on_user_error
 from outlast.lightning.attributes import tracked_callbacks
 from outlast.lightning.data import TrainingData
@@ -54,10 +54,9 @@ def fingerprint_entries(trainer: Any, data: TrainingData) -> FingerprintEntries:
     return FingerprintEntries({"the module": module, "the first batch": first_batch}, settings, dataset)
 
 
-def sampling_of(trainer: Any, options: Mapping[str, Any]) -> DdpSampling:
-    """Return whether a trainer's run reads the batches of DDP's ranks, given the options of `survive`."""
-    store = launch_context.store_for(options)
-    return DdpSampling.of_run(launch_context.run_dir or run_dir_in(Path(trainer.default_root_dir)), store)
+def sampling_of(trainer: Any, context: TrainingContext) -> DdpSampling:
+    """Return whether a trainer's run reads the batches of DDP's ranks."""
+    return DdpSampling.of_run(context.run_dir or run_dir_in(Path(trainer.default_root_dir)), context)
 
 
 def _public(owner: Any, kinds: Any) -> dict[str, Any]:
@@ -100,20 +99,21 @@ def _code_parts(code: CodeType) -> Iterator[str | bytes]:
 
 
 def select_checkpoint(
-    trainer: Any, options: Mapping[str, Any], select: Callable[..., Any], stage: Any, requested: Any, **kwargs: Any
+    trainer: Any, context: TrainingContext, select: Callable[..., Any], stage: Any, requested: Any, **kwargs: Any
 ) -> Any:
     """Return the checkpoint from which an existing run has started, or for a new run, the one that `select` returns."""
     selected = select(stage, requested, **kwargs)
     is_tuning = any(getattr(callback, "_early_exit", False) for callback in trainer.callbacks)
     if trainer.state.fn != "fit" or is_tuning:
         return selected
-    if not (launch_context.is_launched or launch_context.run_dir):
+    if not (context.is_launched or context.run_dir):
         is_automatic = selected and not requested and not trainer.ckpt_path  # as with `OnExceptionCheckpoint`
         return None if is_automatic and _continues_first_run(trainer, selected) else selected
-    if not launch_context.run_dir:
+    if not context.run_dir:
         return selected
+    path = str(selected) if selected else None
     with exit_on_user_error():
-        return starting_checkpoint(launch_context.run_dir, starting_store(options), str(selected) if selected else None)
+        return starting_checkpoint(context.run_dir, context.starting_store, path, context.is_replay)
 
 
 def _continues_first_run(trainer: Any, selected: str | Path) -> bool:
@@ -124,7 +124,9 @@ def _continues_first_run(trainer: Any, selected: str | Path) -> bool:
     return checkpoint_files.newest_unverified_step(run_dir_in(root)) > 0
 
 
-def choose_run_dir(trainer: Any, objects: Sequence[Any], options: dict[str, Any]) -> tuple[Path, Callable[[], None]]:
+def choose_run_dir(
+    trainer: Any, context: TrainingContext, objects: Sequence[Any], options: dict[str, Any]
+) -> tuple[Path, Callable[[], None]]:
     """Return this experiment's run directory, and a function to call once the run has been opened there.
 
     In Lightning's default directory, and after a checkpoint or an earlier `fit`, each experiment has a separate run.
@@ -135,7 +137,7 @@ def choose_run_dir(trainer: Any, objects: Sequence[Any], options: dict[str, Any]
     root, first_step = Path(trainer.default_root_dir), trainer.global_step
     label = Path(trainer.ckpt_path).stem if trainer.ckpt_path else first_step
     run_dir = run_dir_in(root, label if first_step else None)
-    if launch_context.is_launched or launch_context.run_dir:
+    if context.is_launched or context.run_dir:
         return run_dir, lambda: None
     program = _program_entries(trainer)
     experiment = cache(partial(Experiment, trainer.lightning_module, *objects, **options))

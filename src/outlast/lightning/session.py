@@ -17,7 +17,7 @@ from outlast.api.integrations.epochs import EpochLayout
 from outlast.api.integrations.interface import IntegrationRun, is_extra
 from outlast.api.integrations.reopening import may_reopen
 from outlast.api.step import Step
-from outlast.config.launch_context import launch_context
+from outlast.config.training_context import TrainingContext
 from outlast.errors import ConfigError
 from outlast.lightning.accumulation_window import LocalWindow, Span, StateReplaced, Window, WindowContext
 from outlast.lightning.attributes import UserAttributes
@@ -51,6 +51,7 @@ class Session:
 
     Args:
         loop: Lightning's fit loop, before `on_train_start`.
+        context: What the launch means for this training.
         leader_role: Decides whether this group writes logs and Lightning checkpoints.
         options: The options passed to `survive`.
         cleanup: An exit stack that is closed when `fit` ends.
@@ -59,17 +60,24 @@ class Session:
         UserError: The training can't be made fault-tolerant.
     """
 
-    def __init__(self, loop: Any, leader_role: LeaderRole, options: Mapping[str, Any], cleanup: ExitStack) -> None:
-        self._loop, self._leader_role, options = loop, leader_role, dict(options)
+    def __init__(
+        self,
+        loop: Any,
+        context: TrainingContext,
+        leader_role: LeaderRole,
+        options: Mapping[str, Any],
+        cleanup: ExitStack,
+    ) -> None:
+        self._loop, self._training, self._leader_role, options = loop, context, leader_role, dict(options)
         self._trainer = trainer = loop.trainer
-        sampling = sampling_of(trainer, options)
+        sampling = sampling_of(trainer, context)
         self.data = data = TrainingData(loop, options.get("seed", 0), sampling)
         cleanup.callback(data.close)
         self._first_step, self._num_microbatches = trainer.global_step, trainer.accumulate_grad_batches
         self.reader, self.clock = BatchReader(loop, data), SharedClock(trainer)
         cleanup.enter_context(self.clock.driving_timers())
         self._manual = None if trainer.lightning_module.automatic_optimization else ManualSteps(trainer)
-        if launch_context.is_semi_sync:
+        if self._training.is_semi_sync:
             _check_semi_sync(trainer, self.reader)
             self._epochs = EpochLayout(data.length, self._num_microbatches, self._first_step)
         self._num_steps = count_steps(loop, self.reader.length)
@@ -82,7 +90,7 @@ class Session:
         callbacks = CallbackStates(trainer, self.clock, limits, self._files)
         self.attributes = UserAttributes(trainer, data.loader)
         sharing = BatchSharingPolicy(trainer, options.pop("sequential", None))
-        keeps_gradients = self._manual or (has_hook(trainer, "optimizer_zero_grad") and not launch_context.is_semi_sync)
+        keeps_gradients = self._manual or (has_hook(trainer, "optimizer_zero_grad") and not self._training.is_semi_sync)
         self._kept_gradients = [KeptGradients(trainer.lightning_module)] if keeps_gradients else []
         optional = [*self._kept_gradients, *filter(None, [self._manual, self.reader.is_streamed and self.reader])]
         self._states = (self.progress, self.logged, callbacks, self.attributes, sharing, *optional)
@@ -91,8 +99,8 @@ class Session:
         objects += tuple(optional)
         microbatches = self._num_microbatches * trainer.world_size
         options |= {"steps": self._num_steps, "microbatches": microbatches, "check_data": False}
-        options.setdefault("resume", (bool(trainer.ckpt_path) and may_reopen()) or callbacks.is_limit_raised)
-        run_dir, record_program = choose_run_dir(trainer, objects, options)
+        options.setdefault("resume", (bool(trainer.ckpt_path) and may_reopen(context)) or callbacks.is_limit_raised)
+        run_dir, record_program = choose_run_dir(trainer, context, objects, options)
         cleanup.enter_context(replaced(trainer, "save_checkpoint", partial(self._save, trainer.save_checkpoint)))
         self._run_context = cleanup.enter_context(ExitStack())
         self._run = self._run_context.enter_context(
@@ -104,7 +112,7 @@ class Session:
         self._run.expect_evaluations(self._next_validation)
         validation = self._loop.epoch_loop.val_loop
         cleanup.enter_context(replaced(validation, "run", partial(self._validate, validation.run)))
-        if launch_context.is_semi_sync:
+        if self._training.is_semi_sync:
             self._use_shared_weights(cleanup)
             self._run.declare_step_setup(has_hook(trainer, "on_train_batch_start"))
         self.attributes.attach(self._run.tracker)
@@ -119,9 +127,9 @@ class Session:
             cleanup.enter_context(self._manual.watching_losses())
         else:
             self._run.report_batch_size(_batch_size(data))
-        _check_pruning(trainer, is_fresh=not launch_context.is_launched and self._run.step == 0)
+        _check_pruning(trainer, is_fresh=not self._training.is_launched and self._run.step == 0)
         self._is_replicated = (
-            launch_context.is_launched or max(trainer.world_size, int(os.environ.get("WORLD_SIZE", 1))) > 1
+            self._training.is_launched or max(trainer.world_size, int(os.environ.get("WORLD_SIZE", 1))) > 1
         )
         self._steps: Iterator[Step] = iter(self._run)
         self._staged_names = list[str]()
@@ -164,7 +172,7 @@ class Session:
 
     def write_lost_checkpoints(self) -> None:
         """Write the Lightning checkpoints of a loaded step that an earlier host has saved, but hasn't uploaded."""
-        if self.step is not None and self._run.is_leader_group and not launch_context.is_semi_sync:
+        if self.step is not None and self._run.is_leader_group and not self._training.is_semi_sync:
             self._files.write_again(lambda path: self._run.ranks.first(is_missing(path)))
 
     def _save(self, save: Callable[..., None], filepath: Any, *args: Any, **kwargs: Any) -> None:
@@ -269,7 +277,7 @@ class Session:
     def end(self) -> None:
         """Commit the current step as the last one, and close the run. Later changes are not checkpointed."""
         if self.step is not None:
-            reached = self._num_counted if launch_context.is_semi_sync else self.step
+            reached = self._num_counted if self._training.is_semi_sync else self.step
             if reached < self._num_steps:
                 self._run.end()
             self.commit()
@@ -322,7 +330,7 @@ class Session:
         """
         if self.step is None:
             return
-        if not (self.step < self._num_steps or launch_context.is_semi_sync):
+        if not (self.step < self._num_steps or self._training.is_semi_sync):
             return
         if self._manual:
             is_complete = self.step and self.step.settled
@@ -337,7 +345,7 @@ class Session:
 
     def loss_factor(self) -> float:
         """Return the factor for the current batch's loss, which differs from 1 only with a batch multiplier."""
-        own = 1.0 if launch_context.is_semi_sync else loss_factor(self._loop, self._loop.batch_idx, self.reader.length)
+        own = 1.0 if self._training.is_semi_sync else loss_factor(self._loop, self._loop.batch_idx, self.reader.length)
         return own * (self._window.num_shares if self._window else 1)
 
     def note_batch(self, batch: Any) -> None:
@@ -376,7 +384,7 @@ class Session:
     def _new_window(self, indices: range) -> Window:
         assert self.step is not None
         span = Span(indices, self._number(indices.start), partial(self._load, epoch=self._trainer.current_epoch))
-        if launch_context.is_semi_sync:
+        if self._training.is_semi_sync:
             span = replace(span, leased=self._load_leased)
         if not self._is_replicated:
             return LocalWindow(self._context, self.step, span)
@@ -401,13 +409,13 @@ class Session:
 
     def _number(self, index: int) -> int:
         """Return a batch's number among the microbatches of the run."""
-        step = self.step - 1 if launch_context.is_semi_sync and self.step else self._num_counted
+        step = self.step - 1 if self._training.is_semi_sync and self.step else self._num_counted
         if self._manual:  # `global_step` counts optimizer steps, of which a batch may have any number
             step = self._loop.epoch_loop.batch_progress.total.ready
         return step * self._num_microbatches + index % self._num_microbatches
 
     def _load(self, index: int, epoch: int | None = None) -> Any:
-        if launch_context.is_semi_sync and self.step:  # this group makes only some of the run's steps
+        if self._training.is_semi_sync and self.step:  # this group makes only some of the run's steps
             epoch, indices = self._epochs.locate(self.step)
             index = indices[index % self._num_microbatches % len(indices)]
         return self.reader.load(self._trainer.current_epoch if epoch is None else epoch, index)

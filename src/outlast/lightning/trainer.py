@@ -19,6 +19,7 @@ from outlast.api.integrations.rejection import reject_unsupported
 from outlast.api.integrations.run_options import with_current_names
 from outlast.api.integrations.starting_point import run_dir_in
 from outlast.config.launch_context import launch_context
+from outlast.config.training_context import TrainingContext
 from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
 from outlast.lightning.device_setup import use_group_ranks
 from outlast.lightning.device_strategy import DeviceStrategy
@@ -56,7 +57,7 @@ def survive(trainer: T, *, sequential: bool | None = None, **options: Any) -> T:
             detach(trainer)
         else:
             _prepare(trainer)
-            if sampling_of(trainer, options).num_ranks > 1:
+            if sampling_of(trainer, launch_context.training_context(options)).num_ranks > 1:
                 multiply_evaluation_limits(trainer)
         strategy = cast(Any, trainer).strategy
         seed = strategy.seed if isinstance(strategy, DeviceStrategy) else int(os.environ.get("PL_GLOBAL_SEED", 0))
@@ -105,7 +106,8 @@ class _FaultTolerantFit:
                 )
             )
         launch_context.place_training(run_dir_in(trainer.default_root_dir), is_custom_loop=False)
-        with _adapted(trainer, self.options), multiplied_accumulation(trainer, model):
+        context = launch_context.training_context(self.options)
+        with _adapted(trainer, context, self.options), multiplied_accumulation(trainer, model):
             return self.__wrapped__(model, *args, **kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -130,7 +132,7 @@ def _prepare(trainer: Any) -> None:
 
 
 @contextmanager
-def _adapted(trainer: Any, options: Mapping[str, Any]) -> Iterator[None]:
+def _adapted(trainer: Any, context: TrainingContext, options: Mapping[str, Any]) -> Iterator[None]:
     """Context manager in which a trainer's loops take steps of `outlast.run`."""
     loop, checkpoints, signals = trainer.fit_loop, trainer._checkpoint_connector, trainer._signal_connector
     has_handler = signals._has_already_handler
@@ -147,12 +149,12 @@ def _adapted(trainer: Any, options: Mapping[str, Any]) -> Iterator[None]:
         ):
             mix_in(part, mixin)
             stack.callback(remove_mixin, part)
-        select = functools.partial(select_checkpoint, trainer, options, checkpoints._select_ckpt_path)
+        select = functools.partial(select_checkpoint, trainer, context, checkpoints._select_ckpt_path)
         stack.enter_context(replaced(checkpoints, "_select_ckpt_path", select))
         stack.enter_context(replaced(signals, "_has_already_handler", has_program_handler))
-        if launch_context.is_launched and trainer.progress_bar_callback:
+        if context.is_launched and trainer.progress_bar_callback:
             stack.enter_context(printing_metrics(trainer))
-        loop.options, loop.leader_role = options, LeaderRole(trainer)
+        loop.context, loop.options, loop.leader_role = context, options, LeaderRole(trainer)
         stack.enter_context(loop.leader_role.during_fit())
         yield
 

@@ -7,7 +7,6 @@ from typing import Any
 
 import torch.distributed as dist
 
-from outlast.config.launch_context import launch_context
 from outlast.state.storage.tracker_ids import first_id
 from outlast.titan import internals, logger_internals
 from outlast.titan.starting_point import StartingPoint
@@ -23,11 +22,12 @@ class LeaderLogger:
     Args:
         trainer: torchtitan's trainer. The writers that it has opened from its config are closed.
         start: Names the run for the trackers.
+        store: The store through which hosts share the trackers' ids, or "".
         is_leader: Returns whether this group leads.
     """
 
-    def __init__(self, trainer: Any, start: StartingPoint, is_leader: Callable[[], bool]) -> None:
-        self._trainer, self._start, self._is_leader = trainer, start, is_leader
+    def __init__(self, trainer: Any, start: StartingPoint, store: str, is_leader: Callable[[], bool]) -> None:
+        self._trainer, self._start, self._store, self._is_leader = trainer, start, store, is_leader
         self._custom = logger_internals.close_configured_loggers(trainer)
         self._writers: list[Any] | None = None
 
@@ -63,7 +63,7 @@ class LeaderLogger:
                 continue
             try:
                 own = os.environ.get("WANDB_RUN_ID") or f"{self._start.wandb}-{rank}"
-                run_id = first_id(launch_context.config.checkpoint.store, f"wandb-titan-{rank}", own)
+                run_id = first_id(self._store, f"wandb-titan-{rank}", own)
                 with default_env_vars(WANDB_RUN_ID=run_id, WANDB_RESUME="allow"):
                     writers.append(configured.build(log_dir=str(directory)))
             except Exception as e:  # training continues

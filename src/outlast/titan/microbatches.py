@@ -10,7 +10,6 @@ from torch import Tensor, nn
 
 from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.step import Microbatch, Step
-from outlast.config.launch_context import launch_context
 from outlast.parallel.shards import local
 from outlast.titan import internals
 from outlast.titan.data import TrainingData
@@ -31,10 +30,11 @@ class MicrobatchLoop:
         trainer: torchtitan's trainer.
         model: This rank's pipeline stages.
         data: The source of the batches.
+        is_semi_sync: Whether training is semi-synchronous.
     """
 
-    def __init__(self, trainer: Any, model: nn.Module, data: TrainingData) -> None:
-        self._trainer, self._data = trainer, data
+    def __init__(self, trainer: Any, model: nn.Module, data: TrainingData, is_semi_sync: bool) -> None:
+        self._trainer, self._data, self._is_semi_sync = trainer, data, is_semi_sync
         self._core, self._dims = internals.core(trainer), internals.parallel_dims(trainer)
         self._forward_backward: Callable[..., Any] = getattr(self._core, internals.FORWARD_BACKWARD)
         self._has_loss = not self._dims.pp_enabled or self._core.pp_has_last_stage
@@ -113,7 +113,7 @@ class MicrobatchLoop:
         """
         if not (self._has_aux_loss or internals.has_several_objectives(batches[0])):
             return torch.ones(len(counts), dtype=torch.float64, device="cpu")
-        if launch_context.is_semi_sync:
+        if self._is_semi_sync:
             return self._relative(counts)
         if self._step_ratios is None:
             step_batches = [batch for each in self._data.read_step() for batch in each]

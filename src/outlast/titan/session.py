@@ -12,7 +12,6 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from outlast.api.integrations.folding import OPTION, is_defined_in
 from outlast.api.integrations.interface import IntegrationRun
-from outlast.api.integrations.starting_checkpoint import starting_store
 from outlast.api.integrations.subclasses import user_attributes
 from outlast.api.step import Step
 from outlast.config.launch_context import launch_context
@@ -74,23 +73,23 @@ class Session:
         self, trainer: Any, options: Mapping[str, Any], data_shards: int | None, restore_shard: RestoreShard | None
     ) -> None:
         self._trainer, self._options, self._core = trainer, dict(options), internals.core(trainer)
-        launched = launch_context.config
         default = self._options.pop("run_dir", Path(trainer.config.dump_folder, "outlast"))
         launch_context.place_training(Path(default), is_custom_loop=False)
-        self._run_dir = launch_context.run_dir or Path(default)
+        self._context = context = launch_context.training_context(options)
+        self._run_dir = context.run_dir or Path(default)
         self._microbatches = trainer.gradient_accumulation_steps * batch_multiplier()
         self._data = TrainingData(
             trainer,
             microbatches=self._microbatches,
             shards=data_shards,
             restore_shard=restore_shard,
-            is_semi_sync=launch_context.is_semi_sync,
+            is_semi_sync=context.is_semi_sync,
         )
         parts = self._core.model_parts
         self._model: nn.Module = parts[0] if len(parts) == 1 else nn.ModuleList(parts)
-        timeout = Timeouts.from_config(launched.fault_tolerance).rank_collective
+        timeout = Timeouts.from_config(context.plan.config.fault_tolerance).rank_collective
         ranks = Ranks(RankEnv.from_env(), self._core.device, timeout)
-        self._start = StartingPoint(trainer, self._run_dir, starting_store(options), ranks)
+        self._start = StartingPoint(trainer, self._run_dir, context, ranks)
         self._step: Step | None = None
         self._initial_step = self._initial_tokens = 0
         self._extra_step_logs: dict[int, Callable[[], None]] = {}
@@ -126,7 +125,7 @@ class Session:
         objects.append(FingerprintEntries(hashed, settings, digest_files(t)))
         if (ema := getattr(optimization, "ema", None)) is not None:
             objects.append(_Averages(ema))
-        self._loop = MicrobatchLoop(t, self._model, self._data)
+        self._loop = MicrobatchLoop(t, self._model, self._data, self._context.is_semi_sync)
         self._stack.enter_context(internals.without_layout_hooks(self._model))
         options = self._run_options() | self._options
         self._run = self._stack.enter_context(IntegrationRun.open(self._run_dir, self._model, objects, options))
@@ -186,9 +185,11 @@ class Session:
         if manager := internals.checkpointer(t):  # it has loaded already, and saves only after the run
             for name in ("load", "save"):
                 self._wrap(manager, name, lambda *_, **__: False)
-        writers = self._stack.enter_context(closing(LeaderLogger(t, self._start, lambda: self._run.is_leader_group)))
+        store = self._context.plan.config.checkpoint.store
+        writers = LeaderLogger(t, self._start, store, lambda: self._run.is_leader_group)
+        self._stack.callback(writers.close)
         self._stack.enter_context(logger_internals.logging_to(processor, writers))
-        if launch_context.is_launched:
+        if self._context.is_launched:
             for section, name in internals.profiler_folders(t.config):
                 folder = f"{getattr(section, name)}/replica_{self._run.group}"
                 self._stack.enter_context(assigned(section, name, folder))

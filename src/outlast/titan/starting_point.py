@@ -8,6 +8,7 @@ from torchtitan.tools import filesystem
 
 from outlast.api.integrations.starting_checkpoint import starting_checkpoint
 from outlast.api.integrations.starting_point import first_values
+from outlast.config.training_context import TrainingContext
 from outlast.errors import ConfigError
 from outlast.parallel import Ranks
 from outlast.state.storage.starting_checkpoint import LOCAL_DIR
@@ -27,7 +28,7 @@ class StartingPoint:
         ConfigError: The record can't be read, or the checkpoint is missing.
     """
 
-    def __init__(self, trainer: Any, run_dir: Path, store: str, ranks: Ranks) -> None:
+    def __init__(self, trainer: Any, run_dir: Path, context: TrainingContext, ranks: Ranks) -> None:
         self._trainer, self._manager, self._ranks = trainer, internals.checkpointer(trainer), ranks
         self._file = run_dir / "torchtitan" / "start.json"
         self._requested: int = internals.checkpoint_config(trainer.config).load_step if self._manager else -1
@@ -36,8 +37,9 @@ class StartingPoint:
         self.tensorboard, self.wandb = time.strftime("%Y%m%d-%H%M"), new_id(run_dir)
         self._synchronize(writes=False)
         self._path = self._folder(self._step) if self._manager and self._step >= 0 else None
+        store = context.starting_store
         if self._manager and (store or (run_dir / LOCAL_DIR).exists()):  # otherwise the original stays at hand
-            self._path = starting_checkpoint(run_dir, store, self._path)
+            self._path = starting_checkpoint(run_dir, store, self._path, context.is_replay)
             self._step = int(self._path.rpartition("-")[2]) if self._path else -1
         if ranks.any(self._step >= 0 and not (self._path and filesystem.isdir(self._path))):
             where = f"is not in {self._manager.folder}" if self._manager else "can't be read with checkpointing off"

@@ -14,8 +14,6 @@ from unittest import mock
 
 from lone_group import TOKEN, LoneGroup
 
-from outlast.config.launch_context import LaunchContext
-from outlast.config.rank_plan import RankPlan
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.decisions import Heal, Replay
 from outlast.replication.protocol.replica import EffectGenerator, Replica
@@ -109,7 +107,6 @@ class InProcessHeal:
         with ExitStack() as stack:
             stack.enter_context(mock.patch("outlast.engine.factory.LocalCoordinator", build))
             if "outlast.lightning.session" in sys.modules:  # it exchanges the batches' effects only when launched
-                stack.enter_context(
-                    mock.patch("outlast.lightning.session.launch_context", LaunchContext(RankPlan(incarnation="life")))
-                )
+                always = mock.PropertyMock(return_value=True)
+                stack.enter_context(mock.patch("outlast.lightning.session.Session._is_replicated", always, create=True))
             yield

@@ -5,7 +5,7 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
-from unittest.mock import Mock
+from unittest.mock import Mock, PropertyMock
 
 import lightning as L
 import pytest
@@ -21,7 +21,7 @@ from paths import PROGRAMS_DIR
 from shown_evaluations import shown_evaluations
 from torch.utils.data import DataLoader, default_collate
 
-from outlast.config.launch_context import LaunchContext, launch_context
+from outlast.config.launch_context import launch_context
 from outlast.config.rank_plan import RankPlan
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.lightning import survive
@@ -116,7 +116,8 @@ def test_shared_batches_have_a_hooks_edits_of_a_mapping(tmp_path: Path, monkeypa
             batch[1] = -batch[1]
 
     expected = outcome(fit(Edits, tmp_path, 3, plain, max_epochs=2))
-    monkeypatch.setattr("outlast.lightning.session.launch_context", LaunchContext(RankPlan(incarnation="launched")))
+    always = PropertyMock(return_value=True)
+    monkeypatch.setattr("outlast.lightning.session.Session._is_replicated", always, raising=False)
     assert_same(outcome(fit(Edits, tmp_path, 3, max_epochs=2)), expected, rtol=1e-3)
 
 

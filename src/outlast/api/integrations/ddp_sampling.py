@@ -6,7 +6,7 @@ A run of release 0.3.0 took consecutive batches of the script's own loader inste
 from dataclasses import dataclass
 from pathlib import Path
 
-from outlast.config.launch_context import launch_context
+from outlast.config.training_context import TrainingContext
 from outlast.data.open_source import stored_metadata
 from outlast.state.storage.run_identity import display_name
 from outlast.utils.startup_notices import StartupNotice
@@ -27,11 +27,11 @@ class DdpSampling:
     is_outdated: bool = False
 
     @classmethod
-    def of_run(cls, run_dir: str | Path, store: str) -> "DdpSampling":
-        """Return the sampling of the run in a directory or a store, or else that of a new run."""
-        if (num_ranks := launch_context.ddp_ranks or 1) == 1:
+    def of_run(cls, run_dir: str | Path, context: TrainingContext) -> "DdpSampling":
+        """Return the sampling of the run in a directory or the context's store, or else that of a new run."""
+        if (num_ranks := context.ddp_ranks or 1) == 1:
             return cls()
-        stored = stored_metadata(run_dir, store)
+        stored = stored_metadata(run_dir, context.store)
         if stored and _ENTRY not in map(display_name, stored["trajectory"]):
             return cls(is_outdated=True)
         return cls(num_ranks)

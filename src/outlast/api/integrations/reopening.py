@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
-from outlast.config.launch_context import launch_context
+from outlast.config.training_context import TrainingContext
 from outlast.data.open_source import stored_metadata
 from outlast.state.outputs.finished import is_finished
 from outlast.state.storage.checkpoint_files import SCRIPT_END, newest_unverified_step
@@ -20,14 +20,14 @@ from outlast.utils.background import run_briefly
 T = TypeVar("T")
 
 
-def may_reopen() -> bool:
+def may_reopen(context: TrainingContext) -> bool:
     """Return whether the script has run to its end since the run's last step, or no launcher keeps track of that.
 
     Raises:
         StorageError: The store can't be read.
     """
-    plan, run_dir = launch_context.plan, launch_context.run_dir
-    if not run_dir or launch_context.make_coordinator:
+    plan, run_dir = context.plan, context.run_dir
+    if not run_dir or context.is_replay:
         return True
     if outputs := plan.outputs:
         return bool(read_ending(run_dir, outputs.store, lambda: is_finished(outputs.store)))

@@ -6,13 +6,10 @@ counts its steps and its position in the data from its starting point, so every 
 
 import shutil
 import time
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 from outlast.api.integrations.resume_check import stored_fingerprint
 from outlast.api.integrations.starting_point import first_values
-from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError, StorageError
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.read_retries import read_if_usable, read_with_retries
@@ -29,34 +26,30 @@ _TURN_S = 3600.0
 """How long a process leaves the copying to another one of its run directory."""
 
 
-def starting_store(options: Mapping[str, Any]) -> str:
-    """Return the store that has the next training's starting point, given the options of `survive`, or ""."""
-    is_replay_or_rehearsal = launch_context.make_coordinator is not None
-    # Without a launcher, a later training's place in the store is known only once its model is loaded.
-    if is_replay_or_rehearsal or (launch_context.finished_dirs and not launch_context.is_launched):
-        return ""
-    return launch_context.store_for(options)
-
-
-def starting_checkpoint(run_dir: Path, store: str, requested: str | None) -> str | None:
+def starting_checkpoint(run_dir: Path, store: str, requested: str | None, is_replay: bool = False) -> str | None:
     """Return the path of a copy of the checkpoint from which a run starts, or None if it starts without one.
 
     A run directory in which training has begun decides, then the store, and only for a new run the script.
 
     Args:
         run_dir: The run directory.
-        store: As from `starting_store`.
+        store: The store that has the starting point, or "".
         requested: The checkpoint that the script would load.
+        is_replay: Whether the directory is a replay's copy, in which training counts as begun.
 
     Raises:
         UserError: The checkpoint can't be copied or downloaded.
     """
+
+    def has_begun() -> bool:
+        return is_replay or stored_fingerprint(run_dir) is not None
+
     try:
         run_dir.mkdir(parents=True, exist_ok=True)
         refresh(run_dir)
-        if not (_has_begun(run_dir) and (record := StartingCheckpoint.read(run_dir / LOCAL_DIR))):
+        if not (has_begun() and (record := StartingCheckpoint.read(run_dir / LOCAL_DIR))):
             with file_lock(run_dir / f".{LOCAL_DIR}.lock", _TURN_S):
-                record = _choose(run_dir, store, requested)
+                record = _choose(run_dir, store, requested, has_begun())
     except OSError as e:
         raise ConfigError(
             f"{run_dir / LOCAL_DIR} is unusable ({type(e).__name__}: {e}): expected a writable run directory of "
@@ -68,16 +61,11 @@ def starting_checkpoint(run_dir: Path, store: str, requested: str | None) -> str
     return record.path(run_dir / LOCAL_DIR)
 
 
-def _has_begun(run_dir: Path) -> bool:
-    """Return whether a process was accepted in a run directory, or that is a replay's copy of one."""
-    return launch_context.make_coordinator is not None or stored_fingerprint(run_dir) is not None
-
-
-def _choose(run_dir: Path, store: str, requested: str | None) -> StartingCheckpoint:
+def _choose(run_dir: Path, store: str, requested: str | None, has_begun: bool) -> StartingCheckpoint:
     """Put the run's starting point into its directory, in place of one that a rejected launch has left."""
     directory = run_dir / LOCAL_DIR
     local, stored = StartingCheckpoint.read(directory), None
-    if _has_begun(run_dir):
+    if has_begun:
         if local:
             return local
         requested = _recorded_by_earlier_release(run_dir, requested)
