@@ -92,7 +92,7 @@ class CheckpointDirs:
         with self.writing(step, clears=False), assigned(self._trainer.args, "save_total_limit", None):
             self._trainer._write_checkpoint(self._trainer.model_wrapped, None)
         if self._trainer.is_world_process_zero():
-            logger.info(f"saved {self._path(step)} again, because this host lacked it")
+            logger.info(f"saved {self._path(step)} again, because it was missing, incomplete or another run's")
 
     def on_end(self) -> None:
         """Write the last step's checkpoint if this host lacks it, and report those that can't be written again.
@@ -130,6 +130,9 @@ class CheckpointDirs:
         step = _step_of(best)
         path = self._path(step)  # the output directory may have had another name
         t.state.best_model_checkpoint = str(path)
+        if t.is_world_process_zero():
+            reason = "is incomplete or another run's" if path.exists() else "is missing on this host"
+            logger.info(f"saving the best weights again, because {path} {reason}")
         with self.writing(step):
             t.save_model(str(path), _internal_call=True)
             if t.is_world_process_zero():

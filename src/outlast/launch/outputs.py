@@ -20,7 +20,7 @@ from outlast.state.outputs.hooks import lost_outputs
 from outlast.state.outputs.index import OutputIndex, OutputVersion
 from outlast.state.outputs.journal import HEARTBEAT_S, Journal, leads
 from outlast.state.outputs.log_transfer import MAX_CHUNK_BYTES, copy_logs, join_chunks
-from outlast.state.outputs.selection import FINISHED, find_left_out, find_outputs, version_of
+from outlast.state.outputs.selection import FINISHED, find_left_out, find_outputs, is_in_lost_model, path_of, version_of
 from outlast.state.outputs.transfer import copy_files, update_index
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS, describe_error
@@ -45,12 +45,13 @@ class OutputCopier:
         end: In a pool, knows whether another host has finished the run.
         summary: A line about the last copy, once that has succeeded.
         lost: The outputs of a finished run whose newest version another host has failed to upload.
+        model_error: The error if they include the run's best or only model, or "".
     """
 
     def __init__(self, journal: Journal) -> None:
         self.journal, self.is_paused = journal, False
         self.end: EndWatcher | None = None
-        self.summary, self.lost = "", list[str]()
+        self.summary, self.lost, self.model_error = "", list[str](), ""
         self._address, self._lock = f"{journal.store}/outputs", threading.Lock()
         self._is_requested = threading.Event()
         journal.note_launch()
@@ -92,7 +93,7 @@ class OutputCopier:
             run_cancellable(partial(_retry, call), lambda: TimeoutError("time ran out") if is_late() else None)
         except Exception as e:  # each driver has its own types
             return f"the outputs can't all be copied to {self._address}: {describe_error(e)}"
-        return ""
+        return self.model_error if isinstance(effect, effects.Publish) else ""
 
     def _watch_journal(self) -> None:
         """Keep showing that this launcher is running, and take the ranks' requests for a copy."""
@@ -141,6 +142,12 @@ class OutputCopier:
             self.summary += f"; not copied (see `outlast docs outputs`): {join_some(left)}"
         if is_finished and leads(records):
             self.lost = lost_outputs(self.journal, OutputIndex.read(self.journal.store), math.inf)
+            if names := [name for name in self.lost if is_in_lost_model(path_of(self.journal, name), records)]:
+                self.model_error = (
+                    f"the run's best or only saved model was lost with a host ({join_some(names)}): fetch a "
+                    "checkpoint's weights with `outlast download --weights`, or repeat the step that saved the model "
+                    "with an earlier --checkpoint.load_step"
+                )
 
     def _publish(self) -> None:
         journal, records = self.journal, self.journal.read()

@@ -6,6 +6,7 @@ import re
 import shlex
 import shutil
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -14,6 +15,7 @@ import torch
 from cases import by_check, in_full
 from endings import ended
 from forked import FRAMEWORKS, outlast
+from holds import StepLimit
 from paths import PROGRAMS_DIR
 from runs import Shell, eventually
 from safetensors.torch import load_file
@@ -79,7 +81,7 @@ def start(job: Job, host: Path, command: str, log: str, **env: object) -> Shell:
     return Shell(host.with_name(f"{log}.out"), line, host, {**FRAMEWORKS.env, **variables}, server=FRAMEWORKS)
 
 
-def run_on_two_hosts(job: Job, root: Path) -> str:
+def run_on_two_hosts(job: Job, root: Path, code: int = 0) -> str:
     """Lose a host, finish the job on another with the same paths, and return the output of that."""
     host, store = root / "host", root / "store"
     checkpoints = f"--checkpoint.store {store} --checkpoint.interval {job.lost_after} --checkpoint.async_mode disabled"
@@ -95,7 +97,7 @@ def run_on_two_hosts(job: Job, root: Path) -> str:
         shutil.copytree(root / "lost/out", host / "out", symlinks=True)
     elif job.disk == "another run":
         ended(start(job, host, "python train.py", "other", LEARNING_RATE=0.031))
-    return ended(start(job, host, command, "second"))
+    return ended(start(job, host, command, "second"), code)
 
 
 def models_in(directory: Path) -> dict[str, dict[str, torch.Tensor]]:
@@ -174,7 +176,34 @@ def test_all_checkpoints_are_stored_and_rotated_without_a_download(tmp_path: Pat
         (Job("lightning", {"every_n_train_steps": 5}, 11), "step=10.ckpt"),
     ],
 )
-def test_a_model_that_is_lost_for_good_fails_the_download(job: Job, name: str, tmp_path: Path) -> None:
-    assert re.search(f"warning: .*{name}", run_on_two_hosts(job, tmp_path))
+def test_a_model_that_is_lost_for_good_fails_the_launch(job: Job, name: str, tmp_path: Path) -> None:
+    assert re.search(f"{name}.*--weights", run_on_two_hosts(job, tmp_path, 1))
     download = outlast("download", tmp_path / "store", tmp_path / "result")
     assert download.returncode == 1 and name in download.stdout + download.stderr
+
+
+@pytest.mark.parametrize("name", ["only the best", "one name"])
+def test_a_pools_survivor_ends_with_the_lost_leaders_best_checkpoint(name: str, tmp_path: Path) -> None:
+    job, limit, store = JOBS[name], StepLimit(tmp_path / "limit", 1), tmp_path / "store"
+    flags = "--data-parallel 1 --with-others --fault_tolerance.interface=lo --checkpoint.async_mode disabled"
+    command, hosts = f"outlast launch train.py --page off {flags} --checkpoint.store {store} --", []
+    for host, event in (("a", '"commit"'), ("b", '"heal"')):
+        hosts.append(start(job, tmp_path / host, command, host, OUTLAST_TOKEN="t", **limit.env))
+        eventually(partial(has_event, tmp_path / host, event), event)
+    limit.allow(7)
+    eventually(lambda: [*store.glob("checkpoints/step-0000000[67]/manifest.json")], "a checkpoint after the best")
+    hosts[0].popen.kill()
+    expected = models_in((tmp_path / "a").rename(tmp_path / "lost"))
+    assert not models_in(tmp_path / "b")
+    (tmp_path / "a").symlink_to("b")  # real hosts have the same paths
+    limit.release()
+    output = ended(hosts[1])
+    assert not re.search("warning: .*out/", output), output
+    found, best = models_in(tmp_path / "b"), json.loads(re.findall("best: (.*)", output)[0])
+    inherited = "out/checkpoint-6" if job.framework == "transformers" else "out/best.ckpt"
+    assert any(path.endswith(inherited) for path in best)
+    torch.testing.assert_close(found[inherited], expected[inherited], rtol=0, atol=0)
+
+
+def has_event(host: Path, kind: str) -> bool:
+    return any(kind in file.read_text() for file in host.glob("runs/*/events/g*"))

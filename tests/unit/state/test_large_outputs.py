@@ -12,6 +12,7 @@ from outlast.cli import main
 from outlast.config.launch_context import launch_context
 from outlast.config.rank_plan import RankPlan
 from outlast.launch.outputs import OutputCopier
+from outlast.launch.unmodified import output_watch
 from outlast.state.outputs import hooks, log_transfer, restore, restore_progress
 from outlast.state.outputs.index import OutputIndex
 from outlast.state.outputs.log_chunks import stored_outputs
@@ -140,6 +141,18 @@ def test_what_another_run_writes_between_two_launches_is_no_output(hosts: list[H
     assert host.copy() == stored
     assert restore_files(host).conflicts == ["best.pt"]
     assert [path.read_text() for path in paths] == ["theirs", "ours"] and not path.exists()
+
+
+def test_a_saved_model_is_an_output_although_the_disks_clock_lags(hosts: list[Host], monkeypatch: Any) -> None:
+    host = hosts[0]
+    monkeypatch.setattr(launch_context, "plan", RankPlan(outputs=host.journal))
+    monkeypatch.setattr(launch_context, "has_begun", True)
+    host.journal.file.unlink()
+    for kind in ("launch", "start"):
+        host.journal.note(kind, time.time_ns() + 3600 * 10**9)
+    output_watch._record("open", path := host.cwd / "model", (path, "w", os.O_WRONLY | os.O_TRUNC))
+    path.write_text("x")
+    assert host.copy(is_finished=True) == {"model": "x"}
 
 
 def test_a_finished_run_drops_what_a_lost_host_has_deleted(hosts: list[Host]) -> None:

@@ -67,6 +67,8 @@ def _record(event: str, path: Path, args: tuple[Any, ...]) -> None:
     """Note an operation that is about to happen."""
     if event == "open":
         note("log" if args[2] & os.O_APPEND else "file", str(path))
+        if args[2] & os.O_TRUNC:
+            _note_overwritten(path)
     elif event == "os.mkdir":
         note("place", str(path))
         if not (path.exists() and any(path.iterdir())):
@@ -75,10 +77,16 @@ def _record(event: str, path: Path, args: tuple[Any, ...]) -> None:
         source = _absolute(args[0])
         for file in source.rglob("*") if source.is_dir() else [source]:
             note("file", str(path / file.relative_to(source)))
+            _note_overwritten(path / file.relative_to(source))
             if event == "os.rename" and launch_context.has_begun:
                 note("deleted", str(file))
     elif launch_context.has_begun and args[1] in (None, -1):  # otherwise the path is relative to a descriptor
         note("deleted", str(path))
+
+
+def _note_overwritten(path: Path) -> None:
+    if launch_context.has_begun:
+        note("overwritten", str(path))
 
 
 def _is_internal(journal: Journal, path: Path) -> bool:
@@ -100,6 +108,8 @@ def _wrap(name: str, describe: Callable[..., tuple[Any, ...]], module: Any) -> N
         with suppress(OSError, TypeError):  # a file object, or a call that is about to fail
             kind, path, *value = describe(*args, **kwargs)
             note(kind, str(_absolute(path)), *value)
+            if kind != "deleted":
+                _note_overwritten(_absolute(path))
         return function(*args, **kwargs)
 
     with suppress(AttributeError, TypeError):  # with another version, the launcher names the file as left out

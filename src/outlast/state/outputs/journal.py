@@ -3,6 +3,7 @@
 Each line is a JSON list of a kind, a key and a value. The keys of the first kinds are absolute paths.
 
     file, log, weights    was opened for writing, was opened for appending, or was saved by torch or safetensors
+    overwritten           was written from its beginning in this launch, after training began
     directory             was absent or empty when the program created it
     place                 is a directory that the program has named, into which logs may be restored
     resumable             is a file or directory from which the program's trainer could resume -> its step
@@ -110,7 +111,7 @@ class Journal(OutputLocation):
                 with suppress(ValueError, TypeError):  # cut off by a kill
                     kind, key, value = json.loads(line)
                     if kind == "launch":
-                        records.update(leads={}, deleted={}, superseded={}, absent={}, lost={})
+                        records.update(leads={}, deleted={}, superseded={}, overwritten={}, absent={}, lost={})
                     records[kind].pop(key, None)
                     records[kind][key] = value
         return records

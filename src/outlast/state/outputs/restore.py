@@ -118,6 +118,7 @@ class FileRestorer:
             if name in self._unsent or not (checkpoint := self._checkpoint_of(path)):
                 self.conflicts.append(name)
                 return
+            logger.info(f"replacing {checkpoint}, which isn't this run's, with the one in the store")
             for each in files_in(checkpoint):  # another run's optimizer state must not stay beside these weights
                 if is_foreign(each, self._records):
                     each.unlink()

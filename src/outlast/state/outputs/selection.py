@@ -48,6 +48,8 @@ def find_outputs(journal: Journal, records: Records, is_finished: bool = False) 
     cwd = Path(journal.cwd)
     written = _written_files(records, logs, launched_ns)
     found = _without_preparation(written, records, logs, cwd)
+    # These don't depend on the disk's clock, which may lag behind the host's.
+    found |= {path for path in map(Path, records["overwritten"]) if path.is_file() and not path.is_symlink()}
     if journal.is_private:
         found |= {path for path in cwd.rglob("*") if _is_new_file(path, launched_ns) and path.suffix != ".pyc"}
     found |= {path for path in map(Path, records["adopted"]) if path.is_file()}
@@ -101,12 +103,19 @@ def trainer_checkpoints(records: Records) -> set[Path]:
 def wants_last_checkpoint(outputs: set[Path], records: Records) -> bool:
     """Return whether a finished run with these outputs needs its trainer's last checkpoint in the store."""
     checkpoints, weights = trainer_checkpoints(records), outputs.intersection(map(Path, records["weights"]))
-    return _uploads_all(records) or all(is_within(path, checkpoints) for path in weights)
+    return all(is_within(path, checkpoints) for path in weights)
 
 
 def former_best_checkpoints(records: Records) -> set[Path]:
     """Return the checkpoints that the store no longer needs, because there is a better one."""
     return set() if _uploads_all(records) else {*map(Path, records["best"])} - _best_checkpoints(records)
+
+
+def is_in_lost_model(path: Path, records: Records) -> bool:
+    """Return whether a file is part of the best or only model, and this host has ended training without that."""
+    files = {*map(Path, records["lost"])}
+    directories = _best_checkpoints(records) & {file.parent for file in files}
+    return is_within(path, files | directories) and not any(map(path.match, _TRAINING_STATE))
 
 
 def _best_checkpoints(records: Records) -> set[Path]:
@@ -159,7 +168,7 @@ def is_foreign(path: Path, records: Records) -> bool:
         status = path.stat()
     except OSError:
         return False
-    if records["adopted"].get(str(path)) == [status.st_size, status.st_mtime_ns]:
+    if str(path) in records["overwritten"] or records["adopted"].get(str(path)) == [status.st_size, status.st_mtime_ns]:
         return False
     # Mounting a volume can change one of these times, and copying a file can keep the other.
     times_ns = status.st_ctime_ns, status.st_mtime_ns
