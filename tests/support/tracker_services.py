@@ -31,7 +31,7 @@ class WandbService(ThreadingHTTPServer):
     """Stores the history of one run, and lets clients resume it.
 
     Attributes:
-        is_down: Whether every request fails. A client can end that with `GET /end-outage`.
+        is_down: Whether every request fails. A client sets it with `GET /begin-outage` and `GET /end-outage`.
         run_ids: The ids of the runs that clients have opened.
         lines: The history, by the position at which a client has written each line.
         summary: The last summary.
@@ -92,7 +92,7 @@ class WandbService(ThreadingHTTPServer):
 class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         service: Any = self.server
-        service.is_down &= self.path != "/end-outage"
+        service.is_down = {"/begin-outage": True, "/end-outage": False}.get(self.path, service.is_down)
         self.send_response(204)
         self.end_headers()
 

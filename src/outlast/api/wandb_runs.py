@@ -8,8 +8,9 @@ from typing import Any
 from outlast.engine.run_context import RunContext
 from outlast.state.storage.script_start import first_value
 from outlast.trackers.leadership import leadership
-from outlast.trackers.wandb_client import protect_random_state
+from outlast.trackers.wandb_client import is_supported, protect_random_state
 from outlast.trackers.wandb_shared_run import SharedRun
+from outlast.utils.log import logger
 from outlast.utils.rank_env import RankEnv
 
 opened: list[SharedRun | None] = []
@@ -44,6 +45,12 @@ def share_runs(records: Path | None, store: str, given: str | None, wandb: Any) 
         if is_branch or not (run_id := shared_id(kwargs.get("id") or os.environ.get("WANDB_RUN_ID"))):
             return init(*args, **kwargs)
         resume = functools.partial(init, *args, **kwargs | {"id": run_id, "resume": "allow"})
+        if not is_supported(wandb):
+            logger.warning(
+                f"warning: wandb {wandb.__version__} lacks functions that outlast expects, so a change of leader may "
+                "lose metrics: install an earlier release of wandb"
+            )
+            return init(*args, **kwargs)
         settings = kwargs.get("settings") or {}
         settings = wandb.Settings(**settings) if isinstance(settings, dict) else settings
         reinit = wandb.Settings(reinit=kwargs.get("reinit") or os.environ.get("WANDB_REINIT") or settings.reinit).reinit
@@ -55,9 +62,10 @@ def share_runs(records: Path | None, store: str, given: str | None, wandb: Any) 
         # wandb itself would replace the disabled run of a follower, as it does one that the program has disabled.
         is_active = wandb.run and not wandb.run.disabled
         if not is_active and not any(each and each.is_current and each.is_suspended for each in opened):
-            if (kwargs.get("mode") or settings.mode) != "disabled":
-                wandb.setup()  # it registers wandb's exit handler, which must run after that of `SharedRun`
-            opened.append(SharedRun(wandb, resume, settings))
+            mode = kwargs.get("mode") or settings.mode
+            # `setup` also registers wandb's exit handler, which must run after that of `SharedRun`.
+            is_online = mode != "disabled" and {mode, wandb.setup().settings.mode} <= {"online", "shared"}
+            opened.append(SharedRun(wandb, resume, settings, is_online))
         return wandb.run
 
     wandb.init = init_shared

@@ -12,11 +12,12 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from functools import cache, partial
+from pathlib import Path
 from typing import Any
 
 from outlast.config.launch_context import launch_context
 from outlast.trackers.leadership import leadership
-from outlast.trackers.wandb_client import RETRY_SETTINGS, keep_running
+from outlast.trackers.wandb_client import background_settings, keep_running
 from outlast.utils.background import DaemonThreadPool
 from outlast.utils.formatting import pluralize
 from outlast.utils.log import logger
@@ -42,18 +43,20 @@ class SharedRun:
         wandb: The `wandb` module.
         init: Repeats the call, with further arguments.
         settings: The call's `wandb.Settings`.
+        is_online: Whether the run needs the service. Otherwise no outage can delay it, so training waits longer.
 
     Attributes:
         handle: The program's `wandb.Run`. It shares the class and the attributes of the open or the disabled run.
     """
 
-    def __init__(self, wandb: Any, init: Callable[..., Any], settings: Any) -> None:
-        self._wandb, self._init, self._settings = wandb, init, settings
+    def __init__(self, wandb: Any, init: Callable[..., Any], settings: Any, is_online: bool) -> None:
+        self._wandb, self._init, self._settings, self._is_online = wandb, init, settings, is_online
         self.handle: Any = object.__new__(wandb.sdk.wandb_run.Run)
         self._methods: dict[str, Callable[..., Any]] = {}
         """The original methods of the run behind `handle`."""
         self._opened: Future[Any] | None = None
         """The real run, unless it is closed."""
+        self._closed: Future[None] | None = None
         self._is_opening = False
         self._metrics, self._queued = list[Call](), deque[Call](maxlen=MAX_QUEUED_CALLS)
         self._logged: dict[str, Any] = {}
@@ -96,11 +99,11 @@ class SharedRun:
 
     def _open(self) -> Future[Any]:
         """Start to open the run, and wait for a short time."""
-        settings = self._settings.model_copy(update=RETRY_SETTINGS)
+        settings = background_settings(self._settings)
         # With "create_new", the other thread leaves `wandb.run` alone.
         self._opened = _in_background(partial(self._init, settings=settings, reinit="create_new", **self._config()))
         self._is_opening, self._num_interruptions = True, leadership.num_interruptions
-        timeout_s = TRAINING_WAIT_S if _is_training() else SCRIPT_WAIT_S
+        timeout_s = TRAINING_WAIT_S if self._is_online and _is_training() else SCRIPT_WAIT_S
         if not wait([self._opened], timeout_s).done:
             logger.info(
                 f"notice: Weights & Biases hasn't answered within {timeout_s:g} s, so this group continues, and sends "
@@ -148,7 +151,8 @@ class SharedRun:
                 keep_running(run)
             type(run)._finish(run, exit_code)
 
-        return _in_background(close)
+        self._closed = _in_background(close)
+        return self._closed
 
     def _disable(self) -> None:
         self._expose(self._init(settings=self._settings.model_copy(), mode="disabled", **self._config()))
@@ -159,13 +163,13 @@ class SharedRun:
 
     def _expose(self, run: Any) -> None:
         """Make `handle` and the functions of the `wandb` module use a run."""
-        self._methods = {name: getattr(run, name) for name in (*_WRITES, *_READS)}
+        self._methods = {name: getattr(run, name) for name in (*_WRITES, *_READS) if hasattr(run, name)}
         vars(run).update({name: partial(self._call, name) for name in self._methods})
         run.finish = run._finish = self._finish
         self.handle.__class__, self.handle.__dict__ = type(run), vars(run)
         set_global = self._wandb.sdk.lib.module.set_global
         names = inspect.signature(set_global).parameters.keys() - {"run"}
-        set_global(run=self.handle, **{name: getattr(run, name) for name in names})
+        set_global(run=self.handle, **{name: getattr(run, name, None) for name in names})
 
     # The program's calls -----------------------------------------------------------------------------
 
@@ -193,14 +197,25 @@ class SharedRun:
         if self._opened:
             is_open, closed = not self._is_opening, self._close(is_complete, exit_code)
             if is_open and may_wait:
-                closed.result()  # as in wandb, the setting `finish_timeout` limits this
+                self._report_slow_upload(closed)
+                closed.result()  # the setting `finish_timeout` limits this
 
     def _at_exit(self) -> None:
         """Prepare for wandb's own handler, which marks every open run as finished."""
         self._finish_opening(SCRIPT_WAIT_S if launch_context.has_finished else 0.0)
         if self._opened and (self._is_opening or not launch_context.has_finished):
             self._close(is_complete=False)
-        wait([_in_background(lambda: None)], TRAINING_WAIT_S)
+        if self._closed:
+            wait([self._closed], TRAINING_WAIT_S)
+        if self._opened:
+            _in_background(lambda: self._report_slow_upload(Future()))  # unless the process has exited by then
+
+    def _report_slow_upload(self, upload: Future[None]) -> None:
+        if not wait([upload], SCRIPT_WAIT_S).done:
+            logger.info(
+                "notice: waiting for the last upload to Weights & Biases; if that exceeds WANDB_FINISH_TIMEOUT, send "
+                f"the rest with `wandb sync {Path(self.handle.dir).parent}`"
+            )
 
 
 def _is_training() -> bool:

@@ -17,7 +17,7 @@ from pathlib import Path
 from outlast.config.class_loader import load_class
 from outlast.trackers.leadership import leadership
 from outlast.trackers.tensorboard_files import order_event_files
-from outlast.trackers.wandb_client import RETRY_SETTINGS, keep_running, protect_random_state
+from outlast.trackers.wandb_client import background_settings, keep_running, protect_random_state
 from outlast.trainer.config import Metrics
 from outlast.utils.log import STDERR, logger
 
@@ -79,7 +79,7 @@ class WandB(Backend):
         from outlast.state.storage.tracker_ids import first_id, new_id  # it loads the code for stores
 
         protect_random_state()
-        settings = wandb.Settings(console="off", silent=True, disable_git=True, **RETRY_SETTINGS)
+        settings = background_settings(wandb.Settings(console="off", silent=True, disable_git=True))
         (run_dir / "wandb").mkdir(exist_ok=True)
         id_file, given = run_dir / "wandb" / "id", os.environ.get("WANDB_RUN_ID")
         with suppress(FileExistsError), id_file.open("x") as f:

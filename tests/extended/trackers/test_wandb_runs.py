@@ -3,17 +3,18 @@
 import json
 from pathlib import Path
 
+import pytest
 from forked import TORCH
 from tracker_services import wandb_service
 
 PRELUDE = """
-import os, pickle, random, urllib.request, wandb
+import copy, os, pickle, random, urllib.request, wandb
 from pathlib import Path
 from unittest.mock import MagicMock
 from runs import eventually
 from outlast.api.wandb_runs import follow_leader, share_runs
 from outlast.config.launch_context import launch_context
-from outlast.trackers import wandb_shared_run
+from outlast.trackers import wandb_client, wandb_shared_run
 from outlast.utils.shutdown import shut_down
 
 share_runs(Path("records").absolute(), "", None, wandb)
@@ -37,11 +38,12 @@ def test_the_programs_run_behaves_as_in_wandb_when_the_leader_changes(tmp_path: 
     script = """
 with wandb.init(settings=wandb.Settings(silent=True), config={"given": 1}) as run:
     assert run is wandb.run is wandb.init() and run.name == "named-by-service" and run.url
-    pickle.dumps(run)
+    pickle.dumps(run)  # wandb lets only another process load an open run
     log = wandb.log
     assert lead()
     log({"step": 1})
     assert not lead(False) and wandb.init() is run
+    pickle.loads(pickle.dumps(copy.deepcopy(run)))
     log({"step": 2})
     eventually(lead, "the run opens")
     log({"step": 3})
@@ -84,3 +86,29 @@ wandb.finish()
     with wandb_service() as service:
         service.is_down = True
         assert "is lost" in run(tmp_path, service.env(tmp_path), IMPATIENT + script)
+
+
+@pytest.mark.parametrize("last_line", ["wandb.finish()", "pass"])
+def test_a_finished_process_exits_during_an_outage(tmp_path: Path, last_line: str) -> None:
+    script = f"""
+wandb_client.FINISH_TIMEOUT_S = 3.0
+wandb.init()
+wandb_shared_run.SCRIPT_WAIT_S = 0.0
+if hasattr(wandb.run.settings, "finish_timeout"):
+    urllib.request.urlopen(os.environ["WANDB_BASE_URL"] + "/begin-outage")
+wandb.log(dict(step=1))
+launch_context.has_finished = True
+{last_line}
+"""
+    with wandb_service() as service:
+        assert "`wandb sync " in run(tmp_path, service.env(tmp_path), script)
+
+
+def test_a_release_without_a_private_name_gets_a_warning(tmp_path: Path) -> None:
+    script = """
+del wandb.sdk.wandb_run.Run._finish
+wandb.init()
+lead(False)
+wandb.log({"step": 1})
+"""
+    assert "lacks functions" in run(tmp_path, {"WANDB_MODE": "disabled"}, script)
