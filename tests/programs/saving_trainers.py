@@ -3,7 +3,9 @@
 The model passes the weights that suit the held-out data in the sixth of its twelve steps. Environment variables:
 
     LEARNING_RATE    makes it another run
+    FOLDS            the number of models that it trains
     HALT_AFTER       the step after which it creates `../halted` and waits to be killed
+    START            the checkpoint from which transformers starts
     UNSENT_STEP      the step from which no output reaches the store, as if the files were large
 """
 
@@ -62,7 +64,7 @@ def train_with_transformers() -> None:
         **OPTIONS["saving"],
     )
     trainer = transformers.Trainer(Line(2, 1), args, train_dataset=TRAIN, eval_dataset=HELD_OUT, callbacks=[Faults()])
-    trainer.train()
+    trainer.train(os.environ.get("START"))
     reach(12)
     if OPTIONS["saves_model"]:
         trainer.save_model("out/final")
@@ -106,4 +108,5 @@ def train_with_lightning() -> None:
     print("best:", json.dumps(sorted(map(os.path.relpath, callback.best_k_models))))
 
 
-{"transformers": train_with_transformers, "lightning": train_with_lightning}[OPTIONS["framework"]]()
+for _ in range(int(os.environ.get("FOLDS", 1))):
+    {"transformers": train_with_transformers, "lightning": train_with_lightning}[OPTIONS["framework"]]()

@@ -12,6 +12,7 @@ from transformers import trainer_utils
 from transformers.trainer import TRAINER_STATE_NAME
 
 from outlast.config.launch_context import launch_context
+from outlast.errors import UnsavedError, exit_for_error
 from outlast.hf.state import BestWeights, LogHistory
 from outlast.parallel import Ranks
 from outlast.state.outputs import trainer_checkpoints
@@ -109,6 +110,13 @@ class CheckpointDirs:
             elif t.is_world_process_zero() and not best:
                 trainer_checkpoints.note_lost(last / TRAINER_STATE_NAME, self._training, is_best=False)
         if best and not self.has_best_weights and self._ranks.first(not (best in self._written or self._is_own(best))):
+            if t.args.load_best_model_at_end:
+                raise exit_for_error(
+                    UnsavedError(
+                        f"load_best_model_at_end needs {best}, which is from before this run, but this host lacks it: "
+                        "copy it there or raise checkpoint.max_restore_gb, and repeat the command"
+                    )
+                )
             t.state.best_model_checkpoint = None
             if t.is_world_process_zero():
                 trainer_checkpoints.note_lost(best / TRAINER_STATE_NAME, self._training, is_best=True)

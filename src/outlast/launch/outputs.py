@@ -20,7 +20,7 @@ from outlast.state.outputs.hooks import lost_outputs
 from outlast.state.outputs.index import OutputIndex, OutputVersion
 from outlast.state.outputs.journal import HEARTBEAT_S, Journal, leads
 from outlast.state.outputs.log_transfer import MAX_CHUNK_BYTES, copy_logs, join_chunks
-from outlast.state.outputs.selection import FINISHED, find_left_out, find_outputs, is_in_lost_model, path_of, version_of
+from outlast.state.outputs.selection import FINISHED, find_left_out, is_in_lost_model, path_of
 from outlast.state.outputs.transfer import copy_files, update_index
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS, describe_error
@@ -70,14 +70,6 @@ class OutputCopier:
             return True, ""
         error = drive(store_outputs(is_finished), lambda effect: self.perform(effect, is_late))
         return not error, error or self.summary
-
-    def resume_after_other_launch(self) -> None:
-        """Resume the periodic copies after another launch has trained the run, whose files supersede this host's."""
-        for name, (path, is_log) in find_outputs(self.journal, self.journal.read()).items():
-            if not is_log:  # treat it as an outdated download, which is replaced and never uploaded
-                self.journal.note("sent", name, version_of(path))
-                self.journal.note("restored", name, 0.0)
-        self.is_paused = False
 
     def has_outputs(self, has_ended: bool) -> bool:
         """End the periodic copies, and return whether there is a last one. See `finish` for the argument."""

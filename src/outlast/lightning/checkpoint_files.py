@@ -10,6 +10,9 @@ from outlast.lightning.hooks import inherits
 from outlast.state.outputs import trainer_checkpoints
 from outlast.utils.patching import replaced
 
+_earlier_callbacks = list[Any]()
+"""The checkpoint callbacks of this program's earlier trainings, whose files a later training must not replace."""
+
 
 class CheckpointFiles:
     """Tracks the files that checkpoint callbacks save in one call of `fit`, and writes those of a step again.
@@ -42,6 +45,8 @@ class CheckpointFiles:
         """
         for callback in self._callbacks:
             stack.enter_context(replaced(callback, "file_exists", _is_taken))
+        if launch_context.is_launched:  # otherwise another `fit` may resume the same run
+            stack.callback(_earlier_callbacks.extend, self._callbacks)
 
     def on_save(self, path: str) -> None:
         """Record that the trainer saves the current step. Every group calls this."""
@@ -83,4 +88,5 @@ def _kept_paths(callback: Any) -> list[str]:
 
 
 def _is_taken(filepath: Any, trainer: Any) -> bool:
-    return any(str(filepath) in _kept_paths(callback) for callback in _model_checkpoints(trainer))
+    callbacks = (*_earlier_callbacks, *_model_checkpoints(trainer))
+    return any(str(filepath) in _kept_paths(callback) for callback in callbacks)

@@ -163,6 +163,29 @@ def test_the_host_may_be_lost_after_any_step(name: str, step: int, tmp_path: Pat
     check(replace(JOBS[name], lost_after=step, unsent_step=step), tmp_path)
 
 
+LAUNCH = "outlast launch train.py --data-parallel 1 --page off --run-dir runs/mine --"
+
+
+def test_each_fold_keeps_its_file_of_one_name(tmp_path: Path) -> None:
+    for name, command in (("plain", "python train.py"), ("host", LAUNCH)):
+        ended(start(JOBS["one name"], tmp_path / name, command, name, FOLDS=2))
+    assert models_in(tmp_path / "host").keys() == models_in(tmp_path / "plain").keys()
+
+
+def test_a_missing_best_checkpoint_from_before_the_run_fails_the_launch(tmp_path: Path) -> None:
+    job, host = replace(JOBS["a sweep"], saves_model=True), tmp_path / "host"
+    ended(start(job, host, "python train.py", "plain"))
+    for name in ("checkpoint-12", "final"):
+        shutil.rmtree(host / "out" / name)
+    limit = StepLimit(tmp_path / "limit", 1)
+    launch = start(job, host, LAUNCH, "launched", START="out/checkpoint-10", **limit.env)
+    eventually(partial(has_event, host, '"commit"'), "the first step")
+    shutil.rmtree(host / "out/checkpoint-6")
+    limit.release()
+    output = ended(launch, 1)
+    assert "needs out/checkpoint-6" in output and not (host / "out/final").exists()
+
+
 def test_all_checkpoints_are_stored_and_rotated_without_a_download(tmp_path: Path) -> None:
     flags = f"{ALL} --checkpoint.max_restore_gb 0"
     check(Job("transformers", {"save_steps": 2, "save_total_limit": 3}, 11, flags=flags), tmp_path)

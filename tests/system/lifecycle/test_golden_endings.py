@@ -42,7 +42,7 @@ def describe_events(run_dir: Path) -> dict[str, list[str]]:
 def describe_files(directory: Path) -> list[str]:
     """Return a directory's files without their random parts, and of its checkpoints only the newest."""
     files = (path for path in directory.rglob("*") if path.is_file() and not path.name.endswith(("-wal", "-shm")))
-    names = {str(path.relative_to(directory)) for path in files}
+    names = {str(path.relative_to(directory)) for path in files if not path.match("written/*.lock")}
     newest = max((name.split("/")[1] for name in names if name.startswith("checkpoints/step-")), default="")
     kept = (name for name in names if not name.startswith("checkpoints/") or name.split("/")[1] == newest)
     return sorted({re.sub(r"[0-9a-f]{8,}(?<!000000..)", "ID", name) for name in kept if "/." not in f"/{name}"})

@@ -137,16 +137,36 @@ def test_the_last_copy_reports_a_failure_or_its_deadline(tmp_path: Path, monkeyp
     assert copier.finish(True, True, lambda: True)[1].endswith("time ran out")
 
 
-def test_a_host_that_has_waited_takes_the_other_launchs_files(tmp_path: Path) -> None:
+def save_best(host: Host, step: int) -> Path:
+    """Write a file in a step, and take that step's checkpoint."""
+    path = host.write("best.pt", f"step {step}")
+    host.journal.note("overwritten", str(path))
+    for offset in (-1, 0):
+        host.journal.note("step", path.stat().st_ctime_ns + offset, [step + offset, []])
+    return path
+
+
+@pytest.mark.parametrize(("own", "stored"), [(10, 50), (50, 10)])
+def test_a_host_that_has_waited_ends_with_the_file_of_the_later_step(tmp_path: Path, own: int, stored: int) -> None:
     waiting, other = Host(tmp_path / "a", tmp_path / "store"), Host(tmp_path / "b", tmp_path / "store")
-    copier = OutputCopier(waiting.journal)
-    file = waiting.write("best.pt", "earlier")
-    other.write("best.pt", "later")
+    file = save_best(waiting, own)
+    save_best(other, stored)
     other.copy()
-    copier.resume_after_other_launch()
-    assert waiting.copy() == {"best.pt": "later"}
-    FileRestorer(waiting.journal, OutputIndex.read(waiting.journal.store), 10, bool).restore()
-    assert file.read_text() == "later"
+    waiting.journal.note("skipped", now_ns := time.time_ns())
+    waiting.journal.note("step", now_ns, [60, []])
+    assert waiting.copy(is_finished=True) == {"best.pt": "step 50"}
+    index = OutputIndex.read(waiting.journal.store)
+    FileRestorer(waiting.journal, index, 60, bool).restore()
+    assert file.read_text() == "step 50" and not index.missing([], 60)
+
+
+def test_an_earlier_steps_file_wins_only_if_its_host_has_led_to_the_end(tmp_path: Path) -> None:
+    behind, ahead = Host(tmp_path / "a", tmp_path / "store"), Host(tmp_path / "b", tmp_path / "store")
+    save_best(behind, 10)
+    save_best(ahead, 50)
+    assert ahead.copy() == behind.copy() == {"best.pt": "step 50"}
+    assert behind.copy(is_finished=True) == {"best.pt": "step 10"}
+    assert ahead.copy(is_finished=True) == {"best.pt": "step 50"}  # a leader repeats an upload that was replaced
 
 
 def test_download_skips_names_that_leave_the_directory(tmp_path: Path) -> None:

@@ -55,7 +55,7 @@ class Standby:
     def _start_groups(self) -> None:
         self._loop.log("the other launch has ended or is lost, so this host continues the run")
         if self._outputs:
-            self._outputs.resume_after_other_launch()
+            self._outputs.is_paused = False
         self._loop.emit("join", groups=self._stopped)
         self._pool.add(self._stopped)
         self._stopped = []

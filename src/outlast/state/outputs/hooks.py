@@ -35,6 +35,7 @@ RESTORE_RETRY_DELAYS_S = (1, 4)
 FOLLOWER_NOTE_S = 10.0
 """The interval at which a host that writes no checkpoints notes the step, so that a rollback can discard its files."""
 
+_committed_step = 0
 _process_started_ns: int | None = None
 _step_noted_at = time.monotonic()
 
@@ -122,8 +123,9 @@ def lost_outputs(journal: Journal, index: OutputIndex, step: float) -> list[str]
 
 def on_commit(rank_name: str, is_leader: bool, step: int) -> None:
     """Tell the launcher whether this host's outputs take precedence over those of other hosts."""
-    global _step_noted_at
-    if note("leads", rank_name, is_leader) and is_leader:
+    global _step_noted_at, _committed_step
+    has_healed, _committed_step = step > _committed_step + 1 and not launch_context.is_semi_sync, step
+    if (note("leads", rank_name, is_leader) or has_healed) and is_leader:
         note_step(step)
     elif not is_leader and time.monotonic() > _step_noted_at + FOLLOWER_NOTE_S:
         _step_noted_at = time.monotonic()
@@ -139,9 +141,15 @@ def on_taking_the_end(rank_name: str, step: int, has_other_hosts: bool) -> None:
         restore_outputs(journal, step, has_logs=True)
 
 
-def note_step(step: int, time_ns: int | None = None) -> None:
-    """Record that the files which are written from now on, or from `time_ns` on, come after a step."""
+def note_step(step: int, time_ns: int | None = None, has_led: bool = False) -> None:
+    """Record that the files which are written from now on, or from `time_ns` on, come after a step.
+
+    `has_led` says that this host has led the steps since the previous record.
+    """
     if journal := Journal.of_this_rank():
+        time_ns = time_ns or time.time_ns()
+        if not has_led:
+            journal.note("skipped", time_ns)
         journal.note("step", time_ns, [step, [each.machine for each in rollback_log.read_all(journal.run_dir)]])
 
 

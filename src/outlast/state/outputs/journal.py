@@ -24,6 +24,7 @@ Each line is a JSON list of a kind, a key and a value. The keys of the first kin
     stored                a name in the store -> the `index.OutputVersion` that this host has uploaded
     restored              a name in the store -> the `time_s` of the version that this host has downloaded
     step                  a time -> the run's step then, and the keys of the rollbacks that were known
+    skipped               such a time, if another host may have led the steps up to it
 """
 
 import json

@@ -20,6 +20,7 @@ from outlast.state.outputs.index import OutputIndex, OutputVersion
 from outlast.state.outputs.journal import Journal, Records
 from outlast.state.outputs.log_chunks import Chunk, fetch_outputs, stored_outputs
 from outlast.state.outputs.log_transfer import MAX_CHUNK_BYTES, hash_of
+from outlast.state.outputs.precedence import is_behind_store, was_displaced
 from outlast.state.outputs.restore_progress import RestoreProgress
 from outlast.state.outputs.selection import (
     APPENDED,
@@ -203,13 +204,20 @@ def _is_restorable_file(name: str) -> bool:
 
 
 def _is_outdated(name: str, path: Path, index: OutputIndex, records: Records) -> bool:
-    """Return whether a local file is a version that this disk has exchanged with the store before the newest."""
+    """Return whether a local file is an earlier version of this run's than the stored one."""
     *older, newest = index.uploads[name]
     local = version_of(path)
-    if local == [newest.num_bytes, newest.mtime_ns]:
+    if local == [newest.num_bytes, newest.mtime_ns] or was_displaced(name, index, records):
         return False
     if name in records["restored"] and local == records["sent"].get(name):
         return records["restored"][name] != newest.time_s
+    # The program may still have a file open that it has written in this launch, before training.
+    is_from_training = str(path) in records["overwritten"] or path.stat().st_ctime_ns < max(
+        records["launch"], default=0
+    )
+    is_own = any(str(path) in records[kind] for kind in ("file", "weights")) and not is_foreign(path, records)
+    if is_own and is_from_training and is_behind_store(name, path, index, records):
+        return True
     return any(local == [version.num_bytes, version.mtime_ns] for version in older)
 
 

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from outlast.events import rollback_log
 from outlast.state.outputs.index import OutputIndex, OutputVersion, withdraw, write_index
 from outlast.state.outputs.journal import LOCK_TIMEOUT_S, Journal, Records, leads
+from outlast.state.outputs.precedence import is_behind_store, was_displaced
 from outlast.state.outputs.selection import (
     PARTIAL,
     find_outputs,
@@ -81,7 +82,12 @@ def update_index(journal: Journal, is_finished: bool = False) -> None:
         deleted_at = dict.fromkeys(_deleted_names(journal, records), time.time()) if leads(records) else {}
         for name in deleted_at.keys() - records["removed"].keys():
             journal.note("removed", name, deleted_at[name])
-        write_index(journal, records, awaited_outputs(journal, records, is_finished), records["removed"] | deleted_at)
+        if awaited := awaited_outputs(journal, records, is_finished):
+            index, rollbacks = OutputIndex.read(journal.store), rollback_log.read_all(journal.run_dir)
+            for name in awaited.keys() - index.discarded(awaited, rollbacks, ()).keys():
+                if is_behind_store(name, path_of(journal, name), index, records, is_finished):
+                    del awaited[name]
+        write_index(journal, records, awaited, records["removed"] | deleted_at)
 
 
 def awaited_outputs(journal: Journal, records: Records, is_finished: bool = False) -> dict[str, OutputVersion]:
@@ -135,20 +141,24 @@ def _copy_files(
     records = journal.read()
     stored = remote.files()
     outputs = _current_outputs(journal, records, is_finished)
+    has_files = not all(is_log for _, is_log in outputs.values())
+    index = OutputIndex.read(journal.store) if has_files else OutputIndex()
     uploads: dict[str, _Upload] = {}
     checkpoints, has_postponed = trainer_checkpoints(records), False
     # Small files go first, in case the time runs out.
     for name, (path, is_log) in sorted(outputs.items(), key=lambda item: version_of(item[1][0]) or []):
         version = version_of(path)
         sent = records["sent"].get(name) if name in stored else None
-        if not version or version == sent or is_log:
+        is_displaced = name in stored and leads(records) and was_displaced(name, index, records)
+        if not version or (version == sent and not is_displaced) or is_log:
             continue
-        was_removed = version == records["sent"].get(name)
+        was_removed = name not in stored and version == records["sent"].get(name)
         if was_removed and (name in records["restored"] or not leads(records)):
             del outputs[name]
             continue
         is_settled = abs(time.time() - version[1] / 1e9) > SETTLED_S or _precedes_checkpoint(path, records)
-        if name in stored and _keeps_stored_version(records, stored[name], version[0], sent):
+        is_behind = is_behind_store(name, path, index, records, is_finished)
+        if name in stored and (is_behind or _keeps_stored_version(records, stored[name], version[0], sent)):
             del outputs[name]
         elif is_within(path, checkpoints) and (version[0] > max_checkpoint_bytes or not (is_last or is_settled)):
             has_postponed = True
