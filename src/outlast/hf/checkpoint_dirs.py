@@ -11,7 +11,6 @@ from typing import Any
 from transformers import trainer_utils
 from transformers.trainer import TRAINER_STATE_NAME
 
-from outlast.config.launch_context import launch_context
 from outlast.errors import UnsavedError, exit_for_error
 from outlast.hf.state import BestWeights, LogHistory
 from outlast.parallel import Ranks
@@ -26,15 +25,18 @@ class CheckpointDirs:
 
     Args:
         trainer: The trainer, after it has loaded the checkpoint from which the run has started, if any.
+        training: The number of the program's training.
         ranks: The ranks of this group.
         history: Holds the step of the last checkpoint.
         best_weights: The copy of the best weights, which exists with `load_best_model_at_end`.
     """
 
-    def __init__(self, trainer: Any, ranks: Ranks, history: LogHistory, best_weights: BestWeights | None) -> None:
+    def __init__(
+        self, trainer: Any, training: int, ranks: Ranks, history: LogHistory, best_weights: BestWeights | None
+    ) -> None:
         self._trainer, self._ranks, self._history, self._best_weights = trainer, ranks, history, best_weights
         self._output_dir, self._first_step = Path(trainer.args.output_dir), trainer.state.global_step
-        self._training = launch_context.training  # which advances when the run ends
+        self._training = training
         self._has_saved = False
         self._written = set[Path]()
         """The checkpoints that this process has completed."""

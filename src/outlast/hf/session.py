@@ -218,7 +218,7 @@ class Session:
         if t.args.load_best_model_at_end:
             self.best = BestWeights(t.model)
             objects.append(self.best)
-        self.checkpoint_dirs = CheckpointDirs(t, self.ranks, history, self.best)
+        self.checkpoint_dirs = CheckpointDirs(t, self.context.number, self.ranks, history, self.best)
         if getattr(t.args, "sync_ref_model", False):
             objects.append(t.ref_model)  # TRL updates it from the model
         objects += [self._epochs.position, self._attributes]

@@ -212,9 +212,8 @@ def _is_outdated(name: str, path: Path, index: OutputIndex, records: Records) ->
     if name in records["restored"] and local == records["sent"].get(name):
         return records["restored"][name] != newest.time_s
     # The program may still have a file open that it has written in this launch, before training.
-    is_from_training = str(path) in records["overwritten"] or path.stat().st_ctime_ns < max(
-        records["launch"], default=0
-    )
+    launched_ns = max(records["launch"], default=0)
+    is_from_training = str(path) in records["overwritten"] or path.stat().st_ctime_ns < launched_ns
     is_own = any(str(path) in records[kind] for kind in ("file", "weights")) and not is_foreign(path, records)
     if is_own and is_from_training and is_behind_store(name, path, index, records):
         return True
