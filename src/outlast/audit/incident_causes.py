@@ -23,7 +23,7 @@ from outlast.audit.records import (
 )
 from outlast.audit.run_model import Incarnation, RecordedRun, run_changes
 from outlast.audit.timeline import Timeline
-from outlast.errors import EXIT_OK, EXIT_STOPPED
+from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.events.checks import group_number
 from outlast.events.reason_codes import ReasonCode
 
@@ -145,15 +145,18 @@ class _RecordedDisruptions:
                 self.found.append(Disruption("leave" if code == EXIT_STOPPED else "crash", last.t, x.group, x))
 
     def _add_death(self, died: Died) -> None:
-        """Count a process's exit as a crash, unless the process was killed on purpose or has exited in order."""
+        """Count a process's exit as a crash, unless it was deliberate, or a rejection of the process at its start."""
+        latest = self._timeline.latest_incarnation(died.group, died.t, died.pid)
+        name = latest.name if latest and latest.start and latest.start.pid == died.pid else ""
+        was_killed_on_leaving = name in self._gone and died.code < 0
+        was_rejected_at_start = not name and died.code == EXIT_REFUSED
         if died.group in self._killed:
             self._killed.discard(died.group)
-        elif died.code not in (EXIT_OK, EXIT_STOPPED):
+        elif died.code in (EXIT_OK, EXIT_STOPPED):
+            if name:
+                self.exit_codes.setdefault(name, died.code)
+        elif not (was_killed_on_leaving or was_rejected_at_start):
             self._add("crash", died.t, died.group, died.pid)
-        else:
-            incarnation = self._timeline.latest_incarnation(died.group, died.t, died.pid)
-            if incarnation and incarnation.start and incarnation.start.pid == died.pid:
-                self.exit_codes.setdefault(incarnation.name, died.code)
 
     def _add(self, kind: Kind, t: float, group: int, pid: int | None) -> Disruption:
         """Add and return a disruption of the incarnation that a group had at time `t`."""

@@ -95,7 +95,7 @@ class CheckpointDirs:
         with self.writing(step, clears=False), assigned(self._trainer.args, "save_total_limit", None):
             self._trainer._write_checkpoint(self._trainer.model_wrapped, None)
         if self._trainer.is_world_process_zero():
-            logger.info(f"saved {self._path(step)} again, because it was missing, incomplete or another run's")
+            logger.info(f"saved {self._path(step)} again, because this host had no complete copy from this run")
 
     def on_end(self) -> None:
         """Write the last step's checkpoint if this host lacks it, and report those that can't be written again.

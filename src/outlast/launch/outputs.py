@@ -126,7 +126,8 @@ class OutputCopier:
         copied = self._copy(lambda: False, is_last=True, is_finished=is_finished)
         if (records := self.journal.read())["superseded"]:
             self.summary = (
-                f"the run had finished, so no file in {self._address} is replaced; see `outlast docs machines`"
+                f"the run had finished, so none of the script's files in {self._address} is replaced; see "
+                "`outlast docs machines`"
             )
             return
         self.summary = f"copied {pluralize(len(copied), 'file')} to {self._address}"

@@ -34,7 +34,7 @@ def start_waiting(directory: Path, flags: str) -> Shell:
 
 def audit(directory: Path) -> None:
     assert (directory / "store/outputs/report-9.txt").read_text() == "lr None"
-    ended(command(directory / "laptop", f"outlast audit {directory / 'store'}"))
+    assert "crash" not in ended(command(directory / "laptop", f"outlast audit {directory / 'store'}"))
 
 
 def test_a_waiting_launch_continues_a_stopped_run(tmp_path: Path) -> None:
