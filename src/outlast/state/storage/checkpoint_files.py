@@ -35,6 +35,7 @@ from outlast.state.storage.run_identity import (
     display_name,
     is_allowed,
     is_fixed,
+    is_starting_position,
     may_be_due_to_hardware,
     moved_start,
     numerics_version,
@@ -417,7 +418,8 @@ def check_changes(
                 f"resume on this GPU, use outlast launch --{MIXED_HARDWARE}"
             )
         # Without a scheduler, another starting point shows only in the weights and in the steps that remain.
-        if moved_start(out) or (INITIAL_STATE in rejected and "steps" in out):
+        may_have_moved = INITIAL_STATE in rejected and "steps" in out and not any(map(is_starting_position, stored))
+        if moved_start(out) or may_have_moved:
             raise UserError(
                 f"{where} was trained with {found}. Another starting point would shift the data and the schedule: "
                 "have the script load the same checkpoint as at the run's first start, or none if it had none, or use "

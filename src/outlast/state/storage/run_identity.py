@@ -262,8 +262,12 @@ def is_allowed(key: str, allow_change: Collection[str]) -> bool:
 
 def moved_start(changes: Mapping[str, Sequence[Any]]) -> list[str]:
     """Return the changed entries which show that a script has loaded another checkpoint before it opened the run."""
-    positions = [key for key in changes if key == "initial step" or key.endswith((".last_epoch", "._step_count"))]
-    return [key for key in positions if None not in changes[key]]
+    return [key for key in changes if is_starting_position(key) and None not in changes[key]]
+
+
+def is_starting_position(key: str) -> bool:
+    """Return whether a fingerprint's entry counts the steps that were made before the run."""
+    return key == "initial step" or key.endswith((".last_epoch", "._step_count"))
 
 
 def describe_differences(found: Mapping[str, list[Any]], limit: int = 3) -> str:
