@@ -51,6 +51,8 @@ class Standby:
         self._pool.leave(groups)
         if not self._lease.has_held:  # a graceful stop would upload its checkpoint and files over later ones
             self._pool.kill("the other launch has these steps")
+            if self._outputs:
+                self._outputs.journal.note("overtaken")
 
     def _start_groups(self) -> None:
         self._loop.log("the other launch has ended or is lost, so this host continues the run")

@@ -18,6 +18,7 @@ Each line is a JSON list of a kind, a key and a value. The keys of the first kin
     setting               the name of a setting -> its value
     leads                 a rank -> whether it was the leader's first when it last committed a step in this launch
     superseded            the time at which this launch found that another host had finished the run without it
+    overtaken             a time at which the groups were killed, because another launch had their steps already
     sent                  a name in the store -> the size and modification time of the file that was uploaded
     appended              a name in the store -> the size and hash of the part of a log that the store has
     removed               a name in the store -> the Unix time at which it was first listed as deleted

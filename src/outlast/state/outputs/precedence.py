@@ -11,13 +11,16 @@ def is_behind_store(name: str, path: Path, index: OutputIndex, records: Records,
     """Return whether another host has stored a version from a later step than a local file's.
 
     A file stays current while its host leads the following steps. So after a resume from an older checkpoint, it wins
-    once this host has passed the stored version's step, or has finished the run.
+    once this host has passed the stored version's step, or has finished the run. If both versions follow the same
+    checkpoint, the local one loses only if this host has then given way to a launch that was ahead of it.
     """
     stored = _other_hosts_version(name, index, records)
     with suppress(OSError):
         step, written_ns = OutputVersion.of(path, records).step, path.stat().st_ctime_ns
-        if not stored or stored.step <= step:
+        if not stored or stored.step < step:
             return False
+        if stored.step == step:
+            return written_ns < max(records["overtaken"], default=0)
         for noted_ns in sorted(each for each in records["step"] if each >= written_ns):
             noted_step = records["step"][noted_ns][0]
             if noted_step > step and noted_ns in records["skipped"]:
