@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from outlast.events.suspect_steps import Suspects, UncheckedWork
 from outlast.replication.protocol.recheck import Recheck
+from outlast.replication.protocol.splitting import SplitLimit
 
 
 @dataclass(frozen=True)
@@ -146,6 +147,7 @@ class Attempt:
         is_split: Whether several groups compute parts of one share.
         checks_order: See `Division`.
         split_obstacle: As `Division.obstacle`.
+        split_limit: See `Division`.
     """
 
     active: tuple[str, ...]
@@ -176,6 +178,7 @@ class Attempt:
     is_split: bool = False
     checks_order: bool = False
     split_obstacle: str = ""
+    split_limit: SplitLimit | None = None
 
 
 Decision = Wait | Verify | Attempt | Heal | RollBack | Finish | Leave

@@ -173,6 +173,7 @@ def _plan_attempt(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules,
         is_split=division.is_split,
         checks_order=division.checks_order,
         split_obstacle=division.obstacle,
+        split_limit=division.split_limit,
     )
 
 

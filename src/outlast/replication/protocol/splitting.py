@@ -4,8 +4,10 @@ Splitting changes no bit, so each attempt decides anew, and splits only if that 
 """
 
 import heapq
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from enum import Enum
 from itertools import islice, takewhile
 from statistics import median_high
 
@@ -13,6 +15,13 @@ from outlast.replication.protocol.assignment import accept_held, assign_units
 
 MIN_GAIN = 0.05
 """The fraction of a step's time that splitting must save. A smaller gain may be only timing noise."""
+
+
+class SplitLimit(Enum):
+    """The resource that keeps shares whole, although pieces without a cost would make the step shorter."""
+
+    LINK = "link"
+    MEMORY = "memory"
 
 
 @dataclass(frozen=True)
@@ -46,6 +55,7 @@ class Division:
         is_split: Whether any share consists of pieces.
         checks_order: Whether splitting would be faster, but the program has yet to be checked for it.
         obstacle: If splitting would be faster but is impossible, the reason.
+        split_limit: If splitting would be faster but for the cost of its pieces, the resource that they lack.
     """
 
     accepted: Mapping[str, frozenset[int]]
@@ -53,6 +63,7 @@ class Division:
     is_split: bool = False
     checks_order: bool = False
     obstacle: str = ""
+    split_limit: SplitLimit | None = None
 
 
 def divide_step(
@@ -78,11 +89,15 @@ def divide_step(
     infos = [info for info in reports if info]
     if term_size == 1 or len(infos) < len(reports):
         return whole
-    if _least_us(units + validation_units, claims, paces) >= (1 - MIN_GAIN) * _compute_us(whole, paces):
+    limit_us = (1 - MIN_GAIN) * _compute_us(whole, paces)
+    if _least_us(units + validation_units, claims, paces) >= limit_us:
         return whole
     split = _split(units, accept_held(claims), paces, validation_units, term_size)
-    if not split.is_split or not _is_worthwhile(split, whole, units, term_size, paces, infos):
+    if not split.is_split or _compute_us(split, paces) >= limit_us:
         return whole
+    pieces_us = transfer_us(split, units, term_size, infos)
+    if _compute_us(split, paces) + pieces_us >= limit_us:
+        return replace(whole, split_limit=SplitLimit.MEMORY if math.isinf(pieces_us) else SplitLimit.LINK)
     if obstacle := max(info.obstacle for info in infos):
         return replace(whole, obstacle=obstacle)
     if any(info.is_checked for info in infos):
@@ -116,22 +131,19 @@ def _split(
     return Division(accepted, assignment, is_split=not is_whole)
 
 
-def _is_worthwhile(
-    split: Division, whole: Division, units: int, size: int, paces: Mapping[str, float], infos: Sequence[SplitInfo]
-) -> bool:
-    """Return whether the pieces fit into host memory, and shorten the step although they must be copied and sent.
+def transfer_us(split: Division, units: int, size: int, infos: Sequence[SplitInfo]) -> float:
+    """Return the time that it takes to copy and send the pieces, which is infinite if they exceed the host memory.
 
-    The estimate favors whole shares: it ignores their all-reduce, which may overlap with a backward pass.
+    Comparisons favor whole shares: they ignore their all-reduce, which may overlap with a backward pass.
     """
     max_pieces, num_sent = min(info.max_pieces for info in infos), 0
     for name, own in split.assignment.items():
         held = split.accepted.get(name, frozenset())
         later = _later_pieces(held, units, size) | _later_pieces(own - held, units, size)
         if len(later) > max_pieces and not later <= held:
-            return False
+            return math.inf
         num_sent = max(num_sent, len(later) + sum(unit < units and unit % size == 0 for unit in own))
-    transfer_us = (num_sent + 1) * max(info.piece_us for info in infos)  # the last one is for the mean
-    return _compute_us(split, paces) + transfer_us < (1 - MIN_GAIN) * _compute_us(whole, paces)
+    return (num_sent + 1) * max(info.piece_us for info in infos)  # the last one is for the mean
 
 
 def _compute_us(division: Division, paces: Mapping[str, float]) -> float:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from outlast.gradients.shares import Shares
 from outlast.replication.protocol.quorum import decide
-from outlast.replication.protocol.splitting import SplitInfo, divide_step
+from outlast.replication.protocol.splitting import SplitInfo, SplitLimit, divide_step
 from outlast.replication.protocol.state_machine import StepStateMachine
 from tests.unit.replication.protocol.test_protocol import make_rules
 from tests.unit.replication.protocol.test_terms import any_paces, first_plan, member
@@ -52,13 +52,14 @@ def test_a_step_with_a_group_for_each_share_is_not_split_because_of_timing_noise
 
 
 @pytest.mark.parametrize(
-    "split",
-    [SplitInfo(2 * SECOND, 100), SplitInfo(1000, 3), None],
+    ("split", "limit"),
+    [(SplitInfo(2 * SECOND, 100), SplitLimit.LINK), (SplitInfo(1000, 3), SplitLimit.MEMORY), (None, None)],
     ids=["a slow link", "too little memory", "several ranks"],
 )
-def test_shares_stay_whole_without_a_notice_if_pieces_do_not_help(split):
+def test_shares_stay_whole_if_pieces_do_not_help(split, limit):
     plan = plan_for(Shares(1, 1, 8), [SECOND] * 2, split)
     assert counts(plan) == [0, 8] and not (plan.is_split or plan.split_obstacle or plan.checks_order)
+    assert plan.split_limit is limit
 
 
 def test_the_first_step_is_whole_because_no_pace_is_known():
@@ -124,7 +125,7 @@ def test_each_microbatch_is_assigned_once_and_no_group_takes_longer_than_with_wh
     )
     assert sorted(unit for own in found.assignment.values() for unit in own) == [*range(units + validation_units)]
     assert all(held == claims[name] and held <= found.assignment[name] for name, held in found.accepted.items())
-    assert found.is_split or found == whole
+    assert found.is_split or replace(found, split_limit=None) == whole
     if all(paces.values()):
         seconds = [
             max(len(own - each.accepted.get(name, frozenset())) * paces[name] for name, own in each.assignment.items())
