@@ -1,8 +1,8 @@
 """The side effects of computing a batch, which one group records and all groups replay."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -20,6 +20,16 @@ MAX_BYTES = 2**24
 BUILTIN_REDUCTIONS: dict[str, Any] = {"min": min, "max": max, "sum": sum}
 _TORCH_REDUCTIONS: dict[str, Any] = {name: getattr(torch, name) for name in ("min", "max", "sum", "mean")}
 _LIST_READS = ("__len__", "__iter__", "__getitem__", "__contains__", "__reversed__", "clear", "pop", "copy", "count")
+
+
+class CallRecorder(Protocol):
+    """Receives a batch's calls of `self.log` and of metrics, as a `Recording` does."""
+
+    def add(self, name: str, *event: Any) -> None:
+        """Record a call."""
+
+    def add_obstacle(self, name: str) -> None:
+        """Note a call that can't be replayed."""
 
 
 class Recording:
@@ -73,11 +83,12 @@ class BatchEffects:
     Args:
         trainer: Lightning's trainer.
         attributes: The tracked attributes.
+        results: The logged values of the loop that runs the batches. By default, that is the training loop.
     """
 
-    def __init__(self, trainer: Any, attributes: UserAttributes) -> None:
+    def __init__(self, trainer: Any, attributes: UserAttributes, results: Any = None) -> None:
         self._trainer, self._attributes = trainer, attributes
-        self._results = trainer.fit_loop.epoch_loop._results
+        self._results = trainer.fit_loop.epoch_loop._results if results is None else results
         self._batch_size_of = import_for(trainer, "utilities.data").extract_batch_size
 
     @contextmanager
@@ -90,18 +101,8 @@ class BatchEffects:
             batch: The batch from which Lightning infers the batch size.
             is_first: Whether this is the step's first batch, so that the attributes have their true values.
         """
-        recording, before, connector = Recording(), self._attributes.snapshot(), self._trainer._logger_connector
-        metrics = [
-            (tuple(o.key for o in e.owners), e.value) for e in before.entries.values() if isinstance(e.value, METRICS)
-        ]
-        with ExitStack() as stack:
-            stack.callback(setattr, connector, "_current_fx", connector._current_fx)
-            stack.enter_context(replaced(self._results, "log", self._log_recorder(recording, batch, metrics)))
-            active: list[Path] = []
-            for path, metric in metrics:
-                for method in ("forward", "update", "reset", "compute"):
-                    recorder = _metric_recorder(recording, path, method, getattr(metric, method), active, is_first)
-                    stack.enter_context(replaced(metric, method, recorder))
+        recording, before = Recording(), self._attributes.snapshot()
+        with self.recording_calls(recording, batch, find_metrics(before), is_first), ExitStack() as stack:
             if not is_first:
                 stack.enter_context(_watching_lists(self._trainer.lightning_module, recording.reads))
             yield recording
@@ -111,7 +112,25 @@ class BatchEffects:
             else:
                 recording.add_obstacle(describe(path))
 
-    def _log_recorder(self, recording: Recording, batch: Any, metrics: list[tuple[Path, Any]]) -> Callable[..., None]:
+    @contextmanager
+    def recording_calls(
+        self, recording: CallRecorder, batch: Any, metrics: list[tuple[Path, Any]], is_first: bool
+    ) -> Iterator[None]:
+        """Context manager that records only the calls of `self.log` and of some metrics; see `record`."""
+        connector = self._trainer._logger_connector
+        with ExitStack() as stack:
+            stack.callback(setattr, connector, "_current_fx", connector._current_fx)
+            stack.enter_context(replaced(self._results, "log", self._log_recorder(recording, batch, metrics)))
+            active: list[Path] = []
+            for path, metric in metrics:
+                for method in ("forward", "update", "reset", "compute"):
+                    recorder = _metric_recorder(recording, path, method, getattr(metric, method), active, is_first)
+                    stack.enter_context(replaced(metric, method, recorder))
+            yield
+
+    def _log_recorder(
+        self, recording: CallRecorder, batch: Any, metrics: list[tuple[Path, Any]]
+    ) -> Callable[..., None]:
         def log(hook: str, name: str, value: Any, *, sync_dist_fn: Any, **options: Any) -> None:
             reduction = options.pop("reduce_fx")
             for prefix, functions in (("", _TORCH_REDUCTIONS), ("builtin ", BUILTIN_REDUCTIONS)):
@@ -137,8 +156,12 @@ class BatchEffects:
 
     def replay(self, recorded: Mapping[str, Any]) -> Any:
         """Apply a batch's recorded side effects, and return the output of `training_step` if it was recorded."""
+        return self.replay_events(decode(recorded["events"]))
+
+    def replay_events(self, events: Iterable[Any]) -> Any:
+        """Like `replay`, for decoded events."""
         roots, result = self._attributes.roots, None
-        for event in decode(recorded["events"]):
+        for event in events:
             match event:
                 case ("log", hook, name, value, path, reduction, options):
                     reduce_fx = BUILTIN_REDUCTIONS.get(reduction.partition(" ")[2], reduction)
@@ -160,8 +183,14 @@ class BatchEffects:
         connector._current_fx = hook
 
 
+def find_metrics(snapshot: Snapshot) -> list[tuple[Path, Any]]:
+    """Return the torchmetrics objects in a snapshot, each with its path."""
+    entries = (entry for entry in snapshot.entries.values() if isinstance(entry.value, METRICS))
+    return [(tuple(owner.key for owner in entry.owners), entry.value) for entry in entries]
+
+
 def _metric_recorder(
-    recording: Recording, path: Path, method: str, original: Callable[..., Any], active: list[Path], is_first: bool
+    recording: CallRecorder, path: Path, method: str, original: Callable[..., Any], active: list[Path], is_first: bool
 ) -> Callable[..., Any]:
     """Wrap a torchmetrics method so that its calls are recorded, except those made from within a metric."""
 

@@ -19,10 +19,15 @@ _PASSIVE = ("core.", "callbacks.callback", "callbacks.progress", "callbacks.mode
 
 def has_hook(trainer: Any, *names: str) -> bool:
     """Return whether the module, data module or a callback overrides a named hook in a way that may affect training."""
-    passive = tuple(package + module for package in _PACKAGES for module in _PASSIVE)
     owners = (trainer.lightning_module, trainer.datamodule, *trainer.callbacks)
     hooks = (getattr(owner, name, None) for owner in owners for name in names)
-    return any(hook and not str(getattr(hook, "__module__", "")).startswith(passive) for hook in hooks)
+    return any(hook and not is_passive(hook) for hook in hooks)
+
+
+def is_passive(hook: Any) -> bool:
+    """Return whether a hook is one of Lightning's that neither look at a batch nor change the model."""
+    passive = tuple(package + module for package in _PACKAGES for module in _PASSIVE)
+    return str(getattr(hook, "__module__", "")).startswith(passive)
 
 
 def find_gradient_access(trainer: Any) -> str:
