@@ -37,9 +37,15 @@ def saved_files(directory: Path) -> list[str]:
 def train_hf(kind: str, draw: random.Random, directory: Path, wrap: Wrap) -> dict[str, Any]:
     import transformers as hf
 
-    samples, gradients = defaultdict(set), {}
+    samples, gradients, accumulation = defaultdict(set), {}, []
 
     class Recorder(hf.TrainerCallback):
+        def on_step_end(self, args: Any, state: Any, control: Any, train_dataloader: Any, **_: Any) -> None:
+            steps = [args.gradient_accumulation_steps, trainer.current_gradient_accumulation_steps]
+            accumulation.append([state.global_step, *steps, len(train_dataloader)])
+
+        on_substep_end = on_step_end
+
         def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, model: Any, **_: Any) -> None:
             gradients[state.global_step] = flat_gradient(model)
 
@@ -112,6 +118,7 @@ def train_hf(kind: str, draw: random.Random, directory: Path, wrap: Wrap) -> dic
         "samples": dict(samples),
         "gradients": gradients,
         "weights": model.state_dict(),
+        "accumulation": accumulation,
         "logs": [
             {key: float(v) for key, v in line.items() if not key.endswith(ignored_logs)}
             for line in trainer.state.log_history

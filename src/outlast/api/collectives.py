@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from types import FrameType, ModuleType
+from types import CodeType, FrameType, ModuleType
 from typing import Any
 
 import torch
@@ -22,6 +22,7 @@ from outlast.config import remedies
 from outlast.config.launch_context import launch_context
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.log import logger
+from outlast.utils.patching import assigned
 from outlast.utils.startup_notices import StartupNotice
 from outlast.utils.user_sources import is_user_module
 
@@ -95,8 +96,21 @@ class _Microbatch:
     is_checked: bool
 
 
-_thread = threading.local()
-"""Its attribute `microbatch` is set while the thread computes one."""
+class _ThreadState(threading.local):
+    """What a thread is doing.
+
+    Attributes:
+        microbatch: Set while it computes one.
+        checks_updates: Whether it is inside `checking_world_size_in_updates`.
+    """
+
+    microbatch: _Microbatch | None = None
+    checks_updates = False
+
+
+_thread = _ThreadState()
+_reducing_functions = set[CodeType]()
+"""The functions that have called a collective outside a microbatch."""
 _early_reads = dict[str, None]()
 """The warnings about the world size that wait for the run to begin."""
 _loop_differences = dict[str, None]()
@@ -126,20 +140,30 @@ def computing_microbatch(num_ranks: int, connect: Connect | None, is_checked: bo
         connect: Returns a context manager in which a library's collectives reach those ranks. None if they can't.
         is_checked: Whether heals and resumes are verified by computing single microbatches again.
     """
-    earlier, _thread.microbatch = _current_microbatch(), _Microbatch(num_ranks, connect, is_checked)
+    earlier, _thread.microbatch = _thread.microbatch, _Microbatch(num_ranks, connect, is_checked)
     try:
         yield
     finally:
         _thread.microbatch = earlier
 
 
+def checking_world_size_in_updates() -> AbstractContextManager[None]:
+    """Return a context manager for a trainer that shows one rank's counts, which callbacks multiply by the world size.
+
+    Otherwise a read in an update gets no warning. It commonly divides an all-reduced value, which stays right.
+    """
+    return assigned(_thread, "checks_updates", True)
+
+
 def warn_at_start(modules: Iterable[nn.Module], num_ranks: int, is_custom_loop: bool) -> None:
     """Name the places where the script has read a smaller world size, and what it has built that needs all ranks."""
     for line in _early_reads | (_loop_differences if is_custom_loop else {}):
-        _warn(line)
+        warn_of_difference(line)
     is_synchronized = any(isinstance(layer, nn.SyncBatchNorm) for module in modules for layer in module.modules())
     if is_synchronized and num_ranks < _ddp_ranks():
-        _warn(f"SyncBatchNorm normalizes each microbatch by itself, and not {_describe_ranks()}: {_remedy(True)}")
+        warn_of_difference(
+            f"SyncBatchNorm normalizes each microbatch by itself, and not {_describe_ranks()}: {_remedy(True)}"
+        )
 
 
 def _wrap_all(names: Iterable[str], wrap: Callable[[str, Any], Any], module: ModuleType) -> None:
@@ -155,20 +179,23 @@ def _wrap_all(names: Iterable[str], wrap: Callable[[str, Any], Any], module: Mod
 def _checked_collective(name: str, collective: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(collective)
     def call(*args: Any, **kwargs: Any) -> Any:
-        if torch.compiler.is_compiling() or not (microbatch := _current_microbatch()):
+        if torch.compiler.is_compiling():
             return collective(*args, **kwargs)
         caller = _caller()
+        if not (microbatch := _thread.microbatch):
+            _reducing_functions.add(caller.f_code)
+            return collective(*args, **kwargs)
         if _package(caller) in _HANDLED_PACKAGES or _gathers_for_metrics(caller):
             return collective(*args, **kwargs)
         if microbatch.connect and microbatch.num_ranks == _ddp_ranks():
             if microbatch.is_checked:
-                _warn(
+                warn_of_difference(
                     f"{_place(caller)} calls {name} in a microbatch, but heals and resumes are verified by computing "
                     f"one microbatch alone, and so would fail: pass {remedies.option('check', False)}"
                 )
             with microbatch.connect():
                 return collective(*args, **kwargs)
-        _warn(
+        warn_of_difference(
             f"{_place(caller)} calls {name} in a microbatch, but that collective doesn't reach {_describe_ranks()}: "
             f"{_remedy(microbatch.connect is not None)}"
         )
@@ -181,10 +208,10 @@ def _checked_guard(_: str, is_initialized: Callable[[], bool]) -> Callable[[], b
     @functools.wraps(is_initialized)
     def call() -> bool:
         result = is_initialized()
-        if result or torch.compiler.is_compiling() or not (microbatch := _current_microbatch()):
+        if result or torch.compiler.is_compiling() or not (microbatch := _thread.microbatch):
             return result
         if _may_skip_collective(caller := _caller()):
-            _warn(
+            warn_of_difference(
                 f"{_place(caller)} finds torch.distributed uninitialized in a microbatch, so it skips any collective "
                 f"that would reach {_describe_ranks()}: {_remedy(microbatch.connect is not None)}"
             )
@@ -197,23 +224,30 @@ def _checked_world_size(name: str, get_size: Callable[..., int]) -> Callable[...
     @functools.wraps(get_size)
     def call(*args: Any, **kwargs: Any) -> int:
         size = get_size(*args, **kwargs)
-        # An update commonly divides an all-reduced value by the world size, which is right for any number of ranks.
-        if torch.compiler.is_compiling() or (launch_context.has_begun and not _current_microbatch()):
-            return size
-        caller = _caller()
-        is_users = is_user_module(caller.f_globals.get("__name__"))
-        if size < _ddp_ranks() and (_may_skip_collective(caller) if _current_microbatch() else is_users):
-            line = (
-                f"{_place(caller)} reads {name}, which is {size} and doesn't count {_describe_ranks()}: to scale a "
-                "learning rate, a batch size or a schedule, use outlast.get_data_parallel_size()"
-            )
-            if launch_context.has_begun:
-                _warn(line)
-            else:
-                _early_reads[line] = None
+        if not torch.compiler.is_compiling():
+            _check_read(name, size, _caller())
         return size
 
     return call
+
+
+def _check_read(name: str, size: int, caller: FrameType) -> None:
+    """Warn if code has read a smaller world size than DDP's, and may scale something by it."""
+    is_in_update = launch_context.has_begun and not _thread.microbatch
+    if is_in_update and (not _thread.checks_updates or caller.f_code in _reducing_functions):
+        return
+    is_relevant = _may_skip_collective(caller) if _thread.microbatch else _is_users(caller)
+    if not is_relevant or size >= _ddp_ranks():
+        return
+    line = (
+        f"{_place(caller)} reads {name}, which is {size} and doesn't count {_describe_ranks()}: to scale a learning "
+        "rate, a batch size, accumulation steps or a schedule, use outlast.get_data_parallel_size(); keep it where it "
+        "splits data by rank, sets up torch.distributed or averages a collective's result"
+    )
+    if launch_context.has_begun:
+        warn_of_difference(line)
+    else:
+        _early_reads[line] = None
 
 
 def _checked_prepare(name: str, prepare: Callable[..., Any]) -> Callable[..., Any]:
@@ -230,15 +264,15 @@ def _checked_prepare(name: str, prepare: Callable[..., Any]) -> Callable[..., An
     return call
 
 
-def _current_microbatch() -> _Microbatch | None:
-    return getattr(_thread, "microbatch", None)
-
-
 def _caller() -> FrameType:
     """Return the frame that has called the wrapper which calls this."""
     frame = inspect.currentframe()
     assert frame and frame.f_back and frame.f_back.f_back
     return frame.f_back.f_back
+
+
+def _is_users(frame: FrameType) -> bool:
+    return is_user_module(frame.f_globals.get("__name__"))
 
 
 def _package(frame: FrameType) -> str:
@@ -276,7 +310,8 @@ def _remedy(can_connect: bool) -> str:
     return f"pass {options}, so that one group has all of them, or {in_one_rank}"
 
 
-def _warn(text: str) -> None:
+def warn_of_difference(text: str) -> None:
+    """Log a warning about a difference from DDP, unless this process has logged it."""
     if text not in _warned:
         _warned.add(text)
         message = f"warning: unlike under DDP, {text}"

@@ -6,6 +6,7 @@ from typing import Any
 from transformers import PretrainedConfig, PreTrainedModel, Trainer, TrainerControl, TrainerState, TrainingArguments
 
 from outlast.api.integrations.subclasses import is_tracked_attribute
+from outlast.hf.trl import generates_completions
 from outlast.state.earlier_attributes import EarlierFormat
 from outlast.state.object_keys import unique_labels
 from outlast.state.tracking.tracker import StateTracker
@@ -50,12 +51,15 @@ class TrainerAttributes(EarlierFormat):
         reporters = tuple(
             b for c in callbacks for b in type(c).__mro__ if b.__module__.startswith("transformers.integrations")
         )
+        untracked_arguments = {"eval_on_start", "distributed_state"}
+        if generates_completions(trainer):  # a peer may copy the state while `RankView.generating` is active
+            untracked_arguments.add("gradient_accumulation_steps")
         scope.filters = {
             (Trainer, *reporters): is_tracked_attribute,
             PreTrainedModel: _is_model_attribute,
             PretrainedConfig: lambda _, name: name not in ("architectures", "dtype"),  # set by the group that saves
             TrainerState: lambda _, name: name not in TrainerState.__dataclass_fields__,
-            TrainingArguments: lambda _, name: name not in ("eval_on_start", "distributed_state"),
+            TrainingArguments: lambda _, name: name not in untracked_arguments,
         }
 
     def forget_callbacks(self) -> None:

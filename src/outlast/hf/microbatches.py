@@ -28,6 +28,7 @@ from outlast.gradients.gradient_hooks import unobserved_grad
 from outlast.gradients.numerics.rng import RngState
 from outlast.hf import mean_loss
 from outlast.hf.data import StepLoader
+from outlast.hf.rank_view import RankView
 from outlast.hf.sharding import accelerate_states
 from outlast.hf.trl import TrlMetrics, generates_completions, is_reproducible
 from outlast.hf.trl_buffer import GenerationBuffer
@@ -56,6 +57,7 @@ class MicrobatchRunner:
         trainer: The trainer that was passed to `survive`.
         steps: Provides the batches.
         metrics: The metrics of a TRL trainer, or None.
+        view: How the trainer's loop counts batches.
 
     Attributes:
         generations: The completions of a TRL trainer that generates them before the microbatches, or None.
@@ -77,9 +79,10 @@ class MicrobatchRunner:
     _is_before_backward = False
     """Whether `training_step` is preparing inputs or computing the loss, where a backward pass isn't the last."""
 
-    def __init__(self, trainer: Any, steps: StepLoader, metrics: TrlMetrics | None) -> None:
-        self._trainer, self._steps, self._metrics = trainer, steps, metrics
-        is_buffered = GenerationBuffer.is_needed(trainer)
+    def __init__(self, trainer: Any, steps: StepLoader, metrics: TrlMetrics | None, view: RankView) -> None:
+        self._trainer, self._steps, self._metrics, self._view = trainer, steps, metrics, view
+        with view.generating():
+            is_buffered = GenerationBuffer.is_needed(trainer)
         if is_buffered and not metrics:  # each group would serve its own buffer's slices to other microbatches
             raise ConfigError(
                 f"survive({type(trainer).__name__}): it buffers completions in a copy of TRL's trainer, as Unsloth's "
@@ -118,8 +121,8 @@ class MicrobatchRunner:
 
         After the step's last dummy batch, the gradient is ready.
         """
-        index = placeholder.index
-        self.is_padding = not placeholder.is_last and index >= self._size - 1
+        index, size = placeholder.index, self._view.count(self._size)
+        self.is_padding = not placeholder.is_last and index >= size - 1
         if index == 0:
             self._prepare()
         if placeholder.is_last:
@@ -127,6 +130,7 @@ class MicrobatchRunner:
             self._count_step()
         elif not self.is_padding and not launch_context.is_semi_sync:
             self._compute_until(model, index)
+        self._trainer.current_gradient_accumulation_steps = size
 
     def compute_step(self, step: Step, is_counted: bool) -> None:
         """Compute a step's gradient outside the `Trainer` loop. If `is_counted`, add it to the trainer's totals."""
@@ -142,7 +146,8 @@ class MicrobatchRunner:
         if not is_reproducible(self._trainer):
             self._step.map(repr, (), reproducible=False)  # declares that, also if the microbatches generate
         if self.generations:
-            self.generations.prepare(self._step)
+            with self._view.generating():
+                self.generations.prepare(self._step)
 
     def abandon(self) -> None:
         """Run the step's microbatch loop to its end and discard the gradient: a callback has stopped training."""
@@ -262,6 +267,7 @@ class MicrobatchRunner:
             items = items * self._padding
         before_backward = replaced(self, "_is_before_backward", True)
         with (
+            self._view.generating(),
             self.generations.serving(slot, batch, self._has_custom_step) if self.generations else nullcontext(),
             replaced(t, "_prepare_inputs", before_backward(t._prepare_inputs)),
             replaced(t, "compute_loss", before_backward(t.compute_loss)),

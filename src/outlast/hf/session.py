@@ -13,6 +13,7 @@ import torch
 import transformers.trainer
 from torch.utils.data import DataLoader
 
+from outlast.api.collectives import checking_world_size_in_updates
 from outlast.api.integrations.ddp_sampling import DdpSampling
 from outlast.api.integrations.interface import IntegrationRun, is_extra
 from outlast.api.integrations.reopening import may_reopen
@@ -34,15 +35,18 @@ from outlast.hf.ddp_loader import split_batches
 from outlast.hf.epochs import EpochHooks
 from outlast.hf.leader_setup import LeaderSetup
 from outlast.hf.microbatches import MicrobatchRunner
+from outlast.hf.rank_view import RankView
 from outlast.hf.starting_point import StartingPoint
 from outlast.hf.state import BestWeights, LogHistory, TrainerCounters
 from outlast.hf.trl_buffer import indexed_loader, scale_generation_batch
 from outlast.parallel import Ranks
 from outlast.parallel.shards import full_tensor, reshard
+from outlast.state.release_behavior import ReleaseBehavior
 from outlast.state.storage.run_identity import INITIAL_STATE
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.patching import assigned, replaced
 from outlast.utils.rank_env import RankEnv
+from outlast.utils.startup_notices import StartupNotice
 
 
 class Session:
@@ -84,11 +88,14 @@ class Session:
         self._args = {name: getattr(trainer.args, name) for name in ("ignore_data_skip", "eval_on_start")}
         trainer.args.ignore_data_skip = True  # batches are read by number
         stack.callback(vars(trainer.args).update, self._args)
-        # Restored afterwards, because the script may use the same arguments for another trainer or another call.
-        accumulation = trainer.args.gradient_accumulation_steps * batch_multiplier()
-        stack.enter_context(assigned(trainer.args, "gradient_accumulation_steps", accumulation))
         self.ranks = Ranks(RankEnv.from_env(), trainer.args.device) if torch.distributed.is_initialized() else Ranks()
         trainer.args.seed = self.ranks.first(trainer.args.seed)
+        self.view = RankView(trainer, self.ranks.first(self._num_viewed_ranks()))
+        # Restored afterwards, because the script may use the same arguments for another trainer or another call.
+        accumulation = trainer.args.gradient_accumulation_steps * batch_multiplier() // self.view.num_ranks
+        stack.enter_context(assigned(trainer.args, "gradient_accumulation_steps", accumulation))
+        if self.view.num_ranks > 1:
+            stack.enter_context(checking_world_size_in_updates())
         # A generation batch is that of all ranks, so its trainer reads and scales as one process that has them all.
         self.sampling = (
             DdpSampling()
@@ -99,6 +106,16 @@ class Session:
             split_batches(trainer, self.sampling.num_ranks, stack)
         trl.keep_base_weights(trainer, stack)
         trl.close_abandoned_updates(trainer, stack)
+
+    def _num_viewed_ranks(self) -> int:
+        """Return the number of DDP's ranks if the trainer's loop counts the batches of one, and otherwise 1."""
+        num_ranks = self.context.ddp_ranks or 1
+        # transformers rejects a layerwise optimizer only if it sees that a step has several batches.
+        if num_ranks == 1 or fused_backward.optimizer_name(self._trainer.args):
+            return 1
+        stored = stored_metadata(self._starting_point.run_dir, self.context.store)
+        behavior = ReleaseBehavior.from_metadata(stored) if stored else ReleaseBehavior()
+        return num_ranks if behavior.keeps_accumulation_steps else 1
 
     def _replace(self, owner: Any, name: str, replacement: Callable[..., Any]) -> Callable[..., Any]:
         """Replace a method on one object until `Trainer.train` returns, and return the original method."""
@@ -131,7 +148,7 @@ class Session:
         )
         self.steps = StepLoader(
             loader,
-            args.gradient_accumulation_steps,
+            args.gradient_accumulation_steps * self.view.num_ranks,
             args.seed,
             self.sampling.num_ranks,
             ranks=ranks,
@@ -159,7 +176,8 @@ class Session:
         vars(t.args).update(self._args)
         if t.args.ignore_data_skip and not steps.source.is_indexed:
             steps.restart_epoch()
-        t.callback_handler.train_dataloader = steps.loader
+        t.callback_handler.train_dataloader = steps.loader  # which stays there after training
+        self._stack.enter_context(assigned(t.callback_handler, "train_dataloader", self.view.loader(steps.loader)))
         broadcast_weights([t.model], self.ranks)  # before `BestWeights` copies them
         objects = self._stateful_objects()
         find_obstacle = partial(gradient_access.find_obstacle, t, t.accelerator.backward)
@@ -182,6 +200,12 @@ class Session:
         steps.begin(self._with_leader(iter(self.run)), self._offer, self.microbatches.train_mode)
         if self.sampling.is_outdated:  # only now is the leader known
             run.notify(self.sampling.notice)
+        if self.view.num_ranks < (self.context.ddp_ranks or 1) and self._attributes.callbacks:
+            message = (
+                "notice: as when this run began, callbacks count the batches of all ranks, and see "
+                f"gradient_accumulation_steps={t.args.gradient_accumulation_steps}"
+            )
+            run.notify(StartupNotice("earlier_accumulation", message))
         if sampler := steps.reseeded_sampler():
             run.notify(
                 f"notice: {sampler} is seeded for each epoch, so that any group can read any batch: the sample order "
@@ -207,7 +231,7 @@ class Session:
         reshard(t.model)
         metrics = trl.TrlMetrics(t) if trl.has_metrics(t) else None
         self._attributes = TrainerAttributes(t, self.steps.dataset)
-        self.microbatches = MicrobatchRunner(t, self.steps, metrics)
+        self.microbatches = MicrobatchRunner(t, self.steps, metrics, self.view)
         counted = metrics if metrics and metrics.name == "_metrics" else None  # stored counters hold no others
         self._counters = TrainerCounters(t, self.microbatches, counted)
         self._fresh_callbacks = copy.deepcopy(self._counters.state_dict()["callbacks"])

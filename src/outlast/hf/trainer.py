@@ -11,7 +11,7 @@ process.
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import Any, TypeVar, cast
 
@@ -167,11 +167,15 @@ class FaultTolerantMixin(TrainerOverrides):
 
     def get_train_dataloader(self) -> Any:
         """Return the trainer's DataLoader, wrapped to yield steps if the training loop is the caller."""
-        if not (self._session and self._session.wants_loader):
+        if not (session := self._session):
             return super().get_train_dataloader()
-        with grouping_by_length(self, self._session.sampling.num_ranks):
+        with session.view.counting_all_ranks(), grouping_by_length(self, session.sampling.num_ranks):
             loader = super().get_train_dataloader()
-        return self._session.wrap(loader)
+        return session.view.loader(session.wrap(loader) if session.wants_loader else loader)
+
+    def get_total_train_batch_size(self, args: Any) -> int:
+        """Return the number of samples in a step, on all ranks together."""
+        return super().get_total_train_batch_size(args) * (self._session.view.num_ranks if self._session else 1)
 
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> tuple[list[Any], Any]:
         """Return dummy batches for the next step; the real batches are loaded when they are computed."""
@@ -214,5 +218,5 @@ class FaultTolerantMixin(TrainerOverrides):
 
     def prediction_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run an evaluation step, with this process as the main process."""
-        with self._as_main_process():
+        with self._as_main_process(), self._session.view.generating() if self._session else nullcontext():
             return super().prediction_step(*args, **kwargs)

@@ -13,10 +13,13 @@ class ReleaseBehavior:
         omits_cleared_losses: See `BackwardWatcher.collecting`. False up to 0.3.0.
         omits_frozen_entries: With mixed hardware, digests omit the extra entries of frozen layers, such as
             quantization scales. False up to 0.4.0.
+        keeps_accumulation_steps: `--data-parallel` doesn't multiply the `gradient_accumulation_steps` that a
+            transformers script sees. False up to 0.4.0.
     """
 
     omits_cleared_losses: bool = True
     omits_frozen_entries: bool = True
+    keeps_accumulation_steps: bool = True
 
     @classmethod
     def from_metadata(cls, metadata: Mapping[str, Any]) -> "ReleaseBehavior":

@@ -15,6 +15,7 @@ from outlast.utils.plain_text import escape_controls
 NoticeCode = Literal[
     "already_finished",
     "default_seed",
+    "earlier_accumulation",
     "earlier_sampling",
     "edited_since_finished",
     "fewer_ranks",

@@ -42,6 +42,7 @@ def run_ddp(server: ForkServer, directory: Path, names: Sequence[str], ranks: in
 def assert_like_ddp(found: Outcome, expected: Outcome) -> None:
     for key in ("samples", "best", "files"):
         assert found[key] == expected[key], key
+    assert found.get("accumulation") == expected.get("accumulation")
     for key in ("gradients", "weights"):
         torch.testing.assert_close(found[key], expected[key], rtol=1e-4, atol=1e-5)
     assert len(found["logs"]) == len(expected["logs"])
