@@ -75,13 +75,13 @@ class ChunkPipeline(ABC):
             )
 
     @abstractmethod
-    def _scatter(self, chunk: int) -> tuple[Wait, Any]:
+    def _scatter(self, chunk: int, /) -> tuple[Wait, Any]:
         """Start sending each group its part. Return a function that waits for that, and what `_reduce` needs."""
 
     @abstractmethod
-    def _reduce(self, chunk: int, scattered: Any) -> tuple[Wait, Tensor]:
+    def _reduce(self, chunk: int, scattered: Any, /) -> tuple[Wait, Tensor]:
         """Start sending the mean of this group's part to all. Return a function that waits for that, and the means."""
 
     @abstractmethod
-    def _store(self, chunk: int, means: Tensor) -> None:
+    def _store(self, chunk: int, means: Tensor, /) -> None:
         """Keep a chunk's complete means."""

@@ -20,7 +20,7 @@ from outlast.gradients.pieces import CannotSplitError, Obstacle, SharePlan, gath
 from outlast.gradients.reduction import HAS_ACCUMULATED, IS_INVALID, IS_SEPARATE, NUM_STATUS, Gathered, Reduction, Words
 from outlast.gradients.term_exchange import TermExchange, TermSchedule, hash_chunk
 from outlast.gradients.terms import Chunk, ChunkLayout, Term, add_in_order
-from outlast.state.checkpoint.host_buffer import HostBuffer
+from outlast.state.checkpoint.host_buffer import HostBuffer, allocate_buffer
 
 
 class _Kind(IntEnum):
@@ -96,11 +96,15 @@ class TermReduction(Reduction):
             terms[:2] = [Term(slots, factor, [], stored, is_sum=True)]
         for i, term in enumerate(terms):
             if term.stored is None:
-                stored = {chunk: self._read_to_host(term, chunk, copy=True) for chunk in self.layout.own}
+                stored = {chunk: self._read_to_host(term, chunk) for chunk in self.layout.own}
                 terms[i] = replace(term, grads=[], stored=stored)
 
-    def _read_to_host(self, term: Term, chunk: Chunk, copy: bool = False) -> Tensor:
-        return term.read(chunk, self.layout.device).to("cpu", copy=copy) if term.stored is None else term.stored[chunk]
+    def _read_to_host(self, term: Term, chunk: Chunk) -> Tensor:
+        if term.stored is not None:
+            return term.stored[chunk]
+        copy = torch.frombuffer(allocate_buffer(chunk.size * chunk.dtype.itemsize), dtype=chunk.dtype)
+        term.read_into(copy, chunk, self.layout.device)
+        return copy
 
     # The all-reduce --------------------------------------------------------------------------------
 
@@ -213,7 +217,7 @@ class TermReduction(Reduction):
             return chunk.view(self.means).to(self.layout.device)
         assert self.schedule is not None
         part = self.terms[0].read(chunk, self.layout.device)
-        return part if self.schedule.multiplier == 1 else self.schedule.mean([part]).to(chunk.dtype)
+        return part if self.schedule.multiplier == 1 else self.schedule.mean([part], torch.empty_like(part))
 
     def mean_bytes(self) -> Tensor:
         """Return the bytes of this rank's mean gradient, which stay unchanged while anything references them."""

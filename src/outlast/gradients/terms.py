@@ -2,6 +2,7 @@
 
 # pyright: reportPrivateImportUsage=false
 
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
@@ -23,33 +24,43 @@ class Chunk:
     Attributes:
         dtype: That of the parameters' gradients.
         owner: If all ranks of a group hold these parameters, the rank that exchanges the chunk.
+        capacity: The most elements that a chunk of this dtype has.
         spans: The index of each parameter, with the start and the end of its flat gradient's elements.
+        starts: Where each span begins in the chunk.
         size: The number of elements.
         offset: Where the chunk begins in the bytes of this rank's mean gradient.
     """
 
     dtype: torch.dtype
     owner: int | None
+    capacity: int
     spans: list[tuple[int, int, int]] = field(default_factory=list)
+    starts: list[int] = field(default_factory=list)
     size: int = 0
     offset: int = 0
 
-    def read(self, grads: Sequence[Tensor | None], device: torch.device) -> Tensor:
-        """Return the chunk's elements of some gradients, with zeros for missing ones. The result may be a view."""
-        parts = [
+    def spans_in(self, elements: range) -> list[tuple[int, int, int]]:
+        """Return the `spans` of some of the chunk's elements. An empty range has one empty span."""
+        spans = list[tuple[int, int, int]]()
+        for position in range(bisect_right(self.starts, elements.start) - 1, len(self.spans)):
+            (i, lo, hi), start = self.spans[position], self.starts[position]
+            spans.append((i, lo + max(0, elements.start - start), min(hi, lo + elements.stop - start)))
+            if start + hi - lo >= elements.stop:
+                break
+        return spans
+
+    def views(self, grads: Sequence[Tensor | None], device: torch.device, elements: range) -> list[Tensor]:
+        """Return some of the chunk's elements of some gradients, by parameter, with zeros for missing gradients."""
+        return [
             torch.zeros(hi - lo, dtype=self.dtype, device=device)
             if (grad := grads[i]) is None
             else flatten_gradient(grad)[lo:hi].to(device, self.dtype)
-            for i, lo, hi in self.spans
+            for i, lo, hi in self.spans_in(elements)
         ]
-        return parts[0] if len(parts) == 1 else torch.cat(parts)
 
-    def negate(self, values: Tensor, indices: Collection[int]) -> Tensor:
-        """Return the chunk's elements, with those of some parameters negated. `values` stays unchanged."""
-        if not any(i in indices for i, _, _ in self.spans):
-            return values
-        parts = zip(self.spans, values.split([hi - lo for _, lo, hi in self.spans]), strict=True)
-        return torch.cat([-part if i in indices else part for (i, _, _), part in parts])
+    def read(self, grads: Sequence[Tensor | None], device: torch.device) -> Tensor:
+        """Return all of the chunk's `views` as one tensor, which may be a view too."""
+        return _concatenated(self.views(grads, device, range(self.size)))
 
     def write(self, flats: Sequence[Tensor], values: Tensor) -> None:
         """Copy the chunk's elements into flat gradients, one for each parameter."""
@@ -93,10 +104,12 @@ class ChunkLayout:
                 lo, size = 0, flat_size(params[i])
                 while lo < size:
                     if chunk is None or chunk.size == limit:
-                        self.all.append(chunk := Chunk(dtype, num_replicated % num_ranks if is_replicated else None))
+                        owner = num_replicated % num_ranks if is_replicated else None
+                        self.all.append(chunk := Chunk(dtype, owner, limit))
                         num_replicated += is_replicated
                     hi = min(size, lo + limit - chunk.size)
                     chunk.spans.append((i, lo, hi))
+                    chunk.starts.append(chunk.size)
                     chunk.size, lo = chunk.size + hi - lo, hi
         self.own = [chunk for chunk in self.all if chunk.owner == rank or not self.is_divided]
         self.num_chunks, self.num_bytes, self._chunks_of = len(self.own), 0, [range(0)] * len(params)
@@ -133,13 +146,37 @@ class Term:
     piece: Piece | None = None
     skipped: frozenset[int] = frozenset()
 
-    def read(self, chunk: Chunk, device: torch.device) -> Tensor:
-        """Return one chunk, which must not be changed.
+    def read(self, chunk: Chunk, device: torch.device, elements: range | None = None) -> Tensor:
+        """Return some or all elements of a chunk on the gradients' device. The result must not be changed."""
+        return _concatenated(self._views(chunk, device, elements)).to(device)
+
+    def read_into(self, out: Tensor, chunk: Chunk, device: torch.device, elements: range | None = None) -> None:
+        """Copy the result of `read` to any device. A stored term reaches host memory without passing the GPU."""
+        views = self._views(chunk, device, elements)
+        if views[0].device == out.device:
+            torch.cat(views, out=out)
+        else:
+            out.copy_(_concatenated(views))
+
+    def _views(self, chunk: Chunk, device: torch.device, elements: range | None) -> list[Tensor]:
+        """Return consecutive tensors with some or all elements of a chunk, in host memory if the term is stored.
 
         A missing gradient reads as 0.0, or as -0.0 if it is `skipped`: adding that leaves even a zero's sign unchanged.
         """
-        values = chunk.read(self.grads, device) if self.stored is None else self.stored[chunk].to(device)
-        return chunk.negate(values, self.skipped) if self.skipped else values
+        elements = range(chunk.size) if elements is None else elements
+        if self.stored is None:
+            views = chunk.views(self.grads, device, elements)
+        else:
+            views = [self.stored[chunk][elements.start : elements.stop]]
+        if not self.skipped:
+            return views
+        spans = chunk.spans_in(elements)
+        by_parameter = views if self.stored is None else views[0].split([hi - lo for _, lo, hi in spans])
+        return [-view if i in self.skipped else view for (i, _, _), view in zip(spans, by_parameter, strict=True)]
+
+
+def _concatenated(vectors: list[Tensor]) -> Tensor:
+    return vectors[0] if len(vectors) == 1 else torch.cat(vectors)
 
 
 def sum_dtype(dtype: torch.dtype) -> torch.dtype:

@@ -39,12 +39,12 @@ def test_the_simulator_reports_an_input_that_is_freed_on_another_stream(
     assert hazards == (["missing record_stream"] if waits_on_side_stream else [])
 
 
-def connected_transports() -> list[CrossGroupTransport]:
+def connected_transports(backend: str = "nccl") -> list[CrossGroupTransport]:
     """Return the transports of two groups, each on its own GPU."""
     store, timeouts = serve_store(listen("127.0.0.1")), Timeouts.from_config(FaultTolerance(detection=TIMEOUT_S))
 
     def connect(rank: int) -> CrossGroupTransport:
-        transport = CrossGroupTransport(f"g{rank}:a", timeouts, "nccl", torch.device("cuda", rank), "127.0.0.1")
+        transport = CrossGroupTransport(f"g{rank}:a", timeouts, backend, torch.device("cuda", rank), "127.0.0.1")
         transport.connect(f"127.0.0.1:{store.port}", "first", rank, 2, set())
         return transport
 

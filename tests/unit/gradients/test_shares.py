@@ -1,5 +1,6 @@
 """With shares, float accumulation gives the same bits whichever groups compute the terms, and whichever fail."""
 
+import math
 import random
 import threading
 from collections import Counter
@@ -257,7 +258,7 @@ def test_a_gradient_that_changes_after_it_was_sent_is_sent_again(change):
     with ThreadPoolExecutor(2) as pool:
         results = [*pool.map(lambda i: groups[i].attempt(network.exchange_of(i), [*range(i, 12, 2)]), range(2))]
     assert bits(groups[0].gradients(results[0])) == bits(alone(12, body=body)[1])
-    num_swaps = 2 * groups[0].sums.reduction.layout.num_chunks
+    num_swaps = 2 * sum(math.ceil(6 * chunk.size / chunk.capacity) for chunk in groups[0].sums.reduction.layout.own)
     assert max(call for call, _, _ in network.sent) + 1 == 2 + num_swaps * (2 if change else 1)
 
 

@@ -202,7 +202,8 @@ class CrossGroupTransport:
         ready, nccl_buffers = None, ()
         if nccl:  # point-to-point NCCL sends would wait for each other
             sizes = [[0 if r == me else len(t) for r, t in enumerate(ts)] for ts in (take, give)]
-            out, outgoing = take[me].new_empty(sum(sizes[0])), torch.cat([t for r, t in enumerate(give) if r != me])
+            out = take[me].new_empty(sum(sizes[0]))
+            outgoing = torch.cat([t.to(out.device) for r, t in enumerate(give) if r != me])
             operations = (each.alltoall_base(out, outgoing, *sizes, AllToAllOptions()) for each in [nccl.backend])
             received, nccl_buffers = dict(enumerate(out.split(sizes[0]))), (out, outgoing)
         else:
