@@ -16,6 +16,7 @@ from outlast.api.microbatch_loss import MicrobatchLoss, Scaling
 from outlast.api.workload import CustomLoop
 from outlast.data.batch_contents import hash_batch
 from outlast.errors import UserError
+from outlast.events.phase_clock import timed_as
 from outlast.gradients.norms import norm_by_rows
 from outlast.gradients.numerics.flat_gradients import scale_
 from outlast.parallel import Ranks
@@ -293,7 +294,7 @@ class Evaluation:
         size = width * math.ceil(count / width / MAX_EVALUATION_ITEMS)
         blocks = [range(start, min(start + size, count)) for start in range(0, count, size)]
         claimed = engine.coordinator.divide(name, len(blocks), results)
-        with self._loop.shared_weights.swapped_in(), self._in_eval_mode(), closing(claimed):
+        with timed_as("evaluating"), self._loop.shared_weights.swapped_in(), self._in_eval_mode(), closing(claimed):
             for index in claimed:
                 if index is not None:
                     results[index] = yield from self._compute(blocks[index])

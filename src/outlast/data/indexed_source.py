@@ -7,6 +7,7 @@ from torch.utils.data import DataLoader
 
 from outlast.data.indexed_loader import Batches
 from outlast.data.prepared_loader import PreparedLoader
+from outlast.events.phase_clock import timed_as
 
 
 class IndexedSource:
@@ -31,6 +32,7 @@ class IndexedSource:
         self._prepared.enter(epoch)
         return max(0, min(limit, self._batches.epoch_length(epoch) - start))
 
+    @timed_as("data")
     def read(self, epoch: int, index: int, record: dict[str, Any]) -> Any:
         self._prepared.enter(epoch)
         return self._prepared.to_device(self._batches.read(epoch, index))

@@ -39,6 +39,7 @@ from outlast.engine.tasks import Task, TaskKind
 from outlast.engine.workload import TrainState, Workload
 from outlast.errors import UserError
 from outlast.events import EventLog, seconds_since
+from outlast.events.phase_clock import timed_steps
 from outlast.gradients.accumulator import Exchange, Totals
 from outlast.gradients.numerics.host_description import describe_gpu, describe_platform
 from outlast.lifecycle.commit_id import CommitId
@@ -231,7 +232,8 @@ class Engine:
     def __iter__(self) -> Iterator[StepPlan]:
         """Yield steps until the run is finished or this process has to stop."""
         with announcing_replays(self.coordinator.busy):
-            for plan in chain(self.coordinator, self.sync.final_steps()):
+            plans = chain(self.coordinator, self.sync.final_steps())
+            for plan in timed_steps(plans, lambda phases: self.events.emit("times", step=self.step, phases=phases)):
                 self.plan = plan
                 watch_warnings()
                 yield plan

@@ -238,6 +238,7 @@ _KINDS = {
     "commit": _fields("group", "life", "step", "loss", "tokens", if_present=("seconds", "lr", "grad_norm", "by")),
     "validation": _fields("step", loss=optional(finite)),
     "evaluation": _fields("step", if_present=("monitor", "greater_is_better"), values=mapping_of(optional(finite))),
+    "times": _fields("group", "life", phases=mapping_of(seconds)),
     "prompts": _fields("step", "texts"),
     "checkpoint": _fields("action", "step", if_present=("path",)),
     "digest": _fields("life", "step", "sha256"),

@@ -25,6 +25,7 @@ from outlast.api.integrations.run_options import with_current_names
 from outlast.api.integrations.starting_point import run_dir_in
 from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError, UserError, exit_for_error, exit_on_user_error
+from outlast.events.phase_clock import timed_as
 from outlast.hf import embedding_trainers, fused_backward, trl
 from outlast.hf.ddp_loader import grouping_by_length
 from outlast.hf.internals import TrainerOverrides, check_private_api, last_checkpoint
@@ -207,6 +208,7 @@ class FaultTolerantMixin(TrainerOverrides):
         if not (self._session and self._session.run and self._session.microbatches.defer_log(logs)):
             super().log(logs, *args, **kwargs)
 
+    @timed_as("evaluating")
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate independently on every group and rank, then reshard the model."""
         try:

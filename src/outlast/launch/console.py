@@ -19,6 +19,7 @@ from outlast.events import known_steps
 from outlast.events.checks import group_number
 from outlast.events.suspect_steps import SuspectTracker
 from outlast.launch.lost_time import Interruptions, StepCommit, is_routine_retry
+from outlast.launch.phase_times import PhaseTimes
 from outlast.launch.throughput import (
     ETA_COMMITS,
     StepShape,
@@ -99,6 +100,7 @@ class Progress:
         self._hosts: dict[int | None, str] = {}
         """The name of each group's host, as far as it is known."""
         self._interruptions = Interruptions()
+        self._phase_times = PhaseTimes()
         self._commits: list[StepCommit] = []
         """The first commit of each step, as far as `Interruptions.lost_time_s` needs it."""
         self.suspect_steps = SuspectTracker()
@@ -131,6 +133,7 @@ class Progress:
         self._outage.observe(event)
         self._shape.add(event)
         self._interruptions.add(event)
+        self._phase_times.add(event)
         if kind == "quorum":
             self._hosts |= {group_number(name): host for name, host in event.get("hosts", {}).items()}
         self._left_behind_t.pop(event.get("life"), None)
@@ -260,6 +263,11 @@ class Progress:
     def lost_time_s(self) -> float:
         """The time that failures have cost since the launch started."""
         return self._interruptions.lost_time_s(self._commits, self._shape.max_groups)
+
+    @property
+    def time_spent(self) -> str:
+        """Where the time has gone since the launch started, or "" if that is unknown."""
+        return self._phase_times.describe(self._interruptions.lost_fraction(self._commits, self._shape.max_groups))
 
     @property
     def disagreement(self) -> str:

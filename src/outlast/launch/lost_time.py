@@ -95,6 +95,11 @@ class Interruptions:
                 total_s, outage = total_s + outage.cost_s(commit), None
         return total_s + (outage.cost_s(commits[-1]) if outage else 0.0)
 
+    def lost_fraction(self, commits: Sequence[StepCommit], max_groups: int) -> float:
+        """Return `lost_time_s` as a fraction of the time between the commits, without the stops by the user."""
+        elapsed_s = sum(end.t - start.t for start, end in pairwise(commits) if not self._was_stopped(start, end))
+        return min(self.lost_time_s(commits, max_groups) / elapsed_s, 1.0) if elapsed_s > 0 else 0.0
+
     def _was_stopped(self, previous: StepCommit, commit: StepCommit) -> bool:
         """Return whether the user stopped the entire run between two commits."""
         return previous.members.isdisjoint(commit.members) and any(previous.t <= t <= commit.t for t in self._stops)

@@ -19,6 +19,7 @@ from outlast.api.integrations.reopening import may_reopen
 from outlast.api.step import Step
 from outlast.config.training_context import TrainingContext
 from outlast.errors import ConfigError
+from outlast.events.phase_clock import timed_as
 from outlast.lightning.accumulation_window import LocalWindow, Span, StateReplaced, Window, WindowContext
 from outlast.lightning.attributes import UserAttributes
 from outlast.lightning.batch_buffers import BatchBuffers
@@ -185,6 +186,7 @@ class Session:
             self._files.on_save(str(filepath))
             save(filepath, *args, **kwargs)
 
+    @timed_as("evaluating")
     def _validate(self, validate: Callable[[], list[dict[str, Any]]]) -> list[dict[str, Any]]:
         """Run Lightning's validation loop, and report the metrics of its loaders to the run."""
         trainer, results = self._trainer, validate()

@@ -12,6 +12,7 @@ import torch
 
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
+from outlast.events.phase_clock import discard_exchange_time, timed_as
 from outlast.gradients.accumulator import Exchange, IncompleteStepError, Totals
 from outlast.gradients.numerics.fixed_point_ranges import OutOfRangeError
 from outlast.gradients.overlap import Background
@@ -76,6 +77,7 @@ class PeerCollectives:
         """Leave the process group, which aborts every pending operation."""
         self._transport.cancel()
 
+    @timed_as("exchanging")
     def connect(self, request: effects.Connect, plan: Attempt) -> Failed | None:
         """Form a new process group with the replica groups in the request. Return `Failed` if that fails."""
         error, unanswered = "", 0
@@ -88,8 +90,10 @@ class PeerCollectives:
                 self.disconnect()
                 error, unanswered = self._membership.missing(request.active) or str(e), e.unanswered
             error = self._ranks.error(error)
+        discard_exchange_time()
         return Failed(error, unanswered=max(self._ranks.all(unanswered))) if error else None
 
+    @timed_as("exchanging")
     def reduce(self, request: effects.AllReduce, plan: Attempt, overlaps: bool) -> Totals | Failed:
         """Combine the replica groups' gradients for a step, or their weight changes for a semi-synchronous round.
 
@@ -128,6 +132,7 @@ class PeerCollectives:
         engine.sync.abort_reduce()
         return Failed(error, unanswered=max(self._ranks.all(unanswered)))
 
+    @timed_as("exchanging")
     def exchange(self, work: Callable[[Exchange], T], microbatches: int) -> T | None:
         """Run `work`, which communicates with the connected groups. Return None if it fails on any rank.
 
@@ -147,6 +152,7 @@ class PeerCollectives:
             self.disconnect()
         return None if has_failed else _in_range(result)
 
+    @timed_as("exchanging")
     def barrier(self, plan: Attempt) -> None:
         """Wait until all groups have arrived, or one of them is gone."""
         if self._transport.size > 1:

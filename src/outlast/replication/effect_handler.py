@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 from outlast.engine.core import Engine
 from outlast.engine.interfaces import FIRST_MICROBATCH
 from outlast.events import has_events, rollback_log, seconds_since
+from outlast.events.phase_clock import timed_as
 from outlast.events.reason_codes import ReasonCode
 from outlast.gradients.exchange import AttemptInfo
 from outlast.gradients.interface import Totals, mean_gradient_hash
@@ -67,7 +68,8 @@ class EffectHandler:
             case effects.FindCheckpoints(steps):
                 return checkpoints.loader.newest_until(steps) if engine.ranks.rank == 0 else ()
             case effects.Sleep(seconds):
-                time.sleep(seconds)
+                with timed_as("exchanging"):
+                    time.sleep(seconds)
             case effects.SetAway(reason):
                 self._away.close()
                 if reason:

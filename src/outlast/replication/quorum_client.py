@@ -15,6 +15,7 @@ from outlast.config.timeouts import Timeouts
 from outlast.engine.run_context import RunContext
 from outlast.errors import UnavailableError, UserError
 from outlast.events import seconds_since
+from outlast.events.phase_clock import timed_as
 from outlast.gradients.numerics.host_description import describe_gpu
 from outlast.parallel import first_line
 from outlast.replication.lighthouse import messages
@@ -127,6 +128,7 @@ class QuorumClient:
         self._logged_hosts: dict[str, str] = {}
         self.requested_at = time.perf_counter()
 
+    @timed_as("exchanging")
     def request(self, effect: effects.RequestQuorum) -> QuorumResult | Failed:
         """Request a quorum from the lighthouse, and return the same result on all ranks."""
         timeouts, self.requested_at = self._timeouts, time.perf_counter()

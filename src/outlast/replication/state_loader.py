@@ -12,6 +12,7 @@ from torch import Tensor
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
 from outlast.events import seconds_since
+from outlast.events.phase_clock import timed_as
 from outlast.parallel import RankZeroFailedError
 from outlast.parallel.full_tensors import distribute_
 from outlast.replication.lighthouse.heartbeat import Heartbeat
@@ -66,6 +67,7 @@ class StateLoader(ABC):
         result = self.fetch_state(request)
         return result if isinstance(result, Failed) else self.load_state(request, *result)
 
+    @timed_as("exchanging")
     def load_state(self, request: effects.FetchState, fetched: FetchedPayload, began_at: float) -> effects.FetchResult:
         """Load a peer's training state, as returned by `fetch_state`, into this group."""
         engine = self._engine
@@ -117,6 +119,7 @@ class StateLoader(ABC):
         seconds = self._ranks.first(seconds_since(began_at))
         return effects.FetchResult(window, step_hash, seconds, bytes_by_donor, self._engine.sync.work)
 
+    @timed_as("exchanging")
     def _on_all_ranks(self, download: Callable[[], FetchedPayload], unsharded: bool) -> FetchedPayload | Failed:
         """Run a download on every rank, or if it is unsharded, on rank 0. It fails on all ranks or on none."""
         fetched, error = None, ""

@@ -14,6 +14,7 @@ from outlast.data.batch_contents import hash_batch
 from outlast.data.batch_loading import pin_batch
 from outlast.data.streams.state_encoding import decode_state
 from outlast.errors import ConfigError, DataError
+from outlast.events.phase_clock import timed_as
 from outlast.titan import internals
 from outlast.titan.data_checkpoint import RestoreShard, load_origins, saving_position
 from outlast.titan.data_feeds import RoundFeed, StepFeed
@@ -136,6 +137,7 @@ class TrainingData:
                     "batches on each data-parallel rank; use more data, repeat it, or lower the batch size"
                 )
 
+    @timed_as("data")
     def read(self, number: int) -> list[Any] | None:
         """Return a microbatch's batches: one, or one for each pipeline microbatch.
 

@@ -18,6 +18,7 @@ from outlast.config.launch_context import launch_context
 from outlast.config.precedence import Candidate, Origin
 from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError, UserError
+from outlast.events.phase_clock import timed_as
 from outlast.parallel import Ranks
 from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.titan import internals, logger_internals
@@ -272,6 +273,7 @@ class Session:
             self._run.report_evaluation(self._step, {"validation loss": loss})
         log(loss, *args, **kwargs)
 
+    @timed_as("evaluating")
     def _validate(self, validate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         step = self._step
         if step and not step.is_extra and not step.is_replaced:

@@ -23,6 +23,7 @@ from outlast.engine.core import Engine
 from outlast.engine.factory import make_strategy
 from outlast.errors import UserError
 from outlast.events import EventLog
+from outlast.events.phase_clock import timed_as
 from outlast.gradients.accumulator import ExactAccumulator, Exchange, Totals
 from outlast.gradients.float_accumulator import FloatAccumulator, make_accumulator
 from outlast.gradients.folding import DISABLED_MESSAGE
@@ -314,7 +315,7 @@ class Trainer(ReleasedTrainerApi):
         If `counts` is false, the loss, the count and the gradients are multiplied by zero.
         """
         seed_torch(microbatch_seed(samples, self.config.training.seed))
-        with self.metrics.timed("data"):
+        with self.metrics.timed("data"), timed_as("data"):
             batch = self.ahead.get(samples) if self.ahead else self.batch(samples)
         loss, num_targets = self.loss_of(batch)
         engine = self._outlast_engine

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from outlast.engine.core import Engine
 from outlast.events import seconds_since
+from outlast.events.phase_clock import timed_as
 from outlast.parallel.shards import reshard
 from outlast.state.storage import checkpoint_files
 from outlast.trainer.callbacks import Evaluation, preserve_global_state
@@ -59,6 +60,7 @@ class Evaluator:
         data_hash = sum(hash_samples(trainer.validation_batch(range(i, i + 1)).numpy(), i) for i in range(count))
         return f"{count} samples with hash {data_hash:x}, every {trainer.config.validation.interval} steps"
 
+    @timed_as("evaluating")
     def microbatch_loss(self, index: int) -> tuple[Tensor, int]:
         """Return the summed loss and the target count of this rank's share of a validation microbatch."""
         trainer, ranks = self._trainer, self._engine.ranks
@@ -147,6 +149,7 @@ class Evaluator:
                 stack.enter_context(torch.compiler.set_stance("force_eager"))
             yield
 
+    @timed_as("evaluating")
     def _generate_samples(self) -> None:
         trainer, engine, config = self._trainer, self._engine, self._trainer.config
         limits = config.validation.prompt_tokens, config.training.seq_len
@@ -157,6 +160,7 @@ class Evaluator:
             trainer.metrics.samples(engine.step, texts)
         trainer.restart_clock()
 
+    @timed_as("evaluating")
     def _compute_custom_metrics(self) -> None:
         trainer, engine, started_at = self._trainer, self._engine, time.perf_counter()
         with self._leader_only(), preserve_global_state(), self.evaluating():

@@ -127,6 +127,7 @@ COMMON = (
     r"outlast launch: to resume: the command that started the run, on any host, with the store store",
     r"resumed from step 6, \S+",
     r"outlast launch: g\d: finished",
+    r"outlast launch: time spent: \d+% computing, .*\d+% waiting for data, \d+% exchanging .*",
     r"outlast launch: finished: step 8/8 after \S+ 2 groups, 0 restarts; to verify: outlast audit store",
     r"outlast launch: to fetch the results: outlast download store DIR",
 )

@@ -24,7 +24,7 @@ ENDINGS = {
     "failed after training": (True, [{"FAIL": "after"}]),
 }
 """Name -> whether the run has a store, and the script's variables in each of its launches."""
-_TIMED_EVENTS = ("alive", "quorum", "plan", "unit", "retry")
+_TIMED_EVENTS = ("alive", "quorum", "plan", "unit", "retry", "times")
 
 
 def describe_events(run_dir: Path) -> dict[str, list[str]]:

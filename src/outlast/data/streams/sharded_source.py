@@ -17,6 +17,7 @@ from outlast.data.streams.reader import StreamReader
 from outlast.data.streams.source import RECORD_KEY, check_hash
 from outlast.data.streams.worker import STATE_INTERVAL
 from outlast.errors import DataError
+from outlast.events.phase_clock import timed_as
 
 
 @dataclass(frozen=True)
@@ -68,6 +69,7 @@ class ShardedSource:
         self._limit = max(self._limit, limit)
         return len(self._plan(limit))
 
+    @timed_as("data")
     def read(self, epoch: int, index: int, record: dict[str, Any]) -> Any:
         shard, offset = self._plan(index - self._index + 1)[-1]
         batch, record[RECORD_KEY] = self._read(shard, offset)

@@ -9,6 +9,7 @@ from outlast.data.streams.cursor import REMEDY, StreamCursor
 from outlast.data.streams.position import StreamPosition
 from outlast.data.streams.reader import StreamReader
 from outlast.errors import DataError
+from outlast.events.phase_clock import timed_as
 
 RECORD_KEY = "stream"
 
@@ -43,6 +44,7 @@ class StreamedSource:
     def length(self) -> int | None:
         return self._length()
 
+    @timed_as("data")
     def available(self, epoch: int, start: int, limit: int) -> int:
         if epoch != self._at.epoch or start < self._at.index:
             self._at = self._cursor.leave(self._at, epoch)
@@ -56,6 +58,7 @@ class StreamedSource:
             self._committed = self._at = replace(self._at, requests=self._cursor.requests(self._at))
         return count
 
+    @timed_as("data")
     def read(self, epoch: int, index: int, record: dict[str, Any]) -> Any:
         entry = self._cursor.peek(epoch, index)
         assert entry, f"batch {index} of epoch {epoch} is outside the current step"

@@ -23,6 +23,7 @@ from outlast.events.checks import (
 )
 from outlast.events.suspect_steps import SuspectTracker
 from outlast.launch.lost_time import Interruptions
+from outlast.launch.phase_times import PhaseTimes
 from outlast.launch.throughput import StepShape
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.store_outage import is_store_failure
@@ -76,6 +77,7 @@ class RunState:
         """The labels of loss and throughput. Nothing is assumed before the first `start` event."""
         self.shape = StepShape()
         self.interruptions = Interruptions()
+        self.phase_times = PhaseTimes()
         self.last_event_at = 0.0
         """The Unix time of the latest event."""
         self.evaluations = Evaluations()
@@ -195,6 +197,7 @@ class RunState:
     def _add_event(self, source: str, event: Event, line: bytes) -> None:
         self.shape.add(event)
         self.interruptions.add(event)
+        self.phase_times.add(event)
         match event["kind"]:
             case "start":
                 self.total_steps = known_steps(event["steps"])

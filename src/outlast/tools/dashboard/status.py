@@ -69,6 +69,7 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
     is_fault_tolerant = "quorum" in run.newest
     max_groups = run.shape.max_groups if is_fault_tolerant else 0
     commits = run.steps.commits_around_changes(run.interruptions.retried_steps)
+    lost_fraction = run.interruptions.lost_fraction(commits, max_groups) if is_fault_tolerant else 0.0
     loss = _last_finite_loss(run, steps)
     rounds = [commit for commit in run.rounds if commit["t"] > run.last_event_at - 10 * WINDOW_S]
     location = "RUN" if run.store else training_location(run_dir, run.training)
@@ -95,6 +96,7 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
         "spares": _spares(run, step, members, max_groups),
         "hosts": _hosts(run),
         "lost_s": run.interruptions.lost_time_s(commits, max_groups) if is_fault_tolerant else None,
+        "time_spent": run.phase_times.describe(lost_fraction),
         "save": save,
         "at_risk": {"steps": unsaved, "seconds": unsaved * step_s, "unreported_s": unreported_s},
         "rounds": round_status(rounds) if rounds else None,

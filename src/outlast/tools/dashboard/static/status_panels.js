@@ -92,6 +92,8 @@ export function now(view) {
   if ($("suspect").textContent !== warnings.join("")) $("suspect").replaceChildren(...warnings.map((text) => make("p", text, "why")));
   $("damaged").hidden = !n.damaged;
   $("damaged").textContent = n.damaged && `The dashboard ${n.damaged}`;
+  $("time-spent").hidden = !n.time_spent;
+  $("time-spent").textContent = `Time spent: ${n.time_spent}`;
   $("loss-unit").textContent = n.loss_unit;
   $("speed-unit").textContent = `${n.rate_unit} per second`;
 

@@ -1,0 +1,48 @@
+"""Where a run's time has gone, for the launcher's summary and the dashboard."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+_LABELS = {
+    "computing": "computing",
+    "evaluating": "evaluating",
+    "data": "waiting for data",
+    "exchanging": "exchanging or waiting for peers",
+}
+
+
+class PhaseTimes:
+    """Adds up the `times` events of a run's groups. Each incarnation's events must be added in order."""
+
+    def __init__(self, events: Iterable[Mapping[str, Any]] = ()) -> None:
+        self._latest: dict[tuple[int, str], Mapping[str, float]] = {}
+        """The seconds by phase that each incarnation of a group has reported last."""
+        for event in events:
+            self.add(event)
+
+    def add(self, event: Mapping[str, Any]) -> None:
+        """Record an event of any kind."""
+        if event["kind"] == "times":
+            self._latest[event["group"], event["life"]] = event["phases"]
+
+    def seconds(self) -> dict[str, float]:
+        """Return the mean seconds per group of each phase that has occurred."""
+        num_groups, means = len({group for group, _ in self._latest}), dict[str, float]()
+        for phase in _LABELS:
+            total_s = sum(phases.get(phase, 0.0) for phases in self._latest.values())
+            if total_s > 0:
+                means[phase] = total_s / num_groups
+        return means
+
+    def describe(self, lost_fraction: float) -> str:
+        """Return each phase's percentage of the time, or "" if no group has reported any.
+
+        Args:
+            lost_fraction: The part of the time that failures have cost, which a group that is down can't measure.
+        """
+        seconds = self.seconds()
+        total_s = sum(seconds.values())
+        parts = [f"{(1 - lost_fraction) * each / total_s:.0%} {_LABELS[phase]}" for phase, each in seconds.items()]
+        if parts and lost_fraction:
+            parts.append(f"{lost_fraction:.0%} recovering")
+        return ", ".join(parts)
