@@ -209,6 +209,7 @@ def record_exchanges() -> None:
     kind = import_module("outlast.gradients.term_exchange").TermExchange
     start = kind.start
     import_module("outlast.gradients.sum_buffer").PIECE_BYTES["cpu"] = 1024  # a single chunk wouldn't overlap
+    import_module("outlast.gradients.link_meter").LinkMeter.request = lambda _: None  # nor would a timed all-reduce
 
     def recorded(self: Any, *args: Any) -> None:
         if self._size > 1 and not self._rank:

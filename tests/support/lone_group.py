@@ -55,7 +55,6 @@ class LoneGroup(ReplicatedCoordinator):
             connect=lambda effect, plan: None,
             reduce=lambda effect, plan, overlaps: engine.reduce_gradients(None, effect.seal),
             link_rate=lambda: math.inf,
-            expected_rate=lambda: math.inf,
         )
         items = SimpleNamespace(forget=lambda *_: None)
         links = SimpleNamespace(collectives=collectives, recovery=self.recovery, items=items)

@@ -7,6 +7,8 @@ from typing import Protocol
 
 from torch import Tensor
 
+from outlast.gradients.link_meter import LinkMeter
+
 Wait = Callable[[], None]
 
 
@@ -64,9 +66,11 @@ class AttemptInfo:
         link_rate: The measured bytes per second to the peers. Infinite unless the exchange can deliver a message that
             is shorter than its receive buffer.
         seal: This group's seal, with which it opens during a backward pass. Such an attempt has no rechecks.
+        meter: Receives the duration of the all-reduce of float terms.
     """
 
     expected_seal: int | None = None
     num_rollbacks: int = 0
     link_rate: float = math.inf
     seal: int = 0
+    meter: LinkMeter | None = None

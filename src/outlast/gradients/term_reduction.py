@@ -1,6 +1,7 @@
 """One step's all-reduce of the terms of a float sum, over all attempts at it."""
 
 import math
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from enum import IntEnum
@@ -21,6 +22,9 @@ from outlast.gradients.reduction import HAS_ACCUMULATED, IS_INVALID, IS_SEPARATE
 from outlast.gradients.term_exchange import TermExchange, TermSchedule, hash_chunk
 from outlast.gradients.terms import Chunk, ChunkLayout, Term, add_in_order
 from outlast.state.checkpoint.host_buffer import HostBuffer, allocate_buffer
+
+_IS_STALE, _MUST_TIME = range(NUM_STATUS, NUM_STATUS + 2)
+"""The words that follow a group's status: `TermReduction.is_stale`, and `LinkMeter.is_due`."""
 
 
 class _Kind(IntEnum):
@@ -129,17 +133,27 @@ class TermReduction(Reduction):
             raise OutOfRangeError(self.ranges.limits)
         terms, plans = self._plan_split_shares(exchange, gathered)
         early, self.schedule = self.schedule, self._schedule(gathered, plans)
-        is_complete = was_sent and early == self.schedule and not found[NUM_STATUS]
+        is_complete = was_sent and early == self.schedule and not found[_IS_STALE]
         self._has_repeated |= was_sent and not is_complete  # a program that changes its gradients will do so again
         if self.means is not None and not is_complete and self.attempt.expected_seal in (None, gathered.seal):
-            chunks = TermExchange(exchange, self.layout, terms, self.schedule, self.means, gathered)
-            chunks.run()
-            self._hashes = chunks.hashes()
+            self._run_chunks(exchange, terms, gathered)
         return gathered, self.ranges.limits
+
+    def _run_chunks(self, exchange: Exchange, terms: list[Term], gathered: Gathered) -> None:
+        """Exchange all chunks, and time that. The complete counters have shown that no group is still computing."""
+        assert self.means is not None and self.schedule is not None
+        began_at = time.perf_counter()
+        chunks = TermExchange(exchange, self.layout, terms, self.schedule, self.means, gathered)
+        chunks.run()
+        self._hashes = chunks.hashes()
+        if exchange.size > 1 and (meter := self.attempt.meter):
+            meter.record((self.schedule.max_terms + 1) * self.layout.num_bytes, time.perf_counter() - began_at)
 
     def _start_chunks(self, exchange: Exchange, opening: Gathered, wait: Callable[[int], None]) -> Wait | None:
         assert self.means is not None
         if any(entry.kind is _Kind.PIECE for entry in _entries(opening)):  # they are described once all are complete
+            return None
+        if opening.rows[:, _MUST_TIME].any():
             return None
         self.schedule = self._schedule(opening, {})
         chunks = TermExchange(exchange, self.layout, self._early_terms, self.schedule, self.means, opening)
@@ -152,12 +166,13 @@ class TermReduction(Reduction):
         return finish
 
     def _describe(self, rank: int, is_complete: bool) -> tuple[Words, Words]:
-        """Return whether the last term is stale, and the table from which `_entries` reads this group's terms."""
+        """Return the words after the status, and the table from which `_entries` reads this group's terms."""
         table = np.zeros((2, self.num_microbatches), np.int64)
         for term in self.terms if is_complete else self._early_terms:
             kind = _Kind.PIECE if self.is_piece(term.slots) else _Kind.SUM if term.is_sum else _Kind.TERM
             table[:, term.slots[0]] = (1 + rank) * len(_Kind) + kind, np.float64(term.factor).view(np.int64)
-        return np.array([self.is_stale], np.int64), table.ravel()
+        must_time = self.attempt.meter is not None and self.attempt.meter.is_due
+        return np.array([self.is_stale, must_time], np.int64), table.ravel()
 
     def is_piece(self, slots: list[int]) -> bool:
         """Return whether the sum of these consecutive microbatches is only a part of a share."""

@@ -190,10 +190,6 @@ class PeerCollectives:
         """Return the bytes per second at which gradients have reached the peers; see `CrossGroupTransport.rate`."""
         return self._transport.rate()
 
-    def expected_rate(self) -> float:
-        """Return a cautious estimate of `link_rate`; see `CrossGroupTransport.expected_rate`."""
-        return self._transport.expected_rate() if isinstance(self._transport, CrossGroupTransport) else math.inf
-
     def _run_in_background(self, work: Callable[[Exchange], T], exchange: Exchange) -> Future[T]:
         if self._stream is not None:
             self._stream.wait_stream(torch.cuda.current_stream(self._ranks.device))

@@ -119,7 +119,7 @@ def connect(
     )
     protocol.load_history(history, engine.last_changed_step, _logged_rollbacks(engine))
     splitting = ShareSplitting(engine.workload, engine.schedule, engine.shares, engine.log)
-    protocol.split = splitting.describe(links.collectives.expected_rate())
+    protocol.split = splitting.describe()
     replica = Replica(protocol, timeouts.quorum_request)
     return Connection(timeouts, heartbeat, lighthouse, links, quorums, replica, splitting, warnings)
 

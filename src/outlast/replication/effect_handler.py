@@ -114,8 +114,10 @@ class EffectHandler:
             Whether that all-reduce may start during a backward pass, here or on a peer.
         """
         protocol, reduction = self._connection.protocol, self._engine.workload.accumulator.reduction
-        link_rate = self._connection.collectives.link_rate()
-        reduction.begin_attempt(AttemptInfo(protocol.expected_seal, len(protocol.rollbacks), link_rate, protocol.seal))
+        link_rate, meter = self._connection.collectives.link_rate(), self._connection.splitting.meter
+        reduction.begin_attempt(
+            AttemptInfo(protocol.expected_seal, len(protocol.rollbacks), link_rate, protocol.seal, meter)
+        )
         self._overlaps = effect.overlaps and reduction.can_overlap
         return self._overlaps
 
@@ -163,7 +165,7 @@ class EffectHandler:
             connection.splitting.reject(str(e))
             return effects.CannotSplit()
         finally:
-            protocol.split = connection.splitting.describe(connection.collectives.expected_rate())
+            protocol.split = connection.splitting.describe()
         if isinstance(totals, Failed):
             return totals
         # Without this group's time, a restarted peer doesn't warn again.

@@ -9,25 +9,40 @@ from outlast.engine.share_setup import ShareSetup
 from outlast.engine.step_plan import StepPlan
 from outlast.engine.tasks import Task, TaskKind
 from outlast.engine.workload import Workload
+from outlast.gradients.link_meter import LinkMeter
 from outlast.gradients.microbatch_stats import TOKENS
 from outlast.replication.protocol.decisions import Attempt
 from outlast.replication.protocol.effects import Compute
-from outlast.replication.protocol.splitting import SplitInfo
+from outlast.replication.protocol.splitting import SplitInfo, SplitLimit
 from outlast.utils.memory import available_memory
 from outlast.utils.startup_notices import StartupNotice
 
 PIECE_LATENCY_US = 1000
 """The cost of a piece that doesn't depend on its size."""
-COPY_RATE = 1e9
-"""Bytes per second at which a piece passes through host memory. It is copied several times, partly to new pages."""
+COPY_RATE = 2e9
+"""Bytes per second at which a piece is copied to new pages of host memory, before the all-reduce."""
 MEMORY_FRACTION = 0.25
 """How much of the available host memory a group's pieces may take. Other groups may share the host."""
 MEMORY_INTERVAL_S = 60.0
 """How often the available memory is read, which takes about a millisecond."""
+IDLE_STEPS = 10
+"""For how many steps in a row a group must be idle before a notice. By then, the link has been measured."""
 
 HAS_HOOKS = "a parameter has a post-accumulate-grad hook"
 IS_UNCHECKED = "check=False or deterministic=False has turned off the check of microbatches"
 DEPENDS_ON_ORDER = "a microbatch had another loss when it was also computed without the one before it"
+
+
+def idle_group_notice(limit: SplitLimit) -> str:
+    """Return the notice that a group gets no work because of this limit."""
+    if limit is SplitLimit.LINK:
+        cause, remedy = "take longer to send than the group would save", "a faster link"
+    else:
+        cause, remedy = f"take more than {MEMORY_FRACTION:.0%} of a host's available memory", "more host memory"
+    return (
+        f"notice: a group is idle, because the gradients of single microbatches would {cause}: keep it as a spare, "
+        f"use {remedy}, or raise --data-parallel in a new run; see `outlast docs costs`"
+    )
 
 
 class ShareSplitting:
@@ -38,6 +53,9 @@ class ShareSplitting:
         schedule: Identifies the validation microbatches.
         shares: Records that the shares must stay whole.
         log: Logs a line for this group.
+
+    Attributes:
+        meter: Measures how fast gradients reach the peers.
     """
 
     def __init__(
@@ -45,14 +63,16 @@ class ShareSplitting:
     ) -> None:
         self._workload, self._schedule, self._shares, self._log = workload, schedule, shares, log
         self._obstacle, self._has_logged = "", False
+        self.meter = LinkMeter()
+        self._idle_steps, self._has_logged_idle = 0, False
         self._has_trained = False
         self._is_checked = not workload.spec.is_user_program  # a trainer's microbatch gets only its samples
         self._loss_out_of_order: tuple[int, float] | None = None
         """The index and the loss of a microbatch that was computed before its predecessor, until they are compared."""
         self._memory_bytes, self._memory_read_at = 0, -math.inf
 
-    def describe(self, link_rate: float) -> SplitInfo | None:
-        """Return this group's report for a quorum, given the bytes per second at which it can send to its peers."""
+    def describe(self) -> SplitInfo | None:
+        """Return this group's report for a quorum."""
         workload = self._workload
         if (num_bytes := workload.accumulator.piece_bytes) is None:
             return None
@@ -63,7 +83,7 @@ class ShareSplitting:
         if time.monotonic() > self._memory_read_at + MEMORY_INTERVAL_S:
             self._memory_bytes, self._memory_read_at = available_memory(), time.monotonic()
         return SplitInfo(
-            piece_us=PIECE_LATENCY_US + round(1e6 * num_bytes * (1 / COPY_RATE + 1 / link_rate)),
+            piece_us=PIECE_LATENCY_US + round(1e6 * num_bytes * (1 / COPY_RATE + 1 / self.meter.rate)),
             max_pieces=int(MEMORY_FRACTION * self._memory_bytes / max(num_bytes, 1)),
             is_checked=self._is_checked,
             obstacle=self._obstacle,
@@ -85,6 +105,20 @@ class ShareSplitting:
             )
             self._log(StartupNotice("whole_shares", message))
             self._shares.keep_whole()
+        if plan.exchange:
+            self._inspect_limit(plan)
+
+    def _inspect_limit(self, plan: Attempt) -> None:
+        """Measure the link if it seems too slow for pieces. Log once if it or the memory keeps leaving a group idle."""
+        if plan.split_limit is SplitLimit.LINK:
+            self.meter.request()
+        if plan.split_limit is None or all(plan.assignment.values()):
+            self._idle_steps = 0
+            return
+        self._idle_steps += 1
+        if self._idle_steps >= IDLE_STEPS and not self._has_logged_idle:
+            self._has_logged_idle = True
+            self._log(StartupNotice("split_limit", idle_group_notice(plan.split_limit)))
 
     def compute_out_of_order(self, effect: Compute, plan: StepPlan) -> Iterator[Task]:
         """If the protocol asks for it, yield a share's second microbatch as a trial before the first is computed.

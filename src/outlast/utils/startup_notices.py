@@ -38,6 +38,7 @@ NoticeCode = Literal[
     "random_seed",
     "sampled_data",
     "saved_values",
+    "split_limit",
     "survive_applied",
     "tracking_problem",
     "unseen_gpu",

@@ -43,8 +43,6 @@ CONNECTIONS = 8
 """The TCP connections over which a rank spreads its data on a fast link. Clouds limit each to 5 or 10 Gbit/s."""
 FAST_RATE = PACKING_RATE
 """Bytes per second from which a link counts as fast. On a slower one, several connections would only compete."""
-UNMEASURED_RATE = 12.5e6
-"""Bytes per second, or 100 Mbit/s, that a link is assumed to carry until it has been measured."""
 
 
 class TransportError(Exception):
@@ -294,12 +292,6 @@ class CrossGroupTransport:
         NCCL needs each message's exact size in advance, and so does splitting it. Packing is impossible then.
         """
         return statistics.median_high(self._rates) if self._rates and not self._is_fast else math.inf
-
-    def expected_rate(self) -> float:
-        """Return the bytes per second to plan with. NCCL's can't be measured here, and is taken to be no limit."""
-        if self.uses_nccl:
-            return math.inf
-        return statistics.median_low(self._rates) if self._rates else UNMEASURED_RATE
 
     def sending(self, within_s: float) -> set[str]:
         """Return the other hosts from which data arrived within the last `within_s` seconds. Thread-safe."""

@@ -1,0 +1,87 @@
+"""The cost of a piece comes from timed all-reduces, and a notice says if that cost leaves a group idle."""
+
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import pytest
+from fake_network import FakeNetwork
+
+from outlast.gradients import link_meter, term_reduction
+from outlast.gradients.exchange import AttemptInfo
+from outlast.gradients.link_meter import NUM_SAMPLES, REFRESH_REQUESTS, UNMEASURED_RATE, LinkMeter
+from outlast.replication import share_splitting
+from outlast.replication.protocol.decisions import Attempt
+from outlast.replication.protocol.splitting import divide_step
+from outlast.replication.share_splitting import IDLE_STEPS, ShareSplitting
+from tests.unit.gradients.test_shares import Group, plain, small_chunks  # noqa: F401
+
+GRADIENT_BYTES = 160_000_000
+
+
+@pytest.mark.parametrize("is_requested", [False, True])
+def test_the_wait_for_a_slower_peer_is_not_timed(is_requested: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The clock advances by an hour in each microbatch, and by a millisecond for each byte that is sent."""
+    durations = list[float]()
+    monkeypatch.setattr(term_reduction, "time", SimpleNamespace(perf_counter=lambda: sum(durations)))
+    monkeypatch.setattr(link_meter, "MIN_TELLING_BYTES", 0)
+
+    def slow(model, number):
+        loss = plain(model, number)
+        durations.append(3600)
+        return loss
+
+    groups, meters = [Group(1, slow) for _ in range(2)], [LinkMeter() for _ in range(2)]
+    network = FakeNetwork(2, lambda holder, call, message: durations.append(message.nbytes / 1000))
+    for group, meter in zip(groups, meters, strict=True):
+        group.sums.reduction.begin_attempt(AttemptInfo(meter=meter))
+    if is_requested:  # by the idle group, although its peer would send during the backward pass
+        meters[0].request()
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(lambda i: groups[i].attempt(network.exchange_of(i), [0] * i), range(2)))
+    for meter in meters:
+        assert 1000 < meter.rate < 2000 if is_requested else meter.rate == UNMEASURED_RATE
+
+
+def test_latency_and_one_slow_step_do_not_make_the_link_look_slow() -> None:
+    meter = LinkMeter()
+    meter.record(100, 0.01)
+    assert meter.rate == UNMEASURED_RATE
+    for seconds in (1, 100):
+        meter.record(10**9, seconds)
+    assert meter.rate == 1e9
+    for _ in range(NUM_SAMPLES - 1):
+        meter.record(10**9, 100)
+    assert meter.rate == 1e7
+
+
+@pytest.mark.parametrize(
+    ("rate", "memory", "num_shares", "remedy", "num_requested"),
+    [
+        (1e10, 1e12, 1, "", 1),
+        (1e7, 1e12, 1, "a faster link", NUM_SAMPLES + 1),
+        (1e10, 1e8, 1, "more host memory", 0),
+        (1e7, 1e8, 2, "", 0),
+    ],
+)
+def test_one_notice_names_what_leaves_a_group_idle(
+    rate: float, memory: float, num_shares: int, remedy: str, num_requested: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(share_splitting, "available_memory", lambda: memory)
+    workload = SimpleNamespace(
+        spec=SimpleNamespace(is_user_program=False),
+        accumulator=SimpleNamespace(piece_bytes=GRADIENT_BYTES, params=[]),
+        has_independent_microbatches=True,
+    )
+    lines, requested, paces = list[str](), 0, {"g0:a": 1e6, "g1:b": 1e6}
+    splitting = ShareSplitting(workload, None, None, lines.append)
+    for _ in range(REFRESH_REQUESTS + IDLE_STEPS):
+        division = divide_step(8, {}, paces, 0, 8 // num_shares, [splitting.describe()] * 2)
+        fields = {"drop": False, "connect": False, "exchange": True, "store": "", "leader": "g0:a", "reason": ""}
+        splitting.on_plan(
+            Attempt((*paces,), division.assignment, joiners=(), split_limit=division.split_limit, **fields)
+        )
+        requested += splitting.meter.is_due
+        if splitting.meter.is_due or division.is_split:
+            splitting.meter.record(GRADIENT_BYTES, GRADIENT_BYTES / rate)
+    assert [remedy in line for line in lines] == ([True] if remedy else [])
+    assert all(division.assignment.values()) == (not remedy) and requested == num_requested
