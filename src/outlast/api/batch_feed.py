@@ -13,6 +13,7 @@ from outlast.data.batch_source import BatchSource
 from outlast.data.open_source import open_source
 from outlast.data.prepared_loader import PreparedLoader
 from outlast.data.sample_orders import has_exact_length
+from outlast.data.step_batches import StepBatches
 from outlast.errors import ConfigError, DataError
 from outlast.events import OPEN_ENDED_STEPS
 from outlast.utils.batch_multiplier import batch_multiplier, multiplier_flag
@@ -41,6 +42,7 @@ class BatchFeed:
 
     Attributes:
         span: The batches of the current step.
+        batches: Reads them, in synchronous training.
         epoch_steps: The number of steps in an epoch, or 0 if the loader's length isn't exact.
         batch_size: The loader's batch size, if it has one.
 
@@ -67,6 +69,7 @@ class BatchFeed:
                 "map-style dataset with batch_size=, or train synchronously"
             )
         self.span = BatchSpan(0, 0, 0)
+        self.batches: StepBatches | None = None
         self._epoch = self._index = 0
         self._refreshed_epoch: int | None = None
         self._is_selected = False
@@ -163,6 +166,9 @@ class BatchFeed:
                 f"the data has no batch number {start} in epoch {epoch}: expected a loader that can be iterated once "
                 "per epoch, and the same data as before a restart"
             )
+        if not self._is_semi_sync:
+            indices = [start + slot if slot < self.span.count else None for slot in range(self.microbatches)]
+            self.batches = StepBatches(self.source, epoch, indices)
 
     def enter(self, epoch: int) -> None:
         """Fix an epoch's sample order from the present state of the dataset and the sampler, unless that is done."""
@@ -204,6 +210,8 @@ class BatchFeed:
         """Return a microbatch's batch, or its step's first if it has none."""
         span = self.span_of(number)
         offset = number % self.microbatches if self.has_batch(number) else 0
+        if self.batches:
+            return self.batches.read(span.start + offset, self._record)
         return self.source.read(span.epoch, span.start + offset, self._record)
 
     @contextmanager

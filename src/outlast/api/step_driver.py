@@ -177,6 +177,7 @@ class StepDriver:
         if self._feed and not self.runner.is_skipping:
             with nullcontext() if self._feed.source.is_indexed else self._engine.coordinator.busy("reading its data"):
                 self._feed.begin_step(step)
+            self._loop.batches = self._feed.batches
         for hook in self.runner.hooks:
             if isinstance(hook, ScriptVariables):
                 hook.begin_step()

@@ -132,6 +132,10 @@ class CustomLoop(Workload):
     def recheck_rate(self) -> float:
         return self._recheck_rate
 
+    def prefetch(self, indices: Sequence[int]) -> None:
+        if self.batches:
+            self.batches.assign([task.index for task in self.engine.rank_tasks(indices)])
+
     def tracked_summary(self) -> Mapping[str, Any] | None:
         summary = self._compared.summary
         if summary is None or not self.state.unsaved:
@@ -147,6 +151,7 @@ class CustomLoop(Workload):
 
     def open_step(self, may_export: bool) -> None:
         """Note that a step begins. `may_export` says whether the last commit's state may be needed during it."""
+        self.batches = None
         self.tracker.open_step(may_export)
         self._versions = self.state.versions() if may_export else None
 

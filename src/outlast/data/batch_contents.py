@@ -4,6 +4,7 @@ import copy
 import dataclasses
 import types
 from collections.abc import Iterator, Mapping
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -15,11 +16,19 @@ from outlast.gradients.numerics.tensor_hash import tensor_bytes
 
 _SCALARS = (bool, int, float, complex, str, bytes, type(None))
 _CODE = (type, types.ModuleType, types.FunctionType, types.MethodType)
+_MAX_COUNTED_LEAVES = 1000
 
 
 def tensors_in(batch: Any) -> list[Tensor]:
     """Return all tensors of a batch."""
     return [leaf for leaf in _leaves(batch, set()) if isinstance(leaf, Tensor)]
+
+
+def count_elements(batch: Any) -> int:
+    """Return the number of elements in a batch's tensors and arrays. Of a very large structure, only a part counts."""
+    leaves = islice(_leaves(batch, set()), _MAX_COUNTED_LEAVES)
+    arrays = (leaf for leaf in leaves if isinstance(leaf, Tensor | np.ndarray))
+    return sum(array.numel() if isinstance(array, Tensor) else array.size for array in arrays)
 
 
 def copy_batch(batch: Any) -> Any:

@@ -1,7 +1,23 @@
 """The interface through which every front end reads a loader's batches, whether it is indexed or streamed."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
+
+
+class ExpectedReads(NamedTuple):
+    """The batches of an epoch that a process expects to read, by their indices and in order.
+
+    Attributes:
+        unread: Those of the current step.
+        recurring: The batches of the current step whose counterparts it reads in each later step.
+        stride: The number of batches in a step.
+        are_simultaneous: Whether it needs all of them at the start of their step.
+    """
+
+    unread: Sequence[int]
+    recurring: Sequence[int]
+    stride: int
+    are_simultaneous: bool = False
 
 
 class BatchSource(Protocol):
@@ -22,6 +38,11 @@ class BatchSource(Protocol):
         """Whether any batch can be read at any time. Such a source has an empty state and sends no records."""
         ...
 
+    @property
+    def has_fixed_shards(self) -> bool:
+        """Whether a process has to catch up with a shard before it can read a batch that is usually another's."""
+        ...
+
     def available(self, epoch: int, start: int, limit: int) -> int:
         """Return how many batches the epoch has from index `start` on, up to `limit`.
 
@@ -31,6 +52,10 @@ class BatchSource(Protocol):
 
     def read(self, epoch: int, index: int, record: dict[str, Any]) -> Any:
         """Return a batch of the current step. `record` receives what the other groups need to know of the read."""
+        ...
+
+    def prefetch(self, epoch: int, reads: ExpectedReads) -> None:
+        """Have the loader's workers load these batches next. A stream ignores that, because its order is fixed."""
         ...
 
     def commit(self, epoch: int, stop: int, records: Sequence[Mapping[str, Any]]) -> None:

@@ -10,11 +10,12 @@ from weakref import WeakSet
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from outlast.data.batch_loading import BatchRequest, isolated_rng, load_batch, pin_batch
+from outlast.data.batch_source import ExpectedReads
 from outlast.data.custom_iteration import apply_iter, is_per_batch, overrides
 from outlast.data.dataset_snapshot import DatasetSnapshot
 from outlast.data.private_generators import PrivateGenerators
 from outlast.data.read_check import ReadCheck, UnrepeatableRead
-from outlast.data.sample_orders import SampleOrders, derive_seed
+from outlast.data.sample_orders import EpochOrder, SampleOrders, derive_seed
 from outlast.errors import DataError, exit_on_user_error
 from outlast.parallel import Ranks
 from outlast.state.tracking.objects import Wrapper
@@ -139,27 +140,25 @@ class Batches(Wrapper):
 
     def read(self, epoch: int, index: int) -> Any:
         """Return a batch by its epoch and its index within that epoch."""
-        self._enter(epoch)
-        self._batches.set_collate_fn(self._loader.collate_fn)
-        order = self._orders.order(epoch)
-        report = None if self._is_reported else Batches.on_unrepeatable
-
-        def request(i: int) -> BatchRequest:
-            is_batch = self._loader.batch_sampler is not None
-            return BatchRequest(order.batch_seed(i), order[i], is_batch, epoch if report else None)
-
+        order = self._enter(epoch)
         if self._loader.num_workers:
-            self._pool, first = self._pool or self._new_pool(), epoch * order.length
-            numbers = range(first, first + order.length)
-            batch, finding = self._pool.get(first + index, lambda n: request(n - first), numbers)
+            self._pool = self._pool or self._new_pool()
+            batch, finding = self._pool.get(index, partial(self._request, order), order.length)
         else:
             with isolated_rng():
-                batch, finding = self._batches[request(index)]
+                batch, finding = self._batches[self._request(order, index)]
             batch = pin_batch(batch) if self._loader.pin_memory else batch
-        if finding and report:
+        if finding and (report := self._report):
             report(finding)
             self._is_reported = True
         return apply_iter(self._loader, batch, derive_seed(order.batch_seed(index))) if self._applies_iter else batch
+
+    def prefetch(self, epoch: int, reads: ExpectedReads) -> None:
+        """Have the workers, if there are any, load these batches instead of guessing from the earlier reads."""
+        if self._loader.num_workers:
+            order = self._enter(epoch)
+            self._pool = self._pool or self._new_pool()
+            self._pool.expect(reads, partial(self._request, order), order.length)
 
     def peek(self, count: int) -> list[Any]:
         """Return up to `count` of the first batches, without fixing the first epoch's order or workers."""
@@ -189,6 +188,14 @@ class Batches(Wrapper):
         if pool:
             pool.close()
 
+    @property
+    def _report(self) -> Callable[[UnrepeatableRead], None] | None:
+        return None if self._is_reported else Batches.on_unrepeatable
+
+    def _request(self, order: EpochOrder, index: int) -> BatchRequest:
+        is_batch = self._loader.batch_sampler is not None
+        return BatchRequest(order.batch_seed(index), order[index], is_batch, order.epoch if self._report else None)
+
     def _new_pool(self) -> "PrefetchPool":
         from outlast.data.loader_workers import PrefetchPool
 
@@ -200,12 +207,14 @@ class Batches(Wrapper):
         else:
             self.close()
 
-    def _enter(self, epoch: int) -> None:
-        """Switch to an epoch, and drop the prefetched batches if the epoch or the dataset has changed."""
+    def _enter(self, epoch: int) -> EpochOrder:
+        """Return an epoch's order, and drop the prefetched batches if the epoch or the dataset has changed."""
         if self._loader.num_workers and (epoch != self._epoch or not self._snapshot.is_current()):
             self._drop_prefetched()
             self._snapshot = DatasetSnapshot(self._loader)
         self._epoch = epoch
+        self._batches.set_collate_fn(self._loader.collate_fn)
+        return self._orders.order(epoch)
 
 
 class BatchLoader(Dataset[Any]):

@@ -5,6 +5,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from outlast.data.batch_source import ExpectedReads
 from outlast.data.indexed_loader import Batches
 from outlast.data.prepared_loader import PreparedLoader
 from outlast.events.phase_clock import timed_as
@@ -20,6 +21,7 @@ class IndexedSource:
     """
 
     is_indexed = True
+    has_fixed_shards = False
 
     def __init__(self, loader: "DataLoader[Any]", prepared: PreparedLoader, batches: Batches) -> None:
         self._loader, self._prepared, self._batches = loader, prepared, batches
@@ -36,6 +38,10 @@ class IndexedSource:
     def read(self, epoch: int, index: int, record: dict[str, Any]) -> Any:
         self._prepared.enter(epoch)
         return self._prepared.to_device(self._batches.read(epoch, index))
+
+    def prefetch(self, epoch: int, reads: ExpectedReads) -> None:
+        self._prepared.enter(epoch)
+        self._batches.prefetch(epoch, reads)
 
     def commit(self, epoch: int, stop: int, records: Sequence[Mapping[str, Any]]) -> None:
         pass

@@ -1,4 +1,4 @@
-"""Worker processes that load batches by number, and prefetch the batches that are predicted to come next.
+"""Worker processes that load batches by number, and prefetch the batches that are likely to come next.
 
 Each reader is a `DataLoader` with one worker, which is sent one request at a time. So PyTorch's worker features apply
 here too: `worker_init_fn`, `get_worker_info`, shared memory, timeouts.
@@ -11,6 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import nullcontext
 from functools import partial
+from itertools import islice
 from pickle import PicklingError
 from queue import SimpleQueue
 from threading import Thread
@@ -20,6 +21,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from outlast.data.batch_loading import CPU, BatchRequest, pin_batch
+from outlast.data.batch_source import ExpectedReads
 from outlast.errors import DataError
 from outlast.utils.background import run_into_future
 from outlast.utils.forking import without_fork_warning
@@ -29,6 +31,8 @@ from outlast.utils.signals import block_stop_signals, shield_loader_workers
 CLOSE_TIMEOUT_S = 5.0
 """Seconds that a data loader worker gets to finish its current batch before it is killed."""
 READER_THREAD_NAME = "read-ahead"
+MAX_SIMULTANEOUS = 32
+"""The most batches that are prefetched beyond a loader's own limit. Each holds shared memory and file descriptors."""
 
 
 # Prediction ------------------------------------------------------------------------------------------
@@ -65,7 +69,10 @@ class BatchPredictor:
 
 
 class PrefetchPool:
-    """A pool of workers that return batches by number, and prefetch the predicted ones.
+    """A pool of workers that return batches by their index in the epoch, and prefetch the likely next ones.
+
+    Those are the batches that were announced with `expect`. Any other request is predicted to recur in the next step,
+    or without announcements, to continue the pattern of the earlier ones.
 
     One extra worker loads the batches that weren't predicted. So no request waits behind a wrong prediction, and the
     dataset is never used in this process, from which new workers are forked.
@@ -78,7 +85,12 @@ class PrefetchPool:
     def __init__(self, loader: "DataLoader[Any]", batches: Dataset[Any]) -> None:
         self._max_prefetched = loader.num_workers * (loader.prefetch_factor or 1)
         self._pins = loader.pin_memory and torch.accelerator.is_available()
-        self._predictor = BatchPredictor()
+        self._predictor, self._predicted = BatchPredictor(), list[int]()
+        self._expected: list[int] = []
+        self._stride = 0
+        """The number of batches in a step, or 0 if none have been announced."""
+        self._num_ahead = self._max_prefetched
+        """How many of the expected batches are prefetched."""
         self._prefetched = dict[int, Future[Any]]()
         self._prefetch_queue, self._urgent_queue = SimpleQueue[Any](), SimpleQueue[Any]()
         queues = [self._prefetch_queue] * loader.num_workers + [self._urgent_queue]
@@ -88,6 +100,7 @@ class PrefetchPool:
 
     def discard(self) -> None:
         """Drop the prefetched batches."""
+        self._predictor, self._predicted, self._expected, self._stride = BatchPredictor(), [], [], 0
         while self._prefetched:
             self._prefetched.popitem()[1].cancel()
 
@@ -98,22 +111,48 @@ class PrefetchPool:
         for reader in self._readers:
             reader.join()
 
-    def get(self, number: int, request_of: Callable[[int], BatchRequest], within: range) -> Any:
-        """Return the batch with this number, and start prefetching the batches that are likely to follow.
+    def expect(self, reads: ExpectedReads, request_of: Callable[[int], BatchRequest], length: int) -> None:
+        """Start prefetching the batches that will be requested next, in an epoch of `length` batches."""
+        if not self._stride:  # the predictions so far were meant for the same requests
+            self._predicted = []
+        self._stride = reads.stride
+        num_simultaneous = len(reads.unread) + len(reads.recurring) if reads.are_simultaneous else 0
+        self._num_ahead = max(self._max_prefetched, min(num_simultaneous, MAX_SIMULTANEOUS))
+        offsets = range(reads.stride, length, reads.stride)[: self._num_ahead]
+        later = islice((index + offset for offset in offsets for index in reads.recurring), self._num_ahead)
+        self._expected = [index for index in (*reads.unread, *later) if index < length]
+        # The requests that no worker has started on are queued again, in the new order.
+        self._prefetched = {index: batch for index, batch in self._prefetched.items() if not batch.cancel()}
+        self._prefetch(request_of)
 
-        Only batch numbers in the range `within` are prefetched. An error from the dataset is raised here.
-        """
-        self._predictor.observe(number)
-        batch = self._prefetched.pop(number, None)
+    def get(self, index: int, request_of: Callable[[int], BatchRequest], length: int) -> Any:
+        """Return a batch of an epoch of `length` batches, and prefetch others. A dataset's error is raised here."""
+        batch = self._prefetched.pop(index, None)
         if batch is None or batch.cancel():  # no worker has started on it
-            batch = self._submit(self._urgent_queue, request_of(number))
-        wanted = [predicted for predicted in self._predictor.predict(self._max_prefetched) if predicted in within]
-        for old in self._prefetched.keys() - wanted:
+            batch = self._submit(self._urgent_queue, request_of(index))
+        if index in self._expected:
+            self._expected.remove(index)
+        else:
+            self._predict_after(index, length)
+        self._prefetch(request_of)
+        return batch.result()
+
+    def _predict_after(self, index: int, length: int) -> None:
+        """Follow a request that wasn't announced."""
+        if self._stride:
+            pending = (other for other in self._predicted if index - self._stride < other != index)
+            predicted = dict.fromkeys([*pending, index + self._stride])
+        else:
+            self._predictor.observe(index)
+            predicted = self._predictor.predict(self._max_prefetched)
+        self._predicted = [later for later in predicted if later < length]
+
+    def _prefetch(self, request_of: Callable[[int], BatchRequest]) -> None:
+        for old in self._prefetched.keys() - {*self._expected, *self._predicted}:
             self._prefetched.pop(old).cancel()
-        for new in wanted:
+        for new in (*self._expected[: self._num_ahead], *self._predicted[: self._max_prefetched]):
             if new not in self._prefetched:
                 self._prefetched[new] = self._submit(self._prefetch_queue, request_of(new))
-        return batch.result()
 
     def _submit(self, queue: SimpleQueue[Any], request: BatchRequest) -> Future[Any]:
         batch = Future[Any]()

@@ -9,6 +9,7 @@ from typing import Any, Protocol
 from torch import Tensor
 
 from outlast.config.skipped_batches import SkippedBatches
+from outlast.data.step_batches import StepBatches
 from outlast.gradients.interface import Accumulator, Totals
 from outlast.state.checkpoint.manager import StateSnapshot
 from outlast.state.checkpoint.state_dict import StoredState
@@ -101,6 +102,8 @@ class Workload:
     """Whether `warm_up` computes a microbatch, so that the first timed one is as fast as later ones."""
     has_independent_microbatches = True
     """Whether microbatches are required to depend only on their number and the weights, so that any may run first."""
+    batches: StepBatches | None = None
+    """The batches of the current synchronous step, if the front end has declared them."""
 
     @property
     @abstractmethod

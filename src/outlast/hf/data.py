@@ -14,6 +14,7 @@ from outlast.api.integrations.subclasses import is_from
 from outlast.api.step import Step
 from outlast.data.open_source import open_source
 from outlast.data.prepared_loader import PreparedLoader
+from outlast.data.step_batches import StepBatches
 from outlast.errors import DataError
 from outlast.state.fingerprint.entries import FingerprintEntries
 
@@ -202,7 +203,17 @@ class StepLoader:
 
     def read(self, epoch: int, index: int, record: dict[str, Any]) -> Any:
         """Load a batch onto the device that the trainer's loader uses. `record` is for `consume`, on all groups."""
-        return self._prepared.to_device(self.source.read(epoch, index, record))
+        return self.to_device(self.source.read(epoch, index, record))
+
+    def to_device(self, batch: Any) -> Any:
+        """Move a batch to the device that the trainer's loader uses."""
+        return self._prepared.to_device(batch)
+
+    def batches_of(self, step: int) -> StepBatches:
+        """Return the batches of a step's microbatches."""
+        epoch, indices = self.locate(step)
+        positions = map(self.batch_of, range(self.num_microbatches))
+        return StepBatches(self.source, epoch, [indices[i] if i < len(indices) else None for i in positions])
 
     def consume(self, step: int, records: Sequence[Mapping[str, Any]]) -> None:
         """Mark a synchronous step's batches as used, given the records of its microbatches' reads."""

@@ -22,12 +22,14 @@ from outlast.api.integrations.mixins import original_class, without_mixin
 from outlast.api.integrations.subclasses import is_user_class
 from outlast.api.step import Microbatch, Step
 from outlast.config.launch_context import launch_context
+from outlast.data.step_batches import StepBatches
 from outlast.errors import ConfigError, UserError
 from outlast.gradients import side_values
 from outlast.gradients.gradient_hooks import unobserved_grad
 from outlast.gradients.numerics.rng import RngState
 from outlast.hf import mean_loss
 from outlast.hf.data import StepLoader
+from outlast.hf.item_counts import ItemCounter
 from outlast.hf.rank_view import RankView
 from outlast.hf.sharding import accelerate_states
 from outlast.hf.trl import TrlMetrics, generates_completions, is_reproducible
@@ -70,6 +72,10 @@ class MicrobatchRunner:
     """The microbatch that is being computed."""
     is_padding = False
     """Whether the last dummy batch had no real batch behind it, because the epoch's last step has fewer batches."""
+    has_substep_hook = False
+    """Whether a user's callback runs between the microbatches, which are then read and computed in their order."""
+    _declared: StepBatches | None = None
+    """The batches of the current step, if the run knows of them."""
     _padding = 1.0
     """The factor by which DDP would lengthen the current step, to give each rank equally many batches."""
     _is_filler = False
@@ -97,6 +103,7 @@ class MicrobatchRunner:
         """Whether the model has returned a mean loss regardless of `num_items_in_batch`."""
         classes = original_class(trainer).__mro__
         self._has_custom_step = any(is_user_class(cls) and "training_step" in vars(cls) for cls in classes)
+        self._counter = ItemCounter(self._items_of)
         self._gradients = list[tuple[int, int]]()
         # A generation batch is that of all ranks, so its trainer must scale losses as one process that has them all.
         self._world_size = 1 if generates_completions(trainer) else launch_context.ddp_ranks or 1
@@ -148,6 +155,15 @@ class MicrobatchRunner:
         if self.generations:
             with self._view.generating():
                 self.generations.prepare(self._step)
+        elif not launch_context.is_semi_sync and not self.has_substep_hook:
+            self._declared = self._steps.batches_of(self._step)
+            self.run.declare_batches(self._declared)
+            self._offer_counts()
+
+    def _offer_counts(self) -> None:
+        """Have the groups exchange the items of their batches, if the loss needs their sum."""
+        if self._declared and self._counter.is_additive and not self._ignores_count:
+            self._declared.count_targets = lambda batches: self._counter.count_each(self._steps.to_device(batches))
 
     def abandon(self) -> None:
         """Run the step's microbatch loop to its end and discard the gradient: a callback has stopped training."""
@@ -355,33 +371,49 @@ class MicrobatchRunner:
     def _read(self, step: int, slot: int) -> tuple[Any, dict[str, Any], Any]:
         """Return a batch of a step, the record of its read, and the step's `num_items_in_batch`.
 
-        The step's other batches are read only if the loss depends on them. If each of DDP's ranks counts its own
-        items, the result is that count times their number.
+        The step's other batches are read only if the loss depends on them, and their summaries don't suffice. If each
+        of DDP's ranks counts its own items, the result is that count times their number.
         """
         epoch, indices = self._steps.locate(step)
-
-        def read(index: int) -> tuple[Any, dict[str, Any]]:
-            record = dict[str, Any]()
-            return self._steps.read(epoch, index, record), record
-
         own, shares = indices[slot], 1
         if self._counts_by_share and len(indices) % self._world_size == 0:
             shares, size = self._world_size, len(indices) // self._world_size
             is_in_turns = self._steps.num_ranks > 1
             indices = indices[slot % shares :: shares] if is_in_turns else indices[slot - slot % size :][:size]
         if self._counted and self._counted[0] == (step, indices):
-            return *(self._batches.pop(own, None) or read(own)), self._counted[1]
+            return *(self._batches.pop(own, None) or self._load(epoch, own)), self._counted[1]
         if launch_context.is_semi_sync:
             self._steps.require(epoch, indices)
-        batch, record = read(own)
+        batch, record = self._load(epoch, own)
         if original_class(self._trainer).get_batch_samples.__module__.startswith("transformers."):
             items = self._items_of([batch])
             if items is None or self._ignores_count:
                 return batch, record, items
-        self._batches = {index: read(index) for index in indices if index != own}
-        items = self._items_of([batch if index == own else self._batches[index][0] for index in indices])
+        items = self._counter.from_total(self._declared.total_targets(indices)) if self._declared else None
+        if items is None:
+            items = self._read_and_count(epoch, indices, own, batch)
         self._counted = (step, indices), items if items is None or shares == 1 else items * shares
         return batch, record, self._counted[1]
+
+    def _load(self, epoch: int, index: int) -> tuple[Any, dict[str, Any]]:
+        """Return a batch on its device, and the record of its read."""
+        record = dict[str, Any]()
+        if self._declared:
+            return self._steps.to_device(self._declared.read(index, record)), record
+        return self._steps.read(epoch, index, record), record
+
+    def _read_and_count(self, epoch: int, indices: range, own: int, batch: Any) -> Any:
+        """Return `num_items_in_batch` for the batches with these indices, given the one at index `own`."""
+        if self._declared:
+            self._declared.prefetch(indices)
+        self._batches = {index: self._load(epoch, index) for index in indices if index != own}
+        batches = [batch if index == own else self._batches[index][0] for index in indices]
+        is_shared = self._declared is not None and self.run.num_groups * self.run.ranks.size > 1
+        if self._counter.is_additive is not None or not is_shared or len(batches) == 1:
+            return self._items_of(batches)
+        items = self._counter.check(batches, self.run.tracker)
+        self._offer_counts()
+        return items
 
     def _items_of(self, batches: list[Any]) -> Any:
         return self._original.get_batch_samples(iter(batches), len(batches), self._trainer.args.device)[1]

@@ -194,6 +194,7 @@ class Session:
         run.watch_data(steps.source, [steps.loader])
         run.expect_evaluations(self._next_evaluation)
         run.declare_step_setup(self._epochs.has_hook("on_step_begin"))
+        self.microbatches.has_substep_hook = self._epochs.has_hook("on_substep_end")
         run.report_batch_size(t.args.per_device_train_batch_size)
         self._clip_grad_norm = self._replace(t.accelerator, "clip_grad_norm_", self._clip)
         self._original_backward = self._replace(t.accelerator, "backward", self._backward)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from outlast.data.batch_source import BatchSource
+from outlast.data.batch_source import BatchSource, ExpectedReads
 from outlast.errors import DataError
 
 MODES = ("min_size", "max_size", "max_size_cycle")
@@ -30,6 +30,7 @@ class CombinedSource:
         cycles = mode == "max_size_cycle"
         self._parts = [(_IndexedPart if s.is_indexed else _StreamedPart)(s, cycles) for s in sources]
         self.is_indexed = all(source.is_indexed for source in sources)
+        self.has_fixed_shards = any(source.has_fixed_shards for source in sources)
 
     @property
     def length(self) -> int | None:
@@ -53,6 +54,13 @@ class CombinedSource:
         batches = [part.read(epoch, index, own) for part, own in zip(self._parts, records, strict=True)]
         record.update({str(i): own for i, own in enumerate(records) if own})
         return self._combine(batches)
+
+    def prefetch(self, epoch: int, reads: ExpectedReads) -> None:
+        """Have the indexed sources load these batches next, unless they are past their first pass."""
+        last = max((*reads.unread, *reads.recurring))
+        for source in self._sources:
+            if source.is_indexed and source.length is not None and last < source.length:
+                source.prefetch(epoch, reads)
 
     def commit(self, epoch: int, stop: int, records: Sequence[Mapping[str, Any]]) -> None:
         """Mark the epoch's batches before `stop` as used."""

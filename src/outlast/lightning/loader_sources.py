@@ -14,7 +14,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 from outlast.api.integrations.starting_point import run_dir_in
 from outlast.config.launch_context import launch_context
 from outlast.data.batch_loading import isolated_rng
-from outlast.data.batch_source import BatchSource
+from outlast.data.batch_source import BatchSource, ExpectedReads
 from outlast.data.open_source import open_source, was_read_by_index
 from outlast.data.private_generators import PrivateGenerators
 from outlast.data.sample_orders import has_exact_length
@@ -210,6 +210,7 @@ class _DeviceSources:
     """An indexed `BatchSource` that reads the batches of the device for which this process is working."""
 
     is_indexed = True
+    has_fixed_shards = False
 
     def __init__(self, sources: Sequence[BatchSource], strategy: Any) -> None:
         if not all(source.is_indexed for source in sources):
@@ -223,6 +224,9 @@ class _DeviceSources:
 
     def read(self, epoch: int, index: int, record: dict[str, Any]) -> Any:
         return self._sources[self._strategy.device_index or 0].read(epoch, index, record)
+
+    def prefetch(self, epoch: int, reads: ExpectedReads) -> None:
+        pass  # the indices don't say which device's batches are meant
 
     def refresh(self) -> None:
         for source in self._sources:

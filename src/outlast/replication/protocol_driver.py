@@ -15,6 +15,9 @@ from outlast.replication.connection import Connection
 from outlast.replication.effect_handler import EffectHandler
 from outlast.replication.protocol import effects
 
+TrainingEffect = effects.ExchangeSummaries | effects.Compute | effects.ApplyUpdate
+"""The effects that need the training loop."""
+
 
 class ProtocolDriver:
     """Sends the protocol the outcome of each effect that it requests, and hands the training loop those that need it.
@@ -43,7 +46,7 @@ class ProtocolDriver:
     def __iter__(self) -> Iterator[StepPlan]:
         """Yield a plan for each step that this group trains or replays, until the protocol ends."""
         while effect := self._next_effect():
-            if isinstance(effect, effects.Compute | effects.ApplyUpdate):
+            if isinstance(effect, TrainingEffect):
                 self._step_began_at = self._step_began_at or time.perf_counter()
                 yield from self._train(effect)
             else:
@@ -51,7 +54,7 @@ class ProtocolDriver:
                 self._result = self._perform(effect)
 
     @abstractmethod
-    def _train(self, effect: effects.Compute | effects.ApplyUpdate) -> Iterator[StepPlan]:
+    def _train(self, effect: TrainingEffect) -> Iterator[StepPlan]:
         """Yield the steps in which the training loop performs an effect, and then set `_result`."""
 
     def _next_effect(self) -> effects.Effect | None:
@@ -82,14 +85,17 @@ class ProtocolDriver:
         return self.engine.ranks.first(seconds)
 
     @contextmanager
-    def _timed(self, task: Task, durations_us: list[float]) -> Iterator[None]:
-        """Watch the enclosed microbatch for hangs, and add its duration to `durations_us` if it is typical."""
+    def _timed(self, task: Task, durations_us: dict[int, float], read_s: float = 0.0) -> Iterator[None]:
+        """Watch the enclosed microbatch for hangs, and add its duration to `durations_us` if it is typical.
+
+        The duration includes `read_s`, the time that it took to read the batch in advance.
+        """
         deadlines, started_at = self.connection.collectives.deadlines, time.perf_counter()
         limit_s = deadlines.microbatch_s(task.index)
         with self.connection.heartbeat.microbatch(limit_s, step=self.connection.protocol.step):
             yield
-        seconds = time.perf_counter() - started_at
+        seconds = read_s + time.perf_counter() - started_at
         deadlines.record(task.index, seconds)
         if task.kind is not TaskKind.VALIDATE and (self._is_warm or self.engine.workload.warms_up):
-            durations_us.append(1e6 * seconds)
+            durations_us[task.index] = 1e6 * seconds
         self._is_warm |= task.kind is TaskKind.TRAIN

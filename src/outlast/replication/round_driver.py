@@ -9,7 +9,7 @@ from outlast.engine.step_plan import StepPlan
 from outlast.events import to_ranges
 from outlast.replication.connection import Connection
 from outlast.replication.protocol import effects
-from outlast.replication.protocol_driver import ProtocolDriver
+from outlast.replication.protocol_driver import ProtocolDriver, TrainingEffect
 
 if TYPE_CHECKING:
     from outlast.semisync.strategy import RoundTotals, SemiSync
@@ -35,10 +35,11 @@ class RoundDriver(ProtocolDriver):
         """An effect that the protocol has requested during an inner step, and that is performed after it."""
         self._warned_of_long_round = False
 
-    def _train(self, effect: effects.Compute | effects.ApplyUpdate) -> Iterator[StepPlan]:
+    def _train(self, effect: TrainingEffect) -> Iterator[StepPlan]:
         if isinstance(effect, effects.Compute):
             yield from self._inner_steps(effect)
         else:
+            assert isinstance(effect, effects.ApplyUpdate)
             self._commit(effect)
 
     def _next_effect(self) -> effects.Effect | None:
@@ -58,7 +59,7 @@ class RoundDriver(ProtocolDriver):
 
         round_size = sum(map(len, self.connection.plan.assignment.values()))
         yield from sync.inner_steps(
-            effect.units, lambda task: self._timed(task, []), round_size, lambda: self._exchange_within_step(result())
+            effect.units, lambda task: self._timed(task, {}), round_size, lambda: self._exchange_within_step(result())
         )
         self._result = result()
 

@@ -10,10 +10,11 @@ from outlast.engine.step_plan import StepAbandoned, StepPlan
 from outlast.engine.tasks import Task, TaskKind
 from outlast.events import to_ranges
 from outlast.parallel.devices import synchronize
+from outlast.replication.batch_summaries import SummaryExchange
 from outlast.replication.connection import Connection
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed
-from outlast.replication.protocol_driver import ProtocolDriver
+from outlast.replication.protocol_driver import ProtocolDriver, TrainingEffect
 from outlast.replication.transfer.client import FetchedPayload
 
 
@@ -27,12 +28,13 @@ class SynchronousDriver(ProtocolDriver):
     def __init__(self, engine: Engine, connection: Connection, perform: Callable[[effects.Effect], Any]) -> None:
         super().__init__(engine, connection, perform)
         self.step_lineage = ""
+        self._summaries = SummaryExchange(engine, connection)
         self._pending_state: tuple[effects.FetchState, FetchedPayload, float] | None = None
         """A peer's state that arrived in the middle of a step, and is loaded after it."""
         self._had_peers_at = -math.inf
         """The number of committed steps when a peer last took part in an attempt."""
 
-    def _train(self, effect: effects.Compute | effects.ApplyUpdate) -> Iterator[StepPlan]:
+    def _train(self, effect: TrainingEffect) -> Iterator[StepPlan]:
         plan = StepPlan(self._tasks, self.engine.step + 1, is_replay=isinstance(effect, effects.ApplyUpdate))
         if not plan.is_replay:
             self.step_lineage = self.connection.protocol.lineage
@@ -55,8 +57,11 @@ class SynchronousDriver(ProtocolDriver):
         If a peer fails, they include a share of that peer's microbatches.
         """
         self.connection.protocol.record_items(plan.items_hash)
-        while isinstance(self.effect, effects.Compute):
-            yield from self._attempt(self.effect, plan)
+        while isinstance(self.effect, effects.ExchangeSummaries | effects.Compute):
+            if isinstance(self.effect, effects.Compute):
+                yield from self._attempt(self.effect, plan)
+            else:
+                self._result = self._summaries.perform(self.effect)
             is_running = yield from self._advance_within_step(plan)
             if not is_running:
                 return  # a stop was requested, and there is no time to finish the step
@@ -78,11 +83,11 @@ class SynchronousDriver(ProtocolDriver):
         engine.clear_gradients()  # a failed attempt may have left some
 
         for task in self.connection.splitting.compute_out_of_order(effect, plan):
-            with self._timed(task, []):
+            with self._timed(task, {}):
                 yield task
         for index in effect.rechecks:
             task = Task(index, TaskKind.RECHECK)
-            with self._timed(task, []):
+            with self._timed(task, {}):
                 yield task
         try:
             self._result = yield from self._compute_assigned(effect, plan, overlaps)
@@ -100,23 +105,28 @@ class SynchronousDriver(ProtocolDriver):
             yield from plan.redo(self._compute(sorted({*self.connection.protocol.held, *effect.units})))
         self.connection.splitting.compare_order()
         hashes = self._gather_hashes(plan) if effect.hashed or effect.rechecks else {}
-        return effects.Computed(effect.units, tuple(durations_us), hashes)
+        self._summaries.finish_attempt()
+        sizes: tuple[int, ...] = ()
+        if batches := self.engine.workload.batches:  # a microbatch without a batch says nothing about the pace
+            durations_us = {index: us for index, us in durations_us.items() if batches.size_of(index)}
+            sizes = tuple(map(batches.size_of, durations_us))
+        return effects.Computed(effect.units, tuple(durations_us.values()), hashes, sizes)
 
     def _compute(
         self, indices: Sequence[int], overlaps: bool = False, may_abandon: bool = False
-    ) -> Generator[Task, None, list[float]]:
+    ) -> Generator[Task, None, dict[int, float]]:
         """Yield this rank's share of the microbatches in `indices`. Return the microseconds that each took.
 
         If `overlaps` is set, the all-reduce may start during the last one that has a gradient. With `may_abandon`, a
         stop may raise `StepAbandoned`.
         """
         engine, collectives = self.engine, self.connection.collectives
-        accumulator, tasks, durations_us = engine.workload.accumulator, engine.rank_tasks(indices), list[float]()
+        accumulator, tasks, durations_us = engine.workload.accumulator, engine.rank_tasks(indices), dict[int, float]()
         last = next((task for task in reversed(tasks) if task.kind is not TaskKind.VALIDATE), None)
         for task in engine.while_in_time(tasks) if may_abandon else tasks:
             may_overlap = overlaps and task is last
             accumulator.allow_overlap(collectives.background(self.connection.plan) if may_overlap else None)
-            with self._timed(task, durations_us):
+            with self._timed(task, durations_us, self._summaries.read_s.get(task.index, 0.0)):
                 yield task
                 if task is tasks[-1]:
                     synchronize(engine.ranks.device)  # so that the device's time is included
@@ -146,7 +156,7 @@ class SynchronousDriver(ProtocolDriver):
         while effect := self._next_effect():
             self._release_events_before(effect)
             match effect:
-                case effects.Compute() | effects.ApplyUpdate():
+                case effects.ExchangeSummaries() | effects.Compute() | effects.ApplyUpdate():
                     return True
                 case effects.AllReduce():
                     self._result = yield from self._all_reduce(effect, plan)

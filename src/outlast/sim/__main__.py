@@ -19,6 +19,7 @@ def main() -> int:
     parser.add_argument("--seeds", default="0:1000", help="range of seeds to simulate, as FIRST:END")
     parser.add_argument("--mode", choices=("exact", "float", "rounds", "bucket", "ending"), default="exact")
     parser.add_argument("--items", action="store_true", help="begin each exact or float step with step.map")
+    parser.add_argument("--uneven", action="store_true", help="vary the sizes of an exact or float step's batches")
     parser.add_argument("--trace", type=int, metavar="SEED", help="replay one seed and print its trace")
     args = parser.parse_args()
     if args.mode == "ending":  # it tries every pair of faults, and so needs no seeds
@@ -28,6 +29,8 @@ def main() -> int:
     synchronous = ItemReplica if args.items else SimReplica
     replica_type = {"rounds": SemiSyncReplica, "bucket": BucketReplica}.get(args.mode, synchronous)
     run = partial(simulate, exact=args.mode == "exact", replica_type=replica_type)
+    if args.uneven and replica_type is synchronous:
+        run = partial(run, size_sigma=0.7, needs_targets=True)
     if args.trace is not None:
         lines: list[str] = []
         result = run(args.trace, trace=lines)

@@ -6,6 +6,7 @@ from outlast.replication.protocol.effects import Failed
 from outlast.sim.model import SimAccumulator, gradient
 from outlast.sim.process import ProcessExit
 from outlast.sim.replica_io import ReplicaIO
+from outlast.sim.scenario import TYPICAL_SIZE
 
 
 class SimGroup(ReplicaIO):
@@ -36,10 +37,14 @@ class SimGroup(ReplicaIO):
         self.gradient_hashes[unit] = (gradient(self.inputs, self.step + 1, unit) + error) % 2**40
         return error
 
-    def draw_unit_s(self) -> float:
-        """Return the duration of the next microbatch."""
+    def batch_size(self, unit: int) -> int:
+        """Return the size of a microbatch of the current step."""
+        return self.world.scenario.batch_size(self.step, unit)
+
+    def draw_unit_s(self, size: int = TYPICAL_SIZE) -> float:
+        """Return the duration of the next microbatch, given its size."""
         cold_s, self.cold_s = self.cold_s, 0.0
-        return cold_s + self.unit_s * self.world.between(0.7, 1.3)
+        return cold_s + self.unit_s * (size / TYPICAL_SIZE) * self.world.between(0.7, 1.3)
 
     def end_unit(self, unit: int) -> Failed | None:
         """Count a microbatch as computed, or simulate an exception in it: return `Failed`, or exit the process."""

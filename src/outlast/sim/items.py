@@ -31,6 +31,12 @@ class ItemReplica(CustomLoopReplica):
         """The number on which the gradients of the current step depend: the weights and the results."""
         return mix(self.state, *map(int, b" ".join(self.results).split()))
 
+    def exchange_summaries(self, effect: effects.ExchangeSummaries) -> SimCoroutine:
+        """Exchange the summaries of the step's batches, after its items."""
+        yield from self.divide(self.protocol.lineage)
+        self.protocol.record_items(f"{self.inputs:x}")
+        return (yield from super().exchange_summaries(effect))
+
     def compute(self, effect: effects.Compute) -> SimCoroutine:
         """Compute the given microbatches, after the step's items unless this is a retry."""
         yield from self.divide(self.protocol.lineage)

@@ -72,7 +72,7 @@ class MicrobatchRunner:
         r = self.replica
         self.notice_quarantine()
         self.busy_until, r.reducer.started = self.world.now, None
-        last = max((unit for unit in effect.units if unit < r.sums.units), default=None)
+        last = next((unit for unit in reversed(effect.units) if unit < r.sums.units), None)
         for unit in effect.units:
             could_fold, folds = self.can_fold, self.draw_folds()
             if effect.overlaps and folds and unit == last and not (r.sums.is_retry or r.sums.is_invalid):
@@ -127,7 +127,7 @@ class MicrobatchRunner:
     def run(self, unit: int, folds: bool) -> SimCoroutine:
         """Compute and accumulate one microbatch. Return `Failed` after an exception."""
         r = self.replica
-        yield from self.spend(r.draw_unit_s())
+        yield from self.spend(r.draw_unit_s(r.batch_size(unit)))
         if error := r.end_unit(unit):
             return error
         self.count(unit)
@@ -141,7 +141,7 @@ class MicrobatchRunner:
     def run_overlapped(self, unit: int) -> SimCoroutine:
         """Compute a microbatch, and start the all-reduce during its backward pass. Return `Failed` or None."""
         r, w, chunks = self.replica, self.world, self.replica.sums.num_chunks
-        unit_s, grad = r.draw_unit_s(), self.gradient(unit, folds=True)
+        unit_s, grad = r.draw_unit_s(r.batch_size(unit)), self.gradient(unit, folds=True)
         raises_at, produced = w.rng.randrange(chunks), 0
 
         def produce(chunk: int) -> SimCoroutine:

@@ -19,7 +19,7 @@ from outlast.sim.group import SimGroup
 from outlast.sim.microbatches import MicrobatchRunner
 from outlast.sim.model import FRESH, CachedUpdate, Snapshot, add_partial_sums, mix
 from outlast.sim.process import ProcessExit, SimCoroutine
-from outlast.sim.scenario import draw
+from outlast.sim.scenario import TYPICAL_SIZE, draw
 
 
 class SimReplica(SimGroup):
@@ -80,6 +80,7 @@ class SimReplica(SimGroup):
         self.protocol.load_history(saved.history, logged=logged)
         if c.piece_s is not None and c.per_term == 1:
             self.protocol.split = SplitInfo(round(1e6 * c.piece_s), c.max_pieces, is_checked=False)
+        self.protocol.needs_targets = c.needs_targets
         self.replica = Replica(self.protocol, w.times.ask)
         self.microbatches = MicrobatchRunner(self)
         self.reducer = SimAllReduce(self)
@@ -131,6 +132,8 @@ class SimReplica(SimGroup):
                 return self.serve(effect)
             case effects.DropGradients():
                 self.drop_gradients()
+            case effects.ExchangeSummaries():
+                return (yield from self.exchange_summaries(effect))
             case effects.Compute(_, hashed, rechecks):
                 w.training(self)
                 if self.shares and w.scenario.recheck < 1 and any(unit % self.shares.size for unit in hashed):
@@ -179,13 +182,26 @@ class SimReplica(SimGroup):
 
     # Training step ---------------------------------------------------------------------------------
 
+    def exchange_summaries(self, effect: effects.ExchangeSummaries) -> SimCoroutine:
+        """Simulate the exchange of the batches' sizes, and check that one group has read each batch of this step."""
+        w, units = self.world, range(self.world.scenario.units)
+        parts = yield from self.collect([(self.step, unit) for unit in effect.units if unit in units], self.arrival_s())
+        if isinstance(parts, Failed):
+            w.event_counts["summaries failed"] += 1
+            return parts
+        if sorted(batch for part in parts for batch in part) != [(self.step, unit) for unit in units]:
+            w.fail("summaries", f"{self.name} gets summaries of {parts}: expected each batch of its step once")
+        return tuple(map(self.batch_size, units))
+
     def compute(self, effect: effects.Compute) -> SimCoroutine:
         """Simulate computing the given microbatches, and accumulate their gradients."""
         error = yield from self.microbatches.compute(effect)
         split, plan = self.protocol.split, self.protocol.plan
         if split and plan and (plan.is_split or (effect.checks_order and effect.units and not error)):
             self.protocol.split = replace(split, is_checked=True)
-        return error or effects.Computed(effect.units, (1e6 * self.unit_s,) * len(effect.units))
+        sizes = tuple(map(self.batch_size, effect.units))
+        took_us = tuple(1e6 * self.unit_s * (size / TYPICAL_SIZE) for size in sizes)
+        return error or effects.Computed(effect.units, took_us, sizes=sizes)
 
     def all_reduce(self, effect: effects.AllReduce) -> SimCoroutine:
         """Simulate the all-reduce of a step's gradient, and check that each microbatch is counted exactly once."""
@@ -195,6 +211,8 @@ class SimReplica(SimGroup):
         if self.sums.held != assigned:
             w.fail("sums", f"{self.name} enters an all-reduce with units {self.sums.held}; expected {assigned}")
         result = yield from self.reducer.finish(effect)
+        if plan.moved:
+            w.event_counts["balanced attempt failed" if isinstance(result, Failed) else "balanced"] += 1
         if isinstance(result, Failed):
             self.sums.is_retry = True
             return result

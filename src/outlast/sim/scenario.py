@@ -22,6 +22,8 @@ FAULTS: Mapping[str, float] = {
     "blackout": 0.3,  # all groups crash at once
 }
 """Fault kind -> relative frequency."""
+TYPICAL_SIZE = 1000
+"""The size of a batch that takes `Scenario.unit_s`."""
 
 
 @dataclass(frozen=True)
@@ -56,6 +58,8 @@ class Scenario:
         piece_s: The time that the groups expect a piece of a share to take. None if they can't compute pieces.
         max_pieces: The number of later pieces for which a group has memory.
         adds_twice_p: The fraction of microbatches that can't be later pieces.
+        size_sigma: The standard deviation of the logarithm of a batch's size, to which its time is proportional.
+        needs_targets: Whether the groups exchange the summaries of their batches even if all sizes are equal.
         groups: The expected number of groups. A "twin" fault can add more.
         min_groups: No step is committed with fewer groups.
         units: The number of training microbatches per step.
@@ -110,6 +114,8 @@ class Scenario:
     piece_s: float | None = None
     max_pieces: int = 100
     adds_twice_p: float = 0.0
+    size_sigma: float = 0.0
+    needs_targets: bool = False
     groups: int = 3
     min_groups: int = 1
     units: int = 6
@@ -160,6 +166,13 @@ class Scenario:
         """Return the shares with which a group starts if there is no checkpoint."""
         count = self.shares if group or self.other_shares is None else self.other_shares
         return divide(self.units, count, self.per_term) if count and not (self.exact or self.mixed_hardware) else None
+
+    def batch_size(self, step: int, unit: int) -> int:
+        """Return the number of elements in a microbatch's batch."""
+        if not self.size_sigma or unit >= self.units:
+            return TYPICAL_SIZE
+        factor = random.Random(step * self.units + unit).lognormvariate(0, self.size_sigma)
+        return math.ceil(TYPICAL_SIZE * min(factor, 3))
 
     @property
     def may_commit_corruption(self) -> bool:

@@ -19,6 +19,7 @@ from outlast.api.step import Microbatch, Step
 from outlast.api.training_run import Run
 from outlast.config.launch_context import launch_context
 from outlast.data.batch_source import BatchSource
+from outlast.data.step_batches import StepBatches
 from outlast.parallel import Ranks
 from outlast.parallel.determinism import nondeterministic_operation
 from outlast.state.forward_buffers import BufferRecorder
@@ -184,6 +185,13 @@ class IntegrationRun(Run):
         self._loop.side_effects.watch_data(source, loaders)
 
     # Microbatches ----------------------------------------------------------------------------------
+
+    def declare_batches(self, batches: StepBatches) -> None:
+        """Declare the batches of the open synchronous step, before its microbatches.
+
+        The run then prefetches this group's, and balances the groups by size, so microbatches may come in any order.
+        """
+        self._loop.batches = batches
 
     @contextmanager
     def computing(self, microbatch: Microbatch, connect: Connect | None = None) -> Iterator[None]:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from outlast.data.batch_contents import copy_batch
+from outlast.data.batch_source import ExpectedReads
 from outlast.data.streams.cursor import REMEDY, Entry, StreamCursor
 from outlast.data.streams.fixed_shards import shard_order
 from outlast.data.streams.position import StreamPosition
@@ -42,6 +43,7 @@ class ShardedSource:
 
     length = None
     is_indexed = False
+    has_fixed_shards = True
     compared = False
 
     def __init__(
@@ -74,6 +76,9 @@ class ShardedSource:
         shard, offset = self._plan(index - self._index + 1)[-1]
         batch, record[RECORD_KEY] = self._read(shard, offset)
         return self._deliver(copy_batch(batch))
+
+    def prefetch(self, epoch: int, reads: ExpectedReads) -> None:
+        pass
 
     def commit(self, epoch: int, stop: int, records: Sequence[Mapping[str, Any]]) -> None:
         self.available(epoch, stop - len(records), 0)

@@ -5,6 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 from outlast.data.batch_contents import copy_batch
+from outlast.data.batch_source import ExpectedReads
 from outlast.data.streams.cursor import REMEDY, StreamCursor
 from outlast.data.streams.position import StreamPosition
 from outlast.data.streams.reader import StreamReader
@@ -27,6 +28,7 @@ class StreamedSource:
     """
 
     is_indexed = False
+    has_fixed_shards = False
     compared = False  # equal positions may have different snapshots; `commit` compares the batches instead
 
     def __init__(
@@ -64,6 +66,9 @@ class StreamedSource:
         assert entry, f"batch {index} of epoch {epoch} is outside the current step"
         record[RECORD_KEY] = entry.hash
         return self._deliver(copy_batch(entry.batch))
+
+    def prefetch(self, epoch: int, reads: ExpectedReads) -> None:
+        pass
 
     def commit(self, epoch: int, stop: int, records: Sequence[Mapping[str, Any]]) -> None:
         start = self._at.index if epoch == self._at.epoch else 0

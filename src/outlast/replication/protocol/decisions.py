@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from outlast.events.suspect_steps import Suspects, UncheckedWork
+from outlast.replication.protocol.pace import SizeModel
 from outlast.replication.protocol.recheck import Recheck
 from outlast.replication.protocol.splitting import SplitLimit
 
@@ -148,6 +149,10 @@ class Attempt:
         checks_order: See `Division`.
         split_obstacle: As `Division.obstacle`.
         split_limit: See `Division`.
+        size_model: How the times of microbatches depend on their sizes, if they do.
+        summarizes: Whether the groups exchange the summaries of their batches before they compute. If the attempt has
+            no `exchange`, they leave both to the next one.
+        moved: The microbatches that those summaries have moved to another group.
     """
 
     active: tuple[str, ...]
@@ -179,6 +184,9 @@ class Attempt:
     checks_order: bool = False
     split_obstacle: str = ""
     split_limit: SplitLimit | None = None
+    size_model: SizeModel | None = None
+    summarizes: bool = False
+    moved: frozenset[int] = frozenset()
 
 
 Decision = Wait | Verify | Attempt | Heal | RollBack | Finish | Leave

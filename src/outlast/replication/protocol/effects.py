@@ -212,13 +212,23 @@ class DropGradients:
 
 
 @dataclass(frozen=True)
+class ExchangeSummaries:
+    """Read the batches of the microbatches in `units`, and exchange their summaries with the connected groups.
+
+    Result: a tuple with the size of each of the step's training microbatches, or `Failed`.
+    """
+
+    units: tuple[int, ...]
+
+
+@dataclass(frozen=True)
 class Compute:
     """Run forward and backward on microbatches, and accumulate their gradients.
 
     Result: `Computed`, or `Failed` with the accumulated gradients cleared.
 
     Attributes:
-        units: The microbatches to accumulate.
+        units: The microbatches to accumulate, in this order.
         hashed: The subset of `units` whose gradient is hashed for comparison with another group's.
         rechecks: Microbatches that are computed only for comparison, and not accumulated.
         overlaps: Whether the all-reduce may start during the last training microbatch's backward pass. If so,
@@ -241,11 +251,13 @@ class Computed:
         units: The microbatches that were completely accumulated.
         took_us: The microseconds of each training microbatch. Only the quorum request uses them, so ranks may differ.
         hashes: Microbatch -> gradient hash, for the microbatches that are compared.
+        sizes: The size of the batch for each of `took_us`, as far as known.
     """
 
     units: tuple[int, ...]
     took_us: tuple[float, ...] = ()
     hashes: Mapping[int, int] = field(default_factory=dict)
+    sizes: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -420,6 +432,7 @@ class ReportSuspects:
 Effect = (
     PollStatus | ScanCheckpoints | FindCheckpoints | HashState | SaveCheckpoint | SharesRunDir | Sleep | SetAway
     | RequestQuorum | Connect | Barrier | Disconnect | ServeState
-    | DropGradients | Compute | AllReduce | ApplyUpdate | LogRollback | FetchState | FetchUpdate | ReplayRound
+    | DropGradients | ExchangeSummaries | Compute | AllReduce | ApplyUpdate | LogRollback
+    | FetchState | FetchUpdate | ReplayRound
     | Emit | ReportWaiting | ReportSuspects
 )  # fmt: skip

@@ -9,9 +9,10 @@ from outlast.gradients.numerics.rounding import Summary
 from outlast.gradients.shares import Shares
 from outlast.replication.protocol import wire_format as wire
 from outlast.replication.protocol.effects import Participant
+from outlast.replication.protocol.pace import SizeModel
 from outlast.replication.protocol.splitting import SplitInfo
 
-PROTOCOL_VERSION = 16  # raise when old and new code would plan differently; versions then reject each other
+PROTOCOL_VERSION = 17  # raise when old and new code would plan differently; versions then reject each other
 LINEAGE_WINDOW = 8  # number of recent commits whose lineage a member reports
 
 
@@ -44,6 +45,7 @@ class ProtocolRules:
     mixed_hardware: bool = False  # a joiner can't replay an update, because it may round it differently
     term_size: int = 1  # consecutive microbatches that one group computes, unless it is split; see `splitting.py`
     share_size: int = 1  # the first of this many can be rechecked: `p.grad` sums the later ones with it
+    has_shares: bool = False  # a group keeps and sends each of its terms separately
 
     def with_nondeterminism(self, reason: str) -> "ProtocolRules":
         """Return the rules for a run that isn't reproducible: there are no rechecks, and a minority heals."""
@@ -53,7 +55,9 @@ class ProtocolRules:
         """Return the rules for a state with these shares, which a heal can change."""
         is_reproducible = bool(shares or is_exact) and not self.nondeterminism
         term_size, share_size = (shares.term_size, shares.size) if shares else (1, 1)
-        return replace(self, reproducible=is_reproducible, term_size=term_size, share_size=share_size)
+        return replace(
+            self, reproducible=is_reproducible, term_size=term_size, share_size=share_size, has_shares=bool(shares)
+        )
 
     @property
     def verifies(self) -> bool:
@@ -115,6 +119,10 @@ class MemberInfo:
         items_hash: A hash of the items' results that its microbatches use, or None before those begin.
         term_size: This, `share_size` and `reproducible` are part of the state, so a group that is behind may differ.
         split: None if it can't compute pieces of shares.
+        size_model: How its microbatches' times depend on their sizes, if they do. `pace` is then for a typical size.
+        read_us: The part of `pace` that it spends waiting for a batch.
+        needs_targets: Whether its losses depend on the number of targets in other groups' batches.
+        keeps_batches: Whether its microbatches must not move to other groups merely to balance a step.
     """
 
     name: str
@@ -165,6 +173,10 @@ class MemberInfo:
     share_size: Annotated[int, wire.SIZE] = 1
     reproducible: Annotated[bool, wire.BOOL] = True
     split: Annotated[SplitInfo | None, wire.optional(wire.SPLIT_INFO)] = None
+    size_model: Annotated[SizeModel | None, wire.optional(wire.SIZE_MODEL)] = None
+    read_us: Annotated[int, wire.MICROSECONDS] = 0
+    needs_targets: Annotated[bool, wire.BOOL] = False
+    keeps_batches: Annotated[bool, wire.BOOL] = False
 
     @property
     def lineage(self) -> str:

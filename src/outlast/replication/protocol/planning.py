@@ -2,14 +2,16 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median_high
 from typing import TYPE_CHECKING
 
 from outlast.events.suspect_steps import UncheckedWork, merge
 from outlast.replication.protocol.assignment import accept_held
+from outlast.replication.protocol.balancing import balance, may_balance
 from outlast.replication.protocol.decisions import Attempt, Finish, Heal, Replay, process_group_id
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
+from outlast.replication.protocol.pace import SizeModel, common_model
 from outlast.replication.protocol.quarantine import new_unchecked_work, typical_step_us
 from outlast.replication.protocol.recheck import GroupLoad, Recheck, heal_checks, plan_rechecks
 from outlast.replication.protocol.splitting import Division, divide_step
@@ -144,6 +146,7 @@ def _plan_attempt(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules,
 
     replaying = tuple(m.name for m in joiners if _replay_donors(m, active, rules))
     fetching = tuple(m.name for m in joiners if m.name not in replaying)
+    size_model = common_model(m.size_model for m in active)
     return Attempt(
         active=groups.active_names,
         assignment=division.assignment,
@@ -174,6 +177,39 @@ def _plan_attempt(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules,
         checks_order=division.checks_order,
         split_obstacle=division.obstacle,
         split_limit=division.split_limit,
+        size_model=size_model,
+        summarizes=not groups.are_done(rules, work) and _summarizes(groups, division, size_model, rules),
+    )
+
+
+def _summarizes(groups: RemainingGroups, division: Division, model: SizeModel | None, rules: ProtocolRules) -> bool:
+    """Return whether the groups exchange the summaries of their batches, for which they wait for each other.
+
+    They don't while they recover, so that a failing exchange can't hold up the run. A group then reads what it needs.
+    """
+    active = groups.active
+    if groups.joiners or groups.disputed or any(m.held or m.failures or m.untried for m in active):
+        return False
+    shares_targets = any(m.needs_targets for m in active) and sum(m.ranks for m in active) > 1
+    return shares_targets or may_balance(active, division, model, rules)
+
+
+def balance_attempt(plan: Attempt, active: Sequence[MemberInfo], sizes: Sequence[int], rules: ProtocolRules) -> Attempt:
+    """Return the plan for an attempt whose groups have exchanged the sizes of its batches."""
+    usual = Division({}, plan.assignment, plan.is_split, plan.checks_order)
+    if plan.size_model is None or not may_balance(active, usual, plan.size_model, rules):
+        return plan
+    division = balance(active, usual, sizes, plan.size_model, rules)
+    assignment = division.assignment
+    checks = _rechecks(active, assignment, {}, active[0].step, rules, rules.recheck)
+    return replace(
+        plan,
+        assignment=assignment,
+        checks=checks,
+        unchecked=merge(plan.unchecked, new_unchecked_work(active, assignment, checks, rules.units)),
+        is_split=division.is_split,
+        checks_order=division.checks_order,
+        moved=frozenset(unit for name, own in assignment.items() for unit in own - plan.assignment[name]),
     )
 
 

@@ -21,7 +21,7 @@ from outlast.gradients.numerics.mismatch_message import IMPURE_UPDATE_MESSAGE, d
 from outlast.lifecycle.effects import JobState
 from outlast.lifecycle.takeover import may_claim
 from outlast.replication.protocol import effects
-from outlast.replication.protocol.assignment import pace_after_idle_round, pace_after_idle_step, smoothed_pace
+from outlast.replication.protocol.assignment import pace_after_idle_round, pace_after_idle_step
 from outlast.replication.protocol.catch_up import CatchUp
 from outlast.replication.protocol.decisions import (
     Attempt,
@@ -35,6 +35,7 @@ from outlast.replication.protocol.decisions import (
     Verify,
 )
 from outlast.replication.protocol.effects import Failed
+from outlast.replication.protocol.pace import PaceMeter
 from outlast.replication.protocol.quorum import next_lineage
 from outlast.replication.protocol.state_machine import (
     LONG_PAUSE_S,
@@ -75,7 +76,7 @@ class Replica:
         """The current action."""
         self._patience_s = patience_s
         self._lingers_since: float | None = None
-        self._recent_unit_us = deque[float](maxlen=20)
+        self._meter = PaceMeter()
         self._recent_step_s = deque[float](maxlen=20)
         self._has_committed = self._has_finished = self._quorum_failed = False
         self._status: effects.Status | None = None
@@ -329,6 +330,11 @@ class Replica:
             p.cached_from = yield effects.ServeState(plan.active, plan.joiners, plan.unsharded, plan.replaying)
             if plan.drop:
                 yield effects.DropGradients()
+        if plan and plan.summarizes and plan.exchange:
+            sizes = yield effects.ExchangeSummaries(action.units)
+            if isinstance(sizes, Failed):
+                return (yield from self._retry(sizes))
+            action = p.on_summaries(sizes)
         if not self.at_end:
             result: effects.Computed | Failed = yield action
             if isinstance(result, Failed):
@@ -339,10 +345,16 @@ class Replica:
                 return p.on_failure(result.reason)
             p.held.update(result.units)
             p.record_hashes(result.hashes)
-            if result.took_us:
-                self._recent_unit_us.extend(result.took_us)
-                p.pace = smoothed_pace(p.pace, self._recent_unit_us)
+            self._measure(result)
         return p.on_units_done()
+
+    def _measure(self, computed: effects.Computed) -> None:
+        """Update the pace and the size model that this group reports."""
+        p = self.protocol
+        if computed.took_us:
+            common = p.plan.size_model if p.plan else None
+            self._meter.record(computed.took_us, computed.sizes)
+            p.pace, p.size_model = self._meter.pace(p.pace, common), self._meter.fit(common)
 
     def _all_reduce(self, action: effects.AllReduce) -> EffectGenerator:
         """All-reduce the step's gradient, check that all groups were in one attempt, and return the next action."""
@@ -382,7 +394,7 @@ class Replica:
         self._recent_step_s.append(applied.took_s)
         p.measured_step_us = round(1e6 * median_low(self._recent_step_s))
         if p.plan and not action.assignment.get(self.name):
-            self._recent_unit_us.clear()
+            self._meter.forget_pace()
             lowered = pace_after_idle_step(p.pace, 1e6 * applied.took_s, p.rules.term_size, p.plan.pace)
             p.pace = pace_after_idle_round(p.pace) if p.work else lowered
         status = yield effects.PollStatus()

@@ -84,7 +84,7 @@ def divide_step(
         term_size: The number of microbatches in a term. For groups that can compute pieces, that is one share.
         reports: What each up-to-date member has reported.
     """
-    accepted = accept_held({name: held for name, held in claims.items() if _is_whole(held, units, term_size)})
+    accepted = accept_held({name: held for name, held in claims.items() if has_whole_terms(held, units, term_size)})
     whole = Division(accepted, assign_units(units, accepted, paces, validation_units, term_size))
     infos = [info for info in reports if info]
     if term_size == 1 or len(infos) < len(reports):
@@ -127,7 +127,7 @@ def _split(
         heapq.heapreplace(most_wanted, (-wanted[name], name))
     later = iter(sorted(free))
     assignment = {name: own.union(islice(later, wanted[name])) for name, own in assignment.items()}
-    is_whole = all(_is_whole(own, units, size) for own in (*accepted.values(), *assignment.values()))
+    is_whole = all(has_whole_terms(own, units, size) for own in (*accepted.values(), *assignment.values()))
     return Division(accepted, assignment, is_split=not is_whole)
 
 
@@ -139,7 +139,7 @@ def transfer_us(split: Division, units: int, size: int, infos: Sequence[SplitInf
     max_pieces, num_sent = min(info.max_pieces for info in infos), 0
     for name, own in split.assignment.items():
         held = split.accepted.get(name, frozenset())
-        later = _later_pieces(held, units, size) | _later_pieces(own - held, units, size)
+        later = later_pieces(held, units, size) | later_pieces(own - held, units, size)
         if len(later) > max_pieces and not later <= held:
             return math.inf
         num_sent = max(num_sent, len(later) + sum(unit < units and unit % size == 0 for unit in own))
@@ -148,7 +148,7 @@ def transfer_us(split: Division, units: int, size: int, infos: Sequence[SplitInf
 
 def _compute_us(division: Division, paces: Mapping[str, float]) -> float:
     """Return the time until the last member has computed its microbatches. It is 0 if no pace is known."""
-    expected = _expected_paces(paces)
+    expected = expected_paces(paces)
     return max(
         len(own - division.accepted.get(name, frozenset())) * expected[name]
         for name, own in division.assignment.items()
@@ -157,17 +157,17 @@ def _compute_us(division: Division, paces: Mapping[str, float]) -> float:
 
 def _least_us(num_units: int, claims: Mapping[str, frozenset[int]], paces: Mapping[str, float]) -> float:
     """Return a lower bound for `_compute_us` of any division: the time if no member ever waited."""
-    units_per_us = sum(1 / pace for pace in _expected_paces(paces).values() if pace)
+    units_per_us = sum(1 / pace for pace in expected_paces(paces).values() if pace)
     return (num_units - len(frozenset().union(*claims.values()))) / units_per_us if units_per_us else 0.0
 
 
-def _expected_paces(paces: Mapping[str, float]) -> dict[str, float]:
+def expected_paces(paces: Mapping[str, float]) -> dict[str, float]:
     """Return the paces, with the median in place of unknown ones."""
     median = median_high([pace for pace in paces.values() if pace] or [0])
     return {name: pace or median for name, pace in paces.items()}
 
 
-def _later_pieces(own: frozenset[int], units: int, size: int) -> set[int]:
+def later_pieces(own: frozenset[int], units: int, size: int) -> set[int]:
     """Return the microbatches that are pieces of their own, if a group computes those in `own` one after another."""
     in_first_pieces = set[int]()
     for unit in sorted(own):
@@ -176,7 +176,7 @@ def _later_pieces(own: frozenset[int], units: int, size: int) -> set[int]:
     return {unit for unit in own - in_first_pieces if unit < units}
 
 
-def _is_whole(own: frozenset[int], units: int, size: int) -> bool:
+def has_whole_terms(own: frozenset[int], units: int, size: int) -> bool:
     """Return whether the training microbatches in `own` consist of whole terms."""
     training = [unit for unit in own if unit < units]
     return len(training) == size * len({unit // size for unit in training})

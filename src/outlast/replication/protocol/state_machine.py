@@ -5,13 +5,14 @@ the state machine, both in real runs and in the simulator. `quorum.py` decides w
 """
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from outlast.events.suspect_steps import StepRange, merge
 from outlast.gradients.numerics.rounding import OTHER_ROUNDING
 from outlast.replication.protocol import effects
+from outlast.replication.protocol.balancing import computing_order
 from outlast.replication.protocol.decisions import (
     Attempt,
     Finish,
@@ -34,7 +35,8 @@ from outlast.replication.protocol.member_info import (
     encode_member,
     parse_member,
 )
-from outlast.replication.protocol.planning import MAX_HEALS
+from outlast.replication.protocol.pace import SizeModel
+from outlast.replication.protocol.planning import MAX_HEALS, balance_attempt
 from outlast.replication.protocol.quarantine import retained_ranges, rollback_targets
 from outlast.replication.protocol.quorum import START_WAIT_QUORUMS, decide, next_lineage
 from outlast.replication.protocol.splitting import SplitInfo
@@ -132,12 +134,17 @@ class StepStateMachine:
     needs_snapshot: bool = False
     items_hash: str | None = None
     split: SplitInfo | None = None
+    size_model: SizeModel | None = None
+    read_us: int = 0
+    needs_targets: bool = False
+    keeps_batches: bool = False
     peers: Mapping[str, str] = field(default_factory=dict)  # name -> address of the last quorum's up-to-date groups
     is_retry: bool = False  # a member of the last quorum had a failed attempt at this step
 
     def __post_init__(self) -> None:
         self.verified = self.step
         self._loaded_rollbacks: dict[str, int] = {}
+        self._members: dict[str, MemberInfo] = {}  # of the quorum that has led to `plan`
 
     @property
     def lineage(self) -> str:
@@ -259,6 +266,7 @@ class StepStateMachine:
                 self.process_group, self.heal = None, decision
                 return decision
             case Attempt():
+                self._members = {m.name: m for m in members}
                 return self._begin_attempt(decision)
             case _:
                 return decision
@@ -317,12 +325,22 @@ class StepStateMachine:
         self.process_group = process_group_id(self.key, self.plan.active)
         return self._compute()
 
+    def on_summaries(self, sizes: Sequence[int]) -> effects.Compute:
+        """Balance the attempt by the sizes of its batches, and return the action that computes the step."""
+        assert self.plan is not None
+        active = [self._members[name] for name in self.plan.active]
+        self.plan = balance_attempt(self.plan, active, sizes, self.rules)
+        self.unchecked = merge(self.unchecked, self.plan.unchecked)
+        return self._compute()
+
     def _compute(self) -> effects.Compute:
         assert self.plan is not None
         if self.plan.drop:  # not earlier: the same action clears the accumulator
             self.held.clear()
+        if self.plan.summarizes and not self.plan.exchange:  # the leader's checkpoint would delay the step anyway
+            return effects.Compute(())
         me, checks = self.rules.name, self.plan.checks
-        units = sorted(self.plan.assignment[me] - self.held)
+        units = computing_order(self.plan.assignment[me] - self.held, self.plan.moved, self.rules)
         owned = {check.unit for check in checks if check.owner == me}
         hashed = set(filter(self.rules.is_hashable, owned))
         if self.rules.recheck_after_heal and not self.plan.exchange and not self.gradient_hashes:

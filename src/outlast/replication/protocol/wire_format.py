@@ -11,6 +11,7 @@ from outlast.config import MAX_LEASED
 from outlast.events import from_ranges, to_ranges
 from outlast.events.suspect_steps import parse_unchecked
 from outlast.gradients.numerics.rounding import Summary
+from outlast.replication.protocol.pace import SizeModel
 from outlast.replication.protocol.splitting import SplitInfo
 
 
@@ -61,6 +62,11 @@ def _decode_split(values: Sequence[Any]) -> SplitInfo:
     return SplitInfo(MICROSECONDS.decode(piece_us), int(max_pieces), bool(is_checked), str(obstacle))
 
 
+def _decode_size_model(values: Sequence[Any]) -> SizeModel:
+    overhead, typical_size = values
+    return SizeModel(clamped(0, 1 << 50).decode(overhead), SIZE.decode(typical_size))
+
+
 BOOL = Codec(bool, bool)
 INT = Codec(int, int)
 STR = Codec(str, str)
@@ -72,3 +78,4 @@ HASHES = mapping(int, tuple_of(INT))
 SUMMARIES = mapping(int, tuple_of(Codec(str, Summary.decode)))  # a group keeps its own summaries as text
 UNCHECKED_WORK = Codec(mapping(str, tuple_of(INT)).encode, parse_unchecked)
 SPLIT_INFO = Codec(lambda split: list(astuple(split)), _decode_split)
+SIZE_MODEL = Codec(lambda model: list(astuple(model)), _decode_size_model)
