@@ -1,12 +1,10 @@
 """The batches of `outlast.run(data=…)`: which ones each step trains on, and where the epochs end."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import pairwise
 from typing import Any
 
-from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from torch.utils.data import DataLoader
 
 from outlast.data.batch_source import BatchSource
@@ -16,7 +14,6 @@ from outlast.data.sample_orders import has_exact_length
 from outlast.data.step_batches import StepBatches
 from outlast.errors import ConfigError, DataError
 from outlast.events import OPEN_ENDED_STEPS
-from outlast.utils.batch_multiplier import batch_multiplier, multiplier_flag
 
 
 @dataclass(frozen=True)
@@ -79,32 +76,6 @@ class BatchFeed:
     def total_steps(self, epochs: int) -> int:
         """Return the number of steps in some epochs. If that is unknown, return a bound that grows with `epochs`."""
         return epochs * self.epoch_steps or OPEN_ENDED_STEPS + epochs
-
-    def describe_unfinished(self, scheduler: LRScheduler, steps: int) -> str | None:
-        """Return a message if a schedule has the length that a run of `steps` would have without a batch multiplier."""
-        multiplier, batches, length = batch_multiplier(), self.source.length or 0, _schedule_length(scheduler)
-        epochs = steps // self.epoch_steps if self.epoch_steps else steps - OPEN_ENDED_STEPS
-        own, epoch_steps = self.microbatches // multiplier, -(-batches // self.microbatches)
-        is_sized_by_loader = epochs * (batches // own) - 1 <= length <= epochs * -(-batches // own) + 1
-        if not is_sized_by_loader or length <= epochs * epoch_steps + 1:
-            return None
-        return (
-            f"{type(scheduler).__name__} is sized for {length} steps, but {multiplier_flag()} shortens "
-            f"the epochs, and not len(loader): size it for {epochs * epoch_steps} steps, {epoch_steps} per epoch"
-        )
-
-    def describe_unfinished_lambda(self, scheduler: LRScheduler, steps: int) -> str | None:
-        """Like `describe_unfinished`, for a `LambdaLR`. It declares no length, so that is inferred from its values."""
-        multiplier, batches = batch_multiplier(), self.source.length or 0
-        if not (isinstance(scheduler, LambdaLR) and multiplier > 1 and self.epoch_steps):
-            return None
-        length = steps // self.epoch_steps * -(-batches // (self.microbatches // multiplier))
-        if length <= steps + 2 or not any(_decays_until(factor, steps, length) for factor in scheduler.lr_lambdas):
-            return None
-        return (
-            f"{type(scheduler).__name__} decays until step {length}, but {multiplier_flag()} ends the run at step "
-            f"{steps}: divide len(loader) by outlast.get_data_parallel_size()"
-        )
 
     def state_dict(self) -> dict[str, int]:
         """Return the position of the next step's first batch."""
@@ -222,23 +193,3 @@ class BatchFeed:
     def apply(self, records: Sequence[Mapping[str, Any]]) -> None:
         if self._is_selected:  # not in a later phase, nor in a step that the script has left
             self._records, self._is_selected = records, False
-
-
-def _decays_until(factor: Callable[[int], float], start: int, end: int) -> bool:
-    """Return whether a function of the step falls steadily from `start` on, and stops falling at about `end`."""
-    margin = max(1, (end - start) // 10)
-    points = sorted({start, start + 1, (start + end) // 2, end - margin, end})
-    try:
-        values = [factor(step) for step in points]
-        is_falling = all(later < earlier for earlier, later in pairwise(values))
-        return is_falling and (values[-1] <= 0 or factor(end + 2 * margin) >= factor(end + margin))
-    except Exception:  # the function may be undefined after the run's end
-        return False
-
-
-def _schedule_length(scheduler: Any) -> int:
-    """Return the step at which one of PyTorch's schedules ends, or 0 if it declares none."""
-    if parts := getattr(scheduler, "_schedulers", None):
-        milestones = getattr(scheduler, "_milestones", None)  # SequentialLR has them, and ChainedScheduler doesn't
-        return milestones[-1] + _schedule_length(parts[-1]) if milestones else max(map(_schedule_length, parts))
-    return max(getattr(scheduler, name, None) or 0 for name in ("total_steps", "T_max", "total_iters"))

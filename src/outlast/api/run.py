@@ -37,6 +37,7 @@ from outlast.api.built_in_objects import BuiltInObjects
 from outlast.api.diagnostics import unused_seed_notices
 from outlast.api.microbatch_runner import Check
 from outlast.api.rank_agreement import broadcast_weights, check_unsharded_optimizers, device_of
+from outlast.api.run_length import cut_steps_notices
 from outlast.api.run_settings import run_settings
 from outlast.api.training_run import Run
 from outlast.api.workload import CustomLoop
@@ -200,6 +201,8 @@ def run(
         # Open the data, which may determine the number of steps.
         feed = None if data is None else _open_feed(data, seed, microbatches, is_semi_sync, ranks, run_dir)
         if feed and epochs:
+            if steps and steps == config.training.steps:  # unless the launcher has replaced it
+                notices += cut_steps_notices(feed, epochs, steps)
             steps = _steps_for_epochs(config, feed, ranks, epochs, microbatches)
             config = with_values(config, {"training.steps": steps})
 

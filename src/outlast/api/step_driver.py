@@ -17,6 +17,7 @@ from outlast.api.microbatch_runner import CLEARED, CONTINUED, KIND, NO_BATCH, SU
 from outlast.api.phases import reduce_phase
 from outlast.api.probe import compute_probe
 from outlast.api.resume_verification import is_close
+from outlast.api.run_length import ScheduleCheck
 from outlast.api.schedule_hold import ScheduleHold
 from outlast.api.step import BATCH, Microbatch, Step
 from outlast.api.step_results import StepResult, find_result
@@ -30,6 +31,7 @@ from outlast.gradients.accumulator import Totals
 from outlast.gradients.numerics.microbatch_check import combine_hashes
 from outlast.lifecycle.outcome import Ended
 from outlast.state.unregistered_optimizers import UnregisteredOptimizerCheck
+from outlast.utils.batch_multiplier import batch_multiplier
 
 TOP, TAIL, EVALUATION, END, EPOCH, ITEM = -2, -1, -3, -4, -5, -6
 """The sections of a script that get an RNG seed of their own, besides its microbatches."""
@@ -52,7 +54,9 @@ class StepDriver:
         self._loop, self._engine, self.runner, self._changes = loop, loop.engine, runner, built_in.changes
         self._unapplied, self._feed, self._variables = built_in.unapplied, built_in.feed, built_in.variables
         self._forgotten, self._hold = UnregisteredOptimizerCheck(loop.objects), ScheduleHold(loop.objects)
-        self._unchecked_schedulers = loop.objects.schedulers()
+        self._schedule_check = None
+        if self._feed and batch_multiplier() > 1:
+            self._schedule_check = ScheduleCheck(loop, self._feed, self._changes)
         self._last_results: dict[int, StepResult] = {}
         """The result of each phase in the last inner step that had targets."""
         self._until_update_ends = ExitStack()
@@ -94,14 +98,8 @@ class StepDriver:
         """
         step._loop, step.microbatches, step._iterate = self._loop, microbatches, self._iterate
         step._map, step._calls = self.map, Counter()
-        while self._feed and self._unchecked_schedulers:
-            scheduler, steps = self._unchecked_schedulers.pop(), self._engine.total_steps
-            if message := self._feed.describe_unfinished_lambda(scheduler, steps):
-                self._engine.log(f"warning: {message}, in a new run")
-            if message := self._feed.describe_unfinished(scheduler, steps):
-                if step == 1 and not self._engine.is_replay:
-                    raise UserError(message)
-                self._engine.log(f"warning: {message}, in a new run")
+        if self._schedule_check and not step.is_extra:
+            self._schedule_check.before_step(int(step))
         self.runner.phase, self.runner.is_skipping, self._numbers, self.first_result = 0, False, {}, None
         self._loop.shared_weights.begin_step(lambda: self._is_skipped(step))
         self.assign_loaded(in_step=True)

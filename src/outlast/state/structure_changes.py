@@ -119,6 +119,10 @@ class StructureChanges:
                 patches.enter_context(replaced(kind, "__init__", recording(kind.__init__)))
             yield
 
+    def created_schedulers(self) -> list[LRScheduler]:
+        """Return the schedulers that the script has created during the run, and still has."""
+        return [*self._schedulers]
+
     def state_dict(self) -> dict[str, list[str]]:
         """Return descriptions of the changed layers, hooks and schedulers, and which initial hooks were removed."""
         removed = [name for name, (hooks, key, _) in self._hooks.items() if key not in hooks]

@@ -39,6 +39,7 @@ NoticeCode = Literal[
     "sampled_data",
     "saved_values",
     "split_limit",
+    "short_run",
     "survive_applied",
     "tracking_problem",
     "unseen_gpu",

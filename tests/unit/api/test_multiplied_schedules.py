@@ -1,5 +1,6 @@
 """A batch multiplier doesn't silently cut a learning rate schedule short."""
 
+import math
 import os
 import signal
 from pathlib import Path
@@ -7,11 +8,11 @@ from typing import Any
 
 import pytest
 import torch
-from cases import by_check
+from cases import by_check, in_release
 from torch.optim import lr_scheduler as lr
 
 import outlast
-from outlast.api.batch_feed import BatchFeed
+from outlast.api import run_length
 from outlast.errors import EXIT_REFUSED
 from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
 
@@ -58,7 +59,58 @@ def test_a_run_that_is_limited_by_steps_reaches_the_end_of_its_schedule(tmp_path
 
 def test_a_stored_run_continues_with_a_warning(tmp_path: Path, capsys: Any, monkeypatch: pytest.MonkeyPatch):
     with monkeypatch.context() as earlier_release, pytest.raises(SystemExit):
-        earlier_release.setattr(BatchFeed, "describe_unfinished", lambda *_: None)
+        earlier_release.setattr(run_length, "_describe_sized_by_loader", lambda *_: None)
         train(tmp_path, "OneCycleLR", 32, stop=3, epochs=4)
+    capsys.readouterr()
     train(tmp_path, "OneCycleLR", 32, epochs=4)
     assert "".join(capsys.readouterr()).count("warning: OneCycleLR is sized for 32 steps") == 1
+
+
+def test_epochs_that_end_a_run_before_its_steps_are_named(tmp_path: Path, capsys: Any):
+    for steps, label in ((2, ""), (8, "warning"), (1000, "notice")):
+        train(tmp_path / str(steps), "CosineAnnealingLR", 2, epochs=1, steps=steps)
+        output = "".join(capsys.readouterr())
+        assert (f"{label}: epochs=1 ends the run after 2 steps, before steps={steps}" in output) == bool(label)
+
+
+OBSERVED: dict[str, Any] = {
+    "linear": lambda o, steps: lr.LinearLR(o, total_iters=steps),
+    "chained": lambda o, steps: lr.ChainedScheduler([lr.LinearLR(o, total_iters=steps), lr.ExponentialLR(o, 0.9)]),
+    "milestones": lambda o, steps: lr.MultiStepLR(o, [steps // 2, steps]),
+    "rising function": lambda o, steps: lr.LambdaLR(o, lambda step: min(1, step / steps)),
+    "cosine function": lambda o, steps: lr.LambdaLR(o, lambda step: 2 + math.cos(math.pi * step / steps)),
+}
+
+
+def train_with_new_scheduler(run_dir: Path, name: str, length: int, second_epoch: str) -> None:
+    """Train two epochs of 4 steps. The first creates a scheduler, which the second "steps", "keeps" or "drops"."""
+    torch.manual_seed(0)
+    optimizer, scheduler = torch.optim.SGD((model := torch.nn.Linear(2, 1)).parameters(), 0.1), None
+    with outlast.run(str(run_dir), model, optimizer, data=[*torch.randn(16, 2)], epochs=2) as run:
+        for epoch in run.epochs():
+            if not epoch or second_epoch == "drops":
+                scheduler = None if epoch else OBSERVED[name](optimizer, length)
+            for _, step in epoch.steps():
+                for x in step:
+                    model(x).sum().backward()
+                optimizer.step()
+                if scheduler and (not epoch or second_epoch == "steps"):
+                    scheduler.step()
+
+
+@pytest.mark.parametrize(
+    ("name", "second_epoch", "length", "steps"),
+    [
+        ("linear", "drops", 8, 4),
+        ("rising function", "keeps", 7, 4),
+        ("cosine function", "steps", 13, 8),
+        *in_release(("chained", "steps", 32, 8), ("milestones", "steps", 24, 8)),
+    ],
+)
+def test_a_scheduler_that_the_loop_creates_is_named_unless_it_ends(
+    tmp_path: Path, capsys: Any, name: str, second_epoch: str, length: int, steps: int
+):
+    train_with_new_scheduler(tmp_path / "long", name, length, second_epoch)
+    assert f"is sized for {length} steps, but gets at most {steps}," in "".join(capsys.readouterr())
+    train_with_new_scheduler(tmp_path / "right", name, steps, second_epoch)
+    assert "is sized for" not in "".join(capsys.readouterr())
