@@ -1,6 +1,7 @@
 """Programs that use their ranks as under DDP: `python gathering.py loop|accelerate|trainer`."""
 # pyright: reportArgumentType=false, reportIncompatibleMethodOverride=false, reportPrivateImportUsage=false
 
+import os
 import sys
 from typing import Any
 
@@ -16,13 +17,16 @@ def train_loop() -> None:
     model, loader = nn.Linear(2, 1), torch.utils.data.DataLoader(torch.randn(24, 2), 2)
     optimizer = torch.optim.SGD(model.parameters(), 0.01 * dist.get_world_size())  # scales the rate
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / (len(loader) / 2))
-    with outlast.run("run", model, optimizer, scheduler, data=loader, epochs=1, microbatches=2) as run:
+    accumulation = 2 // int(os.environ["WORLD_SIZE"])  # divides the batch
+    with outlast.run("run", model, optimizer, scheduler, data=loader, epochs=1, microbatches=accumulation) as run:
         for step in run:
+            count = torch.tensor(0)
             for batch in step:
                 dist.all_reduce(count := torch.tensor(len(batch)))  # counts the samples
                 (model(batch).square().sum() / count).backward()
                 dist.barrier()
                 assert model.weight.grad is not None
+            dist.all_reduce(count.clone())  # counts them in the update
             dist.all_reduce(torch.tensor(step.loss / dist.get_world_size()))
             optimizer.step()
             optimizer.zero_grad()

@@ -2,24 +2,29 @@
 
 Groups compute their microbatches at different times, so a collective in a microbatch reaches at most the ranks of one
 group. The world size is theirs too. Neither has a hook, so the functions and properties are wrapped before the script
-imports them.
+runs.
 """
 
 import functools
 import inspect
+import os
+import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from types import CodeType, FrameType, ModuleType
+from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
 import torch
 from torch import nn
 
+from outlast.api.microbatch_values import MicrobatchValues
 from outlast.config import remedies
 from outlast.config.launch_context import launch_context
+from outlast.state.tracking.objects import attributes
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.log import logger
 from outlast.utils.patching import assigned
@@ -40,7 +45,7 @@ _GATHERS = {
     "accelerate.accelerator": [
         f"Accelerator.{name}" for name in ("gather", "gather_for_metrics", "reduce", "pad_across_processes")
     ],
-    "accelerate.utils": (
+    "accelerate.utils.operations": (
         "gather",
         "gather_object",
         "reduce",
@@ -60,6 +65,7 @@ _WORLD_SIZES = {
     "transformers.training_args": ("TrainingArguments.world_size",),
     **{f"{root}.trainer.trainer": ("Trainer.world_size", "Trainer.num_devices") for root in _LIGHTNING},
 }
+_WORLD_SIZE_VARIABLE = sys.intern("WORLD_SIZE")
 _PREPARES = {"accelerate.accelerator": ("Accelerator.prepare_scheduler", "Accelerator.prepare_data_loader")}
 _HANDLED_PACKAGES = frozenset(
     (
@@ -102,10 +108,12 @@ class _ThreadState(threading.local):
     Attributes:
         microbatch: Set while it computes one.
         checks_updates: Whether it is inside `checking_world_size_in_updates`.
+        values: What its microbatches have left, if other groups may compute some of a step's.
     """
 
     microbatch: _Microbatch | None = None
     checks_updates = False
+    values: "weakref.ref[MicrobatchValues] | None" = None
 
 
 _thread = _ThreadState()
@@ -116,6 +124,8 @@ _early_reads = dict[str, None]()
 _loop_differences = dict[str, None]()
 """The warnings about accelerate's settings, which apply only if a custom loop begins."""
 _warned = set[str]()
+_wrappers = dict[FunctionType, Callable[..., Any]]()
+"""The wrapper of each module-level function that has one."""
 
 
 @functools.cache
@@ -129,22 +139,30 @@ def watch_collectives() -> None:
         for module, names in table.items():
             when_imported(module, functools.partial(_wrap_all, names, wrap))
     _wrap_all(["is_initialized"], _checked_guard, torch.distributed)
+    _wrap_imported_names()
+    _wrap_all(["_Environ.__getitem__"], _checked_variable, os)
 
 
 @contextmanager
-def computing_microbatch(num_ranks: int, connect: Connect | None, is_checked: bool) -> Iterator[None]:
+def computing_microbatch(
+    num_ranks: int, connect: Connect | None, is_checked: bool, values: MicrobatchValues
+) -> Iterator[None]:
     """Context manager in which a collective gets a warning, unless it reaches as many ranks as DDP would have.
 
     Args:
         num_ranks: The number of this group's ranks.
         connect: Returns a context manager in which a library's collectives reach those ranks. None if they can't.
         is_checked: Whether heals and resumes are verified by computing single microbatches again.
+        values: Records what the microbatch leaves, which a collective in the update must not get either.
     """
     earlier, _thread.microbatch = _thread.microbatch, _Microbatch(num_ranks, connect, is_checked)
     try:
         yield
     finally:
         _thread.microbatch = earlier
+    if _wrappers and num_ranks < _ddp_ranks():
+        _thread.values = weakref.ref(values)
+        values.after_microbatch()
 
 
 def checking_world_size_in_updates() -> AbstractContextManager[None]:
@@ -173,7 +191,20 @@ def _wrap_all(names: Iterable[str], wrap: Callable[[str, Any], Any], module: Mod
         if isinstance(member := getattr(owner, name, None), property):
             setattr(owner, name, member.getter(wrap(name, member.fget)))
         elif member is not None:
-            setattr(owner, name, wrap(name, member))
+            setattr(owner, name, wrapper := wrap(name, member))
+            if owner is module:
+                _wrappers[member] = wrapper
+
+
+def _wrap_imported_names() -> None:
+    """Give the wrappers to the modules that have already imported the functions by name, as preloaded ones may have."""
+    for module_name, module in [*sys.modules.items()]:
+        if module_name.partition(".")[0] == "torch":  # its compiler recognizes the originals
+            continue
+        members = attributes(module)
+        for name, member in [*members.items()]:
+            if type(member) is FunctionType and member in _wrappers:
+                members[name] = _wrappers[member]
 
 
 def _checked_collective(name: str, collective: Callable[..., Any]) -> Callable[..., Any]:
@@ -184,6 +215,7 @@ def _checked_collective(name: str, collective: Callable[..., Any]) -> Callable[.
         caller = _caller()
         if not (microbatch := _thread.microbatch):
             _reducing_functions.add(caller.f_code)
+            _check_arguments(name, (args, kwargs), caller)
             return collective(*args, **kwargs)
         if _package(caller) in _HANDLED_PACKAGES or _gathers_for_metrics(caller):
             return collective(*args, **kwargs)
@@ -202,6 +234,17 @@ def _checked_collective(name: str, collective: Callable[..., Any]) -> Callable[.
         return collective(*args, **kwargs)
 
     return call
+
+
+def _check_arguments(name: str, arguments: Any, caller: FrameType) -> None:
+    """Warn if a collective in the update gets a value that only this group's microbatches have computed."""
+    values = _thread.values and _thread.values()
+    if values and _may_skip_collective(caller) and (source := values.source_of(arguments)):
+        warn_of_difference(
+            f"{_place(caller)} calls {name} on {source}, which a microbatch has computed, but that collective doesn't "
+            f"reach {_describe_ranks()}: for the values of all groups, use step.loss or microbatch.values, or in a "
+            "trainer, call self.log in the microbatch"
+        )
 
 
 def _checked_guard(_: str, is_initialized: Callable[[], bool]) -> Callable[[], bool]:
@@ -227,6 +270,23 @@ def _checked_world_size(name: str, get_size: Callable[..., int]) -> Callable[...
         if not torch.compiler.is_compiling():
             _check_read(name, size, _caller())
         return size
+
+    return call
+
+
+def _checked_variable(_: str, get_item: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+    @functools.wraps(get_item)
+    def call(environ: Any, key: Any) -> Any:
+        value = get_item(environ, key)
+        # A literal is interned, whereas code that copies or prints the whole environment gets new strings from it.
+        if key is not _WORLD_SIZE_VARIABLE or torch.compiler.is_compiling():
+            return value
+        caller = _caller()
+        while caller.f_code in (Mapping.get.__code__, os.getenv.__code__) and caller.f_back:
+            caller = caller.f_back
+        if value.isdecimal() and _is_users(caller):
+            _check_read(key, int(value), caller)
+        return value
 
     return call
 
@@ -286,7 +346,7 @@ def _gathers_for_metrics(frame: FrameType) -> bool:
 
 
 def _may_skip_collective(frame: FrameType) -> bool:
-    """Return whether a microbatch's code that asks for the ranks may compute something else if it finds only one."""
+    """Return whether code that uses the ranks may compute something else if it finds only one."""
     return _package(frame) not in _HANDLED_PACKAGES | _TRAINER_PACKAGES
 
 

@@ -15,6 +15,7 @@ from outlast.api.gradient_sync import always_reducing, checking_pipeline_scale
 from outlast.api.loss_scaling import LossScaling
 from outlast.api.microbatch_hook import MicrobatchHook
 from outlast.api.microbatch_loss import Scaling
+from outlast.api.microbatch_values import MicrobatchValues
 from outlast.api.plain_backward import BackwardWatcher, hook_name
 from outlast.api.step import BATCH, Microbatch
 from outlast.api.workload import CustomLoop
@@ -94,6 +95,7 @@ class MicrobatchRunner:
         """Whether the next microbatch is the first that this process computes, and not a trial."""
         self._schedulers = loop.objects.schedulers()
         self._multiplier = batch_multiplier()
+        self._values = MicrobatchValues(loop.tracker.program, lambda: engine.step + 1)
 
     def overriding_accumulation(self) -> AbstractContextManager[None]:
         """Return a context manager for a script's run, in which each microbatch yields its complete gradient."""
@@ -111,7 +113,9 @@ class MicrobatchRunner:
         if self._engine.ranks.layout:
             return nullcontext()
         shares = self._loop.accumulator.shares  # without them, the ranks' microbatches depend on the assignment
-        return computing_microbatch(self._engine.ranks.size, connect if shares else None, self.check is not False)
+        return computing_microbatch(
+            self._engine.ranks.size, connect if shares else None, self.check is not False, self._values
+        )
 
     def check_first(self, slot: int, number: int) -> Generator[Microbatch, None, dict[str, int] | None]:
         """If this is the process's first microbatch of its phase, compute it twice and compare the results.

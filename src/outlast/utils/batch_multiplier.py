@@ -35,6 +35,9 @@ def get_data_parallel_size() -> int:
     A script can call this at any time, for example to scale its learning rate or to size its schedule. It returns the
     value of `--batch-multiplier` if the run has that instead, and 1 if it has neither.
 
+    Don't use it to split data by rank. Each group must be able to read all samples, so that needs the group's own
+    world size.
+
     Example:
         ```python
         steps_per_epoch = math.ceil(len(loader) / outlast.get_data_parallel_size())

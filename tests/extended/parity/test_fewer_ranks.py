@@ -29,11 +29,13 @@ def launch(server: ForkServer, directory: Path, program: str, *flags: str) -> li
 
 def test_a_ported_loop_is_told_of_each_difference_once(server: ForkServer, tmp_path: Path) -> None:
     lines = launch(server, tmp_path / "groups", "loop")
-    rate, count = (line for line in lines if "unlike under DDP" in line)
+    rate, batch, count, total = (line for line in lines if "unlike under DDP" in line)
     assert f"{place_of('scales the rate')} reads get_world_size" in rate
     assert f"{place_of('counts the samples')} calls all_reduce" in count and "--ranks-per-group 2" in count
+    assert f"{place_of('divides the batch')} reads WORLD_SIZE" in batch
+    assert f"{place_of('counts them in the update')} calls all_reduce on count" in total
     assert sum("uses p.grad in a microbatch" in line for line in lines) == 1
-    assert any("LambdaLR decays until step 6, but --data-parallel 2 ends the run at step 3" in line for line in lines)
+    assert any("LambdaLR is sized for 6 steps, but gets at most 3" in line for line in lines)
     assert any(line.endswith("size: 2") for line in lines)
 
 
