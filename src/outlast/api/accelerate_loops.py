@@ -6,14 +6,15 @@ Every group is Accelerate's main process. That stays so, because scripts create 
 
 import functools
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
 from outlast.api.workload import CustomLoop
 from outlast.errors import ConfigError
 from outlast.utils.batch_multiplier import batch_multiplier
+from outlast.utils.import_hooks import patched_when_imported
 from outlast.utils.patching import assigned, replaced
 
 _PASS_IT = "pass accelerator=accelerator to outlast.run"
@@ -68,6 +69,47 @@ def _skip_used_numbers(project: Any) -> None:
         project.iteration = max([project.iteration, *(int(suffix) + 1 for suffix in suffixes if suffix.isdecimal())])
 
 
+class SharedTrigger:
+    """A `MicrobatchHook` through which a microbatch's `set_trigger` reaches `check_trigger` in all groups.
+
+    Args:
+        accelerator: The Accelerator whose two methods are replaced.
+        state: `run.state`, which holds a trigger until it is checked, so that a restart doesn't lose it.
+        log: Receives a warning.
+    """
+
+    key = "outlast.trigger"
+
+    def __init__(self, accelerator: Any, state: dict[str, Any], log: Callable[[str], None]) -> None:
+        self._accelerator, self._state, self._log = accelerator, state, log
+        self._record: dict[str, Any] | None = None
+        accelerator.set_trigger, accelerator.check_trigger = self._set, self._check
+
+    def recording(self, record: dict[str, Any], slot: int) -> AbstractContextManager[None]:
+        return assigned(self, "_record", record)
+
+    def apply(self, records: Sequence[Mapping[str, Any]]) -> None:
+        if any(records):
+            self._state[self.key] = True
+
+    def _set(self) -> None:
+        if self._record is None:
+            type(self._accelerator).set_trigger(self._accelerator)
+        else:
+            self._record["is_set"] = True
+
+    def _check(self) -> bool:
+        if self._record is None:
+            is_set_by_update = type(self._accelerator).check_trigger(self._accelerator)
+            return self._state.pop(self.key, False) or is_set_by_update
+        if batch_multiplier() > 1 or self.key in self._state or self._accelerator.flag_tensor:
+            self._log(
+                "warning: in a microbatch, accelerator.check_trigger sees only a trigger that the same microbatch has "
+                "set: call it after the loop over the microbatches"
+            )
+        return self._record.pop("is_set", False)
+
+
 @contextmanager
 def adapting(loop: CustomLoop, keeps_division: bool) -> Iterator[int]:
     """Context manager for a run that leaves the accumulation to outlast, and warns where the loop then differs.
@@ -82,13 +124,10 @@ def adapting(loop: CustomLoop, keeps_division: bool) -> Iterator[int]:
             overflow in the same steps as without outlast. If not, the run must divide the gradients.
     """
     module: Any = sys.modules.get("accelerate.accelerator")
-    if module is None:
-        yield 1
-        return
     with ExitStack() as stack:
-        _warn_of_calls(module.Accelerator, loop, stack)
+        stack.enter_context(patched_when_imported("accelerate.accelerator", functools.partial(_warning_of_calls, loop)))
         steps = 1
-        if module.GradientState._shared_state:  # shared by all accelerators, optimizers and schedulers of the process
+        if module and module.GradientState._shared_state:  # shared by all accelerators, optimizers and schedulers
             state = module.GradientState()
             steps, state.sync_gradients = state.num_steps, True
             stack.enter_context(assigned(state, "plugin_kwargs", {**state.plugin_kwargs, "num_steps": 1}))
@@ -104,8 +143,9 @@ def adapting(loop: CustomLoop, keeps_division: bool) -> Iterator[int]:
         yield steps
 
 
-def _warn_of_calls(accelerator_class: type, loop: CustomLoop, stack: ExitStack) -> None:
-    """Warn of calls that don't do what they do without outlast, until `stack` closes."""
+@contextmanager
+def _warning_of_calls(loop: CustomLoop, module: Any) -> Iterator[None]:
+    """Context manager that warns of an Accelerator's calls that don't do what they do without outlast."""
 
     def before_log(accelerator: Any) -> None:
         if accelerator.trackers:
@@ -125,9 +165,21 @@ def _warn_of_calls(accelerator_class: type, loop: CustomLoop, stack: ExitStack) 
                 f"by this group's count of microbatches: create it above the run and {_PASS_IT}, or use microbatches="
             )
 
-    checks = {"log": before_log, "save_state": lambda _: warn_unless_leader("save_state"), "backward": before_backward}
-    for name, check in checks.items():
-        stack.enter_context(replaced(accelerator_class, name, _preceded_by(check, getattr(accelerator_class, name))))
+    def before_set_trigger(accelerator: Any) -> None:
+        if loop.engine.sync.shares_steps and "set_trigger" not in vars(accelerator):  # see `SharedTrigger`
+            loop.log_once(f"warning: accelerator.set_trigger doesn't reach the other groups: {_PASS_IT}")
+
+    checks = {
+        "log": before_log,
+        "save_state": lambda _: warn_unless_leader("save_state"),
+        "backward": before_backward,
+        "set_trigger": before_set_trigger,
+    }
+    with ExitStack() as stack:
+        for name, check in checks.items():
+            method = getattr(module.Accelerator, name)
+            stack.enter_context(replaced(module.Accelerator, name, _preceded_by(check, method)))
+        yield
 
 
 def _preceded_by(check: Callable[[Any], None], method: Callable[..., Any]) -> Callable[..., Any]:

@@ -1,10 +1,10 @@
 """Warnings and advice on mistakes in the script around a run."""
 
-import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
 from functools import cache
+from importlib import import_module
 from typing import Any
 
 import torch
@@ -14,6 +14,7 @@ from outlast.api.workload import CustomLoop
 from outlast.config import remedies
 from outlast.config.launch_context import launch_context
 from outlast.config.script_options import MIN_RANDOM_SEED
+from outlast.utils.import_hooks import patched_when_imported
 from outlast.utils.patching import replaced
 from outlast.utils.startup_notices import StartupNotice
 
@@ -57,8 +58,11 @@ def rejecting_cuda_graphs(reject: Callable[[str], None]) -> AbstractContextManag
 
 def rejecting_compiled_autograd(reject: Callable[[str], None]) -> AbstractContextManager[None]:
     """Return a context manager that calls `reject` once if compiled autograd captures a backward pass."""
-    if not (module := sys.modules.get("torch._dynamo.compiled_autograd")):  # slow to import, and needed to enable it
-        return nullcontext()
+    return patched_when_imported("torch._dynamo", lambda _: _rejecting_capture(reject))  # slow to import
+
+
+def _rejecting_capture(reject: Callable[[str], None]) -> AbstractContextManager[None]:
+    module = import_module("torch._dynamo.compiled_autograd")
     original, reject = module.AutogradCompilerInstance.__init__, cache(reject)
 
     @torch.compiler.disable

@@ -118,6 +118,8 @@ class Run:
         self._has_accelerator = accelerator is not None
         if accelerator is not None:
             accelerate_loops.restrict_to_leader(accelerator, lambda: self.is_leader_group)
+            if loop.engine.sync.is_synchronous:
+                runner.hooks.append(accelerate_loops.SharedTrigger(accelerator, self.state, loop.log_once))
         self._leads_after_end: bool | None = None
         """Once the run is finished, the leader is the group that marked it so."""
 

@@ -2,7 +2,8 @@
 
 import importlib.util
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
@@ -14,6 +15,18 @@ def when_imported(name: str, callback: Callable[[ModuleType], None]) -> None:
         callback(sys.modules[name])
     else:
         sys.meta_path.insert(0, _Finder(name, callback))
+
+
+@contextmanager
+def patched_when_imported(name: str, patch: Callable[[Any], AbstractContextManager[Any]]) -> Iterator[None]:
+    """Context manager that enters `patch(module)` as soon as a module is imported, and leaves it on exit."""
+    with ExitStack() as stack:
+        if name in sys.modules:
+            stack.enter_context(patch(sys.modules[name]))
+        else:
+            sys.meta_path.insert(0, finder := _Finder(name, lambda module: stack.enter_context(patch(module))))
+            stack.callback(sys.meta_path.remove, finder)
+        yield
 
 
 class _Finder:

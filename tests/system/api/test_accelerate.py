@@ -128,3 +128,22 @@ def test_automatic_names_of_checkpoints_continue_after_a_restart(tmp_path):
         objects = prepared(project_config=ProjectConfiguration(str(tmp_path), automatic_checkpoint_naming=True))
         train(*objects, steps, lambda objects=objects: objects[0].save_state(), accelerator=objects[0])
     assert sorted(path.name for path in tmp_path.glob("checkpoints/*")) == [f"checkpoint_{i}" for i in range(3)]
+
+
+def test_a_microbatchs_trigger_reaches_a_process_that_has_not_computed_it():
+    def train(steps):
+        accelerator, model, optimizer, loader = prepared()
+        options = {"data": loader, "steps": steps, "accelerator": accelerator, "allow_change": ["steps"]}
+        triggered = []
+        with outlast.run("run", model, optimizer, **options) as run:
+            for step in run:
+                for batch in step:
+                    accelerator.backward(model(batch).sum())
+                    if batch == 1:
+                        accelerator.set_trigger()
+                optimizer.step()
+                if step > 2 and accelerator.check_trigger():
+                    triggered.append(int(step))
+        return triggered
+
+    assert train(2) == [] and train(5) == [3]
