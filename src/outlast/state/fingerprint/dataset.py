@@ -33,6 +33,7 @@ _MAX_COLUMNS = 32
 _ABSOLUTE_PATH = re.compile(r"/\S*/(\S*)")
 """Only the last component of such a string is hashed, because a cache may be elsewhere on the next host."""
 TOO_LARGE = "it is too large to hash at each start"
+HAS_ABSOLUTE_PATHS = "only the file names in its absolute paths are compared, since directories may differ by host"
 
 Indices = NDArray[np.int64]
 
@@ -67,7 +68,7 @@ def digest_datasets(loaders: Sequence[Any]) -> DatasetDigest:
     for loader in (PreparedLoader(each).plain for each in loaders):
         dataset: Any = loader.dataset if isinstance(loader, DataLoader) else loader
         try:
-            digest, is_whole = _hash_rows(dataset, _Hasher)
+            digest, reason = _hash_rows(dataset, _Hasher)
         except (_UnreadableError, RecursionError) as e:
             why_partial = "its samples refer to each other" if isinstance(e, RecursionError) else str(e)
             with suppress(Exception):  # a user's `__len__` may raise anything
@@ -75,8 +76,7 @@ def digest_datasets(loaders: Sequence[Any]) -> DatasetDigest:
             continue
         digests.append(digest)
         length += len(dataset)
-        if not is_whole:
-            why_partial = TOO_LARGE
+        why_partial = reason or why_partial
     return DatasetDigest(_combine(digests), why_partial, length if digests else None, _combine(attributes))
 
 
@@ -84,14 +84,15 @@ def _combine(digests: Sequence[bytes]) -> str:
     return xxhash.xxh3_64_hexdigest(b"".join(digests)) if digests else ""
 
 
-def _hash_rows(dataset: Any, hasher: "type[_Hasher]") -> tuple[bytes, bool]:
-    """Return a dataset's hash, and whether it covers all rows. A few rows show whether it is too large for that."""
+def _hash_rows(dataset: Any, hasher: "type[_Hasher]") -> tuple[bytes, str]:
+    """Return a dataset's hash, and why that is partial, or "". A few rows show whether the dataset is too large."""
     hasher().add_rows(dataset, np.arange(0))  # first, because an unreadable dataset may have no length
     length = len(dataset)
     probed = _evenly_spaced(length, _PROBED_ROWS)
     affordable = MAX_COST * len(probed) // max(hasher.of(dataset, probed).cost, 1)
     count = length if length <= affordable else max(1, min(affordable, _SAMPLED_ROWS))
-    return hasher.of(dataset, _evenly_spaced(length, count)).hash.digest(), count == length
+    hashed = hasher.of(dataset, _evenly_spaced(length, count))
+    return hashed.hash.digest(), TOO_LARGE if count < length else hashed.why_partial
 
 
 def _evenly_spaced(length: int, count: int) -> Indices:
@@ -110,6 +111,7 @@ class _Hasher:
 
     def __init__(self) -> None:
         self.hash, self.cost = xxhash.xxh3_64(), 0
+        self.why_partial = ""
         self._tables: dict[int, Any] = {}
         """The id of a Hugging Face dataset -> a view of it without formats and transforms."""
 
@@ -159,8 +161,7 @@ class _Hasher:
             case np.generic() if not isinstance(item := value.item(), np.generic):
                 self._add_value(item)
             case str() | PurePath():
-                path = _ABSOLUTE_PATH.fullmatch(str(value))
-                self._add("str", (path[1] if path else str(value)).encode(errors="backslashreplace"))
+                self._add_text(str(value))
             case None | int() | float():
                 self._add(repr(value))
             case bytes():
@@ -182,6 +183,11 @@ class _Hasher:
                 self._add_sequence([getattr(value, field.name, None) for field in dataclasses.fields(value)])
             case _:
                 raise _UnreadableError(value)
+
+    def _add_text(self, text: str) -> None:
+        if path := _ABSOLUTE_PATH.fullmatch(text):
+            text, self.why_partial = path[1], HAS_ABSOLUTE_PATHS
+        self._add("str", text.encode(errors="backslashreplace"))
 
     def _add_sequence(self, values: Sequence[Any]) -> None:
         if values and (code := {int: "q", float: "d"}.get(type(values[0]))) and len({*map(type, values)}) == 1:

@@ -15,7 +15,7 @@ from outlast.data.open_source import was_read_by_index
 from outlast.events import read_events
 from outlast.events.rollback_log import Rollback
 from outlast.state.fingerprint import dataset as hashing
-from outlast.state.fingerprint.dataset import TOO_LARGE, digest_datasets
+from outlast.state.fingerprint.dataset import HAS_ABSOLUTE_PATHS, TOO_LARGE, digest_datasets
 from outlast.state.storage.rollback import load_step_key
 from outlast.state.storage.run_identity import DATASET_ENTRIES
 
@@ -57,7 +57,7 @@ def test_chunks_selections_and_caches_dont_matter(is_large: bool, tmp_path: Path
     ]
     expected = digest_datasets([whole])
     assert {digest_datasets([each]) for each in layouts} == {expected}
-    assert expected.why_partial == (TOO_LARGE if is_large else "")
+    assert expected.why_partial == (TOO_LARGE if is_large else HAS_ABSOLUTE_PATHS)
 
 
 def test_the_digest_is_a_stored_format() -> None:
