@@ -1,4 +1,4 @@
-"""One group of `rounds.py`: `rounds_training.py SYSTEM METHOD WIDTH ROUNDS DIRECTORY`.
+"""One group of `rounds.py`: `rounds_training.py SYSTEM METHOD GROUPS WIDTH ROUNDS DIRECTORY`.
 
 It writes its measurements to `DIRECTORY/GROUP.json`.
 """
@@ -65,14 +65,16 @@ class Meter:
             self.tensor_bytes = max(self.tensor_bytes, self._take_peak(TENSORS))
 
 
-def torchft_steps(method: str, model: nn.Module, optimizer: torch.optim.Optimizer, steps: int) -> Iterator[int]:
+def torchft_steps(
+    method: str, groups: int, model: nn.Module, optimizer: torch.optim.Optimizer, steps: int
+) -> Iterator[int]:
     """Yield the numbers of the inner steps, within torchft's context for a method."""
     store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     manager = torchft.Manager(
         torchft.ProcessGroupGloo(),
         model.load_state_dict,
         model.state_dict,
-        min_replica_size=2,
+        min_replica_size=groups,
         use_async_quorum=False,
         store_addr="127.0.0.1",
         store_port=store.port,
@@ -89,7 +91,7 @@ def torchft_steps(method: str, model: nn.Module, optimizer: torch.optim.Optimize
         yield from range(1, steps + 1)
 
 
-def main(system: str, method: str, width: str, rounds: str, directory: str) -> None:
+def main(system: str, method: str, groups: str, width: str, rounds: str, directory: str) -> None:
     """Train, and write the measurements."""
     torch.set_num_threads(1)
     torch.optim.AdamW([nn.Parameter(torch.zeros(1))])  # its imports aren't memory per parameter
@@ -103,7 +105,7 @@ def main(system: str, method: str, width: str, rounds: str, directory: str) -> N
         meter.compute(lambda: model(torch.randn(2, int(width))).square().mean().backward())
 
     if system == "torchft":
-        for step in torchft_steps(method, model, optimizer, steps):
+        for step in torchft_steps(method, int(groups), model, optimizer, steps):
             meter.begin_step(step)
             backward()
             optimizer.step()

@@ -20,6 +20,8 @@ CHUNK_NUMEL = 1 << 21
 MAX_CHUNKS_IN_FLIGHT = 2
 MAX_PART_NUMEL = 1 << 24
 """The most elements in one object of a bucket. Decoding them takes 20 bytes each."""
+MAX_EXACT_WEIGHT = 1 << 29
+"""Up to this weight, its product with a float32 is exact in float64, so a fused multiply-add changes no bit."""
 
 EncodedChunk = tuple[int, list[Tensor]]
 """A chunk's number of elements, and its encoding by each group that has a weight."""
@@ -35,8 +37,8 @@ def average_(
 ) -> None:
     """Replace each group's tensor by the weighted mean over all groups, in place and chunk by chunk.
 
-    Each group gathers all encodings and sums them as in float64, in group order, so all get the same result. If it
-    sends fewer bytes, each group instead reduces one shard and broadcasts that shard's mean in float32. After an error,
+    Each group gathers all encodings and sums them as in float64, in group order, so all get the same result. Unless it
+    sends more bytes, each group instead reduces one shard and broadcasts that shard's mean in float32. After an error,
     the contents of `flat` are undefined.
 
     Args:
@@ -49,7 +51,7 @@ def average_(
     """
     size = exchange.size
     bytes_per_element = min(codec.num_bytes(codec.block) / codec.block for _, codec in segments)
-    use_reduce_scatter = size * bytes_per_element > bytes_per_element + 4
+    use_reduce_scatter = size * bytes_per_element >= bytes_per_element + 4
     record = record if sum(map(bool, weights)) * bytes_per_element < 4 else None
     start_chunk = _start_reduce_scatter if use_reduce_scatter else partial(_start_all_gather, record=record)
     in_flight: deque[Callable[[], Wait]] = deque()
@@ -205,26 +207,31 @@ def _mean(sent: Sequence[Tensor], weights: Sequence[int], codec: Codec, out: Ten
     """
     counted = [(data, weight) for data, weight in zip(sent, weights, strict=True) if weight]
     step = codec.cpu_chunk if out.is_cpu else max(len(out), 1)
+    is_midpoint = len(counted) == 2 and counted[0][1] == counted[1][1] and not codec.is_sparse
+    buffers = out.new_empty((2, 0 if is_midpoint else min(step, len(out))), dtype=torch.float64)
     for start in range(0, len(out), step):
         part = out[start : start + step]
         span = slice(codec.num_bytes(start), codec.num_bytes(start + len(part)))
         decoded = (codec.decode(data[span], len(part)) for data, _ in counted)
-        _weighted_mean(decoded, [weight for _, weight in counted], codec.is_sparse, out=part)
+        if is_midpoint:  # the same bits as in float64, several times faster
+            torch.add(*decoded, out=part).mul_(0.5)
+        else:
+            part.copy_(_weighted_mean(decoded, [weight for _, weight in counted], codec, buffers[:, : len(part)]))
 
 
-def _weighted_mean(values: Iterable[Tensor], weights: Sequence[int], is_sparse: bool, out: Tensor) -> None:
-    """Write the weighted mean of float32 tensors to `out`, which may be one of them. It is rounded as in float64."""
-    if len(weights) == 2 and weights[0] == weights[1] and not is_sparse:  # the same bits, several times faster
-        torch.add(*values, out=out).mul_(0.5)
-        return
-    total = torch.zeros_like(out, dtype=torch.float64)
-    total_weight = torch.zeros_like(total) if is_sparse else total.new_tensor(sum(weights))
+def _weighted_mean(values: Iterable[Tensor], weights: Sequence[int], codec: Codec, buffers: Tensor) -> Tensor:
+    """Return the weighted mean of float32 vectors, computed in the two float64 rows of `buffers`."""
+    total, term = buffers[0].zero_(), buffers[1]
+    total_weight = torch.zeros_like(total) if codec.is_sparse else total.new_tensor(sum(weights))
     for value, weight in zip(values, weights, strict=True):
-        term = value.double().mul_(weight)
-        total.add_(term)
-        if is_sparse:
-            total_weight.add_(term.ne_(0).mul_(weight))
-    out.copy_(total.div_(total_weight.clamp_(min=1)))
+        term.copy_(value)
+        if weight <= MAX_EXACT_WEIGHT:
+            total.add_(term, alpha=weight)
+        else:
+            total.add_(term.mul_(weight))
+        if codec.is_sparse:
+            total_weight.add_(term.ne_(0), alpha=weight)
+    return total.div_(total_weight.clamp_(min=1))
 
 
 def _encode(flat: Tensor, span: slice, codec: Codec, residual: Tensor | None) -> Tensor:

@@ -15,6 +15,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from outlast.errors import UserError
 from outlast.gradients.exchange import LocalExchange
 from outlast.semisync import average, diloco
+from outlast.semisync.codec import CODECS
 from outlast.semisync.diloco import DiLoCo
 from outlast.semisync.update_replay import unpack_update
 from outlast.trainer import Trainer
@@ -110,15 +111,13 @@ def test_a_delayed_fragment_is_mixed_into_the_newer_inner_weights(tmp_path: Path
             )
 
 
-@pytest.mark.parametrize("weight", [1, 3, 4095, 2**28 + 1])
-def test_the_mean_of_two_equal_weights_is_rounded_as_in_float64(weight: int) -> None:
-    generator = torch.Generator().manual_seed(weight)
-    values = torch.randn(2, 200_000, generator=generator) * 2.0 ** torch.randint(
-        -40, 1, (2, 200_000), generator=generator
-    )
-    expected = ((values[0].double() * weight + values[1].double() * weight) / (2 * weight)).float()
-    average._weighted_mean(values, [weight, weight], is_sparse=False, out=values[0])
-    assert torch.equal(values[0], expected)
+@pytest.mark.parametrize("weights", [[1, 1], [4095, 4095], [2**28 + 1] * 2, [3, 4], [2**29 - 1, 0, 7], [3**25, 1, 5]])
+def test_the_mean_is_rounded_as_in_float64(weights: list[int]) -> None:
+    generator, shape = torch.Generator().manual_seed(0), (len(weights), 200_000)
+    values = torch.randn(shape, generator=generator) * 2.0 ** torch.randint(-40, 1, shape, generator=generator)
+    expected = sum(value.double() * weight for value, weight in zip(values, weights, strict=True)) / sum(weights)
+    average._mean([CODECS["fp32"].encode(value) for value in values], weights, CODECS["fp32"], out=values[0])
+    assert torch.equal(values[0], expected.float())
 
 
 # --- Codecs ----------------------------------------------------------------------------------------
