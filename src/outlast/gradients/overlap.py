@@ -114,6 +114,7 @@ class Overlap:
             self._is_cancelled = True
             self._changed.notify()
         futures.wait([self.future])
+        del self.future  # its error's traceback refers to this object, and that cycle would keep the gradient alive
 
 
 def completion_times(buffer: Chunks, arrivals: Sequence[int]) -> np.ndarray[Any, np.dtype[np.int64]]:

@@ -75,6 +75,11 @@ class TermReduction(Reduction):
         self._hashes: list[Tensor] | None = None
         self.schedule: TermSchedule | None = None
 
+    def abort(self) -> None:
+        """End a failed attempt, and release its tensors, because the device may be needed for a lost peer's term."""
+        super().abort()
+        self._early_terms, self.means = list[Term](), None
+
     # Terms -----------------------------------------------------------------------------------------
 
     def add(self, term: Term) -> None:
