@@ -35,10 +35,15 @@ class LinkMeter:
         """The bytes of gradients that a group can send per second."""
         return max(self._rates, default=UNMEASURED_RATE)
 
+    @property
+    def is_measured(self) -> bool:
+        """Whether enough all-reduces have been timed, however long ago."""
+        return len(self._rates) == NUM_SAMPLES
+
     def request(self) -> None:
         """Have the next all-reduce timed, unless there are enough recent measurements."""
         self._num_requests += 1
-        self.is_due = len(self._rates) < NUM_SAMPLES or self._num_requests >= REFRESH_REQUESTS
+        self.is_due = not self.is_measured or self._num_requests >= REFRESH_REQUESTS
 
     def record(self, num_bytes: int, seconds: float) -> None:
         """Record an all-reduce, with the total size of the mean and of the gradients of the group that had most."""

@@ -109,8 +109,9 @@ class ShareSplitting:
             self._inspect_limit(plan)
 
     def _inspect_limit(self, plan: Attempt) -> None:
-        """Measure the link if it seems too slow for pieces. Log once if it or the memory keeps leaving a group idle."""
-        if plan.split_limit is SplitLimit.LINK:
+        """Measure the link if pieces could be of use. Log once if it or the memory keeps leaving a group idle."""
+        may_balance = plan.size_model and self._workload.accumulator.piece_bytes and not self._obstacle
+        if plan.split_limit is SplitLimit.LINK or (may_balance and not self.meter.is_measured):
             self.meter.request()
         if plan.split_limit is None or all(plan.assignment.values()):
             self._idle_steps = 0
