@@ -137,6 +137,11 @@ class ShareSplitting:
         del plan.gradient_hashes[index]  # no peer computes it too
         self._loss_out_of_order = index, plan.summaries.pop(index).loss
 
+    @property
+    def is_checking_order(self) -> bool:
+        """Whether `compute_out_of_order` has given a loss to compare. A microbatch without targets has none."""
+        return self._loss_out_of_order is not None and self._loss_out_of_order[1] != 0
+
     def compare_order(self) -> None:
         """Compare the loss from `compute_out_of_order`, if there is one, with that of the accumulated microbatch."""
         if self._loss_out_of_order is None:

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Generator, Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 from outlast.engine.core import Engine
@@ -85,6 +86,8 @@ class SynchronousDriver(ProtocolDriver):
         for task in self.connection.splitting.compute_out_of_order(effect, plan):
             with self._timed(task, {}):
                 yield task
+        if attempt and attempt.only_checks and self.connection.splitting.is_checking_order:
+            effect = replace(effect, units=effect.units[:2])
         for index in effect.rechecks:
             task = Task(index, TaskKind.RECHECK)
             with self._timed(task, {}):
@@ -103,7 +106,9 @@ class SynchronousDriver(ProtocolDriver):
         if effect.hashed and accumulator.reduction.is_invalid:  # folding has made the hashes wrong
             accumulator.rescale(accumulator.ranges.limits)  # discards the sums, and keeps the ranges
             yield from plan.redo(self._compute(sorted({*self.connection.protocol.held, *effect.units})))
-        self.connection.splitting.compare_order()
+        if effect.checks_order:
+            self.connection.splitting.compare_order()
+            self.connection.protocol.split = self.connection.splitting.describe()
         hashes = self._gather_hashes(plan) if effect.hashed or effect.rechecks else {}
         self._summaries.finish_attempt()
         sizes: tuple[int, ...] = ()

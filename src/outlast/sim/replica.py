@@ -195,8 +195,10 @@ class SimReplica(SimGroup):
 
     def compute(self, effect: effects.Compute) -> SimCoroutine:
         """Simulate computing the given microbatches, and accumulate their gradients."""
-        error = yield from self.microbatches.compute(effect)
         split, plan = self.protocol.split, self.protocol.plan
+        if plan and plan.only_checks:
+            effect = replace(effect, units=effect.units[:2])
+        error = yield from self.microbatches.compute(effect)
         if split and plan and (plan.is_split or (effect.checks_order and effect.units and not error)):
             self.protocol.split = replace(split, is_checked=True)
         sizes = tuple(map(self.batch_size, effect.units))

@@ -147,6 +147,7 @@ class Attempt:
         pace: The fastest group's microseconds per microbatch, or 0 if unknown.
         is_split: Whether several groups compute parts of one share.
         checks_order: See `Division`.
+        only_checks: Whether a group may stop after that check, so that the next attempt can split its share.
         split_obstacle: As `Division.obstacle`.
         split_limit: See `Division`.
         size_model: How the times of microbatches depend on their sizes, if they do.
@@ -182,6 +183,7 @@ class Attempt:
     pace: int = 0
     is_split: bool = False
     checks_order: bool = False
+    only_checks: bool = False
     split_obstacle: str = ""
     split_limit: SplitLimit | None = None
     size_model: SizeModel | None = None

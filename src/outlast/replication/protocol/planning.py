@@ -139,7 +139,9 @@ def _plan_attempt(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules,
     # Groups hash their state when a checkpoint is due. Equal hashes have just verified it.
     all_have_hashed = all(m.state_hash for m in active)
     is_verified = len(active) == 1 or all_have_hashed
-    exchanges = not joiners and not groups.disputed and not all_have_hashed
+    # Idle groups needn't wait for a whole share while a peer finds out that they may help with it.
+    only_checks = division.checks_order and not all(division.assignment.values()) and not any(m.held for m in active)
+    exchanges = not joiners and not groups.disputed and not all_have_hashed and not only_checks
     unchecked = list(groups.unchecked)
     if exchanges and not work:
         unchecked.append(new_unchecked_work(active, division.assignment, checks, rules.units))
@@ -147,6 +149,7 @@ def _plan_attempt(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules,
     replaying = tuple(m.name for m in joiners if _replay_donors(m, active, rules))
     fetching = tuple(m.name for m in joiners if m.name not in replaying)
     size_model = common_model(m.size_model for m in active)
+    is_complete_step = not (only_checks or groups.are_done(rules, work))
     return Attempt(
         active=groups.active_names,
         assignment=division.assignment,
@@ -175,10 +178,11 @@ def _plan_attempt(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules,
         pace=min((m.pace for m in active if m.pace), default=0),
         is_split=division.is_split,
         checks_order=division.checks_order,
+        only_checks=only_checks,
         split_obstacle=division.obstacle,
         split_limit=division.split_limit,
         size_model=size_model,
-        summarizes=not groups.are_done(rules, work) and _summarizes(groups, division, size_model, rules),
+        summarizes=is_complete_step and _summarizes(groups, division, size_model, rules),
     )
 
 

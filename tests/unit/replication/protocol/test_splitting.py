@@ -84,6 +84,16 @@ def test_a_program_is_checked_before_its_first_split_and_only_then():
     assert first_plan(restarted, shares).is_split
 
 
+def test_idle_groups_help_with_the_step_in_which_the_program_is_checked():
+    unchecked, shares = replace(CHEAP, is_checked=False), Shares(1, 1, 8)
+    plan = plan_for(shares, [SECOND, 0], unchecked)
+    assert plan.only_checks and not plan.exchange
+    passed = plan_for(shares, [SECOND, 0], held=[range(2)])
+    assert passed.exchange and not passed.drop and counts(passed) == [3, 5]
+    inconclusive = plan_for(shares, [SECOND, 0], unchecked, held=[range(8)])
+    assert inconclusive.exchange and not inconclusive.drop
+
+
 def test_pieces_are_kept_after_a_failure_unless_shares_must_be_whole():
     shares, held = Shares(1, 1, 9), [range(3), range(6, 9)]
     plan = plan_for(shares, [SECOND] * 2, held=held)
