@@ -1,8 +1,8 @@
 """Generated programs for transformers, TRL and Lightning that don't use outlast: `python ddp_generated.py NAME…`.
 
 A name is a framework and a seed, as in `hf-3`. The seed chooses the settings that the libraries treat differently under
-DDP. No program draws random numbers in a batch, and none has a last batch that DDP would pad. Each process writes what
-it has observed to NAME/outcome-PID.pt.
+DDP. No program draws random numbers in a batch, and only Lightning's have a last batch that DDP pads. Each process
+writes what it has observed to NAME/outcome-PID.pt.
 """
 # The libraries' type annotations are narrower than what they accept.
 # pyright: reportArgumentType=false, reportCallIssue=false, reportIncompatibleMethodOverride=false
@@ -176,9 +176,10 @@ def train_lightning(draw: random.Random, directory: Path, wrap: Wrap) -> dict[st
             """Return a loss that depends on which samples share a batch."""
             return (self.net(batch) - batch[:, :1]).square().mean().sqrt()
 
-        def training_step(self, batch: torch.Tensor) -> torch.Tensor:
+        def training_step(self, batch: torch.Tensor, batch_idx: int) -> torch.Tensor:
             record(self.global_step, batch)
-            self.log("own", loss := self.loss(batch))
+            self.log("own", loss := self.loss(batch), on_step=True, on_epoch=True)
+            self.log("progress", batch_idx / self.trainer.num_training_batches)
             self.log("synced", loss, sync_dist=True, reduce_fx=reduce_fx)
             self.log("both", loss, sync_dist=True, on_step=True, on_epoch=True)
             return loss
@@ -201,7 +202,7 @@ def train_lightning(draw: random.Random, directory: Path, wrap: Wrap) -> dict[st
     directory.mkdir(exist_ok=True)
     L.seed_everything(draw.randrange(100), verbose=False)
     module, drops_last = Model(), draw.random() < 0.3
-    rows = torch.randn(ROUND * 3 + 6 * drops_last, 4)
+    rows = torch.randn(ROUND * 3 + draw.choice([0, 1, 7]), 4)
     best = ModelCheckpoint(directory, monitor="validation", save_top_k=draw.choice([1, 2]))
     num_ranks = int(os.environ.get("WORLD_SIZE", 1))
     trainer = L.Trainer(

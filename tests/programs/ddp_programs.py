@@ -23,10 +23,10 @@ ACCUMULATE, BATCH, ROWS = 3, 2, 36
 """On two ranks, an epoch has three steps. With the word `short`, a fourth has one batch for each rank."""
 
 
-def in_shares(rows: list[Any]) -> list[Any]:
-    """Reorder rows so that two ranks, which take them in turns, have consecutive halves of each step."""
+def in_shares(rows: list[Any], num_batches: int = ACCUMULATE) -> list[Any]:
+    """Reorder rows so that two ranks, which take them in turns, each get so many consecutive batches."""
     ordered = []
-    for start in range(0, len(rows), size := 2 * ACCUMULATE * BATCH):
+    for start in range(0, len(rows), size := 2 * num_batches * BATCH):
         half = len(step := rows[start : start + size]) // 2
         ordered += [step[at] for i in range(half) for at in (i, half + i)]
     return ordered
@@ -189,7 +189,8 @@ def train_lightning(words: set[str], is_ddp: bool, directory: Path, wrap: Callab
         enable_progress_bar=False,
         enable_model_summary=False,
     )
-    rows = in_shares(rows) if is_ddp and "devices" not in words else rows
+    if is_ddp and "devices" not in words:  # outlast's ranks take the batches of an undivided loader in turns
+        rows = in_shares(rows, num_batches=1)
     if trainer.world_size > 1:
         sampler = torch.utils.data.DistributedSampler(rows, 2, trainer.global_rank, shuffle=False)
     else:

@@ -184,6 +184,17 @@ def warn_at_start(modules: Iterable[nn.Module], num_ranks: int, is_custom_loop: 
         )
 
 
+def program_caller(*other_modules: str) -> str:
+    """Return the line that has called this function's caller, or "" if that is in a package which outlast handles.
+
+    `other_modules` are the modules of those packages that count as the program too.
+    """
+    caller = _caller().f_back
+    assert caller
+    is_handled = _package(caller) in _HANDLED_PACKAGES and caller.f_globals.get("__name__") not in other_modules
+    return "" if is_handled else _place(caller)
+
+
 def _wrap_all(names: Iterable[str], wrap: Callable[[str, Any], Any], module: ModuleType) -> None:
     for path in names:
         class_name, _, name = path.rpartition(".")

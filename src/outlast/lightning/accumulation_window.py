@@ -10,7 +10,7 @@ Every group runs Lightning's loop for every batch, so hooks run in Lightning's o
 In a sequential step only the first batch is a microbatch. Every group computes the others as Lightning does.
 Only then may `training_step` write to weights: the microbatch's writes are undone, and repeated in the update.
 
-With `--data-parallel`, each loss is scaled as on one of DDP's ranks, and the sum of the ranks' shares is averaged.
+In the loop of `multiplied_batches`, each loss is scaled as on one of DDP's ranks, and the ranks' shares are averaged.
 """
 
 import math
@@ -35,9 +35,10 @@ from outlast.lightning.batch_buffers import BatchBuffers
 from outlast.lightning.batch_effects import BatchEffects, Recording
 from outlast.lightning.batch_reader import BatchReader
 from outlast.lightning.batch_sharing import TRIAL_STEPS, BatchSharingPolicy
-from outlast.lightning.data import TrainingData
+from outlast.lightning.data import TrainingData, UnreadBatch
 from outlast.lightning.hooks import BATCH_HOOKS, Phase, has_hook, reseed
 from outlast.lightning.multiplied_batches import device_multiplier
+from outlast.lightning.rank_strategy import has_rank_loop
 from outlast.lightning.shared_clock import SharedClock
 from outlast.lightning.weight_changes import Weights, recording_writes, tensor_signature, writable_parameters
 from outlast.state.tracking.snapshot import Snapshot
@@ -106,12 +107,14 @@ class Span:
         load: Returns the batch with an index.
         leased: In semi-synchronous training, returns the batch of a microbatch by its number, if it has one. A step
             then has only this group's share of microbatches, from anywhere in the data.
+        is_local: Whether the run's step has had its all-reduce already, so that every process computes all batches.
     """
 
     indices: range
     first_number: int
     load: Callable[[int], Any]
     leased: Callable[[int], Any] | None = None
+    is_local: bool = False
 
 
 class Window:
@@ -127,7 +130,7 @@ class Window:
 
     def __init__(self, context: WindowContext, step: Step, span: Span) -> None:
         self._context, self._step, self.span = context, step, span
-        self._microbatches, self._trainer = iter(step), context.trainer
+        self._microbatches, self._trainer = iter(() if span.is_local else step), context.trainer
         trainer = context.trainer
         self._optimization = trainer.fit_loop.epoch_loop.automatic_optimization
         self._first_batch: Any = None
@@ -141,6 +144,8 @@ class Window:
             self._dependency = "training_step writes to weights"
         self._shared = min(1, size) if (sharing.is_sequential and not span.leased) or self._dependency else size
         """How many of the step's batches are divided among the groups. Every group computes the rest."""
+        if span.is_local:
+            self._shared = 0
         context.buffers.begin_step(has_several_records=self._shared > 1 and not span.leased)
         self._available = self._shared
         """How many of the batches that are divided among the groups can still be computed."""
@@ -160,6 +165,15 @@ class Window:
         """Return whether Lightning's loop must load the batch at `index`; if not, it is loaded only on demand."""
         return True
 
+    def has_batch(self, index: int) -> bool:
+        """Return False if the group that has read the batch at `index` has got None, which Lightning's loop skips."""
+        return True
+
+    @property
+    def _has_partial_gradient(self) -> bool:
+        """Whether `p.grad` has yet to be averaged with other ranks' gradients, until the step's last batch."""
+        return self.num_shares > 1
+
     def compute(self, closure: Any, run: Callable[[], Any], index: int, batch: Any, is_edited: bool) -> Any:
         """Process one batch in place of Lightning's closure (forward and backward), and return the closure's result.
 
@@ -172,7 +186,7 @@ class Window:
         """
         i = index - self.span.indices.start
         if i == 0:
-            self._first_batch = copy_batch(batch)
+            self._first_batch = batch if isinstance(batch, UnreadBatch) else copy_batch(batch)
             if self._watched and self._has_zero_grad_hook and closure._zero_grad_fn:
                 closure._zero_grad_fn = self._watching(closure._zero_grad_fn)
             if closure._zero_grad_fn and has_hook(self._trainer, "optimizer_zero_grad"):
@@ -193,7 +207,7 @@ class Window:
         else:
             with self._noting_writes():
                 result = self._compute_in_order(i, run)
-        if index == self.span.indices[-1] or (i >= self._shared - 1 and self.num_shares == 1):
+        if index == self.span.indices[-1] or (i >= self._shared - 1 and not self._has_partial_gradient):
             add_gradients(self._residual)
             self._residual = []
         if index == self.span.indices[-1]:
@@ -208,7 +222,7 @@ class Window:
         if not self._is_closed:
             self._is_closed = True
             self._exchange()
-            self._context.reader.receive(self._step.values)
+            self._context.reader.receive(() if self.span.is_local else self._step.values)
             self._take_gradients()
             self.num_shares = 1
 
@@ -267,8 +281,9 @@ class Window:
 
     def _finish(self) -> None:
         self._is_closed, self.num_shares = True, 1
-        self._context.reader.receive(self._step.values)
-        self._context.clock.tick(self._step.values)
+        if not self.span.is_local:
+            self._context.reader.receive(self._step.values)
+            self._context.clock.tick(self._step.values)
         self._is_skipped = bool(self._step.skipped and self._shared)
         if self._is_skipped:
             self._take_gradients()
@@ -282,7 +297,8 @@ class Window:
 
     def _writable_parameters(self) -> tuple[list[Tensor], list[Tensor]]:
         """Return the trained and the other parameters to which `training_step` may write in this step."""
-        if self._shared != 1 or self._trainer.world_size > 1 or self.span.leased or self._has_zero_grad_hook:
+        has_devices = not has_rank_loop(self._trainer) and self._trainer.world_size > 1
+        if self._shared > 1 or has_devices or self.span.leased or self._has_zero_grad_hook:
             return [], []
         optimized = [p for o in self._trainer.optimizers for group in o.param_groups for p in group["params"]]
         return writable_parameters(self._trainer.lightning_module, [p for p in optimized if p.requires_grad])
@@ -374,13 +390,18 @@ class Window:
         if i >= self._available:
             microbatch.count(0.0, 0)
             return
-        microbatch.report_batch(self._first_batch)
+        self._report_batch(microbatch)
         with self._folding(microbatch if folds else None), self._context.run.computing(microbatch):
             loss, recordings = self._speculate(i)
         self._count(microbatch, loss)
         self._context.attach(microbatch.values, self.span.indices[i])
         if record:
             self._record(microbatch.values, loss, recordings)
+
+    def _report_batch(self, microbatch: Microbatch) -> None:
+        if microbatch.hashes_batch:
+            is_unread = isinstance(self._first_batch, UnreadBatch)  # `training_step` may have changed what that reads
+            microbatch.report_batch(self._prepared(0) if is_unread else self._first_batch)
 
     def _record(self, values: dict[str, Any], loss: Tensor | None, recordings: Mapping[str, Recording]) -> None:
         values.update({"loss": loss_repr(loss), **{name: r.side_values() for name, r in recordings.items()}})
@@ -420,14 +441,19 @@ class Window:
         present = context.attributes.snapshot()
         context.attributes.restore(start or self._start)
         with self._progress_at(index), torch.enable_grad():
-            batch = self._prepared(i) if i else copy_batch(self._first_batch)
+            batch = self._prepared(i)
             loss, recordings = (None, {}) if batch is None else self._forward_backward(i, batch, backward)
         context.attributes.restore(present)
         return loss, recordings
 
     def _prepared(self, i: int) -> Any:
+        """Return batch `i` of the device for which this process is working, as `training_step` receives it."""
+        is_loops_batch = i == 0 and not getattr(self._trainer.strategy, "device_index", None)
+        if is_loops_batch and not isinstance(self._first_batch, UnreadBatch):
+            return copy_batch(self._first_batch)
         reseed(self._trainer, self.span.first_number + i, Phase.BEFORE_BATCH)
-        return self._context.data.transfer(self.span.load(self.span.indices[i]))
+        batch = self.span.load(self.span.indices[i])
+        return None if batch is None else self._context.data.transfer(batch)
 
     def _forward_backward(self, i: int, batch: Any, backward: bool) -> tuple[Tensor | None, dict[str, Recording]]:
         trainer, effects, buffers = self._trainer, self._context.effects, self._context.buffers
@@ -518,7 +544,7 @@ class LocalWindow(Window):
             gradients = self._take_gradients()
             microbatch = self._next_microbatch(i)
             assign_gradients(gradients)
-        microbatch.report_batch(self._first_batch)
+        self._report_batch(microbatch)
         self._count(microbatch, result.loss)
         self._context.attach(microbatch.values, self.span.indices[i])
         self._computed = i + 1

@@ -7,8 +7,10 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from outlast.data.batch_contents import tensors_in
 from outlast.lightning.attributes import METRICS, UserAttributes, apply_change, batch_changes, describe
 from outlast.lightning.internals import import_for
+from outlast.lightning.watched_lists import watching_lists
 from outlast.state.tracking.objects import resolve
 from outlast.state.tracking.snapshot import Path, Snapshot
 from outlast.state.value_encoding import Encoded, UnsupportedValue, decode, encode, join
@@ -19,7 +21,9 @@ MAX_BYTES = 2**24
 
 BUILTIN_REDUCTIONS: dict[str, Any] = {"min": min, "max": max, "sum": sum}
 _TORCH_REDUCTIONS: dict[str, Any] = {name: getattr(torch, name) for name in ("min", "max", "sum", "mean")}
-_LIST_READS = ("__len__", "__iter__", "__getitem__", "__contains__", "__reversed__", "clear", "pop", "copy", "count")
+
+Event = tuple[Any, ...]
+"""One side effect. Its first item is its kind, or the path of an attribute that has changed."""
 
 
 class CallRecorder(Protocol):
@@ -37,15 +41,16 @@ class Recording:
 
     Attributes:
         obstacle: Why they can't be replayed, or an empty string.
-        has_metric_obstacle: Whether that obstacle is the input of a torchmetrics object.
-        reads: The list attributes of the module that were read, and not only appended to.
+        reduced_values: The results of torchmetrics objects that DDP would compute from all ranks' batches.
+        reads: The names of the module's lists that were read, and not only appended to.
         buffers: For a forward pass, the batch's writes to buffers, which `BatchBuffers` applies.
     """
 
     def __init__(self) -> None:
-        self._events: list[Encoded] = []
+        self._events: list[Encoded | Event] = []
+        """Copies of the events. Those that can't be sent are kept as they are."""
         self.obstacle = ""
-        self.has_metric_obstacle = False
+        self.reduced_values: list[Tensor] = []
         self.reads: set[str] = set()
         self.buffers: dict[str, Any] = {}
 
@@ -54,27 +59,45 @@ class Recording:
 
         If it can't be serialized or is too large, `name` describes it as the obstacle.
         """
-        with suppress(UnsupportedValue):
-            encoded = encode(event)
-            if sum(t.nbytes for t in encoded.tensors) <= MAX_BYTES:
-                self._events.append(encoded)
-                return
-        self.add_obstacle(name, is_metric_input=event[0] == "metric")
+        encoded = encode_to_send(event)
+        self._events.append(encoded or event)
+        if not encoded:
+            self.add_obstacle(name)
 
-    def add_obstacle(self, name: str, is_metric_input: bool = False) -> None:
+    def add_obstacle(self, name: str) -> None:
         """Note an effect that can't be replayed, so that every group has to run the batch itself."""
-        if not self.obstacle:
-            self.obstacle, self.has_metric_obstacle = name, is_metric_input
+        self.obstacle = self.obstacle or name
+
+    def events(self) -> list[Event]:
+        """Return the side effects in their order, including those that can't be sent."""
+        return [decode(event) if isinstance(event, Encoded) else event for event in self._events]
+
+    def assignments(self) -> list[Event]:
+        """Return the arguments of `apply_change` for the attributes that have got a new value which can be sent."""
+        events = map(decode, self._encoded())
+        return [event for event in events if isinstance(event[0], tuple) and event[1] in ("set", "fill")]
+
+    def _encoded(self) -> list[Encoded]:
+        return [event for event in self._events if isinstance(event, Encoded)]
 
     def side_values(self) -> dict[str, Any]:
         """Return the recorded side effects as a dict that is sent to other groups for `BatchEffects.replay`."""
-        events = join([] if self.obstacle else self._events)
+        events = join([] if self.obstacle else self._encoded())
         return {
             "events": tuple(events),
             "obstacle": self.obstacle,
             "reads": sorted(self.reads),
             "buffers": self.buffers,
         }
+
+
+def encode_to_send(value: Any) -> Encoded | None:
+    """Return a serialized copy of a value, or None if it can't be serialized or is too large."""
+    with suppress(UnsupportedValue):
+        encoded = encode(value)
+        if sum(t.nbytes for t in encoded.tensors) <= MAX_BYTES:
+            return encoded
+    return None
 
 
 class BatchEffects:
@@ -104,12 +127,11 @@ class BatchEffects:
         recording, before = Recording(), self._attributes.snapshot()
         with self.recording_calls(recording, batch, find_metrics(before), is_first), ExitStack() as stack:
             if not is_first:
-                stack.enter_context(_watching_lists(self._trainer.lightning_module, recording.reads))
+                stack.enter_context(watching_lists(before, recording.reads))
             yield recording
         for path, action, value in batch_changes(before):
-            if is_first or action == "append":
-                recording.add(describe(path), path, action, value)
-            else:
+            recording.add(describe(path), path, action, value)
+            if not is_first and action != "append":
                 recording.add_obstacle(describe(path))
 
     @contextmanager
@@ -121,11 +143,7 @@ class BatchEffects:
         with ExitStack() as stack:
             stack.callback(setattr, connector, "_current_fx", connector._current_fx)
             stack.enter_context(replaced(self._results, "log", self._log_recorder(recording, batch, metrics)))
-            active: list[Path] = []
-            for path, metric in metrics:
-                for method in ("forward", "update", "reset", "compute"):
-                    recorder = _metric_recorder(recording, path, method, getattr(metric, method), active, is_first)
-                    stack.enter_context(replaced(metric, method, recorder))
+            stack.enter_context(recording_metrics(recording, metrics, is_first))
             yield
 
     def _log_recorder(
@@ -151,8 +169,8 @@ class BatchEffects:
         """
         if recorded["obstacle"] or not recorded["reads"]:
             return recorded["obstacle"]
-        changed = {path[:2] for path, *_ in batch_changes(start)}
-        return next((f"module.{name}" for name in recorded["reads"] if ("module", name) in changed), "")
+        changed = {describe(path[: i + 1]) for path, *_ in batch_changes(start) for i in range(len(path))}
+        return next((name for name in recorded["reads"] if name in changed), "")
 
     def replay(self, recorded: Mapping[str, Any]) -> Any:
         """Apply a batch's recorded side effects, and return the output of `training_step` if it was recorded."""
@@ -189,10 +207,23 @@ def find_metrics(snapshot: Snapshot) -> list[tuple[Path, Any]]:
     return [(tuple(owner.key for owner in entry.owners), entry.value) for entry in entries]
 
 
+@contextmanager
+def recording_metrics(recording: CallRecorder, metrics: list[tuple[Path, Any]], is_first: bool) -> Iterator[None]:
+    """Context manager that executes and records the calls of torchmetrics objects."""
+    active: list[Path] = []
+    with ExitStack() as stack:
+        for path, metric in metrics:
+            for method in ("forward", "update", "reset", "compute"):
+                recorder = _metric_recorder(recording, path, metric, method, active, is_first)
+                stack.enter_context(replaced(metric, method, recorder))
+        yield
+
+
 def _metric_recorder(
-    recording: CallRecorder, path: Path, method: str, original: Callable[..., Any], active: list[Path], is_first: bool
+    recording: CallRecorder, path: Path, metric: Any, method: str, active: list[Path], is_first: bool
 ) -> Callable[..., Any]:
     """Wrap a torchmetrics method so that its calls are recorded, except those made from within a metric."""
+    original = getattr(metric, method)
 
     def call(*args: Any, **kwargs: Any) -> Any:
         if not active and method == "compute" and not is_first:  # the result depends on the preceding batches
@@ -201,43 +232,12 @@ def _metric_recorder(
             recording.add(f"the input of {describe(path)}", "metric", path, method, args, kwargs)
         active.append(path)
         try:
-            return original(*args, **kwargs)
+            result = original(*args, **kwargs)
         finally:
             active.pop()
+        is_reduced = method == "compute" or getattr(metric, "dist_sync_on_step", False)
+        if is_reduced and not active and isinstance(recording, Recording):
+            recording.reduced_values += tensors_in(result)
+        return result
 
     return call
-
-
-class _WatchedList(list[Any]):
-    """A list that notes whether Python code has read it."""
-
-    was_read = False
-
-
-def _noting_read(method: Callable[..., Any]) -> Callable[..., Any]:
-    def read(self: _WatchedList, *args: Any) -> Any:
-        self.was_read = True
-        return method(self, *args)
-
-    return read
-
-
-for _name in _LIST_READS:
-    setattr(_WatchedList, _name, _noting_read(getattr(list, _name)))
-
-
-@contextmanager
-def _watching_lists(module: Any, reads: set[str]) -> Iterator[None]:
-    """Add to `reads` the names of the module's list attributes that a block reads or replaces."""
-    members = vars(module)
-    lists = {name: (value, _WatchedList(value)) for name, value in members.items() if type(value) is list}
-    members.update({name: watched for name, (_, watched) in lists.items()})
-    try:
-        yield
-    finally:
-        for name, (original, watched) in lists.items():
-            if watched.was_read or members.get(name) is not watched:
-                reads.add(name)
-            if members.get(name) is watched:
-                members[name] = original
-                original[:] = watched

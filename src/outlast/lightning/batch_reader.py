@@ -1,10 +1,11 @@
 """The batches of an epoch in the order of Lightning's loop, whether the loader is indexed or streamed."""
 
 from collections.abc import Mapping, Sequence
-from math import inf
+from math import ceil, inf
 from typing import Any
 
 from outlast.lightning.data import TrainingData
+from outlast.lightning.rank_strategy import own_view
 from outlast.lightning.state import DeferredState
 
 _KEY = "read"
@@ -12,6 +13,8 @@ _KEY = "read"
 
 class BatchReader(DeferredState):
     """Reads the training batches step by step. Its state is the position of a stream.
+
+    An *index* counts the batches of Lightning's loop. A *position* counts the source's, which has those of all ranks.
 
     Args:
         loop: Lightning's fit loop.
@@ -29,7 +32,7 @@ class BatchReader(DeferredState):
         super().__init__()
 
     def _forget(self) -> None:
-        self._epoch, self._indices = -1, range(0)
+        self._epoch, self._positions = -1, range(0)
         """The epoch and the batches that the stream has ready."""
         self._used, self._end = 0, inf
         self._records: dict[int, Mapping[str, Any]] = {}
@@ -40,13 +43,28 @@ class BatchReader(DeferredState):
 
     def write(self, values: Mapping[str, Any]) -> None:
         """Move the stream to a loaded position."""
-        self._data.source.load_state_dict(values)
+        with own_view(self._loop.trainer):
+            self._data.source.load_state_dict(values)
         self._forget()
 
     @property
+    def num_batches(self) -> float:
+        """The number of positions in this epoch. For a stream it is an upper bound, until the last step begins."""
+        if self.is_streamed:
+            return min(self._end, self._loop.max_batches * self._data.num_ranks)
+        return self._data.num_batches
+
+    @property
     def length(self) -> float:
-        """The number of batches in this epoch. For a stream it is an upper bound, until the last step begins."""
-        return min(self._end, self._loop.max_batches) if self.is_streamed else self._data.length
+        """The number of indices in this epoch, or an upper bound like `num_batches`."""
+        count = self.num_batches
+        return count if count == inf else ceil(count / self._data.num_ranks)
+
+    def position(self, index: int) -> int:
+        """Return the position of a batch of the rank for which this process is working."""
+        if self._data.num_ranks == 1:
+            return index
+        return index * self._data.num_ranks + (self._loop.trainer.strategy.device_index or 0)
 
     def is_last(self, index: int) -> bool:
         """Return whether Lightning treats a batch as the epoch's last. It trusts a stream's declared length."""
@@ -55,32 +73,42 @@ class BatchReader(DeferredState):
 
     def reach(self, index: int) -> bool:
         """Return whether the epoch has a batch at `index`, and make the batches of its step ready."""
-        trainer = self._loop.trainer
-        if self.is_streamed and (self._epoch != trainer.current_epoch or index not in self._indices):
+        trainer, first = self._loop.trainer, self.position(index)
+        if self._epoch == trainer.current_epoch and first > self._end:  # the last batch hasn't sufficed for all ranks
+            return False
+        if self.is_streamed and (self._epoch != trainer.current_epoch or first not in self._positions):
             self.release()
-            size = min(trainer.accumulate_grad_batches - index % trainer.accumulate_grad_batches, self.length - index)
-            limit = int(size) + (self.length == inf)  # one more shows whether the epoch ends with this step
-            count = self._data.source.available(trainer.current_epoch, index, limit) if limit > 0 else 0
-            self._epoch, self._indices = trainer.current_epoch, range(index, index + min(count, int(size)))
-            self._end = index + count if count < limit else inf
+            step_size = trainer.accumulate_grad_batches * self._data.num_ranks
+            size = int(min(step_size - first % step_size, self.num_batches - first))
+            limit = size + (self.length == inf)  # one more shows whether the epoch ends with this step
+            with own_view(trainer):
+                count = self._data.source.available(trainer.current_epoch, first, limit) if limit > 0 else 0
+            self._epoch, self._positions = trainer.current_epoch, range(first, first + min(count, size))
+            self._end = first + count if count < limit else inf
         return index < self.length
 
     def use(self, index: int) -> None:
         """Note that Lightning's loop has taken a batch."""
-        self._used = index + 1
+        self._used = min(self.position(index + 1), self._positions.stop)
 
     def load(self, epoch: int, index: int) -> Any:
-        """Return a batch: any of an indexed loader, or one of a stream's current step."""
-        record: dict[str, Any] = {}
-        batch = self._data.source.read(epoch, index, record)
+        """Return a batch: any of an indexed loader, or one of a stream's current step.
+
+        The result is None for a rank that has no batch left in the epoch.
+        """
+        position, record = self.position(index), dict[str, Any]()
+        if position % self._data.num_ranks and position >= self.num_batches:
+            return None
+        with own_view(self._loop.trainer):
+            batch = self._data.source.read(epoch, position, record)
         if record:
-            self._records.setdefault(index, record)
+            self._records.setdefault(position, record)
         return batch
 
     def attach(self, values: dict[str, Any], index: int) -> None:
         """Add what the other groups need to know of a batch that this one has read to a microbatch's side values."""
-        if index in self._records:
-            values[_KEY] = [index, self._records[index]]
+        if (position := self.position(index)) in self._records:
+            values[_KEY] = [position, self._records[position]]
 
     def receive(self, step_values: Sequence[Mapping[str, Any]]) -> None:
         """Take the records of the groups that computed a step's batches from its side values."""
@@ -88,6 +116,7 @@ class BatchReader(DeferredState):
 
     def release(self) -> None:
         """Advance the stream's position past the batches that the loop has taken."""
-        if self.is_streamed and (used := range(self._indices.start, self._used)):
-            self._data.source.commit(self._epoch, used.stop, [self._records.get(index, {}) for index in used])
+        if self.is_streamed and (used := range(self._positions.start, self._used)):
+            with own_view(self._loop.trainer):
+                self._data.source.commit(self._epoch, used.stop, [self._records.get(each, {}) for each in used])
         self._forget()

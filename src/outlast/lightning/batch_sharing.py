@@ -3,6 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
+from outlast.lightning.hooks import BATCH_HOOKS, has_hook
+from outlast.lightning.rank_strategy import has_rank_loop
 from outlast.lightning.state import DeferredState
 
 TRIAL_STEPS = 2
@@ -20,6 +22,7 @@ class BatchSharingPolicy(DeferredState):
 
     Attributes:
         writes_weights: Whether `training_step` has been seen to write to a parameter, as it does to update a teacher.
+        has_collectives: In the rank loop, whether a batch has called a collective. Later ones see a world size of 1.
     """
 
     _outlast_label = "Sharing"
@@ -27,7 +30,9 @@ class BatchSharingPolicy(DeferredState):
     def __init__(self, trainer: Any, sequential: bool | None) -> None:
         self._trainer, self._forced = trainer, sequential
         self._remaining = self._trial_steps = TRIAL_STEPS
-        self.writes_weights = False
+        if has_rank_loop(trainer) and not _may_have_teacher(trainer):
+            self._remaining = 1
+        self.writes_weights = self.has_collectives = False
         super().__init__()
 
     @property
@@ -60,10 +65,19 @@ class BatchSharingPolicy(DeferredState):
             "trial steps": self._trial_steps,
             "should_stop": bool(self._trainer.should_stop),
             **({"writes weights": True} if self.writes_weights else {}),  # other runs keep their digests
+            **({"has collectives": True} if self.has_collectives else {}),
         }
 
     def write(self, values: Mapping[str, Any]) -> None:
         """Restore the sequential step counters, and `should_stop` if `min_epochs` or `min_steps` still defers it."""
         self._remaining, self._trial_steps = values["sequential steps"], values["trial steps"]
         self.writes_weights = values.get("writes weights", False)
+        self.has_collectives = values.get("has collectives", False)
         self._trainer.should_stop = values["should_stop"] and not self._trainer.fit_loop._can_stop_early
+
+
+def _may_have_teacher(trainer: Any) -> bool:
+    """Return whether a weight may follow the trained ones from batch to batch, which shows only after an update."""
+    optimized = {p for optimizer in trainer.optimizers for group in optimizer.param_groups for p in group["params"]}
+    is_all_trained = all(p.requires_grad and p in optimized for p in trainer.lightning_module.parameters())
+    return not is_all_trained or has_hook(trainer, *BATCH_HOOKS, "on_before_zero_grad", "optimizer_zero_grad")

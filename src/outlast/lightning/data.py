@@ -1,5 +1,8 @@
 """The training loaders' batches by epoch and index. Uses private names of Lightning."""
 
+import math
+from collections.abc import Callable, Iterator
+from functools import cache
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
@@ -11,6 +14,7 @@ from outlast.data.open_source import as_loader
 from outlast.errors import ConfigError
 from outlast.lightning.loader_sources import open_loaders
 from outlast.lightning.multiplied_batches import device_multiplier
+from outlast.lightning.rank_strategy import has_rank_loop, num_loop_ranks, own_view
 
 
 class TrainingData:
@@ -24,6 +28,8 @@ class TrainingData:
     Attributes:
         loaders: The training loaders. A sequence of batches is wrapped in a DataLoader.
         source: Their batches, in the structure that `training_step` receives.
+        num_ranks: How many consecutive batches of the source belong to one batch of Lightning's loop. It is 1 except
+            in the rank loop.
 
     Raises:
         UserError: The groups can't read the same batches.
@@ -33,6 +39,7 @@ class TrainingData:
         self._loop, self._trainer, self._seed, self.sampling = loop, loop.trainer, seed, sampling
         self.loaders = [as_loader(loader) for loader in loop._combined_loader.flattened]
         self.loader = self.loaders[0]
+        self.num_ranks = num_loop_ranks(self._trainer) if has_rank_loop(self._trainer) else 1
         self._open()
         self.source.refresh()
 
@@ -46,10 +53,15 @@ class TrainingData:
 
     @property
     def length(self) -> int:
-        """The number of batches that this epoch trains on."""
+        """The number of batches that Lightning's loop has in this epoch."""
+        return math.ceil(self.num_batches / self.num_ranks)
+
+    @property
+    def num_batches(self) -> int:
+        """The number of the source's batches that this epoch trains on."""
         if not self.source.is_indexed or self.source.length is None:
             raise ConfigError("a training loader can only be read in order: expected a map-style dataset")
-        return min(self.source.length, self._loop.max_batches)
+        return min(self.source.length, self._loop.max_batches * self.num_ranks)
 
     def enter(self, epoch: int) -> None:
         """Make an epoch's batches and their order reflect what hooks have changed in the datasets or the samplers."""
@@ -58,7 +70,8 @@ class TrainingData:
             self._open()
         self.source.refresh()
         if self.source.is_indexed:
-            self.source.available(epoch, 0, 1)
+            with own_view(self._trainer):
+                self.source.available(epoch, 0, 1)
 
     def first_batch(self) -> Any:
         """Return the run's first batch for the fingerprint, which omits the structure around a single loader."""
@@ -74,6 +87,21 @@ class TrainingData:
         batch = self._trainer.precision_plugin.convert_input(batch)
         batch = self._trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
         return self._trainer.strategy.batch_to_device(batch, dataloader_idx=0)
+
+
+class UnreadBatch:
+    """Takes a batch's place in Lightning's loop if no hook receives it, because another group may compute it.
+
+    Attributes:
+        read: Returns the batch on the device, which its first call loads.
+    """
+
+    def __init__(self, load: Callable[[], Any]) -> None:
+        self.read = cache(load)
+
+    def __iter__(self) -> Iterator[Any]:
+        """Yield the batch, for Lightning's inference of the batch size in `self.log`."""
+        yield self.read()
 
 
 def _is_map_style(loader: Any) -> bool:

@@ -1,7 +1,7 @@
 """The samples and the logged values of DDP's N ranks, however they are spread. Uses private names of Lightning.
 
 A trainer with D devices has N / D *turns*: that many consecutive batches of Lightning's loop form one global batch. In
-turn w, device d works as rank `w * D + d`. Without `--data-parallel`, there is one turn.
+turn w, device d works as rank `w * D + d`. There is one turn without `--data-parallel`, and in the rank loop.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -21,6 +21,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from outlast.lightning.hooks import inherits
 from outlast.lightning.internals import import_for
 from outlast.utils.log import logger
 from outlast.utils.patching import replaced
@@ -29,15 +30,15 @@ from outlast.utils.startup_notices import StartupNotice
 _UNDIVIDED_SAMPLERS = (RandomSampler, SequentialSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 
-def with_distributed_sampler(trainer: Any, loader: Any, seed: int) -> Any:
-    """Return a training loader with the shuffling sampler that Lightning would give it under DDP, undivided."""
+def with_distributed_sampler(trainer: Any, loader: Any, seed: int, num_shards: int = 1) -> Any:
+    """Return a training loader with the shuffling sampler that Lightning would give it on the first of some ranks."""
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return loader
     if isinstance(loader.sampler, DistributedSampler) or not trainer._accelerator_connector.use_distributed_sampler:
         return loader
     connector = import_for(trainer, "trainer.connectors.data_connector")
     sampler = connector._get_distributed_sampler(
-        loader, True, trainer.overfit_batches, num_replicas=1, rank=0, seed=seed
+        loader, True, trainer.overfit_batches, num_replicas=num_shards, rank=0, seed=seed
     )
     try:
         return connector._update_dataloader(loader, sampler)
@@ -51,7 +52,7 @@ def with_distributed_sampler(trainer: Any, loader: Any, seed: int) -> Any:
 
 
 def describe_differences(trainer: Any, loaders: Sequence[Any]) -> Iterator[str]:
-    """Yield a clause for each setting of a trainer with several turns that doesn't have the effect it has under DDP."""
+    """Yield a clause for each setting of a trainer that doesn't have the effect it has under DDP."""
     has_batch_norm = any(isinstance(layer, _BatchNorm) for layer in trainer.lightning_module.modules())
     if has_batch_norm and trainer._accelerator_connector._layer_sync:
         yield "sync_batchnorm has no effect: use --data-parallel 1 with the combined batch size"
@@ -103,9 +104,16 @@ def reducing_turns(trainer: Any, num_turns: int) -> Iterator[None]:
         if not options["on_epoch"]:
             result.value = result._forward_cache
 
+    with replaced(results, "log", log_and_reduce):
+        yield
+
+
+@contextmanager
+def honoring_sync_dist(trainer: Any) -> Iterator[None]:
+    """Context manager in which a trainer with one device doesn't ignore `sync_dist`, and still adds no samplers."""
+    epoch_loop = trainer.fit_loop.epoch_loop
     with ExitStack() as stack:
-        stack.enter_context(replaced(results, "log", log_and_reduce))
-        if trainer.world_size == 1:  # Lightning ignores `sync_dist` unless it is distributed, but must add no samplers
+        if not inherits(trainer.strategy, ["DeviceStrategy"]) or trainer.strategy.num_devices == 1:
             stack.enter_context(replaced(trainer.strategy, "is_distributed", True))
             stack.enter_context(replaced(trainer._data_connector, "_requires_distributed_sampler", lambda _: False))
             epoch_loop.val_loop._results.clear()  # a name can't be logged with other options than in the sanity check

@@ -40,11 +40,29 @@ def watch_new_trainers(root: str) -> None:
             _adapt_strategy(self.strategy)
 
     def resolve_for_group(self: Any) -> None:
+        _drop_devices_without_ranks(self, RankEnv.from_env().size)
         if inherits(self.accelerator, ["CUDAAccelerator"]):
             self._devices_flag = gpu_count(self._devices_flag, self._num_nodes_flag, RankEnv.from_env().size)
         resolve_auto(self)
 
     connector.__init__, connector._set_devices_flag_if_auto_passed = initialize_for_group, resolve_for_group
+
+
+def _drop_devices_without_ranks(connector: Any, num_ranks: int) -> None:
+    """Give a trainer one device for each of the group's ranks, if `--data-parallel` provides the others."""
+    if connector._devices_flag in _ALL_DEVICES or not launch_context.ddp_ranks:
+        return
+    count = _count_devices(connector._devices_flag) * connector._num_nodes_flag
+    if count > num_ranks and launch_context.ddp_ranks % count == 0:
+        connector._devices_flag, connector._num_nodes_flag = num_ranks, 1
+        if connector._strategy_flag == "auto":  # the script may expect a process group
+            connector._strategy_flag = "ddp"
+
+
+def _count_devices(devices: Any) -> int:
+    if isinstance(devices, str):
+        devices = [index for index in devices.split(",") if index.strip()] if "," in devices else int(devices)
+    return devices if isinstance(devices, int) else len(devices)
 
 
 def gpu_count(devices: Any, num_nodes: int, num_ranks: int) -> int:
@@ -55,9 +73,7 @@ def gpu_count(devices: Any, num_nodes: int, num_ranks: int) -> int:
     """
     if devices in _ALL_DEVICES:
         return max(1, num_ranks // num_nodes)
-    if isinstance(devices, str):
-        devices = [index for index in devices.split(",") if index.strip()] if "," in devices else int(devices)
-    count = devices if isinstance(devices, int) else len(devices)
+    count = _count_devices(devices)
     if count * num_nodes > 1:
         _check_ranks(count * num_nodes, num_ranks)
     return count

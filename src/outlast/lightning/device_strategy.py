@@ -40,6 +40,8 @@ class DeviceStrategy(ABC, Mixin):
     """This process's accelerator."""
     device_index: int | None = None
     """The device whose batch is being loaded or computed, or None between batches."""
+    allows_collectives = False
+    """Whether a batch may call collectives, because `RankStrategy` emulates them."""
     _loader_stage = "train"
 
     @property
@@ -48,9 +50,11 @@ class DeviceStrategy(ABC, Mixin):
         return self.device
 
     @property
-    def world_size(self) -> int:
-        """The number of devices."""
+    def num_devices(self) -> int:
+        """The number of devices on all nodes."""
         return self.num_nodes * self.num_processes
+
+    world_size = num_devices
 
     @property
     def global_rank(self) -> int:
@@ -75,7 +79,7 @@ class DeviceStrategy(ABC, Mixin):
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
         """The arguments of the sampler that Lightning injects into the loader that it is preparing."""
-        shares = {"train": (self.world_size, 0), "predict": (self.rank_env.size, self.rank_env.rank)}
+        shares = {"train": (self.num_devices, 0), "predict": (self.rank_env.size, self.rank_env.rank)}
         replicas, rank = shares.get(self._loader_stage, (1, 0))
         return {"num_replicas": replicas, "rank": rank, "seed": self.seed}
 
@@ -92,7 +96,7 @@ class DeviceStrategy(ABC, Mixin):
 
     def setup_distributed(self) -> None:
         """Reset the seed as DDP does, and connect the ranks of the group."""
-        if self.world_size == 1:  # the script may expect a process group
+        if self.num_devices == 1:  # the script may expect a process group
             super().setup_distributed()
             return
         import_module(self._base("DDPStrategy").__module__).reset_seed()
@@ -109,13 +113,13 @@ class DeviceStrategy(ABC, Mixin):
         # These count one device's batches, and each process evaluates those of all devices.
         for name in ("limit_val_batches", "limit_test_batches"):
             if isinstance(limit := getattr(trainer, name), int):
-                setattr(trainer, name, limit * self.world_size)
+                setattr(trainer, name, limit * self.num_devices)
 
     def setup(self, trainer: Any) -> None:
         """Set up the module without wrapping it in `DistributedDataParallel`, and give it rank 0's weights."""
         module = trainer.lightning_module
         is_fitting = trainer.state.fn == "fit"
-        if is_fitting and self.world_size > 1:
+        if is_fitting and self.num_devices > 1:
             self._check_fitting(module)
         self._base("Strategy").setup(self, trainer)
         if self.rank_env.size > 1 and is_fitting:
@@ -125,13 +129,13 @@ class DeviceStrategy(ABC, Mixin):
     def _check_fitting(self, module: nn.Module) -> None:
         if not isinstance(self, StrategyMixin):
             raise ConfigError(
-                f"a trainer with {self.world_size} devices is fitted without outlast, which provides its ranks: "
+                f"a trainer with {self.num_devices} devices is fitted without outlast, which provides its ranks: "
                 "expected survive(trainer).fit; or set devices=1"
             )
         layers = nn.modules.batchnorm._BatchNorm if self._layer_sync else nn.SyncBatchNorm
-        if any(isinstance(m, layers) for m in module.modules()):
+        if not self.allows_collectives and any(isinstance(m, layers) for m in module.modules()):
             raise ConfigError(
-                f"synchronized BatchNorm on {self.world_size} devices: expected batches that can be computed one "
+                f"synchronized BatchNorm on {self.num_devices} devices: expected batches that can be computed one "
                 "at a time; set sync_batchnorm=False and use BatchNorm, which normalizes each device's batch"
             )
 
@@ -151,7 +155,7 @@ class DeviceStrategy(ABC, Mixin):
         """Compute one device's batch, which must not communicate with the other devices."""
         with ExitStack() as stack:
             stack.enter_context(self.as_device(self.device_index or 0))
-            for name in (*COLLECTIVES, "barrier") if self.world_size > 1 else ():
+            for name in (*COLLECTIVES, "barrier") if self.num_devices > 1 and not self.allows_collectives else ():
                 guarded = _rejecting(f"torch.distributed.{name}", getattr(dist, name))
                 stack.enter_context(replaced(dist, name, guarded))
             return super().training_step(*args, **kwargs)
@@ -191,7 +195,7 @@ class DeviceStrategy(ABC, Mixin):
         return decision
 
     def _check_between_batches(self, name: str) -> None:
-        if self.device_index is not None and self.world_size > 1:
+        if self.device_index is not None and self.num_devices > 1 and not self.allows_collectives:
             raise _collective_error(name)
 
 

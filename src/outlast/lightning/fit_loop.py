@@ -14,6 +14,7 @@ from outlast.lightning.leader import LeaderRole
 from outlast.lightning.loader_sources import snapshot_unseeded_samplers
 from outlast.lightning.loop_mixins import Fetcher
 from outlast.lightning.multiplied_batches import set_up_multiplied
+from outlast.lightning.rank_strategy import own_view
 from outlast.lightning.session import Session
 from outlast.lightning.state import preserved
 
@@ -79,7 +80,7 @@ class FitLoop(Mixin):
     def _open(self, cleanup: ExitStack) -> Session:
         fetcher, self._data_fetcher = self._data_fetcher, None
         fetcher.teardown()
-        with exit_on_user_error():
+        with exit_on_user_error(), own_view(self.trainer):  # this reads the first batches
             _check_module(self, fetcher)
             self.session = session = Session(self, self.context, self.leader_role, self.options, cleanup)
         self._data_fetcher = Fetcher(self.epoch_loop, session)

@@ -15,6 +15,7 @@ BATCH_HOOKS = (
 _PACKAGES = ("lightning.pytorch.", "pytorch_lightning.")
 _PASSIVE = ("core.", "callbacks.callback", "callbacks.progress", "callbacks.model_checkpoint", "callbacks.lr_monitor")
 """Modules of Lightning whose hooks neither look at a batch nor change the model."""
+_PASSIVE_MODULES = tuple(package + module for package in _PACKAGES for module in _PASSIVE)
 
 
 def has_hook(trainer: Any, *names: str) -> bool:
@@ -26,8 +27,14 @@ def has_hook(trainer: Any, *names: str) -> bool:
 
 def is_passive(hook: Any) -> bool:
     """Return whether a hook is one of Lightning's that neither look at a batch nor change the model."""
-    passive = tuple(package + module for package in _PACKAGES for module in _PASSIVE)
-    return str(getattr(hook, "__module__", "")).startswith(passive)
+    return str(getattr(hook, "__module__", "")).startswith(_PASSIVE_MODULES)
+
+
+def has_custom_transfer(trainer: Any) -> bool:
+    """Return whether a custom strategy or precision plugin receives each batch from Lightning's loop."""
+    strategy = trainer.strategy
+    methods = (trainer.precision_plugin.convert_input, strategy.batch_to_device, strategy.on_train_batch_start)
+    return not all(is_defined_in(method, "lightning", "pytorch_lightning") for method in methods)
 
 
 def find_gradient_access(trainer: Any) -> str:

@@ -1,9 +1,10 @@
 """The `BatchSource` of a module's training loaders. Uses private names of Lightning."""
 
 import copy
+import math
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from itertools import islice
+from itertools import islice, zip_longest
 from pathlib import Path
 from typing import Any, cast
 
@@ -24,12 +25,13 @@ from outlast.gradients.numerics.rng import seed_all
 from outlast.lightning.combined_source import MODES, PASS_STRIDE, CombinedSource
 from outlast.lightning.ddp_ranks import deal_to_turns, with_distributed_sampler
 from outlast.lightning.hooks import inherits
+from outlast.lightning.rank_strategy import has_rank_loop
 from outlast.state.tracking.objects import Wrapper
 from outlast.utils.patching import replaced
 
 
 def open_loaders(loop: Any, loaders: Sequence[Any], seed: int, num_turns: int = 1) -> BatchSource:
-    """Return a source of the batches that `training_step` receives.
+    """Return a source of the batches that `training_step` receives. In the rank loop, the ranks take them in turn.
 
     Args:
         loop: Lightning's fit loop, after `setup_data`.
@@ -55,7 +57,11 @@ def open_loaders(loop: Any, loaders: Sequence[Any], seed: int, num_turns: int = 
         own_seed = seed + (i << 32)
         if num_turns > 1 and loader is combined.flattened[i]:  # Lightning leaves a sequence of batches alone
             loader = with_distributed_sampler(loop.trainer, loader, seed)
-        loader = _with_epoch_sampler(loader, own_seed, device, num_turns, cycles)
+        if has_rank_loop(loop.trainer) and count_shards(loader) > 1:
+            _check_sharded(loader, count_shards(loader))
+            loader = _with_sampler(loader, _InterleavedSampler(_sampler(loader), own_seed, count_shards(loader)))
+        else:
+            loader = _with_epoch_sampler(loader, own_seed, device, num_turns, cycles)
         if device is not None:  # or each process would start the workers of all devices, and not only of those it reads
             vars(loader)["persistent_workers"] = False
         device_seed = own_seed + ((device or 0) << 48)
@@ -66,7 +72,7 @@ def open_loaders(loop: Any, loaders: Sequence[Any], seed: int, num_turns: int = 
         is_single = combined._spec.is_leaf()
         return sources[0] if is_single else CombinedSource(sources, combined._mode, combined._spec.unflatten)
 
-    if not inherits(strategy, ["DeviceStrategy"]) or strategy.world_size == 1:
+    if has_rank_loop(loop.trainer) or not inherits(strategy, ["DeviceStrategy"]) or strategy.world_size == 1:
         return open_device(None)
     for loader in loaders:
         _check_sharded(loader, strategy.world_size)
@@ -104,17 +110,41 @@ def _with_epoch_sampler(loader: Any, seed: int, device: int | None, num_turns: i
 
 def unsharded(loader: Any) -> Any:
     """Return a loader whose `DistributedSampler`, if it has one, covers all samples."""
+    return resharded(loader, 1)
+
+
+def resharded(loader: Any, num_shards: int) -> Any:
+    """Return a loader whose `DistributedSampler`, if it has one, yields the first of this many shards."""
     if not isinstance(loader, DataLoader):
         return loader
     inner = [copy.copy(sampler) for sampler in _with_inner(_sampler(loader))[:2]]
     shard = inner[-1] if type(inner[0]) is BatchSampler else inner[0]
-    if not isinstance(shard, DistributedSampler) or shard.num_replicas == 1:
+    if not isinstance(shard, DistributedSampler) or shard.num_replicas == num_shards:
         return loader
-    shard.rank, shard.num_replicas = 0, 1
-    shard.num_samples = shard.total_size = len(cast(Any, shard.dataset))
+    if num_shards > 1 and type(shard) is not DistributedSampler:  # a subclass may derive more from that number
+        return loader
+    shard.rank, shard.num_replicas = 0, num_shards
+    share = len(cast(Any, shard.dataset)) / num_shards
+    shard.num_samples = math.floor(share) if getattr(shard, "drop_last", False) else math.ceil(share)
+    shard.total_size = shard.num_samples * num_shards
     if shard is not inner[0]:
         inner[0].sampler = shard
     return _with_sampler(loader, inner[0])
+
+
+def count_shards(loader: Any) -> int:
+    """Return among how many ranks a loader's sampler divides the samples."""
+    samplers = _with_inner(_sampler(loader)) if isinstance(loader, DataLoader) else []
+    return next((sampler.num_replicas for sampler in samplers if _is_shard(sampler)), 1)
+
+
+def has_readable_shards(loader: Any) -> bool:
+    """Return whether a loader's sampler divides the samples among ranks, and one process can read each rank's."""
+    try:
+        _check_sharded(loader, count_shards(loader))
+    except ConfigError:
+        return False
+    return True
 
 
 def _check_sharded(loader: Any, devices: int) -> None:
@@ -204,6 +234,25 @@ class _EpochSampler(Wrapper):
 
     def __len__(self) -> int:
         return len(self._samplers[0])
+
+
+class _InterleavedSampler(_EpochSampler):
+    """A wrapper of a distributed sampler that gives the first batch of each shard, then the second, and so on."""
+
+    def __init__(self, sampler: Any, seed: int, num_shards: int) -> None:
+        super().__init__(sampler, seed, device=0)
+        self._num_shards = num_shards
+
+    def order(self, limit: int | None = None) -> list[Any]:
+        """Return the sample indices of all shards' batches in the current epoch."""
+        orders = []
+        for shard in range(self._num_shards):
+            with replaced(self, "_device", shard):
+                orders.append(super().order(limit))
+        return [batch for batches in zip_longest(*orders) for batch in batches if batch is not None]
+
+    def __len__(self) -> int:
+        return super().__len__() * self._num_shards
 
 
 class _DeviceSources:

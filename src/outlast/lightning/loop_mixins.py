@@ -5,6 +5,7 @@ from contextlib import AbstractContextManager
 from typing import Any, cast
 
 from outlast.api.integrations.mixins import with_mixin
+from outlast.lightning.data import UnreadBatch
 from outlast.lightning.internals import Mixin
 from outlast.lightning.multiplied_batches import device_multiplier, global_indices
 from outlast.lightning.session import Session
@@ -100,6 +101,10 @@ class Optimization(Mixin):
     """A mixin for Lightning's automatic optimization loop, which routes each batch's closure through outlast."""
 
     def _training_step(self, kwargs: Any) -> Any:
+        if isinstance(unread := kwargs["batch"], UnreadBatch):
+            if unread.read() is None:
+                return self.output_result_cls(None)
+            kwargs["batch"] = unread.read()
         result, loop = super()._training_step(kwargs), self.trainer.fit_loop
         if loop.session and result.closure_loss is not None and (factor := loop.session.loss_factor()) != 1:
             result.closure_loss = result.closure_loss * factor

@@ -1,4 +1,4 @@
-"""`outlast launch --data-parallel W` in Lightning: train as DDP on W ranks would. Uses private names of Lightning.
+"""A batch that is multiplied by W, in a run that doesn't have the rank loop. Uses private names of Lightning.
 
 Lightning's loop visits every batch, and accumulates W times as many. W consecutive batches form a *global batch*, which
 DDP's ranks would compute at once. Settings that count batches count global batches, as they do under DDP.
@@ -12,18 +12,20 @@ from typing import Any, cast
 from torch.utils.data import DataLoader
 
 from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
+from outlast.lightning.rank_strategy import has_rank_loop
 from outlast.utils.batch_multiplier import batch_multiplier, data_parallel, multiplier_flag
 from outlast.utils.patching import replaced
 
 
 def device_multiplier(trainer: Any) -> int:
     """Return W for each of the trainer's devices, which are among the ranks that `--data-parallel` counts."""
+    if has_rank_loop(trainer):
+        return 1
     return batch_multiplier() // (trainer.world_size if data_parallel() else 1)
 
 
-@contextmanager
-def multiplied_accumulation(trainer: Any, module: Any) -> Iterator[None]:
-    """Context manager for `trainer.fit(module)` that multiplies `accumulate_grad_batches`.
+def check_multiplier(trainer: Any, module: Any) -> None:
+    """Check that the batch of `trainer.fit(module)` can be multiplied.
 
     Raises:
         SystemExit: The module uses manual optimization, whose batches can't be accumulated, or the devices don't fit.
@@ -31,12 +33,17 @@ def multiplied_accumulation(trainer: Any, module: Any) -> Iterator[None]:
     with exit_on_user_error():
         if (data_parallel() or 0) % trainer.world_size:
             raise ConfigError(f"{multiplier_flag()}: expected a multiple of the trainer's {trainer.world_size} devices")
-        multiplier = device_multiplier(trainer)
-        if multiplier > 1 and not getattr(module, "automatic_optimization", True):
+        if device_multiplier(trainer) > 1 and not getattr(module, "automatic_optimization", True):
             raise ConfigError(
                 f"{multiplier_flag()} with {type(module).__name__}.automatic_optimization = False: "
                 "expected 1, because training_step applies each batch's gradient itself; raise the batch size instead"
             )
+
+
+@contextmanager
+def multiplied_accumulation(trainer: Any) -> Iterator[None]:
+    """Context manager for `trainer.fit` that multiplies `accumulate_grad_batches`."""
+    multiplier = device_multiplier(trainer)
     if multiplier == 1:
         yield
         return
@@ -90,15 +97,15 @@ def global_indices(epoch_loop: Any) -> tuple[int, int]:
     return index, index + epochs * ceil((progress.total.ready - progress.current.ready) / (epochs * multiplier))
 
 
-def loss_factor(loop: Any, index: int, length: float) -> float:
+def loss_factor(loop: Any, index: int, length: float, multiplier: int) -> float:
     """Return the weight of a batch's loss that makes an epoch's short last global batch a mean over its samples.
 
     Args:
         loop: Lightning's fit loop.
         index: The batch's index in the epoch.
         length: The number of batches in the epoch, or infinity while that is unknown.
+        multiplier: The number of batches in a global batch.
     """
-    multiplier = device_multiplier(loop.trainer)
     first = index - index % multiplier
     if multiplier == 1 or first + multiplier < length:
         return 1.0

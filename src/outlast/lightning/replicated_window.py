@@ -1,6 +1,5 @@
 """An optimizer step whose batches several processes share. Uses private names of Lightning."""
 
-from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
@@ -39,13 +38,17 @@ class ReplicatedWindow(Window):
         self._gradients: Gradients = []
 
     def needs_batch(self, index: int) -> bool:
-        """Return whether Lightning's loop must load a batch, because hooks read it or every group may compute it.
+        """Return whether Lightning's loop must load a batch, because every group computes it."""
+        return index - self.span.indices.start >= self._shared
 
-        The optimizer may call the last batch's closure again, and a dependency makes the rest of the step sequential.
-        """
-        if self._context.has_batch_hooks or index - self.span.indices.start >= self._shared - 1:
-            return True
-        return self._is_watching and bool(self._find_dependency(is_edited=False))
+    def has_batch(self, index: int) -> bool:
+        """Return False if the group that has read the batch at `index` has got None, which Lightning's loop skips."""
+        return "forward" in self._recorded(index - self.span.indices.start)
+
+    def _recorded(self, i: int) -> Mapping[str, Any]:
+        """Return the side values of the microbatch that has computed the loop's batch `i`."""
+        values = self._step.values
+        return (values[i % len(values)] or values[0]) if self.span.leased else values[i]
 
     def _exchange(self) -> None:
         if self._step.settled:
@@ -61,7 +64,7 @@ class ReplicatedWindow(Window):
                     if self.span.leased:
                         self._serve_leased(microbatch, self.span.leased(microbatch.number))
                     else:
-                        self._serve(microbatch, record=True)
+                        self._serve_shared(microbatch)
                     if changed := weights.overwritten(signatures):
                         raise UserError(
                             f"{changed[0]} changed while a batch was computed, but only the optimizer and hooks may "
@@ -79,13 +82,23 @@ class ReplicatedWindow(Window):
     def _compute_shared(self, i: int, closure: Any, run: Callable[[], Any]) -> Any:
         self._take_gradients()
         self._exchange()
-        values, effects = self._step.values, self._context.effects
-        recorded = (values[i % len(values)] or values[0]) if self.span.leased else values[i]
+        recorded = self._recorded(i)
         if i and i == self._shared - 1 and not self.span.leased:
             self._context.shared_steps += 1
             if self._context.shared_steps.bit_count() == 1:
                 loss, _ = self._speculate(i, self._context.attributes.snapshot(), backward=False)
                 self._check_loss(i, loss, recorded, "a global variable or an attribute that an earlier batch changes")
+        result = self._replay(i, recorded, closure, run)
+        self._take_gradients()
+        assign_gradients(self._gradients)
+        return result
+
+    def _replay(self, i: int, recorded: Mapping[str, Any], closure: Any, run: Callable[[], Any]) -> Any:
+        """Run a batch's closure with the recorded effects in place of its passes, as far as they can be replayed."""
+        if "forward" not in recorded:  # the loader has yielded None
+            with replaced(closure, "_step_fn", lambda: self._optimization.output_result_cls(None)):
+                return run()
+        effects = self._context.effects
         forward, backward = recorded["forward"], recorded["backward"]
         if forward["obstacle"] == WRITTEN_WEIGHTS:
             self._note_written_weights()
@@ -106,9 +119,10 @@ class ReplicatedWindow(Window):
             if not self.span.leased:  # only this group's record has what the hooks for zeroing the gradient wrote
                 buffers.apply(written if i == 0 and self._has_zero_grad_hook else forward["buffers"])
             self._check_loss(i, result.loss, recorded, obstacle)
-        self._take_gradients()
-        assign_gradients(self._gradients)
         return result
+
+    def _serve_shared(self, microbatch: Microbatch) -> None:
+        self._serve(microbatch, record=True)
 
     def _serve_leased(self, microbatch: Microbatch, batch: Any) -> None:
         """Compute a batch assigned to this group in semi-synchronous training, as if it were the step's first."""
@@ -133,13 +147,8 @@ class ReplicatedWindow(Window):
 
     def _real_forward(self, i: int, step_fn: Callable[[], Any]) -> Callable[[], Any]:
         def forward() -> Any:
-            if i == 0 or self._context.has_batch_hooks:
-                reseed(self._trainer, self.span.first_number + i)
-                return step_fn()
-            loop = self._trainer.fit_loop.epoch_loop
-            loop._results.batch = batch = self._prepared(i)
             reseed(self._trainer, self.span.first_number + i)
-            return self._optimization._training_step(loop._build_kwargs(OrderedDict(), batch, self.span.indices[i]))
+            return step_fn()
 
         return forward
 

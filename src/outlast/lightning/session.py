@@ -26,16 +26,21 @@ from outlast.lightning.batch_buffers import BatchBuffers
 from outlast.lightning.batch_effects import BatchEffects
 from outlast.lightning.batch_reader import BatchReader
 from outlast.lightning.batch_sharing import BatchSharingPolicy
-from outlast.lightning.data import TrainingData, batch_signature
-from outlast.lightning.ddp_ranks import describe_differences, reducing_turns
+from outlast.lightning.data import TrainingData, UnreadBatch, batch_signature
+from outlast.lightning.ddp_ranks import describe_differences, honoring_sync_dist, reducing_turns
 from outlast.lightning.device_window import DeviceWindow
-from outlast.lightning.hooks import Phase, find_gradient_access, has_hook, inherits, reseed
+from outlast.lightning.hooks import Phase, find_gradient_access, has_custom_transfer, has_hook, inherits, reseed
 from outlast.lightning.leader import LeaderRole
 from outlast.lightning.limits import count_steps, other_limits
 from outlast.lightning.logged_metrics import LoggedMetrics
 from outlast.lightning.logger_history import LoggerHistories
 from outlast.lightning.manual_optimization import NOTICE, ManualSteps
 from outlast.lightning.multiplied_batches import device_multiplier, loss_factor
+from outlast.lightning.rank_attributes import RankAttributes
+from outlast.lightning.rank_hooks import RankHooks
+from outlast.lightning.rank_setup import why_no_rank_loop
+from outlast.lightning.rank_strategy import has_rank_loop, num_loop_ranks
+from outlast.lightning.rank_window import RankWindow
 from outlast.lightning.replicated_window import ReplicatedWindow
 from outlast.lightning.run_selection import choose_run_dir, fingerprint_entries, sampling_of
 from outlast.lightning.shared_clock import SharedClock
@@ -98,7 +103,8 @@ class Session:
         entries = fingerprint_entries(trainer, data)
         objects = (*registered, self.progress, self.logged, callbacks, leader_role, entries, self.attributes, sharing)
         objects += tuple(optional)
-        microbatches = self._num_microbatches * trainer.world_size
+        self._num_ranks = num_loop_ranks(trainer)
+        microbatches = self._num_microbatches * self._num_ranks
         options |= {"steps": self._num_steps, "microbatches": microbatches, "check_data": False}
         options.setdefault("resume", (bool(trainer.ckpt_path) and may_reopen(context)) or callbacks.is_limit_raised)
         run_dir, record_program = choose_run_dir(trainer, context, objects, options)
@@ -130,27 +136,42 @@ class Session:
             self._run.report_batch_size(_batch_size(data))
         _check_pruning(trainer, is_fresh=not self._training.is_launched and self._run.step == 0)
         self._is_replicated = (
-            self._training.is_launched or max(trainer.world_size, int(os.environ.get("WORLD_SIZE", 1))) > 1
+            self._training.is_launched or max(self._num_ranks, int(os.environ.get("WORLD_SIZE", 1))) > 1
         )
         self._steps: Iterator[Step] = iter(self._run)
         self._staged_names = list[str]()
         self._staging, self._before_batch = StagedWeights(), dict[str, Any]()
         self._batch_signature: list[Any] | None = None
-        self._last_batch: Any = None
+        self._defers_reads = not (self._manual or self._context.has_batch_hooks or has_custom_transfer(trainer))
+        self._rank_hooks: RankHooks | None = None
         self.step: Step | None = None
         """The open step, or None once the run has ended."""
         self._next_step()
-        if sampling.is_outdated:
-            self._run.notify(sampling.notice)
-        if sampling.num_ranks > trainer.world_size:
-            cleanup.enter_context(reducing_turns(trainer, device_multiplier(trainer)))
-            for text in describe_differences(trainer, data.loaders):
-                message = f"warning: unlike under DDP, {text}"
-                self._run.notify(StartupNotice("fewer_ranks", message))
+        self._emulate_ddp(cleanup)
         plugin = trainer.precision_plugin
         cleanup.enter_context(replaced(plugin, "_after_closure", partial(self._before_update, plugin._after_closure)))
         if self._is_replicated or self.is_loaded:
             leader_role.overwrite_checkpoints()
+
+    def _emulate_ddp(self, cleanup: ExitStack) -> None:
+        """Make hooks and logs cover the ranks of `--data-parallel`, and report what still differs from DDP."""
+        trainer, sampling, results = self._trainer, self.data.sampling, self._loop.epoch_loop._results
+        if sampling.is_outdated:
+            self._run.notify(sampling.notice)
+        if device_multiplier(trainer) > 1 and (line := why_no_rank_loop(trainer, sampling, self._training)):
+            self._run.notify(line)
+        if has_rank_loop(trainer):
+            self._rank_hooks = RankHooks(self._context, self._load_for_hook)
+            self._rank_attributes = RankAttributes(self.attributes.roots, self._num_ranks)
+            cleanup.enter_context(self._rank_hooks.installed())
+            cleanup.enter_context(replaced(results, "log", partial(self._rank_attributes.log, results.log)))
+        elif sampling.num_ranks > self._num_ranks:
+            cleanup.enter_context(reducing_turns(trainer, device_multiplier(trainer)))
+        else:
+            return
+        cleanup.enter_context(honoring_sync_dist(trainer))
+        for text in describe_differences(trainer, self.data.loaders):
+            self._run.notify(StartupNotice("fewer_ranks", f"warning: unlike under DDP, {text}"))
 
     # State -------------------------------------------------------------------------------------------
 
@@ -311,16 +332,30 @@ class Session:
         if self._loop._skip_backward and self.step is not None:  # the epoch in which SWA only updates BatchNorm
             self._window = self._window or self._new_window(range(0))
             self.close_window()
-        window = self._window if self._window_key == self._key(index) else None
-        if window is None or window.needs_batch(index):
-            self._last_batch = self._load(index)
+        batch = self._batch_for_loop(index)
+        if self._rank_hooks:
+            self._rank_hooks.begin_batch()
         if self._manual and self.step is not None and not self.step.settled:
             self._notify(NOTICE)
             self._manual.exchange(self._context, self.step, index)
         elif self._is_replicated and self._window is None and has_hook(trainer, "on_train_batch_start"):
             self._stage_weights()
         reseed(trainer, self._number(index), Phase.BEFORE_BATCH)
-        return self._last_batch
+        return batch
+
+    def _batch_for_loop(self, index: int) -> Any:
+        """Return a batch, or an `UnreadBatch` if Lightning's loop only passes it on to `training_step`."""
+        if not self._defers_reads or self._loop._skip_backward:
+            return self._load(index)
+        unread = UnreadBatch(partial(self._load_to_device, index))
+        if self._rank_hooks:
+            return unread
+        if self._window and self._window_key == self._key(index) and not self._window.needs_batch(index):
+            return unread if self._window.has_batch(index) else None
+        # Lightning makes no update if a step's last batch is None, so the loop must know that of a step's only batch.
+        if self._window or self._training.is_semi_sync or len(self._indices_from(index)) == 1:
+            return self._load(index)
+        return unread
 
     def _commit_if_complete(self) -> None:
         """Commit the current step if it has had its update, and make any extra steps that are due before the next.
@@ -347,7 +382,10 @@ class Session:
 
     def loss_factor(self) -> float:
         """Return the factor for the current batch's loss, which differs from 1 only with a batch multiplier."""
-        own = 1.0 if self._training.is_semi_sync else loss_factor(self._loop, self._loop.batch_idx, self.reader.length)
+        own, reader = 1.0, self.reader
+        if not self._training.is_semi_sync:
+            multiplier = device_multiplier(self._trainer) * self.data.num_ranks
+            own = loss_factor(self._loop, reader.position(self._loop.batch_idx), reader.num_batches, multiplier)
         return own * (self._window.num_shares if self._window else 1)
 
     def note_batch(self, batch: Any) -> None:
@@ -356,11 +394,17 @@ class Session:
 
     def compute(self, closure: Any, run: Callable[[], Any], index: int, batch: Any) -> Any:
         """Process a batch as part of the current step, in place of Lightning's closure, which `run` calls."""
-        if self._window is None and self.step is not None:
-            end = min(index - index % self._num_microbatches + self._num_microbatches, self.reader.length)
-            self._window, self._window_key = self._new_window(range(index, int(end))), self._key(index)
+        if self._rank_hooks and self._loop._skip_backward:  # BatchNorm's statistics are rank 0's
+            reseed(self._trainer, self._number(index))
+            with self._trainer.strategy.computing(is_alone=self._context.sharing.has_collectives):
+                return run()
+        is_unplanned = self._window is not None and self._window_key != self._key(index)
+        if self.step is not None and (self._window is None or (is_unplanned and self._rank_hooks)):
+            self.close_window()
+            self._window = self._new_window(self._indices_from(index), is_local=is_unplanned)
+            self._window_key = self._key(index)
         if self._window is None or self._window_key != self._key(index):
-            if self._trainer.world_size > 1:
+            if self._num_ranks > 1:
                 raise ConfigError(
                     f"batch {index} of epoch {self._trainer.current_epoch} is outside the planned steps: with several "
                     "devices, expected epochs of equal length that on_train_batch_start doesn't end; use devices=1"
@@ -383,9 +427,15 @@ class Session:
         if self._window:
             self._window.close()
 
-    def _new_window(self, indices: range) -> Window:
+    def _indices_from(self, index: int) -> range:
+        """Return the indices of a step's batches, from one of them on."""
+        end = min(index - index % self._num_microbatches + self._num_microbatches, self.reader.length)
+        return range(index, int(end))
+
+    def _new_window(self, indices: range, is_local: bool = False) -> Window:
         assert self.step is not None
-        span = Span(indices, self._number(indices.start), partial(self._load, epoch=self._trainer.current_epoch))
+        load = partial(self._load, epoch=self._trainer.current_epoch)
+        span = Span(indices, self._number(indices.start), load, is_local=is_local)
         if self._training.is_semi_sync:
             span = replace(span, leased=self._load_leased)
         if not self._is_replicated:
@@ -393,7 +443,9 @@ class Session:
         if self._before_batch:
             changed = Weights(self._trainer.lightning_module).changed(self._before_batch)
             self._staged_names, self._before_batch = sorted({*self._staged_names, *changed}), {}
-        kind = DeviceWindow if self._trainer.world_size > 1 else ReplicatedWindow
+        if self._rank_hooks:
+            return RankWindow(self._context, self.step, span, self._staging, self._rank_hooks, self._rank_attributes)
+        kind = DeviceWindow if self._num_ranks > 1 else ReplicatedWindow
         return kind(self._context, self.step, span, self._staging)
 
     def _stage_weights(self) -> None:
@@ -422,12 +474,25 @@ class Session:
             index = indices[index % self._num_microbatches % len(indices)]
         return self.reader.load(self._trainer.current_epoch if epoch is None else epoch, index)
 
+    def _load_to_device(self, index: int) -> Any:
+        batch = self._load(index)
+        return None if batch is None else self.data.transfer(batch)
+
+    def _load_for_hook(self) -> Any:
+        """Return the loop's current batch of the rank for which this process is working, as its microbatch gets it."""
+        index, window = self._loop.batch_idx, self._window
+        number = self._number(index)
+        if window and self._window_key == self._key(index):  # the optimizer may have stepped since
+            number = window.span.first_number + index - window.span.indices.start
+        reseed(self._trainer, number, Phase.BEFORE_BATCH)
+        return self._load_to_device(index)
+
     def _load_leased(self, number: int) -> Any:
         position = self._epochs.batch(number)
         return self.data.source.read(*position, {}) if position else None
 
     def _notify(self, text: str) -> None:
-        could_share = self._is_replicated and (self._num_microbatches * self._trainer.world_size > 1 or self._manual)
+        could_share = self._is_replicated and (self._num_microbatches * self._num_ranks > 1 or self._manual)
         if could_share:
             self._run.notify(f"outlast: {text}")
 

@@ -27,8 +27,9 @@ from outlast.lightning.fit_loop import FitLoop
 from outlast.lightning.internals import check_private_api, package_of
 from outlast.lightning.leader import LeaderRole, make_follower
 from outlast.lightning.loop_mixins import EpochLoop, LoggerConnector, Optimization
-from outlast.lightning.multiplied_batches import multiplied_accumulation, multiply_evaluation_limits
+from outlast.lightning.multiplied_batches import check_multiplier, multiplied_accumulation, multiply_evaluation_limits
 from outlast.lightning.progress_bar import printing_metrics
+from outlast.lightning.rank_setup import showing_ranks, why_no_rank_loop
 from outlast.lightning.run_selection import sampling_of, select_checkpoint
 from outlast.utils.log import logger
 from outlast.utils.patching import replaced
@@ -107,7 +108,13 @@ class _FaultTolerantFit:
             )
         launch_context.place_training(run_dir_in(trainer.default_root_dir), is_custom_loop=False)
         context = launch_context.training_context(self.options)
-        with _adapted(trainer, context, self.options), multiplied_accumulation(trainer, model):
+        check_multiplier(trainer, model)
+        sampling = sampling_of(trainer, context)
+        if sampling.num_ranks > 1 and not why_no_rank_loop(trainer, sampling, context):
+            multiplying = showing_ranks(trainer, sampling.num_ranks, self.options.get("seed", 0))
+        else:
+            multiplying = multiplied_accumulation(trainer)
+        with _adapted(trainer, context, self.options), multiplying:
             return self.__wrapped__(model, *args, **kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -12,7 +12,7 @@ from outlast.config.launch_context import launch_context
 from outlast.config.rank_plan import RankPlan
 from outlast.errors import EXIT_REFUSED, ConfigError
 from outlast.lightning import device_setup, survive
-from outlast.lightning.device_window import reduce_logged
+from outlast.lightning.ddp_ranks import reduce_logged
 from outlast.utils.rank_env import RankEnv
 
 pytestmark = pytest.mark.filterwarnings("ignore")

@@ -16,6 +16,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.cli import SaveConfigCallback
 from lightning.pytorch.utilities import rank_zero_only, rank_zero_warn
 from lightning_programs import PROGRAMS, Interrupts, ListLogger, Plain, Rows, fit, hook_recorder, outcome
+from lightning_ranks import DropsBatches, StacksLists
+from lightning_ranks import train as train_with_logs
 from parity.healing import InProcessHeal
 from paths import PROGRAMS_DIR
 from shown_evaluations import shown_evaluations
@@ -119,6 +121,16 @@ def test_shared_batches_have_a_hooks_edits_of_a_mapping(tmp_path: Path, monkeypa
     always = PropertyMock(return_value=True)
     monkeypatch.setattr("outlast.lightning.session.Session._is_replicated", always, raising=False)
     assert_same(outcome(fit(Edits, tmp_path, 3, max_epochs=2)), expected, rtol=1e-3)
+
+
+@pytest.mark.parametrize("kind", [StacksLists, DropsBatches])
+def test_a_group_reads_lists_and_skips_batches_as_lightning_does(
+    kind: type, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    expected = train_with_logs(kind, 3, tmp_path, plain)
+    always = PropertyMock(return_value=True)
+    monkeypatch.setattr("outlast.lightning.session.Session._is_replicated", always, raising=False)
+    assert_same(train_with_logs(kind, 3, tmp_path, survive), expected, rtol=1e-3)
 
 
 def test_an_explicit_directory_rejects_another_experiment(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -3,7 +3,7 @@
 A run of release 0.3.0 took consecutive batches of the script's own loader instead, and keeps doing so to its end.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from outlast.config.training_context import TrainingContext
@@ -21,10 +21,12 @@ class DdpSampling:
     Attributes:
         num_ranks: The number of DDP ranks whose samples the run reads. 1 if it reads the script's loader as it is.
         is_outdated: Whether that is only because an earlier release has begun the run.
+        stored_entries: If the run has several ranks and a checkpoint, the names of its fingerprint's entries.
     """
 
     num_ranks: int = 1
     is_outdated: bool = False
+    stored_entries: frozenset[str] | None = field(default=None, compare=False)
 
     @classmethod
     def of_run(cls, run_dir: str | Path, context: TrainingContext) -> "DdpSampling":
@@ -32,9 +34,10 @@ class DdpSampling:
         if (num_ranks := context.ddp_ranks or 1) == 1:
             return cls()
         stored = stored_metadata(run_dir, context.store)
-        if stored and _ENTRY not in map(display_name, stored["trajectory"]):
-            return cls(is_outdated=True)
-        return cls(num_ranks)
+        if not stored:
+            return cls(num_ranks)
+        entries = frozenset(map(display_name, stored["trajectory"]))
+        return cls(num_ranks, stored_entries=entries) if _ENTRY in entries else cls(is_outdated=True)
 
     @property
     def settings(self) -> dict[str, str]:

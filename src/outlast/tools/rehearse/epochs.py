@@ -60,7 +60,8 @@ class EpochShortener:
 
         def enter_shortened(data: Any, epoch: int) -> None:
             loop, trainer = data._loop, data._trainer
-            if batches := self._choose(loop.max_batches, trainer.accumulate_grad_batches):
+            ranks = data.num_ranks
+            if batches := self._choose(loop.max_batches * ranks, trainer.accumulate_grad_batches * ranks) // ranks:
                 loop.max_batches = min(loop.max_batches, batches)
                 if trainer.val_check_batch:  # None if it validates by time
                     trainer.val_check_batch = min(trainer.val_check_batch, batches // device_multiplier(trainer))

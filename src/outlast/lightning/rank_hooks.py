@@ -1,0 +1,279 @@
+"""The batch hooks of the ranks after the first. Uses private names of Lightning.
+
+Lightning's loop calls each hook once, for rank 0. Most hooks, such as an EMA's, would do the same on every rank. But if
+a call uses the rank's own data, then the hook is repeated for each other rank, in every process. What DDP would combine
+and what the rank's `training_step` would see is kept, and the other effects are undone.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_leaves
+
+from outlast.api.collectives import warn_of_difference
+from outlast.data.batch_contents import copy_batch, hash_batch, tensors_in
+from outlast.gradients.numerics.rng import RngState
+from outlast.lightning.accumulation_window import WindowContext
+from outlast.lightning.attributes import apply_change
+from outlast.lightning.batch_effects import Event, Recording, find_metrics, recording_metrics
+from outlast.lightning.data import batch_signature
+from outlast.lightning.ddp_ranks import is_synced
+from outlast.lightning.hooks import is_passive
+from outlast.lightning.internals import import_for
+from outlast.lightning.rank_gradients import RankGradients
+from outlast.lightning.state import callback_models
+from outlast.lightning.synced_effects import SyncedEffects, synced_events
+from outlast.lightning.weight_changes import StagedWeights, Weights
+from outlast.state.tracking.objects import Kind
+from outlast.state.tracking.snapshot import Limits, Snapshot
+from outlast.utils.patching import replaced
+
+_START, _END, _AFTER_BACKWARD = "on_train_batch_start", "on_train_batch_end", "on_after_backward"
+_VARIABLE_LIMITS = Limits(objects=1000, items=4, length=1_000_000, hashed_bytes=0)
+
+
+@dataclass
+class RankBatch:
+    """What another rank has of the batch that Lightning's loop is at.
+
+    Attributes:
+        edited: The batch, if `on_train_batch_start` has changed it.
+        assignments: What the rank's `on_train_batch_start` has assigned to attributes, for `apply_change`.
+        step_assignments: The same for its `training_step`.
+        output: The output of its `training_step`, as `on_train_batch_end` receives it.
+    """
+
+    edited: Any = None
+    assignments: list[Event] = field(default_factory=list)
+    step_assignments: list[Event] = field(default_factory=list)
+    output: dict[str, Any] = field(default_factory=dict)
+
+
+class RankHooks:
+    """Observes rank 0's calls of the batch hooks, and repeats them for the other ranks where that matters.
+
+    Args:
+        context: The objects shared across the `fit`.
+        load: Returns the batch of the loop's current index, on the device, for the rank for which the process works.
+
+    Attributes:
+        batches: The current batch of each rank after the first.
+        gradients: The ranks' gradients, while a sequential step accumulates them.
+    """
+
+    def __init__(self, context: WindowContext, load: Callable[[], Any]) -> None:
+        self._context, self._trainer, self._load = context, context.trainer, load
+        self._results = context.trainer.fit_loop.epoch_loop._results
+        self.gradients: RankGradients | None = None
+        self.begin_batch()
+
+    def begin_batch(self) -> None:
+        """Forget the previous batch."""
+        self.batches = {rank: RankBatch() for rank in range(1, self._trainer.strategy.num_ranks)}
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """Context manager in which Lightning calls the batch hooks through this object."""
+        calls = import_for(self._trainer, "trainer.call")
+        wrappers = {"_call_callback_hooks": self._call_callbacks, "_call_lightning_module_hook": self._call_module}
+        with ExitStack() as stack:
+            for name, wrapper in wrappers.items():
+                stack.enter_context(replaced(calls, name, partial(wrapper, getattr(calls, name))))
+            yield
+
+    def _is_observed(self, trainer: Any, name: str, owners: Iterable[Any]) -> bool:
+        is_per_rank = name in (_START, _END) or (name == _AFTER_BACKWARD and self.gradients is not None)
+        if not is_per_rank or trainer is not self._trainer or trainer.fit_loop._skip_backward:
+            return False
+        return not all(is_passive(getattr(owner, name)) for owner in owners)
+
+    def _call_module(self, call: Callable[..., Any], trainer: Any, name: str, *args: Any, **kwargs: Any) -> Any:
+        if not self._is_observed(trainer, name, [trainer.lightning_module]):
+            return call(trainer, name, *args, **kwargs)
+        return self._call_for_all(trainer.lightning_module, name, partial(call, trainer, name), args)
+
+    def _call_callbacks(self, call: Callable[..., None], trainer: Any, name: str, *args: Any, **kwargs: Any) -> None:
+        if not self._is_observed(trainer, name, trainer.callbacks):
+            call(trainer, name, *args, **kwargs)
+            return
+        for callback in trainer.callbacks:  # Lightning has no function that calls a single one
+            hook = partial(getattr(callback, name), trainer, trainer.lightning_module)
+            with (
+                replaced(trainer.lightning_module, "_current_fx_name", name),
+                trainer.profiler.profile(f"[Callback]{callback.state_key}.{name}"),
+            ):
+                if is_passive(hook.func):
+                    hook(*args)
+                else:
+                    self._call_for_all(callback, name, hook, args)
+
+    def _call_for_all(self, owner: Any, name: str, hook: Callable[..., Any], args: Sequence[Any]) -> Any:
+        """Call one object's hook for rank 0 and, if necessary, for the others. Return rank 0's result."""
+        call = _ObservedCall(self._context, getattr(owner, name))
+        with call.observing(self._inputs(name, args)):
+            result = hook(*args)
+        if not call.differs_between_ranks:
+            return result
+        if obstacle := call.find_obstacle():
+            warn_of_difference(
+                f"{type(owner).__name__}.{name} sees only rank 0's batches, because it also {obstacle}: move one of "
+                "the two parts to a separate callback"
+            )
+        others = [] if obstacle else self._repeat_all(call, name, hook, args)
+        synced = SyncedEffects(self._results, self._context.attributes.roots, others)
+        synced.update_metrics()
+        for log_args, options in call.synced_logs:
+            synced.log(*log_args, **options)
+        return result
+
+    def _inputs(self, name: str, args: Sequence[Any]) -> Any:
+        """Return the data of rank 0 through which a hook can affect that rank's gradient."""
+        if name == _AFTER_BACKWARD:
+            return [p.grad for p in self._trainer.lightning_module.parameters()]
+        return args[0] if name == _START else None
+
+    def _repeat_all(
+        self, call: "_ObservedCall", name: str, hook: Callable[..., Any], args: Sequence[Any]
+    ) -> list[list[Event]]:
+        """Repeat a hook for the other ranks, and return the `synced_events` of each."""
+        others, rng = list[list[Event]](), RngState()
+        for rank, own in self.batches.items():
+            with self._trainer.strategy.as_device(rank), ExitStack() as stack:
+                batch = self._load() if own.edited is None else own.edited
+                if batch is None:
+                    continue
+                if name == _AFTER_BACKWARD and self.gradients:
+                    stack.enter_context(self.gradients.of_rank(rank))
+                signature, index = batch_signature(batch), self._trainer.fit_loop.batch_idx
+                own_args = {_START: (batch, index), _END: (own.output, batch, index), _AFTER_BACKWARD: ()}[name]
+                recording = call.repeat(partial(hook, *own_args), batch, [*own.assignments, *own.step_assignments])
+            if name == _START:
+                own.assignments += recording.assignments()
+                if signature != batch_signature(batch):
+                    own.edited = batch
+            others.append(synced_events([recording]))
+        if call.written and call.synced_logs and name != _AFTER_BACKWARD:
+            # The repetitions have started from the written weights. One on rank 0's data shows what depends on no data.
+            with self._trainer.strategy.as_device(1):
+                control = synced_events([call.repeat(partial(hook, *copy_batch(args)), args[-2], [])])
+            others = [_without_common_values(events, control) for events in others]
+        rng.restore()
+        return others
+
+
+def _without_common_values(events: list[Event], control: list[Event]) -> list[Event]:
+    """Mark the logged values that both lists of `synced_events` have as the same as rank 0's."""
+    common = {hash_batch(event) for event in control if event[0] == "log"}
+    return [(*event[:3], None, event[4]) if hash_batch(event) in common else event for event in events]
+
+
+class _ObservedCall:
+    """Rank 0's call of a hook, with the state from before it.
+
+    Args:
+        context: The objects shared across the `fit`.
+        method: The hook.
+
+    Attributes:
+        differs_between_ranks: Whether the call has used its inputs, updated a metric or logged with `sync_dist`.
+        synced_logs: The arguments of those `log` calls, which haven't been executed yet.
+        written: If it differs between ranks, the weights to which the call has written.
+    """
+
+    def __init__(self, context: WindowContext, method: Any) -> None:
+        self._context, self._trainer, self._function = context, context.trainer, getattr(method, "__func__", method)
+        self._models = nn.ModuleList([self._trainer.lightning_module, *callback_models(self._trainer)])
+        self._attributes, self._rng = context.attributes.snapshot(), RngState()
+        self._metric_calls, self._stepped = Recording(), list[Any]()
+        self.differs_between_ranks = False
+        self.synced_logs: list[tuple[tuple[str, str, Tensor], dict[str, Any]]] = []
+        self.written: list[Tensor] = []
+
+    @contextmanager
+    def observing(self, inputs: Any) -> Iterator[None]:
+        """Context manager for the call."""
+        results, use = self._trainer.fit_loop.epoch_loop._results, _TensorUse(tensors_in(inputs))
+        signature, signatures = batch_signature(inputs), Weights(self._models).signatures()
+        with ExitStack() as stack:
+            stack.enter_context(replaced(results, "log", partial(self._log, results.log)))
+            stack.enter_context(recording_metrics(self._metric_calls, find_metrics(self._attributes), is_first=True))
+            stack.enter_context(register_optimizer_step_pre_hook(lambda optimizer, *_: self._stepped.append(optimizer)))
+            if signature:
+                stack.enter_context(use)
+            yield
+        has_used_inputs = use.is_used or signature != batch_signature(inputs)
+        self.differs_between_ranks = bool(has_used_inputs or self.synced_logs or synced_events([self._metric_calls]))
+        if self.differs_between_ranks:
+            weights = Weights(self._models)
+            self.written = [weights.tensors[name] for name in weights.changed(signatures)]
+
+    def _log(self, log: Callable[..., None], hook: str, name: str, value: Any, **options: Any) -> None:
+        if isinstance(value, Tensor) and is_synced(options):
+            self.synced_logs.append(((hook, name, value), options))
+        else:
+            log(hook, name, value, **options)
+
+    def find_obstacle(self) -> str:
+        """Return a clause that says why the hook can't be repeated, or an empty string."""
+        if self._stepped:
+            return "steps an optimizer"
+        if self._metric_calls.reduced_values and synced_events([self._metric_calls]):
+            return "computes a metric over all ranks"
+        changes = self._attributes.changes()
+        lost = (change.name for change in changes if change.entry.kind is Kind.ARRAY and change.entry.contents is None)
+        return next((f"changes {name}, which is too large to copy" for name in lost), "")
+
+    def repeat(self, hook: Callable[[], Any], batch: Any, assignments: Sequence[Event]) -> Recording:
+        """Run the hook for another rank, given that rank's assignments to attributes. Return its effects, undone.
+
+        It draws rank 0's random numbers, as DDP's ranks do after `seed_everything`.
+        """
+        attributes = self._context.attributes
+        present = attributes.snapshot()
+        attributes.restore(self._attributes)
+        for assignment in assignments:
+            apply_change(attributes.roots, *assignment)
+        self._rng.restore()
+        with self._keeping_state(), self._context.effects.record(batch, is_first=True) as recording:
+            hook()
+        attributes.restore(present)
+        return recording
+
+    @contextmanager
+    def _keeping_state(self) -> Iterator[None]:
+        """Context manager that undoes changes to weights, learning rates, schedulers and the hook's variables."""
+        trainer, scope = self._trainer, self._context.run.tracker.program.scope
+        dictionaries = [group for optimizer in trainer.optimizers for group in optimizer.param_groups]
+        dictionaries += [layer._buffers for layer in self._models.modules() if type(layer._buffers) is dict]
+        copies = [dict(each) for each in dictionaries]
+        schedulers = [(config.scheduler, config.scheduler.state_dict()) for config in trainer.lr_scheduler_configs]
+        variables = Snapshot({"hook": self._function}, scope, _VARIABLE_LIMITS, skipped=self._attributes.entries)
+        staged = StagedWeights(self.written)
+        yield
+        staged.discard()
+        for change in variables.changes(exact=True):
+            change.undo()
+        for scheduler, state in schedulers:
+            scheduler.load_state_dict(state)
+        for dictionary, copy in zip(dictionaries, copies, strict=True):
+            dictionary.update(copy)
+
+
+class _TensorUse(TorchFunctionMode):
+    """Notes whether any of some tensors is passed to a function or a method of PyTorch."""
+
+    def __init__(self, tensors: Iterable[Tensor]) -> None:
+        super().__init__()
+        self._ids, self.is_used = set(map(id, tensors)), False
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        self.is_used = self.is_used or not self._ids.isdisjoint(map(id, tree_leaves((args, kwargs))))
+        return func(*args, **(kwargs or {}))

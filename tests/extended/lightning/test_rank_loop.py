@@ -1,0 +1,221 @@
+"""With `--data-parallel N`, a Lightning program sees what rank 0 sees under real DDP."""
+
+from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+from cases import by_check, in_full
+from forked import FRAMEWORKS, OUTLAST
+from lightning.pytorch.callbacks import LearningRateFinder
+from lightning_programs import Plain, Rows, RowStream
+from lightning_ranks import BATCH_HOOKS, PROGRAMS, DropsBatches, train, train_case
+from parity.healing import InProcessHeal
+from paths import PROGRAMS_DIR
+from shared_session import shared_directory
+from torch.utils.data import DataLoader, Subset, WeightedRandomSampler
+
+from outlast.errors import EXIT_OK, EXIT_STOPPED
+from outlast.lightning import survive
+from outlast.utils.batch_multiplier import BATCH_MULTIPLIER, DATA_PARALLEL
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+SCRIPT = str(PROGRAMS_DIR / "lightning_ranks.py")
+NAMES = (
+    *BATCH_HOOKS,
+    *("WritesInStep", "LogsInHooks", "EditsBatches", "ReadsCounts", "UsesMetrics", "StacksLists", "UsesProcessGroup"),
+    *("EndsEpochs", "Normalizes", "Clamps", "LateCounter", "LateSchedule", "EpochHooks", "AveragesNormalized"),
+)
+CASES = {2: [f"{name}-{k}" for name in NAMES for k in (1, 2)], 3: [f"{name}-3" for name in NAMES]}
+assert_close = partial(torch.testing.assert_close, rtol=1e-4, atol=1e-5)
+assert_identical = partial(torch.testing.assert_close, rtol=0, atol=0)
+with_outlast = partial(survive, exact=False)
+
+
+@pytest.fixture(autouse=True)
+def differences(monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    """Train as on two ranks, and return the warnings about differences from DDP."""
+    monkeypatch.setenv(DATA_PARALLEL, "2")
+    monkeypatch.delenv("PL_GLOBAL_SEED", raising=False)
+    monkeypatch.setattr("outlast.api.collectives._warned", warned := set[str]())
+    return warned
+
+
+def under_ddp(case: str, ranks: int) -> dict[str, Any]:
+    words = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={ranks}"]
+    words += [SCRIPT, *CASES[ranks]]
+    run = shared_directory(
+        "rank-loop", str(ranks), lambda path: FRAMEWORKS.record(path, words, GLOO_SOCKET_IFNAME="lo")
+    )
+    assert (run / "code").read_text() == str(EXIT_OK), (run / "out.txt").read_text()[-5000:]
+    return torch.load(run / f"{case}.pt")
+
+
+@pytest.mark.parametrize("ranks, case", [(n, case) for n in by_check([2], full=[2, 3]) for case in CASES[n]])
+def test_weights_and_logs_are_those_of_rank_0(
+    ranks: int, case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, differences: set[str]
+) -> None:
+    monkeypatch.setenv(DATA_PARALLEL, str(ranks))
+    assert_close(train_case(case, tmp_path, with_outlast), under_ddp(case, ranks))
+    assert bool(differences) == case.startswith("UsesProcessGroup"), differences
+
+
+@pytest.mark.parametrize(
+    "case, flags, devices",
+    [
+        ("LogsInHooks-1", [], 1),
+        ("UsesProcessGroup-2", [], 2),
+        *in_full(("EditsBatches-1", [], 1), ("WritesInStep-1", [], 1), ("UsesMetrics-2", [], 1)),
+        *in_full(("UsesProcessGroup-2", ["--ranks-per-group=2"], 2), ("LogsInHooks-2", ["--ranks-per-group=2"], 1)),
+    ],
+)
+def test_a_kill_changes_no_bit(case: str, flags: list[str], devices: int, tmp_path: Path) -> None:
+    words = [*OUTLAST, "launch", SCRIPT, "--run-dir=run", "--page=off", "--data-parallel=2", "--groups=2", *flags]
+    words += ["--fault_tolerance.min_replica_size=2", "--", case]
+    FRAMEWORKS.record(run := tmp_path / "groups", words, MOMENTS="0:4:reduced", STRUCK=".", DEVICES=str(devices))
+    assert (run / "code").read_text() == str(EXIT_OK) and [*run.glob("*:reduced")], (run / "out.txt").read_text()
+    found, expected = torch.load(run / f"{case}.pt"), train_case(case, tmp_path, with_outlast)
+    assert_identical([found["weights"], found["last"]], [expected["weights"], expected["last"]])
+
+
+class Weighted(Plain):
+    def loader(self) -> Any:
+        return DataLoader(Rows(), 4, sampler=WeightedRandomSampler(range(1, 27), 26))
+
+
+class Gathers(Plain):
+    """Takes its negatives from all ranks."""
+
+    def training_step(self, batch: Any, batch_idx: int) -> Any:
+        parts = [own := self.backbone(batch[0])]
+        if self.trainer.world_size > 1:
+            dist.all_gather(parts := [torch.zeros_like(own) for _ in range(self.trainer.world_size)], own)
+            parts[self.global_rank] = own
+        self.log("parts", float(len(parts)))
+        return super().training_step(batch, batch_idx) + (own @ torch.cat(parts).T).logsumexp(1).mean()
+
+
+RESUMED = ("Streams", "Shards", "Overestimates", "EndsEpochs", "Closure", "Half", "AveragesNormalized")
+
+
+@pytest.mark.parametrize("kind", [Weighted, Gathers, *(PROGRAMS[name] for name in RESUMED)])
+def test_a_resume_and_a_heal_change_no_bit(kind: type, tmp_path: Path) -> None:
+    fit = partial(train, kind, 2, wrap=with_outlast, max_epochs=4, val_check_interval=2)
+    expected = fit(tmp_path / "once")["weights"]
+    with closing(InProcessHeal(3)) as heal:
+        with heal.donating(), pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
+            fit(tmp_path / "stopped", stop_at=4)
+        with heal.joining(replays=True):
+            assert_identical(fit(tmp_path / "joiner")["weights"], expected)
+    assert_identical(fit(tmp_path / "stopped")["weights"], expected)
+
+
+class DividesInSetup(Plain):
+    rows: Any = None
+
+    def setup(self, stage: str) -> None:
+        if self.rows is None:
+            self.rows = Rows()
+            self.rows = Subset(self.rows, range(self.global_rank, 20, self.trainer.world_size))
+
+    def loader(self) -> Any:
+        return DataLoader(self.rows, 4)
+
+
+class DividesStream(Plain):
+    def loader(self) -> Any:
+        rank, size = self.global_rank, self.trainer.world_size
+
+        class Share(RowStream):
+            def __iter__(self) -> Iterator[Any]:
+                return iter([*super().__iter__()][rank::size])
+
+        return DataLoader(Share(), 4)
+
+
+class SkipsBatches(Plain):
+    def training_step(self, batch: Any, batch_idx: int) -> Any:
+        return super().training_step(batch, batch_idx) if batch[1].sum() > 0 else None
+
+
+class GathersBlindly(Plain):
+    def training_step(self, batch: Any, batch_idx: int) -> Any:
+        return super().training_step(batch, batch_idx) * len(self.all_gather(batch[0])) / 4
+
+
+UNDIVIDED = ("Plain", "Streams", "Shards")
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        DividesInSetup,
+        DividesStream,
+        DropsBatches,
+        SkipsBatches,
+        GathersBlindly,
+        *(PROGRAMS[name] for name in UNDIVIDED),
+    ],
+)
+def test_undivided_data_is_trained_on_once(kind: type, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fit = partial(train, kind, 2, wrap=with_outlast, use_distributed_sampler=False)
+    found = fit(tmp_path / "ranks")
+    monkeypatch.delenv(DATA_PARALLEL)
+    monkeypatch.setenv(BATCH_MULTIPLIER, "2")
+    assert_close(found["weights"], fit(tmp_path / "multiplied")["weights"])
+
+
+def test_a_batch_that_gathers_sees_one_rank_from_then_on(tmp_path: Path, differences: set[str]) -> None:
+    parts = [line["parts"] for line in train(Gathers, 1, tmp_path, with_outlast)["logs"] if "parts" in line]
+    assert parts == [2] + [1] * 11 and "calls all_gather in a microbatch" in str(differences)
+
+
+@pytest.mark.parametrize("is_read", [True, False])
+def test_a_ranks_own_attribute_is_named_if_the_loss_reads_it(is_read: bool, tmp_path: Path, differences: Any) -> None:
+    class Carries(Plain):
+        def training_step(self, batch: Any, batch_idx: int) -> Any:
+            loss = super().training_step(batch, batch_idx)
+            setattr(self, "weight" if is_read else "latest", float(batch[0].std()))
+            return loss
+
+    train(Carries, 1, tmp_path, with_outlast)
+    assert ["the loss depends on module.weight" in line for line in differences] == [True] * is_read
+
+
+def test_a_list_of_rank_0_is_named_if_an_epoch_reduces_a_value(tmp_path: Path, differences: set[str]) -> None:
+    class Reduces(PROGRAMS["StacksLists"]):
+        def on_train_epoch_end(self) -> None:
+            self.log("mean", torch.stack(self.losses).mean(), sync_dist=True)
+
+    train(Reduces, 1, tmp_path, with_outlast, max_epochs=1)
+    assert "module.losses covers only rank 0's batches" in str(differences)
+
+
+def test_effects_that_are_too_large_to_send_cover_all_ranks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("outlast.lightning.batch_effects.MAX_BYTES", -1)
+    monkeypatch.setattr("outlast.lightning.rank_gradients.MAX_SEPARATE_BYTES", 0)
+    assert_close(train_case("UsesMetrics-2", tmp_path, with_outlast), under_ddp("UsesMetrics-2", 2))
+
+
+def test_a_stored_run_keeps_its_loop(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    fit = partial(train_case, "on_train_batch_end-1", wrap=with_outlast)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("outlast.lightning.trainer.why_no_rank_loop", lambda *_: "an earlier release")
+        expected = fit(tmp_path / "once")["weights"]
+        with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
+            fit(tmp_path / "stopped", stop_at=3)
+    assert_identical(fit(tmp_path / "stopped")["weights"], expected)
+    assert expected["num_updates"] == 21 and "as when this run began, hooks" in capfd.readouterr().out
+
+
+def test_a_tuners_callback_gets_the_other_loop(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    def with_tuner(trainer: Any) -> Any:
+        trainer.callbacks.insert(0, LearningRateFinder(num_training_steps=2, update_attr=False))
+        return with_outlast(trainer)
+
+    train(Plain, 1, tmp_path, with_tuner)
+    assert "cover the batches of all ranks" in capfd.readouterr().out
