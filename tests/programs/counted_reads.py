@@ -16,7 +16,7 @@ parser.add_argument("--samples", type=int, default=360)
 parser.add_argument("--workers", type=int, default=0)
 parser.add_argument("--token-ms", type=float, default=0.0, help="sleep so long for each token")
 parser.add_argument("--uneven", action="store_true", help="vary the lengths of the sequences")
-parser.add_argument("--counting", choices=["sum", "at least 1", "edits batches", "sets attribute"], default="sum")
+parser.add_argument("--counting", choices=["sum", "limited", "edits batches", "sets attribute"], default="sum")
 args = parser.parse_args()
 READS = os.open("reads", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
@@ -71,7 +71,7 @@ def train_transformers(model, loader):
                     batch["x"] = batch["x"] / len(batches)
             if args.counting == "sets attribute":
                 self.divisor = len(batches)
-            return batches, items.clamp(min=1) if args.counting == "at least 1" else items
+            return batches, items.clamp(1, 12) if args.counting == "limited" else items
 
         def compute_loss(self, *arguments, **options):
             return super().compute_loss(*arguments, **options) / self.divisor

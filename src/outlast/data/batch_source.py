@@ -43,6 +43,11 @@ class BatchSource(Protocol):
         """Whether a process has to catch up with a shard before it can read a batch that is usually another's."""
         ...
 
+    @property
+    def may_reuse_buffers(self) -> bool:
+        """Whether reading a batch could overwrite an earlier one, because they aren't copies."""
+        ...
+
     def available(self, epoch: int, start: int, limit: int) -> int:
         """Return how many batches the epoch has from index `start` on, up to `limit`.
 

@@ -3,8 +3,9 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, default_collate
 
+from outlast.data.batch_contents import copy_batch
 from outlast.data.batch_source import ExpectedReads
 from outlast.data.indexed_loader import Batches
 from outlast.data.prepared_loader import PreparedLoader
@@ -29,6 +30,10 @@ class IndexedSource:
     @property
     def length(self) -> int:
         return len(self._loader) + self._batches.added_length
+
+    @property
+    def may_reuse_buffers(self) -> bool:
+        return not self._loader.num_workers and self._loader.collate_fn not in (default_collate, copy_batch)
 
     def available(self, epoch: int, start: int, limit: int) -> int:
         self._prepared.enter(epoch)

@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 from outlast.data.batch_contents import count_elements, hash_batch
 from outlast.data.batch_source import BatchSource, ExpectedReads
 
-TargetCounter = Callable[[list[Any]], Sequence[int] | None]
-"""Returns the number of targets in each of some batches, or None if a step's number may not be the sum of those."""
+TargetCounter = Callable[[Any], int | None]
+"""Returns the number of targets in a batch, or None if its step's number may not be the sum over the batches."""
 
 
 class BatchSummary(NamedTuple):
@@ -25,7 +25,7 @@ class BatchSummary(NamedTuple):
 class _KeptBatch(NamedTuple):
     batch: Any
     record: dict[str, Any]
-    hash: int
+    hash: int | None  # if a later read may overwrite the batch
 
 
 class StepBatches:
@@ -58,7 +58,7 @@ class StepBatches:
     def read(self, index: int, record: dict[str, Any]) -> Any:
         """Return a batch, as `BatchSource.read` does."""
         kept = self._kept.pop(index, None)
-        if kept and hash_batch(kept.batch) == kept.hash:  # a loader may fill the same buffer for every batch
+        if kept and (kept.hash is None or kept.hash == hash_batch(kept.batch)):
             record.update(kept.record)
             return kept.batch
         batch = self.source.read(self.epoch, index, record)
@@ -86,27 +86,21 @@ class StepBatches:
 
     def assign(self, slots: Sequence[int], for_summaries: bool = False) -> None:
         """Prefetch for the microbatches that this process is about to compute or to summarize, in their order."""
-        indices = self._indices_of(slots)
+        indices = [index for slot in slots if (index := self._indices[slot]) is not None]
         if for_summaries or not self._usual:  # balancing and failures don't repeat themselves in the next step
             self._usual = indices
         self._is_summarized |= for_summaries
         self._kept = {index: self._kept[index] for index in indices if index in self._kept}
         self.prefetch(indices)
 
-    def load(self, slot: int) -> None:
-        """Read a microbatch's batch for `summarize`, and keep it until the front end reads it."""
+    def summarize(self, slot: int) -> BatchSummary:
+        """Return the summary of a microbatch's batch, which is kept until the front end reads it."""
         index = self._indices[slot]
-        if index is not None and (self.count_targets or index not in self._sizes):
-            batch = self.read(index, record := {})
-            self._kept[index] = _KeptBatch(batch, record, hash_batch(batch))
-
-    def summarize(self, slots: Sequence[int]) -> list[BatchSummary]:
-        """Return the summaries of microbatches that have been loaded."""
-        indices, counts = self._indices_of(slots), None
-        if self.count_targets and indices:
-            counts = self.count_targets([self._kept[index].batch for index in indices])
-        by_index: dict[int | None, int] = dict(zip(indices, counts, strict=True)) if counts else {}
-        return [BatchSummary(self.size_of(slot), by_index.get(self._indices[slot])) for slot in slots]
+        if index is None or (index in self._sizes and not self.count_targets):
+            return BatchSummary(self.size_of(slot))
+        batch = self.read(index, record := {})
+        self._kept[index] = _KeptBatch(batch, record, hash_batch(batch) if self.source.may_reuse_buffers else None)
+        return BatchSummary(self.size_of(slot), self.count_targets(batch) if self.count_targets else None)
 
     def receive(self, summaries: Sequence[BatchSummary]) -> None:
         """Take the summaries of all of the step's microbatches."""
@@ -118,6 +112,3 @@ class StepBatches:
         """Return the size of a microbatch's batch, or 0 if this process has read none for it."""
         index = self._indices[slot]
         return 0 if index is None else self._sizes.get(index, 0)
-
-    def _indices_of(self, slots: Sequence[int]) -> list[int]:
-        return [index for slot in slots if (index := self._indices[slot]) is not None]

@@ -1,5 +1,6 @@
 """A step's `num_items_in_batch`, from the counts of its single batches if the trainer's way of counting allows that."""
 
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -19,36 +20,46 @@ class ItemCounter:
     A subclass of the trainer may count in another way, or use the occasion to change the batches or its own state.
 
     Args:
-        count: Returns the trainer's `num_items_in_batch` for some batches.
+        count: Returns the trainer's `num_items_in_batch` for a number of copies of a batch.
+        num_batches: The number of batches in a full step.
 
     Attributes:
         is_additive: Whether the count is such a sum, and has no other effect. It is None before `check`.
     """
 
-    def __init__(self, count: Callable[[list[Any]], Any]) -> None:
-        self._count = count
+    def __init__(self, count: Callable[[Any, int], Any], num_batches: int) -> None:
+        self._count, self._num_batches = count, num_batches
         self.is_additive: bool | None = None
         self._example: Any = None
+        self._extremes: tuple[float, float] = math.inf, -math.inf
+        """The fewest and the most items of a batch whose count has added up in a whole step of its copies."""
 
-    def check(self, batches: list[Any], tracker: StateTracker) -> Any:
-        """Return the trainer's count for all batches of a step, and set `is_additive`."""
+    def check(self, batches: list[Any], count_step: Callable[[list[Any]], Any], tracker: StateTracker) -> Any:
+        """Return the result of `count_step` for all batches of a step, and set `is_additive`."""
         state, batches_hash = tracker.program.snapshot(), hash_batch(batches)
-        items = self._example = self._count(batches)
+        items = self._example = count_step(batches)
         has_effects = bool(tracker.program.changes(state)) or hash_batch(batches) != batches_hash
         total = _as_integer(items)
-        counts = None if has_effects or total is None else self.count_each(batches)
-        self.is_additive = counts is not None and sum(counts) == total
+        counts = [None] if has_effects or total is None else [*map(self.count_one, batches)]
+        self.is_additive = None not in counts and sum(filter(None, counts)) == total
         return items
 
-    def count_each(self, batches: list[Any]) -> list[int] | None:
-        """Return the items of each batch, or None if they don't add up, as when a count of 0 is raised to 1."""
+    def count_one(self, batch: Any) -> int | None:
+        """Return the items of a batch, or None if those of several copies of it don't add up.
+
+        That finds a count with a lower or an upper limit, even if no earlier step has reached the limit.
+        """
+        fewest, most = self._extremes
         try:
-            counts = [_as_integer(self._count([batch])) for batch in batches]
-            twice = _as_integer(self._count(batches * 2))  # so that a single batch is checked too
+            if (count := _as_integer(self._count(batch, 1))) is None:
+                return None
+            copies = 2 if fewest <= count <= most else self._num_batches
+            if _as_integer(self._count(batch, copies)) != copies * count:
+                return None
         except Exception:  # a subclass may rely on getting a complete step
             return None
-        integers = [count for count in counts if count is not None]
-        return integers if integers == counts and twice == 2 * sum(integers) else None
+        self._extremes = min(fewest, count), max(most, count)
+        return count
 
     def from_total(self, total: int | None) -> Any:
         """Return a sum of counts with the type that the trainer gives it, or None if all batches must be counted."""

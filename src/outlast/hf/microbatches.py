@@ -22,6 +22,8 @@ from outlast.api.integrations.mixins import original_class, without_mixin
 from outlast.api.integrations.subclasses import is_user_class
 from outlast.api.step import Microbatch, Step
 from outlast.config.launch_context import launch_context
+from outlast.data.batch_contents import hash_batch
+from outlast.data.batch_loading import CPU
 from outlast.data.step_batches import StepBatches
 from outlast.errors import ConfigError, UserError
 from outlast.gradients import side_values
@@ -103,7 +105,9 @@ class MicrobatchRunner:
         """Whether the model has returned a mean loss regardless of `num_items_in_batch`."""
         classes = original_class(trainer).__mro__
         self._has_custom_step = any(is_user_class(cls) and "training_step" in vars(cls) for cls in classes)
-        self._counter = ItemCounter(self._items_of)
+        counting = self._original.get_batch_samples, getattr(trainer, "_get_num_items_in_batch", None)
+        self._counts_on_cpu = all(getattr(each, "__module__", "") == "transformers.trainer" for each in counting)
+        self._counter = ItemCounter(self._items_of_copies, steps.num_microbatches)
         self._gradients = list[tuple[int, int]]()
         # A generation batch is that of all ranks, so its trainer must scale losses as one process that has them all.
         self._world_size = 1 if generates_completions(trainer) else launch_context.ddp_ranks or 1
@@ -163,7 +167,7 @@ class MicrobatchRunner:
     def _offer_counts(self) -> None:
         """Have the groups exchange the items of their batches, if the loss needs their sum."""
         if self._declared and self._counter.is_additive and not self._ignores_count:
-            self._declared.count_targets = lambda batches: self._counter.count_each(self._steps.to_device(batches))
+            self._declared.count_targets = self._counter.count_one
 
     def abandon(self) -> None:
         """Run the step's microbatch loop to its end and discard the gradient: a callback has stopped training."""
@@ -406,14 +410,22 @@ class MicrobatchRunner:
         """Return `num_items_in_batch` for the batches with these indices, given the one at index `own`."""
         if self._declared:
             self._declared.prefetch(indices)
+        is_shared = self._declared is not None and self.run.num_groups * self.run.ranks.size > 1
+        is_check = self._counter.is_additive is None and is_shared and len(indices) > 1
+        own_hash = is_check and hash_batch(batch)
         self._batches = {index: self._load(epoch, index) for index in indices if index != own}
         batches = [batch if index == own else self._batches[index][0] for index in indices]
-        is_shared = self._declared is not None and self.run.num_groups * self.run.ranks.size > 1
-        if self._counter.is_additive is not None or not is_shared or len(batches) == 1:
+        if not is_check or hash_batch(batch) != own_hash:  # the other reads have overwritten it, as in one process
             return self._items_of(batches)
-        items = self._counter.check(batches, self.run.tracker)
+        items = self._counter.check(batches, self._items_of, self.run.tracker)
         self._offer_counts()
         return items
+
+    def _items_of_copies(self, batch: Any, copies: int) -> Any:
+        """Return the items in copies of one batch. Only custom code gets it on the device, which costs a wait."""
+        if self._counts_on_cpu:
+            return self._original.get_batch_samples(iter([batch] * copies), copies, CPU)[1]
+        return self._items_of([self._steps.to_device(batch)] * copies)
 
     def _items_of(self, batches: list[Any]) -> Any:
         return self._original.get_batch_samples(iter(batches), len(batches), self._trainer.args.device)[1]

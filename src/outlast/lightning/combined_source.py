@@ -30,6 +30,7 @@ class CombinedSource:
         cycles = mode == "max_size_cycle"
         self._parts = [(_IndexedPart if s.is_indexed else _StreamedPart)(s, cycles) for s in sources]
         self.is_indexed = all(source.is_indexed for source in sources)
+        self.may_reuse_buffers = any(source.may_reuse_buffers for source in sources)
         self.has_fixed_shards = any(source.has_fixed_shards for source in sources)
 
     @property

@@ -260,6 +260,7 @@ class _DeviceSources:
 
     is_indexed = True
     has_fixed_shards = False
+    may_reuse_buffers = True
 
     def __init__(self, sources: Sequence[BatchSource], strategy: Any) -> None:
         if not all(source.is_indexed for source in sources):

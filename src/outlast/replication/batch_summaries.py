@@ -62,13 +62,14 @@ class SummaryExchange:
         if batches is None:
             return [BatchSummary()] * len(slots)
         batches.assign(slots, for_summaries=True)
+        summaries: list[BatchSummary] = []
         for slot in slots:
             limit_s, began_at = connection.collectives.deadlines.microbatch_s(slot), time.perf_counter()
             with connection.heartbeat.microbatch(limit_s, step=connection.protocol.step):
-                batches.load(slot)
+                summaries.append(batches.summarize(slot))
             self.read_s[slot] = time.perf_counter() - began_at
         self._recent_read_s.extend(self.read_s.values())
-        return batches.summarize(slots)
+        return summaries
 
     def _gather(self, of_group: dict[int, BatchSummary]) -> list[BatchSummary] | None:
         """Return the summaries of all microbatches, given this group's, or None if the exchange fails."""

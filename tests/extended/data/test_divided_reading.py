@@ -46,7 +46,7 @@ def test_the_ranks_of_a_group_exchange_their_counts_too(tmp_path, groups):
     assert (tmp_path / "ranks/reads").stat().st_size <= 1.3 * 237
 
 
-@pytest.mark.parametrize("counting", ["at least 1", "edits batches", "sets attribute"])
+@pytest.mark.parametrize("counting", ["limited", "edits batches", "sets attribute"])
 def test_a_trainer_that_counts_in_its_own_way_gets_all_batches(tmp_path, counting):
     options, script = ["--data-parallel=2"], ["tokens", f"--counting={counting}", "--accumulation=2", "--samples=48"]
     assert launch(tmp_path / "groups", 2, options, script) == launch(tmp_path / "alone", 1, options, script)

@@ -43,6 +43,7 @@ class ShardedSource:
 
     length = None
     is_indexed = False
+    may_reuse_buffers = False
     has_fixed_shards = True
     compared = False
 

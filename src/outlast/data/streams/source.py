@@ -28,6 +28,7 @@ class StreamedSource:
     """
 
     is_indexed = False
+    may_reuse_buffers = False
     has_fixed_shards = False
     compared = False  # equal positions may have different snapshots; `commit` compares the batches instead
 
