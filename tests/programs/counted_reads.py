@@ -88,7 +88,8 @@ def train_transformers(model, loader):
         disable_tqdm=True,
     )
     trainer_type = Trainer if args.counting == "sum" else CountingTrainer
-    survive(trainer_type(model, settings, train_dataset=loader.dataset)).train()
+    check = args.counting != "edits batches"  # the check reads a batch again, without the edit
+    survive(trainer_type(model, settings, train_dataset=loader.dataset), check=check).train()
 
 
 def train_lightning(model, loader):

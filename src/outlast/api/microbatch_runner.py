@@ -173,10 +173,12 @@ class MicrobatchRunner:
         its peers. Their first microbatches are slow too, so they wait for the join timeout. If they waited only
         briefly, all but the fastest group would have to heal.
         """
-        has_joined_later = self._loop.state.is_healed or self._loop.tracker.num_commits > 0
-        is_brief = has_joined_later or not self._engine.sync.is_synchronous
-        timeout_s = FIRST_MICROBATCH_WAIT_S if is_brief else None
-        return self._engine.coordinator.busy(FIRST_MICROBATCH, timeout_s)
+        coordinator, timeout_s = self._engine.coordinator, None
+        if self._loop.state.is_healed or not self._engine.sync.is_synchronous:
+            timeout_s = FIRST_MICROBATCH_WAIT_S
+        elif self._loop.tracker.num_commits > 0:
+            timeout_s = max(FIRST_MICROBATCH_WAIT_S, coordinator.wait_for_spare_s)
+        return coordinator.busy(FIRST_MICROBATCH, timeout_s)
 
     def trial(
         self, slot: int, number: int, before: dict[str, int] | None, is_first: bool = False

@@ -307,6 +307,10 @@ class ReplicatedCoordinator(Coordinator):
                 stack.enter_context(self.heartbeat.away(reason, self.timeouts.join if timeout_s is None else timeout_s))
             yield
 
+    @property
+    def wait_for_spare_s(self) -> float:
+        return min(self._attempt.step_us / 1e6, self.timeouts.join) if self._attempt else 0.0
+
     def watching_microbatch(self) -> AbstractContextManager[Any]:
         return self.heartbeat.microbatch(math.inf)
 

@@ -46,6 +46,16 @@ def test_the_ranks_of_a_group_exchange_their_counts_too(tmp_path, groups):
     assert (tmp_path / "ranks/reads").stat().st_size <= 1.3 * 237
 
 
+@pytest.mark.timing
+def test_an_idle_group_helps_from_the_second_step_although_its_check_takes_over_a_second(tmp_path):
+    launch(
+        tmp_path / "groups", 2, ["--data-parallel=1"], ["loop", "--accumulation=8", "--samples=16", "--token-ms=175"]
+    )
+    events = read_events(tmp_path / "groups/run")
+    second = next(event for event in events if event["kind"] == "commit" and event["step"] == 2)
+    assert sum(map(bool, second["by"].values())) == 2 and not any(event["kind"] == "retry" for event in events)
+
+
 @pytest.mark.parametrize("counting", ["limited", "edits batches", "sets attribute"])
 def test_a_trainer_that_counts_in_its_own_way_gets_all_batches(tmp_path, counting):
     options, script = ["--data-parallel=2"], ["tokens", f"--counting={counting}", "--accumulation=2", "--samples=48"]
