@@ -58,7 +58,7 @@ class TermSchedule:
                 terms.append(part)
             else:
                 terms[-1] = add_piece(terms[-1], multiplier, part)
-        total = add_in_order(terms, self.factors)
+        total = add_in_order(terms, self.factors, out if out.dtype is sum_dtype(out.dtype) else None)
         return out.copy_(total) if self.multiplier == 1 else torch.mul(total, self.multiplier, out=out)
 
 

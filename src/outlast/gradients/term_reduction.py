@@ -59,7 +59,8 @@ class TermReduction(Reduction):
         self, layout: ChunkLayout, ranges: GradientRanges, num_microbatches: int, num_slots: int, num_targets: int
     ) -> None:
         self.layout, self.on_device, self._has_repeated = layout, False, False
-        self._memory = HostBuffer(layout.device)
+        self._buffers = HostBuffer(layout.device), HostBuffer(layout.device)
+        """The second is allocated only if the previous step's means are kept for peers while the next ones arrive."""
         super().__init__(layout, ranges, num_microbatches, num_slots, num_targets)
 
     @property
@@ -228,7 +229,8 @@ class TermReduction(Reduction):
         if self.on_device or not size:
             self.means = torch.empty(size, dtype=torch.uint8, device=self.layout.device)
         else:
-            self.means = torch.frombuffer(self._memory.borrow(size), dtype=torch.uint8)
+            first, second = self._buffers
+            self.means = torch.frombuffer((second if first.is_lent else first).borrow(size), dtype=torch.uint8)
         return self.means
 
     def mean_of(self, chunk: Chunk) -> Tensor:

@@ -184,16 +184,21 @@ def sum_dtype(dtype: torch.dtype) -> torch.dtype:
     return torch.promote_types(dtype, torch.float32)
 
 
-def add_in_order(parts: Sequence[Tensor], factors: Sequence[float]) -> Tensor:
+def add_in_order(parts: Sequence[Tensor], factors: Sequence[float], out: Tensor | None = None) -> Tensor:
     """Return the sum of the same elements of some terms. It has the first of their factors that isn't zero.
 
     Each operation rounds once per element, so the bits depend neither on the device nor on where a part begins. A sum
     of the first terms can stand for them. `add_(alpha=…)` would fuse a multiplication in some kernels and not others.
+
+    If there are several parts, the sum is written to `out`, or else to one new tensor.
     """
     total, first = None, next(filter(None, factors), 0.0)
     for part, factor in zip(parts, factors, strict=True):
         part = part.to(sum_dtype(part.dtype))
         part = part * (factor / first) if factor not in (0.0, first) else part
-        total = part if total is None else total + part
+        if total is None:
+            total = part
+        else:
+            total = out = torch.add(total, part, out=out)
     assert total is not None
     return total

@@ -75,7 +75,7 @@ def _keep_the_last_statistics() -> None:
 
 def reverse_the_exchange() -> None:
     """Add the terms that reach the exchange from last to first."""
-    term_exchange.add_in_order = lambda parts, factors: add_in_order(parts[::-1], factors[::-1])
+    term_exchange.add_in_order = lambda parts, factors, out: add_in_order(parts[::-1], factors[::-1])
 
 
 def _add_in_reverse() -> None:

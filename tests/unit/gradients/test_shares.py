@@ -22,6 +22,7 @@ from outlast.gradients.share_accumulator import ShareAccumulator
 from outlast.gradients.shares import divide
 from outlast.gradients.terms import add_in_order
 from outlast.gradients.watcher import Expected
+from outlast.state.checkpoint import host_buffer
 
 MICROBATCHES = 12
 ONE_AT_A_TIME = threading.Lock()
@@ -193,7 +194,7 @@ def test_failures_and_the_assignment_of_terms_change_no_bit(seed):
 
 
 def test_an_addition_out_of_order_is_caught(monkeypatch):
-    def own_part_last(parts, factors):
+    def own_part_last(parts, factors, out):
         return add_in_order([*parts[1:], parts[0]], [*factors[1:], factors[0]])
 
     monkeypatch.setattr(term_exchange, "add_in_order", own_part_last)
@@ -283,3 +284,13 @@ def test_a_group_that_missed_the_step_replays_the_same_gradients(terms, dtype):
     gradients[0].zero_()  # as clipping would change it
     replayed = joiner.sums.replay(Totals(**{**vars(totals), "grad": exported}))
     assert bits(joiner.gradients(replayed)) == expected
+
+
+def test_means_need_no_new_memory_while_the_previous_ones_are_kept_for_peers(monkeypatch):
+    monkeypatch.setattr(host_buffer, "allocate_buffer", lambda _: pytest.fail("a temporary buffer was allocated"))
+    group, kept = Group(2), torch.empty(0)
+    for _ in range(3):
+        group.attempt(None, [0, 1])
+        assert group.sums.export_mean().data_ptr() != kept.data_ptr()
+        kept = group.sums.export_mean()
+        group.sums.clear()

@@ -40,12 +40,17 @@ class HostBuffer:
         """Whether a second buffer of this size costs less than waiting for this one."""
         return len(self._memory) < SMALL_BYTES
 
+    @property
+    def is_lent(self) -> bool:
+        """Whether anything still refers to the last loan."""
+        return self._loan() is not None
+
     def reserve(self, num_bytes: int) -> None:
         """Grow the buffer in the background and touch its pages, since page faults can take longer than a copy."""
 
         def grow() -> None:
             with self._lock, suppress(MemoryError):  # `borrow` reports the error if memory is still short
-                if num_bytes > len(self._memory) and self._loan() is None:
+                if num_bytes > len(self._memory) and not self.is_lent:
                     self._grow(num_bytes)
                     self._memory[:: mmap.PAGESIZE] = 0
 
@@ -56,7 +61,7 @@ class HostBuffer:
         if os.getpid() != self._pid:  # a forked child has no pinned memory
             return allocate_buffer(num_bytes)
         with self._lock:
-            if self._loan() is not None:
+            if self.is_lent:
                 return allocate_buffer(num_bytes)
             if num_bytes > len(self._memory):
                 self._grow(num_bytes)
@@ -67,7 +72,7 @@ class HostBuffer:
     def wait_until_free(self, timeout_s: float) -> None:
         """Wait until the current loan has ended, or the time is up."""
         until = time.monotonic() + timeout_s
-        while self._loan() is not None and time.monotonic() < until:
+        while self.is_lent and time.monotonic() < until:
             time.sleep(0.005)
 
     def _grow(self, num_bytes: int) -> None:
