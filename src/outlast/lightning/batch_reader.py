@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 from math import ceil, inf
 from typing import Any
 
+from outlast.data.step_batches import StepBatches
 from outlast.lightning.data import TrainingData
-from outlast.lightning.rank_strategy import own_view
 from outlast.lightning.state import DeferredState
 
 _KEY = "read"
@@ -36,6 +36,7 @@ class BatchReader(DeferredState):
         """The epoch and the batches that the stream has ready."""
         self._used, self._end = 0, inf
         self._records: dict[int, Mapping[str, Any]] = {}
+        self._step_batches: StepBatches | None = None
 
     def read(self) -> dict[str, Any]:
         """Return the stream's position."""
@@ -43,8 +44,7 @@ class BatchReader(DeferredState):
 
     def write(self, values: Mapping[str, Any]) -> None:
         """Move the stream to a loaded position."""
-        with own_view(self._loop.trainer):
-            self._data.source.load_state_dict(values)
+        self._data.source.load_state_dict(values)
         self._forget()
 
     @property
@@ -81,8 +81,7 @@ class BatchReader(DeferredState):
             step_size = trainer.accumulate_grad_batches * self._data.num_ranks
             size = int(min(step_size - first % step_size, self.num_batches - first))
             limit = size + (self.length == inf)  # one more shows whether the epoch ends with this step
-            with own_view(trainer):
-                count = self._data.source.available(trainer.current_epoch, first, limit) if limit > 0 else 0
+            count = self._data.source.available(trainer.current_epoch, first, limit) if limit > 0 else 0
             self._epoch, self._positions = trainer.current_epoch, range(first, first + min(count, size))
             self._end = first + count if count < limit else inf
         return index < self.length
@@ -90,6 +89,18 @@ class BatchReader(DeferredState):
     def use(self, index: int) -> None:
         """Note that Lightning's loop has taken a batch."""
         self._used = min(self.position(index + 1), self._positions.stop)
+
+    def begin_microbatches(self, positions: Sequence[int | None]) -> StepBatches:
+        """Return the object through which the step's batches are read from now on, given each microbatch's position."""
+        end = self.num_batches
+        existing = [None if position is None or position >= end else position for position in positions]
+        self._step_batches = StepBatches(self._data.source, self._loop.trainer.current_epoch, existing)
+        return self._step_batches
+
+    def prefetch(self, indices: range) -> None:
+        """Start loading all ranks' batches at some of the step's indices, because this process computes them all."""
+        if self._step_batches:
+            self._step_batches.prefetch(range(self.position(indices.start), self.position(indices.stop)))
 
     def load(self, epoch: int, index: int) -> Any:
         """Return a batch: any of an indexed loader, or one of a stream's current step.
@@ -99,8 +110,11 @@ class BatchReader(DeferredState):
         position, record = self.position(index), dict[str, Any]()
         if position % self._data.num_ranks and position >= self.num_batches:
             return None
-        with own_view(self._loop.trainer):
-            batch = self._data.source.read(epoch, position, record)
+        batches, source = self._step_batches, self._data.source
+        if batches and batches.epoch == epoch and batches.source is source:
+            batch = batches.read(position, record)
+        else:
+            batch = source.read(epoch, position, record)
         if record:
             self._records.setdefault(position, record)
         return batch
@@ -117,6 +131,5 @@ class BatchReader(DeferredState):
     def release(self) -> None:
         """Advance the stream's position past the batches that the loop has taken."""
         if self.is_streamed and (used := range(self._positions.start, self._used)):
-            with own_view(self._loop.trainer):
-                self._data.source.commit(self._epoch, used.stop, [self._records.get(each, {}) for each in used])
+            self._data.source.commit(self._epoch, used.stop, [self._records.get(each, {}) for each in used])
         self._forget()

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterator
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
@@ -14,7 +14,7 @@ from outlast.data.open_source import as_loader
 from outlast.errors import ConfigError
 from outlast.lightning.loader_sources import open_loaders
 from outlast.lightning.multiplied_batches import device_multiplier
-from outlast.lightning.rank_strategy import has_rank_loop, num_loop_ranks, own_view
+from outlast.lightning.rank_strategy import call_in_own_view, has_rank_loop, num_loop_ranks
 
 
 class TrainingData:
@@ -47,6 +47,9 @@ class TrainingData:
         num_turns = device_multiplier(self._trainer) if self.sampling.num_ranks > 1 else 1
         self.source: BatchSource = open_loaders(self._loop, self.loaders, self._seed, num_turns)
         self._lengths = self._loader_lengths()
+        if has_rank_loop(self._trainer):  # a dataset that asks the trainer must not keep only rank 0's samples
+            for name in ("available", "read", "prefetch", "commit", "load_state_dict"):
+                setattr(self.source, name, partial(call_in_own_view, self._trainer, getattr(self.source, name)))
 
     def _loader_lengths(self) -> list[int]:
         return [len(loader) for loader in filter(_is_map_style, self.loaders)]
@@ -70,8 +73,7 @@ class TrainingData:
             self._open()
         self.source.refresh()
         if self.source.is_indexed:
-            with own_view(self._trainer):
-                self.source.available(epoch, 0, 1)
+            self.source.available(epoch, 0, 1)
 
     def first_batch(self) -> Any:
         """Return the run's first batch for the fingerprint, which omits the structure around a single loader."""

@@ -17,7 +17,7 @@ from outlast.lightning.hooks import inherits
 from outlast.lightning.internals import import_for
 from outlast.lightning.loader_sources import count_shards, has_readable_shards, resharded, unsharded
 from outlast.lightning.rank_collectives import emulating_collectives
-from outlast.lightning.rank_strategy import RANK, WORLD_SIZE, RankStrategy, own_view
+from outlast.lightning.rank_strategy import RANK, WORLD_SIZE, RankStrategy, call_in_own_view
 from outlast.lightning.run_selection import LOOP_ENTRY
 from outlast.utils.batch_multiplier import data_parallel
 from outlast.utils.patching import replaced
@@ -57,18 +57,13 @@ def showing_ranks(trainer: Any, num_ranks: int, seed: int) -> Iterator[None]:
             (calls, "_call_lightning_datamodule_hook", data.call_hook),
             (trainer._data_connector, "_prepare_dataloader", data.prepare_loader),
             (trainer.fit_loop, "setup_data", data.set_up_loaders),
-            (validation, "setup_data", partial(_call_in_own_view, trainer)),
-            (validation, "run", partial(_call_in_own_view, trainer)),
+            (validation, "setup_data", partial(call_in_own_view, trainer)),
+            (validation, "run", partial(call_in_own_view, trainer)),
         ):
             stack.enter_context(replaced(owner, name, partial(wrapper, getattr(owner, name))))
         stack.enter_context(replaced(type(trainer), "num_devices", property(_count_devices)))
         stack.enter_context(emulating_collectives(strategy))
         yield
-
-
-def _call_in_own_view(trainer: Any, function: Callable[[], Any]) -> Any:
-    with own_view(trainer):
-        return function()
 
 
 def _count_devices(trainer: Any) -> int:
@@ -98,32 +93,36 @@ class _DataSetup:
         if trainer is not self._trainer or name not in ("setup", "train_dataloader", *_START_HOOKS):
             return hook()
         if self._has_one_device and name not in _START_HOOKS:
-            return self._call_for_all_data(hook, returns_loaders=name != "setup")
+            return self._call_for_all_data(hook, name)
         with replaced(trainer.strategy, "on_read", self._reads.add):
             result = hook()
         self._check_division(is_training=True)
         return result
 
-    def _call_for_all_data(self, hook: Callable[[], Any], returns_loaders: bool) -> Any:
+    def _call_for_all_data(self, hook: Callable[[], Any], name: str) -> Any:
         trainer, reads, rng = self._trainer, set[str](), RngState()
         owners = [owner for owner in (trainer.lightning_module, trainer.datamodule) if owner is not None]
         earlier = [dict(vars(owner)) for owner in owners]
 
         def note_read(name: str) -> None:
             reads.add(name)
-            if reads == {RANK, WORLD_SIZE} and not returns_loaders:
+            if reads == {RANK, WORLD_SIZE} and name == "setup":
                 raise _RankAndSizeRead
 
         with suppress(_RankAndSizeRead), replaced(trainer.strategy, "on_read", note_read):
             result = hook()
-            if reads != {RANK, WORLD_SIZE} or (returns_loaders and self._are_sharded(result)):
+            if reads != {RANK, WORLD_SIZE} or (name == "train_dataloader" and self._are_sharded(result)):
                 self._reads |= reads
                 return result
+        warn_of_difference(
+            f"{name} reads both the rank and the world size, so it runs again with a world size of 1, which loses no "
+            "samples: leave their division to outlast"
+        )
         rng.restore()
         for owner, members in zip(owners, earlier, strict=True):  # or the hook might find its work done
             vars(owner).clear()
             vars(owner).update(members)
-        return _call_in_own_view(trainer, hook)
+        return call_in_own_view(trainer, hook)
 
     def _are_sharded(self, loaders: Any) -> bool:
         combined = import_for(self._trainer, "utilities").CombinedLoader

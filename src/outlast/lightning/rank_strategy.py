@@ -56,6 +56,13 @@ class RankStrategy(ABC, Mixin):
             self.on_read(RANK)
         return (self._own(RANK) if self.device_index is None else self.device_index) % self.shown_size
 
+    @property
+    def local_rank(self) -> int:
+        """The trainer's own local rank, which a program may use as the index of its GPU."""
+        if self.shown_size and self.on_read:
+            self.on_read(RANK)
+        return self._own("local_rank")
+
     def _own(self, name: str) -> int:
         return vars(self)[name] if name in vars(self) else getattr(super(), name)
 
@@ -156,3 +163,9 @@ def num_loop_ranks(trainer: Any) -> int:
 def own_view(trainer: Any) -> AbstractContextManager[None]:
     """Return a context manager for work on all ranks' data, in which the program sees the trainer's own world size."""
     return replaced(trainer.strategy, "shown_size", None) if has_rank_loop(trainer) else nullcontext()
+
+
+def call_in_own_view(trainer: Any, function: Callable[..., Any], *args: Any) -> Any:
+    """Call a function inside `own_view`."""
+    with own_view(trainer):
+        return function(*args)

@@ -49,7 +49,7 @@ class RankWindow(DeviceWindow):
         super().__init__(context, step, span, staging)
         self._hooks, self._rank_attributes = hooks, attributes
         self._rank_gradients = RankGradients(self._parameters(), self._num_devices)
-        self._position = 0
+        self._current = 0
         """The batch that Lightning's loop is at."""
         self._first_batches = hooks.batches
         self._strategy.has_batch_collective = False
@@ -64,9 +64,9 @@ class RankWindow(DeviceWindow):
 
     def compute(self, closure: Any, run: Callable[[], Any], index: int, batch: Any, is_edited: bool) -> Any:
         """Process one batch of each rank in place of Lightning's closure, and return rank 0's result."""
-        self._position = index - self.span.indices.start
+        self._current = index - self.span.indices.start
         for other in self._hooks.batches.values():
-            has_assigned = self._position > 0 and any(path[0] == "module" for path, *_ in other.assignments)
+            has_assigned = self._current > 0 and any(path[0] == "module" for path, *_ in other.assignments)
             is_edited = is_edited or has_assigned or other.edited is not None
         return super().compute(closure, run, index, batch, is_edited)
 
@@ -109,7 +109,7 @@ class RankWindow(DeviceWindow):
             batch.output = next((event[1] for event in events if event[0] == "output"), {})
 
     def _after_backward(self, loss: Tensor | None) -> None:
-        is_accumulating = self._is_sequential and self._position < len(self.span.indices) - 1
+        is_accumulating = self._is_sequential and self._current < len(self.span.indices) - 1
         with replaced(self._hooks, "gradients", self._rank_gradients if is_accumulating else None):
             super()._after_backward(loss)
 
@@ -117,6 +117,10 @@ class RankWindow(DeviceWindow):
 
     def _has_microbatch(self, i: int, device: int) -> bool:
         return super()._has_microbatch(i, device) and not (device and self._is_sequential)
+
+    def _position_of(self, slot: int) -> int | None:
+        i, rank = self._locate(slot)
+        return self.span.indices[i] * self._num_devices + rank if self._has_microbatch(i, rank) else None
 
     def _record(self, values: dict[str, Any], loss: Tensor | None, recordings: Mapping[str, Recording]) -> None:
         for recording in recordings.values():
@@ -166,7 +170,7 @@ class RankWindow(DeviceWindow):
 
     def _after_start_hooks(self, i: int) -> RankBatch:
         """Return what `on_train_batch_start` has done to batch `i` of the rank for which this process is working."""
-        batches = self._first_batches if i == 0 else self._hooks.batches if i == self._position else {}
+        batches = self._first_batches if i == 0 else self._hooks.batches if i == self._current else {}
         return batches.get(self._strategy.device_index, RankBatch())
 
     def _prepared(self, i: int) -> Any:

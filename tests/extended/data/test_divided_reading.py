@@ -26,7 +26,7 @@ def launch(directory: Path, groups: int, options: list[str], script: list[str], 
 
 @pytest.mark.parametrize(
     ("front_end", "workers"),
-    [("loop", 2), ("classifier", 2), ("tokens", 2), ("tokens", 0)],
+    [("loop", 2), ("classifier", 2), ("tokens", 2), ("tokens", 0), ("lightning", 2)],
 )
 @pytest.mark.parametrize("data_parallel", [3, *in_full(1)])
 @pytest.mark.timing
@@ -64,7 +64,7 @@ def test_a_trainer_that_counts_in_its_own_way_gets_all_batches(tmp_path, countin
 
 @pytest.mark.parametrize(
     ("front_end", "data_parallel", "workers"),
-    [("loop", 0, 0), ("tokens", 2, 1), *in_full(("loop", 1, 1))],
+    [("loop", 0, 0), ("tokens", 2, 1), *in_full(("loop", 1, 1), ("lightning", 2, 1))],
 )
 @pytest.mark.timing
 def test_balancing_and_a_kill_change_no_bit(tmp_path, front_end, data_parallel, workers):
