@@ -111,7 +111,7 @@ class _DataSetup:
 
         with suppress(_RankAndSizeRead), replaced(trainer.strategy, "on_read", note_read):
             result = hook()
-            if reads != {RANK, WORLD_SIZE} or (name == "train_dataloader" and self._are_sharded(result)):
+            if reads != {RANK, WORLD_SIZE} or (name == "train_dataloader" and self._has_shards(result)):
                 self._reads |= reads
                 return result
         warn_of_difference(
@@ -124,10 +124,10 @@ class _DataSetup:
             vars(owner).update(members)
         return call_in_own_view(trainer, hook)
 
-    def _are_sharded(self, loaders: Any) -> bool:
+    def _has_shards(self, loaders: Any) -> bool:
         combined = import_for(self._trainer, "utilities").CombinedLoader
         flattened = (loaders if isinstance(loaders, combined) else combined(loaders)).flattened
-        return all(map(has_readable_shards, flattened))
+        return any(map(has_readable_shards, flattened))
 
     def _check_division(self, is_training: bool) -> None:
         """Report a loader that may have only rank 0's samples."""
