@@ -23,7 +23,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import outlast
-from outlast.api import step_driver, step_results
+from outlast.api import step_results, step_update
 from outlast.config.launch_context import launch_context
 
 STEPS, STOP_STEP, PAUSE_STEP, WAKE_STEP = 16, 4, 5, 9
@@ -155,6 +155,6 @@ if __name__ == "__main__":
     if "forget" in WORDS:
         step_results.MAX_STEPS = 0
     if "idle" in WORDS:
-        step_driver.StepDriver._keep = lambda *_: None
+        step_update.StepUpdate._keep = lambda *_: None
     FRONT_ENDS[sys.argv[1]](trained := Model())
     torch.save(trained.state_dict(), f"weights-{GROUP}.pt")

@@ -191,7 +191,7 @@ class DataCheck:
                 raise
             self._on_other_gpu(error, f"{_processor(origin['machine'])}, and this host has {_processor(machine)}")
         assert plan.totals
-        self._driver.begin_update(step, plan.totals, len(numbers))
+        self._driver.update.begin(step, plan.totals, len(numbers), is_first=step == 1)
 
     def _on_other_gpu(self, error: UserError, devices: str) -> None:
         """Handle other losses on another model of GPU, where the same seed gives other dropout masks and noise."""

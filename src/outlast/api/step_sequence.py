@@ -193,12 +193,12 @@ class StepSequence:
         follow_leader(self._engine, self._engine.is_leader())
         step.skipped = plan.skipped or None
         if plan.is_idle:
-            yield from self._driver.begin_idle_update(step)
+            yield from self._driver.update.begin_idle(step)
         elif not plan.totals:
-            yield from self._driver.begin_replaced_update(step, plan)
+            yield from self._driver.update.begin_replaced(step, plan)
         else:
-            self._driver.begin_update(step, plan.totals, self._loop.spec.microbatches)
-            self._driver.report(step, plan, plan.totals)
+            self._driver.update.begin(step, plan.totals, self._loop.spec.microbatches, is_first=step == 1)
+            self._driver.update.report(step, plan, plan.totals)
             if self._data_check:
                 self._data_check.record(plan)
 
