@@ -133,6 +133,8 @@ class QuorumClient:
         """Request a quorum from the lighthouse, and return the same result on all ranks."""
         timeouts, self.requested_at = self._timeouts, time.perf_counter()
         self._membership.reset()
+        if effect.local_key:
+            return QuorumResult(effect.local_key, [Participant(**self._ranks.first(vars(effect.request)))])
         own, workload = effect.request, self._context.workload
         data = {**own.data, "rate": self._transport.measure_rate() if self._transport else 0}
         if gpu := describe_gpu(self._ranks.device):

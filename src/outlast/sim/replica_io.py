@@ -11,6 +11,9 @@ from outlast.sim.process import SimCoroutine, SimProcess
 from outlast.sim.transport import Rendezvous, SimProcessGroup, Slot
 from outlast.sim.world import World
 
+MAX_UNASKED_S = 1.0
+"""How long after its last request to the lighthouse a group may begin a step, and so keep a joiner waiting."""
+
 
 class ReplicaIO(SimProcess):
     """The network side of a simulated replica group: quorum requests, collectives and state transfers."""
@@ -20,6 +23,8 @@ class ReplicaIO(SimProcess):
         self.world = world
         self.last_membership: tuple[int, list[str]] = (0, [])
         """The lighthouse's ID of the last quorum, and its members."""
+        self.requested_at = -math.inf
+        """When this group last sent a quorum request to the lighthouse."""
         self.process_group: SimProcessGroup | None = None
 
     def disconnect(self) -> None:
@@ -31,6 +36,9 @@ class ReplicaIO(SimProcess):
     def quorum(self, effect: effects.RequestQuorum) -> SimCoroutine:
         """Request a quorum. After a failure, wait until the lighthouse has received a few heartbeats."""
         w = self.world
+        if effect.local_key:
+            return self.local_quorum(effect)
+        self.requested_at = w.now
         if self.late_quorum is not None and w.rng.random() < 0.5:
             late, self.late_quorum = self.late_quorum, None
             w.log(self, f"a late quorum arrives: {late.key}")
@@ -53,6 +61,18 @@ class ReplicaIO(SimProcess):
             yield w.times.beat
             beats += int(w.beats(self))
         return result
+
+    def local_quorum(self, effect: effects.RequestQuorum) -> effects.QuorumResult:
+        """Return a quorum of only this group, and check that this neither drops a peer nor keeps a joiner waiting."""
+        w, (_, members) = self.world, self.last_membership
+        if members != [self.name]:
+            w.fail("alone", f"{self.name} forms a quorum by itself, although its last one had {members}")
+        if w.now - self.requested_at > MAX_UNASKED_S:
+            w.fail("joiner", f"{self.name} hasn't asked the lighthouse for {w.now - self.requested_at:.1f} s")
+        w.event_counts["local quorum"] += 1
+        w.lighthouse.quorums += 1
+        self.quorum_number = w.lighthouse.quorums
+        return effects.QuorumResult(effect.local_key, [effect.request])
 
     def connect(self, effect: effects.Connect) -> SimCoroutine:
         """Form a simulated process group with the other groups in this step. Return `Failed` if that fails."""

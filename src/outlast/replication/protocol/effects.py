@@ -148,11 +148,13 @@ class RequestQuorum:
         holds_work: Whether this group holds part of the step. If so, a stop request cancels the call only when the
             grace period runs out.
         optional: Whether this group can exit without a reply. If so, the call times out after a few heartbeats.
+        local_key: If this is set, the lighthouse isn't asked. The result has this key, and only this group.
     """
 
     request: Participant
     holds_work: bool
     optional: bool = False
+    local_key: str = ""
 
 
 @dataclass(frozen=True)

@@ -49,6 +49,8 @@ POLL_INTERVAL_S = 0.1
 """The polling interval of a group that is only waiting."""
 PAUSE_S = 3.0
 """A delay between two steps after which a group that trains alone may have been replaced."""
+LONE_QUORUM_S = 0.25
+"""How long a group that was alone in a quorum begins further steps without asking the lighthouse for another."""
 
 EffectGenerator = Generator[effects.Effect, Any, Any]
 
@@ -84,6 +86,8 @@ class Replica:
         self._status_before_quorum = effects.Status(0.0)
         self._alone_at = -math.inf
         """When this group began its last attempt, if it had no peers in it."""
+        self._lone_quorum: tuple[str, float] | None = None
+        """The key of the lighthouse's last quorum and the time of its request, if it had no other member."""
         self._must_heal = False
         """Whether this round excludes this group's update, or this step leaves it without the leader's state."""
         self._had_peers = False
@@ -238,15 +242,28 @@ class Replica:
     def _await_quorum(self, action: AwaitQuorum) -> EffectGenerator:
         """Request a quorum from the lighthouse, and return this group's next action."""
         p = self.protocol
+        local_key = self._local_quorum_key()
         if leave := (yield from self._prepare_for_quorum(action)):
             return leave
         optional = self.at_end and (self._quorum_failed or not p.num_quorums)  # the others may have finished and left
         request = yield from self._with_checkpoints(action.request)
-        result = yield effects.RequestQuorum(request, bool(p.held), optional)
+        result = yield effects.RequestQuorum(request, bool(p.held), optional, local_key)
         self._quorum_failed = isinstance(result, Failed)
         if isinstance(result, Failed):
             return (yield from self._handle_quorum_failure(result))
+        if not local_key:
+            is_alone = len(result.participants) == 1
+            self._lone_quorum = (result.key, self._status_before_quorum.now) if is_alone else None
         return (yield from self._handle_quorum(result))
+
+    def _local_quorum_key(self) -> str:
+        """Return a new key if this group may form its next quorum by itself (rule 20), or else ""."""
+        p, status_after_commit = self.protocol, self._status
+        expects_joiner = p.cached_from is not None  # which would fall further behind while it waits
+        if not self._lone_quorum or not status_after_commit or expects_joiner or p.work:
+            return ""
+        key, requested_at = self._lone_quorum
+        return f"{key}+{p.nonce}" if status_after_commit.now - requested_at < LONE_QUORUM_S else ""
 
     def _prepare_for_quorum(self, action: AwaitQuorum) -> EffectGenerator:
         """Disconnect and pause as the action says, or exit if there is no reason to go on.
