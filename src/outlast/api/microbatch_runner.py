@@ -74,7 +74,7 @@ class MicrobatchRunner:
         loop.has_independent_microbatches = check is not False
         self.loss_scaling, self.watcher = LossScaling(loop), BackwardWatcher()
         engine = loop.engine
-        self.buffers = buffers = BufferRecorder(loop.objects.named_modules, engine.ranks.size, engine.log)
+        self.buffers = buffers = BufferRecorder(loop.objects.tree, engine.ranks.size, engine.log)
         # Unchecked microbatches may write buffers directly, if this process computes all those of its steps.
         buffers.records_writes = check is not False or engine.sync.shares_steps or engine.ranks.size > 1
         self.hooks: list[MicrobatchHook] = [buffers, self.loss_scaling, *([self._feed] if self._feed else [])]

@@ -16,6 +16,7 @@ from outlast.gradients.numerics.microbatch_check import buffer_change_error
 from outlast.state.constant_tensors import content_hash, version_of
 from outlast.state.running_statistics import STATISTICS
 from outlast.state.scratch_buffers import ScratchMemory, differing, is_swappable
+from outlast.state.tensor_inventory import ModuleTree
 
 MAX_SCRATCH_BYTES = 256 << 20
 """How much buffer memory is copied for each microbatch. Larger buffers, such as quantized weights, must be constant."""
@@ -39,7 +40,7 @@ class BufferWrites:
     @contextmanager
     def recording(
         self,
-        modules: Mapping[str, nn.Module],
+        tree: ModuleTree,
         owners: Mapping[str, nn.Module],
         excluded: Collection[str],
         record: dict[str, Any],
@@ -47,8 +48,8 @@ class BufferWrites:
         """Context manager for one microbatch, after which `record` holds its writes, if there are any.
 
         Args:
-            modules: All submodules, by name.
-            owners: Those that have buffers.
+            tree: All submodules.
+            owners: Those that have buffers now, by name.
             excluded: The names of the layers whose running statistics are recorded elsewhere.
             record: The microbatch's record.
 
@@ -57,11 +58,11 @@ class BufferWrites:
         """
         slots = _slots(owners, excluded)
         copied, versions = _split_by_size(slots)
-        attributes = {prefix: dict(vars(modules[prefix])) for prefix in {prefix for prefix, _ in slots}}
+        attributes = {prefix: dict(vars(owners[prefix])) for prefix in {prefix for prefix, _ in slots}}
         with self._scratch.swapped_in(copied) as committed:
             try:
                 yield
-                now = _slots(modules, excluded)
+                now = _slots(tree.buffer_owners(), excluded)
                 for key in sorted(now.keys() ^ slots.keys())[:1]:
                     raise UserError(
                         f"the buffer {'.'.join(key)} was registered or deleted in a microbatch: expected that to "
@@ -74,14 +75,14 @@ class BufferWrites:
                 old = {key: values.get(id(t)) for key, t in slots.items() if key not in versions}
                 changed = differing(old, now)
                 for prefix, name in changed:
-                    _check_attributes(f"{prefix}.{name}", attributes[prefix], vars(modules[prefix]))
+                    _check_attributes(f"{prefix}.{name}", attributes[prefix], vars(owners[prefix]))
                 if changed:
                     record["writes"] = {
                         ".".join(key): _encode(old[key], now[key], now[key] is slots[key]) for key in changed
                     }
             finally:
                 for (prefix, name), t in slots.items():
-                    modules[prefix]._buffers[name] = t
+                    owners[prefix]._buffers[name] = t
 
     def apply(self, modules: Mapping[str, nn.Module], records: Sequence[Mapping[str, Any]]) -> None:
         """Apply some records, in order.
@@ -116,7 +117,6 @@ def _slots(modules: Mapping[str, nn.Module], excluded: Collection[str]) -> Slots
     return {
         (prefix, name): t
         for prefix, module in modules.items()
-        if len(module._buffers)
         for name, t in module._buffers.items()
         if name not in module._non_persistent_buffers_set and not (name in STATISTICS and prefix in excluded)
     }

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from outlast.state.buffer_writes import BufferWrites
 from outlast.state.constant_tensors import content_hash, version_of
 from outlast.state.running_statistics import STATISTICS, RunningStatistics, tracks_statistics
-from outlast.state.tensor_inventory import ModuleTree, buffers, submodules, with_buffers
+from outlast.state.tensor_inventory import ModuleTree, buffers, submodules
 
 CHECK_EVERY = 32
 """All buffers are hashed around two of this many microbatches, to see writes through `.data`, which have no version."""
@@ -23,7 +23,7 @@ class BufferRecorder:
     """Turns the buffer writes of each microbatch into a record, and applies the records of a step in order.
 
     Args:
-        roots: The modules, by the names to show in messages.
+        tree: The modules, by the names to show in messages.
         num_ranks: The number of ranks in this replica group.
         log: Receives the warnings.
 
@@ -36,8 +36,8 @@ class BufferRecorder:
     key = "outlast.buffers"
     """For its use as a `MicrobatchHook`, like the `slot` of `recording`."""
 
-    def __init__(self, roots: Mapping[str, nn.Module], num_ranks: int, log: Callable[[str], None]) -> None:
-        self.roots, self._tree, warn = roots, ModuleTree(roots), functools.cache(log)
+    def __init__(self, tree: ModuleTree, num_ranks: int, log: Callable[[str], None]) -> None:
+        self.roots, self._tree, warn = tree.roots, tree, functools.cache(log)
         self._statistics, self._writes = RunningStatistics(num_ranks, warn), BufferWrites(warn)
         self._caches = ChangingCaches(warn)
         self.records_writes = self.watches_caches = True
@@ -49,13 +49,12 @@ class BufferRecorder:
         Raises:
             UserError: The microbatch changed a buffer in a way that can't be recorded.
         """
-        modules = self._tree.submodules()
-        owners = with_buffers(modules)
+        owners = self._tree.buffer_owners()
         with ExitStack() as stack:
             if layers := _norm_layers(owners):
                 stack.enter_context(self._statistics.recording(layers, record))
             if self.records_writes:
-                stack.enter_context(self._writes.recording(modules, owners, layers, record))
+                stack.enter_context(self._writes.recording(self._tree, owners, layers, record))
             if self.watches_caches and owners:
                 stack.enter_context(self._caches.watching(owners))
             yield
@@ -68,10 +67,10 @@ class BufferRecorder:
         """
         if not any(records):
             return
-        modules = self._tree.submodules()
+        owners = self._tree.buffer_owners()
         if statistics := [record for record in records if "offsets" in record]:
-            self._statistics.apply(_norm_layers(with_buffers(modules)), statistics)
-        self._writes.apply(modules, records)
+            self._statistics.apply(_norm_layers(owners), statistics)
+        self._writes.apply(owners, records)
 
 
 class ChangingCaches:

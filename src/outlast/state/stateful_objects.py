@@ -184,14 +184,14 @@ class StatefulObjects:
         """Return the result of `trained_parameters`, and all other parameters."""
         inventory = self._resharded_inventory()
         if self._watches_buffers:
-            self.constants.before_forward(buffers(inventory.modules)[1])
+            self.constants.before_forward(buffers(self.tree.buffer_owners())[1])
         trained = self._trained(inventory)
         return trained, {name: p for name, p in inventory.parameters.items() if name not in trained}
 
     def microbatches_done(self) -> None:
         """Record which non-persistent buffers the step's forward passes changed, so that they count as caches."""
         if self._watches_buffers:
-            self.constants.after_forward(buffers(self.tree.submodules())[1])
+            self.constants.after_forward(buffers(self.tree.buffer_owners())[1])
 
     def parameters(self) -> dict[str, Tensor]:
         """Return all parameters of modules and optimizers, frozen ones included, by their names in the state."""
@@ -249,7 +249,7 @@ class StatefulObjects:
         """
         inventory = self._resharded_inventory()
         parameters, trained, modules = inventory.parameters, self._trained(inventory), inventory.modules
-        persistent, non_persistent = buffers(modules)
+        persistent, non_persistent = buffers(self.tree.buffer_owners())
         self.references.set_parameters(parameters)
         constant = {name: p for name, p in parameters.items() if name in self.initially_frozen and name not in trained}
         registered, tensors = parameters | persistent, dict[str, Tensor]()

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, compress, count
 from operator import is_
 from typing import Any
 
@@ -23,17 +23,43 @@ class ModuleTree:
 
     def __init__(self, roots: Mapping[str, nn.Module]) -> None:
         self.roots, self._modules = roots, dict[str, nn.Module]()
+        self._names: list[str] = []
         self._children, self._order = list[dict[str, nn.Module | None]](), list[nn.Module | None]()
+        self._live_children: list[dict[str, nn.Module | None]] = []
+        self._live_buffers: list[dict[str, Tensor | None]] = []
+        """With `_live_children`, each module's own dictionaries, as the last call of `submodules` found them."""
 
     def submodules(self) -> Mapping[str, nn.Module]:
         """Return `submodules(roots)`."""
-        children = [module._modules for module in self._modules.values()]
-        order = chain.from_iterable(each.values() for each in children if each)  # which `==` ignores
-        if not (children and children == self._children and all(map(is_, order, self._order))):
+        self._find_dictionaries()
+        order = chain.from_iterable(each.values() for each in self._live_children if each)  # which `==` ignores
+        if not (self._has_same_children() and all(map(is_, order, self._order))):
             self._modules = submodules(self.roots)
-            self._children = [dict(module._modules.items()) for module in self._modules.values()]
+            self._names = [*self._modules]
+            self._find_dictionaries()
+            self._children = [dict(each.items()) for each in self._live_children]
             self._order = [child for each in self._children for child in each.values()]
         return self._modules
+
+    def buffer_owners(self) -> dict[str, nn.Module]:
+        """Return the submodules that have buffers of their own, without visiting the others.
+
+        This notices any layer or buffer that is added, replaced or removed. Only `submodules`, which a script's step
+        calls before its microbatches, notices a new order, or an assignment to a module's `_modules` or `_buffers`.
+        """
+        if not self._has_same_children():
+            self.submodules()
+        names = (self._names[i] for i in compress(count(), self._live_buffers))
+        return {name: self._modules[name] for name in names}
+
+    def _find_dictionaries(self) -> None:
+        self._live_children, self._live_buffers = [], []
+        for module in self._modules.values():
+            self._live_children.append(module._modules)
+            self._live_buffers.append(module._buffers)
+
+    def _has_same_children(self) -> bool:
+        return bool(self._modules) and self._live_children == self._children
 
 
 @dataclass(frozen=True)
@@ -100,15 +126,10 @@ def wrappers(modules: Mapping[str, nn.Module]) -> list[str]:
     return [name for name, module in submodules(modules).items() if unwrap(module) is not module]
 
 
-def with_buffers(modules: Mapping[str, nn.Module]) -> dict[str, nn.Module]:
-    """Return those of the modules that have buffers of their own."""
-    return {name: module for name, module in modules.items() if len(module._buffers)}
-
-
 def buffers(modules: Mapping[str, nn.Module]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-    """Return the persistent and the non-persistent buffers by name. `modules` must list every submodule."""
+    """Return the persistent and the non-persistent buffers by name. `modules` must include all their owners."""
     persistent, others = dict[str, Tensor](), dict[str, Tensor]()
-    for prefix, module in with_buffers(modules).items():
+    for prefix, module in modules.items():
         for name, buffer in module._buffers.items():
             if buffer is not None:
                 (others if name in module._non_persistent_buffers_set else persistent)[f"{prefix}.{name}"] = buffer

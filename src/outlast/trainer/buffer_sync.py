@@ -9,7 +9,7 @@ from torch import nn
 from outlast.engine.run_context import RunContext
 from outlast.gradients import side_values
 from outlast.state.forward_buffers import BufferRecorder
-from outlast.state.tensor_inventory import buffers, submodules
+from outlast.state.tensor_inventory import ModuleTree, buffers, submodules
 
 _KEY = "outlast.buffers"
 
@@ -28,7 +28,7 @@ class BufferSync:
         self._context, roots = context, {"model": model}
         persistent, others = buffers(submodules(roots))
         self._is_active, self._has_persistent = is_custom and bool(persistent or others), bool(persistent)
-        self._recorder = BufferRecorder(roots, context.ranks.size, context.log)
+        self._recorder = BufferRecorder(ModuleTree(roots), context.ranks.size, context.log)
         self._recorder.records_writes = context.sync.shares_steps
 
     @property

@@ -13,6 +13,7 @@ from outlast.errors import UserError
 from outlast.gradients import side_values
 from outlast.state import buffer_writes
 from outlast.state.forward_buffers import BufferRecorder
+from outlast.state.tensor_inventory import ModuleTree
 
 
 def once(model, x):
@@ -37,7 +38,7 @@ def batches(model, shape, microbatches):
 def record_steps(model, microbatch=once, shape=(5, 4), microbatches=3, one_by_one=False):
     """Compute each step's microbatches in reverse order, and assert that the committed memory is never written."""
     warnings = []
-    recorder = BufferRecorder({"model": model}, 1, warnings.append)
+    recorder = BufferRecorder(ModuleTree({"model": model}), 1, warnings.append)
     for step in batches(model, shape, microbatches):
         committed, records = {name: t.detach() for name, t in model.state_dict().items()}, []
         before = copy.deepcopy(committed)
@@ -152,7 +153,10 @@ def test_non_finite_statistics_are_ignored():
 
 def test_sync_batch_norm_is_rejected_on_several_ranks():
     model = nn.SyncBatchNorm(4)
-    with pytest.raises(UserError, match="on 2 ranks"), BufferRecorder({"model": model}, 2, print).recording({}):
+    with (
+        pytest.raises(UserError, match="on 2 ranks"),
+        BufferRecorder(ModuleTree({"model": model}), 2, print).recording({}),
+    ):
         model(torch.randn(3, 4))
 
 
@@ -229,7 +233,7 @@ def test_a_buffer_without_scratch_memory_must_be_constant(monkeypatch):
     model = WRITERS["in place"]()
     with (
         pytest.raises(UserError, match=r"model\.memory changed"),
-        BufferRecorder({"model": model}, 1, print).recording({}),
+        BufferRecorder(ModuleTree({"model": model}), 1, print).recording({}),
     ):
         model(torch.ones(1, 4))
 

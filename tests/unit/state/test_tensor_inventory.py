@@ -35,6 +35,8 @@ EDITS: dict[str, Callable[[Any], object]] = {
     "pruned": lambda m: prune.identity(m.heads.a, "weight"),
     "new parameter": lambda m: m.layers[2].register_parameter("p", nn.Parameter(torch.ones(1))),
     "new buffer": lambda m: m.layers[2].register_buffer("b", torch.ones(1)),
+    "new layer with buffers": lambda m: m.layers.insert(0, nn.BatchNorm1d(2)),
+    "removed layer with buffers": lambda m: m.layers.__delitem__(1),
     "new data": lambda m: setattr(m.heads.a.weight, "data", torch.ones(3)),
     "unfrozen": lambda m: m.last.requires_grad_(),
     "converted": lambda m: m.double(),
@@ -55,3 +57,27 @@ def test_an_edit_of_the_model_is_noticed(edit: str) -> None:
         expected = {name: p for name, p in parameters.items() if p.requires_grad} | dict(model.named_buffers("model"))
         assert capture.tensors.keys() == expected.keys()
         assert all(capture.tensors[name].is_set_to(t) for name, t in expected.items())
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
+@pytest.mark.parametrize("edit", EDITS)
+def test_the_owners_of_buffers_follow_an_edit(edit: str) -> None:
+    model = make_model()
+    tree = ModuleTree({"model": model})
+    assert [*tree.buffer_owners()] == ["model.layers.1"]
+    EDITS[edit](model)
+    assert tree.buffer_owners() == {name: m for name, m in model.named_modules(prefix="model") if len(m._buffers)}
+
+
+def test_finding_the_owners_of_buffers_visits_no_other_module() -> None:
+    visits = []
+
+    class Watched(nn.Module):
+        def __getattribute__(self, name: str) -> Any:
+            visits.append(name)
+            return super().__getattribute__(name)
+
+    tree = ModuleTree({"model": nn.Sequential(Watched(), nn.BatchNorm1d(2))})
+    tree.submodules()
+    visits.clear()
+    assert [*tree.buffer_owners()] == ["model.1"] and not visits
