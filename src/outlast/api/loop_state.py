@@ -197,8 +197,9 @@ class CustomLoopState:
         compared = self._compared_values()
         values = repr([compared, captured.structure, self.is_ending]) + plan.items_hash
         values_hash = xxhash.xxh3_128_hexdigest(values.encode())
-        plan.update_values = dict(numeric_leaves(compared))
-        own = [slice_digest(captured.shared, step, by_tensor=tensor_hashes), values_hash]
+        plan.describe_update = cache(lambda: dict(numeric_leaves(compared)))
+        is_alone = self._engine.coordinator.num_groups == self._ranks.size == 1
+        own = [slice_digest(captured.shared, step, by_tensor=None if is_alone else tensor_hashes), values_hash]
         by_rank = self._ranks.all([*own, self.is_ending, bool(self._engine.reproducibility.own_nondeterminism())])
         hashes = [each[:2] for each in by_rank]
         self._engine.reproducibility.share_nondeterminism(is_found=any(each[3] for each in by_rank))
@@ -206,7 +207,7 @@ class CustomLoopState:
         if self._ranks.layout:  # each rank has a state of its own, which only its counterparts in other groups share
             self.is_ending = any(each[2] for each in by_rank)
         elif odd := next((rank for rank, each in enumerate(comparable) if each != comparable[0]), 0):
-            leaves, tensors = self._ranks.all(dict(plan.update_values)), self._ranks.all(tensor_hashes)
+            leaves, tensors = self._ranks.all(plan.describe_update()), self._ranks.all(tensor_hashes)
             pairs = ((name, value, tensors[odd].get(name, value)) for name, value in tensors[0].items())
             tensor = "" if self._is_sharded else differing_tensor(pairs)
             raise UserError(

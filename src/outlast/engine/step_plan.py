@@ -38,8 +38,8 @@ class StepPlan:
         summaries: Set along with `gradient_hashes`, to tell rounding from a fault if those differ.
         items_hash: Set by a front end that has divided items in this step: a hash of their results so far.
         update_hash: Set by a front end whose update is user code: a hash of the result, which joins the lineage.
-        update_values: Some of the values behind `update_hash`, so that an error can name one that differs.
-        tensor_hashes: Short hashes of the tensors behind `update_hash`, for the same purpose.
+        describe_update: Returns some of the values behind `update_hash`, so that an error can name one that differs.
+        tensor_hashes: Short hashes of the tensors behind `update_hash`, for the same purpose. A lone rank has none.
     """
 
     tasks: Callable[["StepPlan"], Iterator[Task]]
@@ -58,7 +58,7 @@ class StepPlan:
     summaries: dict[int, Summary] = field(default_factory=dict)
     items_hash: str = ""
     update_hash: str = ""
-    update_values: Mapping[str, str] = field(default_factory=dict)
+    describe_update: Callable[[], dict[str, str]] = dict
     tensor_hashes: Mapping[str, str] = field(default_factory=dict)
 
     def __iter__(self) -> Iterator[Task]:

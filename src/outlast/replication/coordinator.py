@@ -253,7 +253,7 @@ class ReplicatedCoordinator(Coordinator):
 
     def report_update(self, plan: StepPlan) -> None:
         assert self.driver is not None
-        values = [*plan.update_values.items()]
+        values = [*plan.describe_update().items()] if self.num_groups > 1 else []  # only peers compare them
         self.connection.replica.record_update_outcome(plan.update_hash, dict(values[:MAX_VALUES]))
         hashed = {name: xxhash.xxh32_hexdigest(text.encode())[:4] for name, text in values[MAX_VALUES:]}
         self.driver.handler.hasher.publish({**hashed, **plan.tensor_hashes})

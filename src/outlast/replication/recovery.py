@@ -132,7 +132,7 @@ class Recovery(StateLoader):
             "bad_units": list(plan.totals.bad_units),
             "details": dict(plan.totals.details),
             "made": plan.update_hash,
-            "values": dict(plan.update_values),
+            "values": plan.describe_update(),
         }
         metadata = {**engine.metadata(), **engine.state.replay_metadata(), **update}
         self._cache.add_update(engine.step - 1, previous_lineage, metadata)

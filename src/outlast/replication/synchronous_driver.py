@@ -226,7 +226,7 @@ class SynchronousDriver(ProtocolDriver):
         if plan.is_replay:
             recovery.finish_replay()
             items.forget(self.engine.step, None)
-            return effects.UpdateApplied(seconds, update_hash=plan.update_hash, values=plan.update_values)
+            return effects.UpdateApplied(seconds, update_hash=plan.update_hash, values=plan.describe_update())
         recovery.keep_update(self.handler.previous_lineage, plan)
         items.forget(self.engine.step, recovery.first_kept_step)
         return effects.UpdateApplied(seconds, recovery.first_kept_step)

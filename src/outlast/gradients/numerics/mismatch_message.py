@@ -13,7 +13,8 @@ IMPURE_UPDATE_MESSAGE = (
 
 def difference_suffix(local: Mapping[str, str], remote: Mapping[str, str]) -> str:
     """Return an error message suffix naming a value that differs between this process and a peer, or ""."""
-    return f" ({describe_difference(local, remote)})" if local != remote else ""
+    are_known = local and remote  # a group that has trained alone, or has just healed, reports none
+    return f" ({describe_difference(local, remote)})" if are_known and local != remote else ""
 
 
 def describe_difference(local: Mapping[str, str], remote: Mapping[str, str]) -> str:

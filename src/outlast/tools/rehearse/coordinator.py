@@ -120,7 +120,7 @@ class RehearsalCoordinator(ReplicatedCoordinator):
             variables = {record.name: record.digest() for record in records}
             own = [key for key, each in named.items() if not type(each).__module__.startswith("outlast.")]
             saved = ["model", *map(display_name, own), "position in the data"]
-        values = dict(plan.update_values) if plan and plan.number == engine.step else {}
+        values = plan.describe_update() if plan and plan.number == engine.step else {}
         fields = {"digest": digest, "parts": tensors | values, "variables": variables, "saved": saved}
         epochs = {"epoch": self._epochs.epoch, "epoch_batches": self._epochs.batches, "samples": self._epochs.samples}
         if outer := getattr(engine.sync, "outer", None):
