@@ -55,6 +55,8 @@ class ReadCheck:
         self._num_reads, self._epoch = 0, -1
         self._checked = set[str]()
         """The attributes for which a batch has been loaded again in this epoch."""
+        self._unchanged: Snapshot | None = None
+        """The snapshot from before a worker's last read, if that changed nothing. It serves the next read too."""
 
     def read(
         self, load: Callable[[], Any], roots: Mapping[str, Any], epoch: int
@@ -65,13 +67,17 @@ class ReadCheck:
         self._num_reads, self._epoch = self._num_reads + 1, epoch
         if is_new_epoch:
             self._checked.clear()
+            self._unchanged = None
         if not (in_worker or is_new_epoch or is_thorough):
             return load(), None
 
         scope = _OwnMemory(follows_code=False, opaque_types=(nn.Module, *GENERATORS))
-        before = Snapshot(roots, scope, _THOROUGH if is_thorough else _QUICK)
+        before = self._unchanged or Snapshot(roots, scope, _THOROUGH if is_thorough else _QUICK)
+        self._unchanged = None
         batch = load()
         changes = before.changes(exact=True)
+        if in_worker and not is_thorough and not changes:
+            self._unchanged = before
         if not (in_worker or all(change.dataset for change in changes)):
             # The run restores a collator's state, so a cache must not be blamed for the effect of that.
             changes = [change for change in changes if change.dataset and _is_position(change)]

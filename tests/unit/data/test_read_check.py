@@ -2,9 +2,13 @@
 
 import textwrap
 from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from tracked_scripts import train, train_until
+
+from outlast.data import read_check
 
 SETUP = """now = types.SimpleNamespace(epoch=0)
 vars(dataset).update(epoch=0, reads=0, cache={{}}, shard=None)
@@ -61,3 +65,18 @@ def collate(self, rows):
 Meter.__call__, loader.collate_fn = collate, Meter()"""
     train(tmp_path, lines, check=False)
     assert "reading changes" not in capsys.readouterr().out
+
+
+def test_a_worker_keeps_one_snapshot_until_a_read_changes_something(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(read_check, "get_worker_info", object)
+    monkeypatch.setattr(read_check, "Snapshot", snapshot := mock.Mock(wraps=read_check.Snapshot))
+    check, dataset = read_check.ReadCheck(), SimpleNamespace(position=0)
+
+    def advance() -> int:
+        dataset.position += 1
+        return dataset.position
+
+    for _ in range(read_check.NUM_FIRST_READS + 5):
+        assert check.read(lambda: 0, {"dataset": dataset}, epoch=0) == (0, None)
+    assert snapshot.call_count == read_check.NUM_FIRST_READS + 1
+    assert check.read(advance, {"dataset": dataset}, epoch=0) == (1, (["dataset.position"], True))
