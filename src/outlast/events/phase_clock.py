@@ -68,7 +68,7 @@ def timed_steps(steps: Iterable[T], report: Callable[[dict[Phase, float]], objec
     totals, reported_at = dict[Phase, float](), time.perf_counter()
     for step in steps:
         if not totals:
-            _clock.take()
+            _clock.take()  # drops the time before the first step, such as that of loading the model
         yield step
         for phase, seconds in _clock.take().items():
             totals[phase] = round(totals.get(phase, 0.0) + seconds, 6)

@@ -234,9 +234,12 @@ class ShareAccumulator(Accumulator):
     def join(self) -> None:
         """Add the ranks' shares to a term, if they have computed any microbatch since the last one."""
         ranks, counters, status = self.ranks, self._pending, self.reduction.status
+        status[IS_SEPARATE] |= self.adds_separately
+        if ranks.size == 1 and not (self._share.count or self._losses):
+            self._begin_share()
+            return
         floats = np.zeros((ranks.size, len(counters.slots) + 1))  # gathered, to add the losses in a fixed order
         floats[ranks.rank, [*self._losses, -1]] = [*map(float, self._losses.values()), self._share.factor]
-        status[IS_SEPARATE] |= self.adds_separately
         sums = np.concatenate((counters.slots.ravel(), floats.view(np.int64).ravel()))
         ranks.sum_(torch.from_numpy(sums))
         ranks.max_(torch.from_numpy(maxima := np.concatenate((status, counters.layouts), dtype=np.int64)))

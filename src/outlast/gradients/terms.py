@@ -51,12 +51,15 @@ class Chunk:
 
     def views(self, grads: Sequence[Tensor | None], device: torch.device, elements: range) -> list[Tensor]:
         """Return some of the chunk's elements of some gradients, by parameter, with zeros for missing gradients."""
-        return [
-            torch.zeros(hi - lo, dtype=self.dtype, device=device)
-            if (grad := grads[i]) is None
-            else flatten_gradient(grad)[lo:hi].to(device, self.dtype)
-            for i, lo, hi in self.spans_in(elements)
-        ]
+        return [self._view(grads[i], lo, hi, device) for i, lo, hi in self.spans_in(elements)]
+
+    def _view(self, grad: Tensor | None, lo: int, hi: int, device: torch.device) -> Tensor:
+        if grad is None:
+            return torch.zeros(hi - lo, dtype=self.dtype, device=device)
+        is_plain = type(grad) is Tensor and grad.layout is torch.strided and not grad.requires_grad
+        if is_plain and (grad.dtype, grad.device, grad.numel()) == (self.dtype, device, hi - lo):
+            return grad.flatten()  # one operator instead of four, for each of an adapter's hundreds of gradients
+        return flatten_gradient(grad)[lo:hi].to(device, self.dtype)
 
     def read(self, grads: Sequence[Tensor | None], device: torch.device) -> Tensor:
         """Return all of the chunk's `views` as one tensor, which may be a view too."""

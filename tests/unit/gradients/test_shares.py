@@ -294,3 +294,11 @@ def test_means_need_no_new_memory_while_the_previous_ones_are_kept_for_peers(mon
         assert group.sums.export_mean().data_ptr() != kept.data_ptr()
         kept = group.sums.export_mean()
         group.sums.clear()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+def test_a_mean_is_computed_in_float32_and_converted_last(dtype):
+    terms = torch.randn(3, 1001).to(dtype)
+    schedule = term_exchange.TermSchedule([0, 1, 2], [None] * 3, [1.0] * 3, False, 1 / 7)
+    mean = schedule.mean([*terms], torch.empty_like(terms[0]))
+    assert torch.equal(mean, (sum(terms.float()) * (1 / 7)).to(dtype))
