@@ -27,6 +27,7 @@ nav:
       - frameworks.md
       - data.md
       - streaming.md
+      - evaluation.md
       - launch.md
       - ddp.md
       - checkpoints.md

@@ -72,6 +72,10 @@ class FaultToleranceSettings:
     state differs from the leader's receives that state. The groups stay identical, but the run isn't reproducible. It
     may be turned on when a run resumes. See `outlast docs gpus`.
     """
+    divide_evaluation: bool = True
+    """Divide the batches of a transformers, TRL or Lightning evaluation among the groups. Turn it off if a batch has
+    an effect that outlast can't observe, such as a file that native code writes. See `outlast docs evaluation`.
+    """
 
     recheck: float | None = None
     """Fraction of microbatches that a second group recomputes to detect silent data corruption, in synchronous

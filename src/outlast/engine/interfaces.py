@@ -1,9 +1,11 @@
 """The engine's two interchangeable parts: `Coordinator` assigns microbatches, `SyncStrategy` synchronizes groups."""
 
+import math
 from abc import abstractmethod
 from collections.abc import Callable, Generator, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from torch import Tensor
@@ -18,6 +20,23 @@ T = TypeVar("T")
 
 FIRST_MICROBATCH = "computing its first microbatch"
 """The reason that a starting group passes to `Coordinator.busy`. The lighthouse sends this value to its peers."""
+
+
+@dataclass(frozen=True)
+class Workers:
+    """The groups or ranks that divide an evaluation.
+
+    Attributes:
+        position: This one's index among them.
+        count: Their number.
+        are_ranks: Whether each rank works by itself. Otherwise a group's ranks compute each item together.
+        bytes_per_s: The rate of the link between groups, or infinity if that is unknown.
+    """
+
+    position: int = 0
+    count: int = 1
+    are_ranks: bool = True
+    bytes_per_s: float = math.inf
 
 
 class Coordinator:
@@ -97,13 +116,21 @@ class Coordinator:
     def on_store_outage(self) -> None:
         """Note that the last upload waits for a store that fails or doesn't answer."""
 
-    def divide(self, name: str, count: int, results: dict[int, bytes]) -> Generator[int | None]:
+    def workers(self, are_ranks: bool) -> Workers:
+        """Return the groups that have the current weights, or their ranks."""
+        return Workers()
+
+    def divide(
+        self, name: str, count: int, results: dict[int, bytes], workers: Workers | None = None
+    ) -> Generator[int | None]:
         """Yield the items of the current step that this group computes, and None from time to time while it waits.
 
         Args:
             name: Identifies the work within the step, on all groups. If it is empty, this group computes all items.
             count: The number of items.
             results: The caller stores each yielded item's result here. In the end it has those of all items.
+            workers: If the items are a window of an evaluation, those who take them in turns. The others' results then
+                appear in `results` as they arrive, at least on rank 0.
         """
         yield from range(count)
 

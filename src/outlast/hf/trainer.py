@@ -26,7 +26,7 @@ from outlast.api.integrations.starting_point import run_dir_in
 from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError, UserError, exit_for_error, exit_on_user_error
 from outlast.events.phase_clock import timed_as
-from outlast.hf import embedding_trainers, fused_backward, trl
+from outlast.hf import embedding_trainers, evaluation, fused_backward, trl
 from outlast.hf.ddp_loader import grouping_by_length
 from outlast.hf.internals import TrainerOverrides, check_private_api, last_checkpoint
 from outlast.hf.microbatches import Placeholder
@@ -210,9 +210,11 @@ class FaultTolerantMixin(TrainerOverrides):
 
     @timed_as("evaluating")
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
-        """Evaluate independently on every group and rank, then reshard the model."""
+        """Evaluate, then reshard the model. During training, the groups divide the batches."""
+        run = self._session and self._session.run
         try:
-            output = super().evaluation_loop(*args, **kwargs)
+            with evaluation.dividing(self, run.evaluations) if run else nullcontext():
+                output = super().evaluation_loop(*args, **kwargs)
         finally:
             reshard(cast(nn.Module, self.model))
         self._evaluator_metrics.share(self, output.metrics or {})

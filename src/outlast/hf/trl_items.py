@@ -7,7 +7,7 @@ metrics cover all of it.
 import copy
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import wraps
 from typing import Any
 
@@ -15,9 +15,10 @@ import torch
 from torch import Tensor
 
 from outlast.api.integrations.mixins import original_class
-from outlast.api.integrations.subclasses import is_user_class
+from outlast.api.integrations.subclasses import is_from, is_user_class, user_attributes
 from outlast.api.step import Step
 from outlast.data.batch_contents import copy_batch
+from outlast.hf import trl
 from outlast.utils.patching import assigned, replaced
 
 _BY_ROW = ("rollout_func", "_calculate_rewards", "_get_per_token_logps_and_entropies", "_compute_rollout_logps")
@@ -95,12 +96,9 @@ class GenerationItems:
         """Context manager that moves what an item adds to the trainer's logs and buffers into a dictionary."""
         t, effects, before = self._trainer, dict[str, Any](), dict(vars(self._trainer))
         names = [name for name in (*_RECORDS, *(TABLES if before.get("log_completions") else ())) if name in before]
-        with ExitStack() as stack:
-            for name in names:
-                stack.enter_context(replaced(t, name, _emptied(before[name])))
-            stack.enter_context(assigned(t.state, "num_input_tokens_seen", 0))
+        with _recording_lists(t, names, omitted="images") as records, assigned(t.state, "num_input_tokens_seen", 0):
             yield effects
-            effects["records"] = {name: _plain(vars(t)[name]) for name in names}
+            effects["records"] = records
             effects["tokens"] = t.state.num_input_tokens_seen
         effects["buffers"] = {n: v for n, v in vars(t).items() if n.startswith("_buffered") and v is not before.get(n)}
 
@@ -112,6 +110,29 @@ class GenerationItems:
             _extend(vars(t), each["records"])
             vars(t).update(each["buffers"])
             t.state.num_input_tokens_seen += each["tokens"]
+
+
+def recording_evaluation_logs(trainer: Any) -> AbstractContextManager[dict[str, Any]]:
+    """Return a context manager that moves what TRL logs for a batch into a dictionary, for `add_evaluation_logs`."""
+    own = vars(trainer).keys() - user_attributes(trainer).keys() if is_from(trainer, "trl") else set[str]()
+    tables = TABLES if getattr(trainer, "log_completions", False) else ()
+    return _recording_lists(trainer, sorted(own & {*trl.NAMES, *_RECORDS, *tables}))
+
+
+def add_evaluation_logs(trainer: Any, records: dict[str, Any]) -> None:
+    """Append a batch's recorded metrics and table rows to a TRL trainer's."""
+    _extend(vars(trainer), records)
+
+
+@contextmanager
+def _recording_lists(trainer: Any, names: Sequence[str], omitted: str = "") -> Iterator[dict[str, Any]]:
+    """Context manager that moves what is appended to some attributes' nested lists into a dictionary."""
+    records = dict[str, Any]()
+    with ExitStack() as stack:
+        for name in names:
+            stack.enter_context(replaced(trainer, name, _emptied(vars(trainer)[name])))
+        yield records
+        records |= {name: _plain(vars(trainer)[name], omitted) for name in names}
 
 
 def _lengths(value: Any) -> set[int]:
@@ -159,10 +180,10 @@ def _emptied(records: Any) -> Any:
     return empty
 
 
-def _plain(records: Any) -> Any:
+def _plain(records: Any, omitted: str) -> Any:
     if isinstance(records, list | deque):
         return [*records]
-    return {key: _plain(part) for key, part in records.items() if key != "images"}
+    return {key: _plain(part, omitted) for key, part in records.items() if key != omitted}
 
 
 def _extend(records: Any, added: Any) -> None:

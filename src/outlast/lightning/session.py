@@ -45,6 +45,7 @@ from outlast.lightning.replicated_window import ReplicatedWindow
 from outlast.lightning.run_selection import choose_run_dir, fingerprint_entries, sampling_of
 from outlast.lightning.shared_clock import SharedClock
 from outlast.lightning.state import CallbackStates, KeptGradients, LoopProgress, callback_models
+from outlast.lightning.validation import DividedValidation
 from outlast.lightning.weight_changes import StagedWeights, Weights
 from outlast.state.outputs.trainer_checkpoints import is_missing
 from outlast.utils.log import logger
@@ -210,7 +211,9 @@ class Session:
     @timed_as("evaluating")
     def _validate(self, validate: Callable[[], list[dict[str, Any]]]) -> list[dict[str, Any]]:
         """Run Lightning's validation loop, and report the metrics of its loaders to the run."""
-        trainer, results = self._trainer, validate()
+        trainer = self._trainer
+        with DividedValidation(trainer, self.attributes, self._run.evaluations).installed():
+            results = validate()
         metrics = {name: value for result in results for name, value in result.items()}
         if metrics and self.step is not None and not trainer.sanity_checking:
             step = self.step if self._manual else self._num_counted  # the open step may still be accumulating

@@ -7,6 +7,7 @@ all, and the ranks agree on each outcome before the protocol sees it.
 
 # pyright: reportIncompatibleVariableOverride=false
 
+import json
 import math
 import threading
 import time
@@ -22,13 +23,15 @@ from outlast.config import lighthouse_address
 from outlast.config.launch_context import launch_context
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
-from outlast.engine.interfaces import FIRST_MICROBATCH, Coordinator
+from outlast.engine.interfaces import FIRST_MICROBATCH, Coordinator, Workers
 from outlast.engine.step_plan import StepPlan
 from outlast.events import is_progress_lost, last_commit
 from outlast.gradients import side_values
 from outlast.gradients.exchange import Exchange
+from outlast.parallel import Ranks
 from outlast.parallel.devices import check_nccl
 from outlast.replication.connection import Connection, connect
+from outlast.replication.item_sharing import Key
 from outlast.replication.join_declaration import with_shares
 from outlast.replication.lighthouse.client import LighthouseError
 from outlast.replication.lighthouse.heartbeat import Heartbeat
@@ -314,13 +317,25 @@ class ReplicatedCoordinator(Coordinator):
     def watching_microbatch(self) -> AbstractContextManager[Any]:
         return self.heartbeat.microbatch(math.inf)
 
-    def divide(self, name: str, count: int, results: dict[int, bytes]) -> Generator[int | None]:
-        ranks = self.ranks
+    def workers(self, are_ranks: bool) -> Workers:
+        peers = self.connection.protocol.peers
+        sizes = {name: len(json.loads(address)["ranks"]) if are_ranks else 1 for name, address in peers.items()}
+        members = [(name, rank) for name, size in sizes.items() for rank in range(size)]
+        own = self.name, self.ranks.rank if are_ranks else 0
+        position = members.index(own) if own in members else 0  # a group that replays a step isn't among them
+        meter = self.connection.splitting.meter
+        rate = meter.rate if meter.is_measured else self.connection.collectives.link_rate()
+        return Workers(position, len(members), are_ranks, rate)
+
+    def divide(
+        self, name: str, count: int, results: dict[int, bytes], workers: Workers | None = None
+    ) -> Generator[int | None]:
+        ranks = Ranks() if workers and workers.are_ranks else self.ranks
         is_shared = bool(name) and self.engine.sync.is_synchronous
         if not is_shared:
             claimed = (item for item in range(count))
         elif ranks.rank == 0:
-            claimed = self._claim_items(name, count, results)
+            claimed = self._claim_items(name, count, results, workers)
         else:
             claimed = (None for _ in ())  # these ranks follow rank 0
         with closing(claimed):
@@ -331,13 +346,17 @@ class ReplicatedCoordinator(Coordinator):
             joined = side_values.join([results[item] for item in range(count)]) if ranks.rank == 0 else b""
             results.update(enumerate(side_values.split(ranks.all_bytes(joined)[0])))
 
-    def _claim_items(self, name: str, count: int, results: dict[int, bytes]) -> Generator[int | None]:
+    def _claim_items(
+        self, name: str, count: int, results: dict[int, bytes], workers: Workers | None
+    ) -> Generator[int | None]:
         """Return the items that this group takes from the queue that it shares with groups that have its weights."""
         assert isinstance(self.driver, SynchronousDriver)
         engine, connection = self.engine, self.connection
-        gradient_hash = engine.plan.totals.hash if engine.plan and engine.plan.totals else ""
-        key = engine.step + 1, f"{name} {self.driver.step_lineage} {gradient_hash}", count
-        return connection.links.items.divide(key, connection.protocol.peers, results)
+        # Each rank hashes its own part of the gradient, but the ranks of an evaluation share one queue.
+        gradient_hash = engine.plan.totals.hash if engine.plan and engine.plan.totals and not workers else ""
+        key = Key(engine.step + 1, f"{name} {self.driver.step_lineage} {gradient_hash}", count, workers is not None)
+        preferred = range(workers.position, count, workers.count) if workers else ()
+        return connection.links.items.divide(key, connection.protocol.peers, results, preferred)
 
     def exchange(self, work: Callable[[Exchange], T], microbatches: int) -> T | None:
         return self.connection.collectives.exchange(work, microbatches)

@@ -3,25 +3,40 @@
 import http.client
 import threading
 import time
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from outlast.config.timeouts import Timeouts
 from outlast.gradients import side_values
 from outlast.replication.protocol.items import ItemClient, ItemQueue, ItemReply, ItemRequest
 from outlast.replication.transfer.client import Donor, TransferError, call
 
-Key = tuple[int, str, int]
-"""The step, the name and the number of items of a queue. The name identifies the items and the weights."""
 MAX_EARLIER_BYTES = 1 << 30
+"""The size of the results that are kept for peers which are behind."""
+
+
+class Key(NamedTuple):
+    """Identifies a queue.
+
+    Attributes:
+        step: The step in which the items are computed.
+        name: Identifies the items and the weights.
+        num_items: The number of items.
+        is_window: Whether they are a window of an evaluation, whose results may be dropped before the step ends.
+    """
+
+    step: int
+    name: str
+    num_items: int
+    is_window: bool = False
 
 
 class ItemSharing:
-    """Hosts this group's queues, and takes items from its peers'. It runs on rank 0.
+    """Hosts this group's queues, and takes items from its peers'. Peers reach only those of rank 0.
 
     Args:
-        name: This group's member name.
+        name: This group's member name. On another rank than 0, `/RANK` follows it.
         timeouts: The job's timeouts.
         committed_step: Returns the number of committed steps.
         has_left: Returns whether the lighthouse has reported a member as absent.
@@ -32,21 +47,26 @@ class ItemSharing:
     ) -> None:
         self._name, self._timeouts, self._committed_step, self._has_left = name, timeouts, committed_step, has_left
         self._queues: dict[Key, ItemQueue] = {}
+        self._dropped: set[Key] = set()
+        self._current: Key | None = None
         self._changed = threading.Condition()
         """Guards the queues and the client."""
 
     def forget(self, step: int, first_kept_step: int | None) -> None:
         """Drop the results from before a committed step, unless a peer may replay their update and they are small."""
         with self._changed:
-            earlier_bytes = 0
-            for key in sorted((key for key in self._queues if key[0] < step), reverse=True):
+            earlier_bytes, self._dropped = 0, {key for key in self._dropped if key.step > step}
+            for key in sorted((key for key in self._queues if key.step < step), reverse=True):
                 earlier_bytes += sum(map(len, self._queues[key].results.values()))
-                if first_kept_step is None or key[0] < first_kept_step or earlier_bytes > MAX_EARLIER_BYTES:
+                if first_kept_step is None or key.step < first_kept_step or earlier_bytes > MAX_EARLIER_BYTES:
                     del self._queues[key]
 
-    def divide(self, key: Key, peers: Mapping[str, str], results: dict[int, bytes]) -> Generator[int | None]:
+    def divide(
+        self, key: Key, peers: Mapping[str, str], results: dict[int, bytes], preferred: Sequence[int] = ()
+    ) -> Generator[int | None]:
         """Yield the items that this group computes; see `Coordinator.divide`. `peers` maps names to addresses."""
-        client, is_over = ItemClient(self._name, [*peers], key[2]), threading.Event()
+        client, is_over = ItemClient(self._name, [*peers], key.num_items, preferred), threading.Event()
+        self._current = key
 
         def receive() -> None:
             while not (client.is_complete or is_over.is_set()):
@@ -61,6 +81,8 @@ class ItemSharing:
                 with self._changed:
                     if (item := client.current) is None:
                         self._changed.wait_for(lambda: client.is_complete, self._timeouts.heartbeat_interval)
+                    elif key.is_window:
+                        results.update(client.results)
                 yield item
                 if item is not None:
                     with self._changed:
@@ -70,6 +92,8 @@ class ItemSharing:
         results.update(client.results)
         with self._changed:
             self._queue(key).complete(client.results)
+            if "/" in self._name:  # no peer asks this rank
+                del self._queues[key]
         # A host that was only paused would otherwise compute the rest alone, while its peers wait for it.
         for host in client.failed_hosts if client.host == self._name else ():
             threading.Thread(target=self._send_all, args=(key, host, peers[host], client.results), daemon=True).start()
@@ -87,7 +111,7 @@ class ItemSharing:
 
     def _ask(self, key: Key, host: str, address: str, request: ItemRequest) -> ItemReply | None:
         """Send a request to a peer, and return its answer, or None if there is none."""
-        timeouts, message = self._timeouts, _encode({**vars(request), "key": key})
+        timeouts, message = self._timeouts, _encode({**vars(request), "key": [*key]})
         with suppress(TransferError, OSError, http.client.HTTPException):
             peer = Donor.parse(host, address, rank=0)
             answer = call(peer, message, timeouts.exchange, timeouts.heartbeat, lambda: self._has_left(host))
@@ -97,11 +121,11 @@ class ItemSharing:
     # As the host -----------------------------------------------------------------------------------
 
     def serve(self, message: bytes) -> bytes | None:
-        """Answer a peer's request. Return None if its step is over, and the results are gone."""
+        """Answer a peer's request. Return None if the results are gone."""
         fields = _decode(message)
-        key = fields.pop("key")
+        key = Key(*fields.pop("key"))
         with self._changed:
-            if key not in self._queues and key[0] <= self._committed_step():
+            if key in self._dropped or (key not in self._queues and key.step <= self._committed_step()):
                 return None
             reply = self._answer(key, ItemRequest(**fields))
         return _encode(vars(reply))
@@ -110,7 +134,7 @@ class ItemSharing:
         """Return a queue's answer. A request for results waits briefly for a new one."""
         with self._changed:
             queue, known = self._queue(key), request.num_received
-            reply = queue.on_request(request, time.monotonic(), self._has_left)
+            reply = queue.on_request(request, time.monotonic(), lambda name: self._has_left(name.partition("/")[0]))
             self._changed.notify_all()
             if known is None or reply.results:
                 return reply
@@ -119,8 +143,18 @@ class ItemSharing:
 
     def _queue(self, key: Key) -> ItemQueue:
         if key not in self._queues:  # a peer may reach the items before this group does
-            self._queues[key] = ItemQueue(key[2], 2 * self._timeouts.heartbeat)
+            self._drop_old_windows()
+            self._queues[key] = ItemQueue(key.num_items, 2 * self._timeouts.heartbeat)
         return self._queues[key]
+
+    def _drop_old_windows(self) -> None:
+        """Bound the memory of a long evaluation. A peer that is so far behind computes the dropped results itself."""
+        num_bytes = 0
+        for key in [key for key in reversed(self._queues) if key.is_window and key != self._current]:
+            num_bytes += sum(map(len, self._queues[key].results.values()))
+            if num_bytes > MAX_EARLIER_BYTES:
+                self._dropped.add(key)
+                del self._queues[key]
 
 
 def _encode(fields: Mapping[str, Any]) -> bytes:

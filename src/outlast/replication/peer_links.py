@@ -70,7 +70,8 @@ def direct_links(engine: Engine, name: str, heartbeat: Heartbeat, timeouts: Time
     ports = {server.port, store.port, host_and_port(lighthouse)[1]}
     collectives = PeerCollectives(engine, transport, membership, heartbeat, timeouts, ports)
     address = json.dumps({"ranks": ranks.all(server.address), "token": generated_token})
-    items = ItemSharing(name, timeouts, lambda: engine.step, membership.has_left)
+    member = f"{name}/{ranks.rank}" if ranks.rank else name
+    items = ItemSharing(member, timeouts, lambda: engine.step, membership.has_left)
     server.answer = items.serve
     return PeerLinks(membership, collectives, recovery, items, address, store_address, store, transport)
 

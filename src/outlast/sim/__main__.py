@@ -5,6 +5,7 @@ import time
 from functools import partial
 
 from outlast.sim.ending import ending_scenarios, simulate_endings
+from outlast.sim.evaluation import EvaluatingReplica
 from outlast.sim.items import ItemReplica
 from outlast.sim.replica import SimReplica
 from outlast.sim.runner import simulate
@@ -18,15 +19,17 @@ def main() -> int:
     )
     parser.add_argument("--seeds", default="0:1000", help="range of seeds to simulate, as FIRST:END")
     parser.add_argument("--mode", choices=("exact", "float", "rounds", "bucket", "ending"), default="exact")
-    parser.add_argument("--items", action="store_true", help="begin each exact or float step with step.map")
     parser.add_argument("--uneven", action="store_true", help="vary the sizes of an exact or float step's batches")
+    work = parser.add_mutually_exclusive_group()
+    work.add_argument("--items", action="store_true", help="begin each exact or float step with step.map")
+    work.add_argument("--evaluation", action="store_true", help="end each exact or float step with an evaluation")
     parser.add_argument("--trace", type=int, metavar="SEED", help="replay one seed and print its trace")
     args = parser.parse_args()
     if args.mode == "ending":  # it tries every pair of faults, and so needs no seeds
         runs = sum(simulate_endings(scenario, num_faults=2) for scenario in ending_scenarios())
         print(f"{runs} endings; none violated an invariant")
         return 0
-    synchronous = ItemReplica if args.items else SimReplica
+    synchronous = ItemReplica if args.items else EvaluatingReplica if args.evaluation else SimReplica
     replica_type = {"rounds": SemiSyncReplica, "bucket": BucketReplica}.get(args.mode, synchronous)
     run = partial(simulate, exact=args.mode == "exact", replica_type=replica_type)
     if args.uneven and replica_type is synchronous:

@@ -18,6 +18,10 @@ class CustomLoopReplica(SimReplica):
         """Return a number that stands for script state which affects updates but which outlast doesn't know, or 0."""
         return 0
 
+    def after_update(self) -> SimCoroutine:
+        """Run the script's code between the optimizer's step and the commit."""
+        yield from ()
+
     def update(self, effect: effects.ApplyUpdate) -> SimCoroutine:
         """Apply a step's update to the simulated weights, and add the result's hash to the commit history."""
         w, update, hidden = self.world, self.reduced, self.hidden_state()
@@ -25,6 +29,7 @@ class CustomLoopReplica(SimReplica):
             w.committing(self, effect, self.total, update.skipped)
         yield w.between(0.0, 0.01)
         self.state = mix(update.apply(self.inputs), hidden) if hidden else update.apply(self.inputs)
+        yield from self.after_update()
         self.drop_gradients()
         self.step += 1
         update_hash = f"{self.state:x}"

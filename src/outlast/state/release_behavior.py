@@ -19,11 +19,14 @@ class ReleaseBehavior:
             quantization scales. False up to 0.4.0.
         keeps_accumulation_steps: `--data-parallel` doesn't multiply the `gradient_accumulation_steps` that a
             transformers script sees. False up to 0.4.0.
+        seeds_evaluation_batches: Each batch of a framework's evaluation has its own seed, so that the groups can
+            divide them. False up to 0.4.0.
     """
 
     omits_cleared_losses: bool = True
     omits_frozen_entries: bool = True
     keeps_accumulation_steps: bool = True
+    seeds_evaluation_batches: bool = True
 
     @classmethod
     def from_metadata(cls, metadata: Mapping[str, Any]) -> "ReleaseBehavior":

@@ -10,6 +10,7 @@ from typing import Any, Self, cast
 from torch import Tensor, nn
 
 from outlast.api.collectives import Connect
+from outlast.api.integrations.evaluation.divider import EvaluationDivider
 from outlast.api.integrations.folding import OPTION, FoldingPolicy
 from outlast.api.microbatch_hook import MicrobatchHook
 from outlast.api.round_verification import RoundVerifier
@@ -36,6 +37,8 @@ class IntegrationRun(Run):
     """
 
     front_end = INTEGRATION
+    evaluations: EvaluationDivider
+    """Divides the batches of the framework's evaluations among the groups, once the run is entered."""
     _folding: FoldingPolicy
 
     @classmethod
@@ -77,6 +80,8 @@ class IntegrationRun(Run):
         super().__enter__()
         self._loop.gradients.warns_of_fallback = self._folding.is_forced
         self._folding.is_safe(self.notify)
+        self.evaluations = EvaluationDivider(self._loop, self._sequence, self.notify)
+        self._until_exit.callback(self.evaluations.close)
         return self
 
     # The run ---------------------------------------------------------------------------------------

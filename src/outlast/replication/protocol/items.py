@@ -5,7 +5,7 @@ result, and receives the others' results as they arrive. The first result of an 
 next group takes over, and each group sends it the results that it has.
 
 Groups that disagree on the host may end with different results. The seal of the step's all-reduce and the lineage cover
-the results, so such groups never commit together.
+those of `step.map`, so such groups never commit together.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -25,12 +25,15 @@ class ItemRequest:
         results: The results that it hasn't sent to this host yet.
         current: The item that it is computing.
         num_received: How many results it has from this host, to ask for the rest. None claims an item instead.
+        preferred: The items whose data it prefetches. If it has some, but none is free, it gets the last free item,
+            which another group is the least likely to have prefetched.
     """
 
     member: str
     results: Mapping[int, bytes]
     current: int | None = None
     num_received: int | None = None
+    preferred: Sequence[int] = ()
 
 
 @dataclass(frozen=True)
@@ -75,7 +78,8 @@ class ItemQueue:
             claimants[request.current] = member
         if request.num_received is not None:
             return ItemReply(results=self._results_from(request.num_received))
-        free = (item for item, claimant in claimants.items() if self._expires_at.get(claimant, now) <= now)
+        order = chain(request.preferred, reversed(claimants)) if request.preferred else claimants
+        free = (item for item in order if item in claimants and self._expires_at.get(claimants[item], now) <= now)
         overdue = (item for item, claimant in claimants.items() if claimant != member and has_left(claimant))
         if (claimed := next(chain(free, overdue), None)) is not None:
             claimants[claimed] = member
@@ -102,6 +106,7 @@ class ItemClient:
         member: This group's name.
         peers: The groups that have the current state, in the order in which they become the host.
         count: The number of items.
+        preferred: See `ItemRequest`.
 
     Attributes:
         results: The results that this group knows. Its own are provisional until the host has returned them.
@@ -109,8 +114,8 @@ class ItemClient:
         failed_hosts: The hosts that didn't answer.
     """
 
-    def __init__(self, member: str, peers: Sequence[str], count: int) -> None:
-        self._member, self._hosts, self._count = member, [*peers, member], count
+    def __init__(self, member: str, peers: Sequence[str], count: int, preferred: Sequence[int] = ()) -> None:
+        self._member, self._hosts, self._count, self._preferred = member, [*peers, member], count, [*preferred]
         self.results: dict[int, bytes] = {}
         self.current: int | None = None
         self.failed_hosts: list[str] = []
@@ -129,7 +134,7 @@ class ItemClient:
     def request(self, claims: bool) -> ItemRequest:
         """Return the next request to `host`, which claims an item or else asks for results."""
         results, self._unsent = {item: self.results[item] for item in sorted(self._unsent)}, set()
-        return ItemRequest(self._member, results, self.current, None if claims else self._num_received)
+        return ItemRequest(self._member, results, self.current, None if claims else self._num_received, self._preferred)
 
     def on_reply(self, host: str, reply: ItemReply) -> None:
         """Record the answer of `host`, unless another has taken over meanwhile."""

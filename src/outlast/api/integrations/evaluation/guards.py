@@ -1,0 +1,148 @@
+"""Interrupts a batch that is computed ahead before it does what can't be undone, such as writing a file."""
+
+import builtins
+import inspect
+import io
+import logging
+import sys
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+
+from outlast.state.tracking.ownership import summarize
+from outlast.utils.patching import replaced
+
+_CACHING_PACKAGES = ("torch", "triton", "tempfile")
+"""The files that these packages open are compiled kernels or temporary, and so aren't a batch's output."""
+_COLLECTIVES = ("all", "_all", "reduce", "_reduce", "broadcast", "gather", "scatter", "barrier", "send", "recv")
+"""The prefixes of the methods with which a `ProcessGroup` communicates."""
+
+
+class Obstacle(BaseException):
+    """A batch can't be computed ahead, for the reason in the message. A script's `except Exception` lets it pass."""
+
+
+class Unavailable:
+    """Stands in for an object that a batch can't use while it is computed ahead. Any use raises `Obstacle`."""
+
+    def __init__(self, obstacle: str) -> None:
+        self._obstacle = obstacle
+
+    def _interrupt(self, *_: Any) -> NoReturn:
+        raise Obstacle(self._obstacle)
+
+    __getattr__ = __len__ = __iter__ = __getitem__ = __eq__ = __repr__ = _interrupt
+    # `isinstance` reads it.
+    __class__ = property(_interrupt)  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+
+
+class AppendOnly(Unavailable):
+    """Stands in for a list that lacks the items of earlier batches, and collects the new ones in `appended`."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(f"a batch reads {summarize([name])}, to which earlier ones have appended")
+        self.appended: list[Any] = []
+        self.append, self.extend = self.appended.append, self.appended.extend
+
+    def __iadd__(self, items: Any) -> "AppendOnly":
+        self.extend(items)
+        return self
+
+
+class OutputGuard:
+    """Watches the calls with which a batch reaches outside its process.
+
+    Args:
+        resources: The program's open files, experiment trackers, clients and the like, by name.
+        is_sharded: Whether the group's ranks run each batch together. Then collectives are expected, and a batch isn't
+            interrupted, because the other ranks would wait for it.
+
+    Attributes:
+        output: Describes a call that has been made nevertheless, or is empty.
+    """
+
+    def __init__(self, resources: Mapping[str, Any], is_sharded: bool) -> None:
+        self._is_sharded, self.output = is_sharded, ""
+        self._thread: threading.Thread | None = None
+        """The thread that is running a batch. Others write checkpoints, and a library may keep a guarded function."""
+        self._calls: list[tuple[Any, str, str]] = [(torch, "save", "a batch writes a file")]
+        for name, resource in resources.items():
+            self._calls += [
+                (resource, method, f"a batch calls {summarize([name])}.{method}") for method in _outputs_of(resource)
+            ]
+        if not is_sharded and dist.is_initialized() and dist.get_world_size() > 1:
+            methods = (method for method in vars(dist.ProcessGroup) if method.startswith(_COLLECTIVES))
+            self._calls += [(dist.ProcessGroup, method, "a batch calls a collective") for method in methods]
+        files = {name: each for name, each in resources.items() if _is_output_file(each) and each.seekable()}
+        self._positions = {name: (file, file.tell()) for name, file in files.items()}
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Context manager for one batch.
+
+        Raises:
+            Obstacle: The batch was about to make such a call.
+        """
+        with replaced(self, "_thread", threading.current_thread()), ExitStack() as stack:
+            for owner, method, obstacle in self._calls:
+                stack.enter_context(replaced(owner, method, self._guarded(getattr(owner, method), obstacle)))
+            for module in (builtins, io):
+                stack.enter_context(replaced(module, "open", self._guarded_open(module.open)))
+            yield
+        for name, (file, position) in self._positions.items():  # `csv.writer` keeps the original `write`
+            if file.closed or file.tell() != position:
+                self.output = f"a batch writes to {summarize([name])}"
+
+    def _guarded(self, function: Callable[..., Any], obstacle: str) -> Callable[..., Any]:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            self._on_output(obstacle)
+            return function(*args, **kwargs)
+
+        return call
+
+    def _guarded_open(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        def open_file(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+            if set(mode) & set("wax+") and _calling_package() not in _CACHING_PACKAGES:
+                self._on_output("a batch writes a file")
+            return original(file, mode, *args, **kwargs)
+
+        return open_file
+
+    def _on_output(self, obstacle: str) -> None:
+        if threading.current_thread() is not self._thread:
+            return
+        if not self._is_sharded:
+            raise Obstacle(obstacle)
+        self.output = obstacle
+
+
+def _is_output_file(resource: Any) -> bool:
+    is_console = any(resource is each for each in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__))
+    return isinstance(resource, io.IOBase) and not (is_console or resource.closed) and resource.writable()
+
+
+def _outputs_of(resource: Any) -> list[str]:
+    """Return the methods of a resource that count as output. Messages on the console don't."""
+    cls = type(resource)
+    is_passive = issubclass(cls, logging.Filterer) or str(cls.__module__).startswith(("outlast.", "accelerate."))
+    if is_passive or not cls.__dictoffset__:
+        return []
+    if issubclass(cls, io.IOBase):
+        return ["write"] if _is_output_file(resource) else []
+    return [name for name, _ in inspect.getmembers_static(cls, inspect.isfunction) if not name.startswith("_")]
+
+
+def _calling_package() -> str:
+    """Return the package on whose behalf the standard library, or this module, is running."""
+    frame = inspect.currentframe()
+    while frame:
+        module = str(frame.f_globals.get("__name__"))
+        package = module.partition(".")[0]
+        if package in _CACHING_PACKAGES or not (module == __name__ or package in sys.stdlib_module_names):
+            return package
+        frame = frame.f_back
+    return ""

@@ -1,0 +1,72 @@
+"""A divided evaluation has the same metrics on any number of groups and ranks, through faults, and with any effects."""
+
+import json
+from pathlib import Path
+
+import pytest
+from cases import in_full
+from evaluating import NUM_BATCHES, NUM_EVALUATIONS, notes
+from holds import Hold, hold_env
+from trl_programs import save_models
+
+from tests.system.api.test_divided_evaluation import assert_equals_framework, evaluated, launch
+
+BOTH = ["transformers", "lightning"]
+EFFECTS = "plain,stack,capped,rare-append,counter,rare-counter,buffer,bank,file,csv,position"
+
+
+@pytest.mark.parametrize(
+    ("framework", "names"),
+    [
+        pytest.param("transformers", f"{EFFECTS},leader", id="transformers"),
+        pytest.param("lightning", f"{EFFECTS},hook,collection,logger", id="lightning"),
+    ],
+)
+def test_effects_happen_once_and_in_order(framework: str, names: str, tmp_path: Path) -> None:
+    results, output = launch(tmp_path, framework, names, groups=2)
+    assert_equals_framework(results)
+    assert "warning:" not in output and "every group evaluates all batches, because a batch changes" in output
+    counts = [NUM_EVALUATIONS, NUM_EVALUATIONS + 1]  # one group evaluates after training too
+    assert sorted(path.read_text().split() for path in tmp_path.glob("file-*")) == [["10"] * n for n in counts]
+    tables = sorted([*map(int, path.read_text().split())] for path in tmp_path.glob("table-*"))
+    assert tables == [[*range(NUM_BATCHES)] * n for n in counts]
+    if framework == "lightning":
+        assert len(notes("logged", directory=tmp_path)) == NUM_EVALUATIONS + 1
+        assert evaluated(tmp_path, "hook", 3) == [*range(NUM_BATCHES)]
+        assert len(evaluated(tmp_path, "collection", 3)) < 1.3 * NUM_BATCHES
+
+
+@pytest.mark.parametrize(("framework", "fault"), [*((each, "kill") for each in BOTH), *in_full((BOTH[0], "stop"))])
+def test_a_fault_in_an_evaluation_changes_no_bit(framework: str, fault: str, tmp_path: Path) -> None:
+    names = "plain,random,append,bootstrap"
+    alone, _ = launch(tmp_path / "alone", framework, names, groups=1)
+    holds = hold_env(Hold(0, groups=3), *([Hold(5, groups=3)] if fault == "kill" else []))
+    results, output = launch(tmp_path, framework, names, fault, groups=3, **holds)
+    assert notes("fault", directory=tmp_path) and results == alone and "differs between" not in output
+    assert len(evaluated(tmp_path, "plain", 3)) <= NUM_BATCHES + 1, "the restarted group takes part again"
+
+
+@pytest.mark.parametrize("framework", BOTH)
+def test_ranks_divide_the_batches_too(framework: str, tmp_path: Path) -> None:
+    arguments = json.dumps({"devices": 2, "precision": "bf16-mixed"} if framework == "lightning" else {})
+    results, _ = launch(tmp_path, framework, "plain,append,collective,leader", groups=2, ranks=2, ARGUMENTS=arguments)
+    assert_equals_framework(results)
+    assert evaluated(tmp_path, "plain", 2) == [*range(NUM_BATCHES)]
+
+
+def test_sharded_ranks_compute_each_batch_together(tmp_path: Path) -> None:
+    arguments = json.dumps({"fsdp": True, "fsdp_config": {"transformer_layer_cls_to_wrap": ["Linear"]}})
+    results, _ = launch(
+        tmp_path, "transformers", "plain,append,stack,rare-counter", groups=2, ranks=2, ARGUMENTS=arguments
+    )
+    assert_equals_framework(results)
+    assert evaluated(tmp_path, "plain", 3) == sorted([*range(NUM_BATCHES)] * 2)
+
+
+@pytest.mark.parametrize("kind", ["GRPO", "Seq2Seq", "SFT", *in_full("DPO")])
+def test_generation_and_the_metrics_of_trl_are_divided(kind: str, tmp_path: Path) -> None:
+    model = str(save_models(tmp_path))
+    alone, _ = launch(tmp_path / "alone", kind, model, groups=1, program="evaluating_text.py")
+    results, output = launch(tmp_path, kind, model, groups=2, program="evaluating_text.py")
+    assert results == alone and "every group evaluates" not in output and "differs between" not in output
+    assert len(notes("batch", 3, directory=tmp_path)) == len(notes("batch", 3, directory=tmp_path / "alone")) == 8
