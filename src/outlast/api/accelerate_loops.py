@@ -125,7 +125,8 @@ def adapting(loop: CustomLoop, keeps_division: bool) -> Iterator[int]:
     """
     module: Any = sys.modules.get("accelerate.accelerator")
     with ExitStack() as stack:
-        stack.enter_context(patched_when_imported("accelerate.accelerator", functools.partial(_warning_of_calls, loop)))
+        warning = functools.partial(_warning_of_calls, loop, has_accelerator=keeps_division)
+        stack.enter_context(patched_when_imported("accelerate.accelerator", warning))
         steps = 1
         if module and module.GradientState._shared_state:  # shared by all accelerators, optimizers and schedulers
             state = module.GradientState()
@@ -144,7 +145,7 @@ def adapting(loop: CustomLoop, keeps_division: bool) -> Iterator[int]:
 
 
 @contextmanager
-def _warning_of_calls(loop: CustomLoop, module: Any) -> Iterator[None]:
+def _warning_of_calls(loop: CustomLoop, module: Any, has_accelerator: bool) -> Iterator[None]:
     """Context manager that warns of an Accelerator's calls that don't do what they do without outlast."""
 
     def before_log(accelerator: Any) -> None:
@@ -166,7 +167,7 @@ def _warning_of_calls(loop: CustomLoop, module: Any) -> Iterator[None]:
             )
 
     def before_set_trigger(accelerator: Any) -> None:
-        if loop.engine.sync.shares_steps and "set_trigger" not in vars(accelerator):  # see `SharedTrigger`
+        if loop.engine.sync.shares_steps and not has_accelerator:
             loop.log_once(f"warning: accelerator.set_trigger doesn't reach the other groups: {_PASS_IT}")
 
     checks = {

@@ -252,9 +252,9 @@ def _check_arguments(name: str, arguments: Any, caller: FrameType) -> None:
     values = _thread.values and _thread.values()
     if values and _may_skip_collective(caller) and (source := values.source_of(arguments)):
         warn_of_difference(
-            f"{_place(caller)} calls {name} on {source}, which a microbatch has computed, but that collective doesn't "
-            f"reach {_describe_ranks()}: for the values of all groups, use step.loss or microbatch.values, or in a "
-            "trainer, call self.log in the microbatch"
+            f"{_place(caller)} calls {name} on a value that equals a microbatch's {source}, but that collective "
+            f"doesn't reach {_describe_ranks()}: if the value comes from there, use step.loss or microbatch.values, or "
+            "in a trainer, call self.log in the microbatch"
         )
 
 

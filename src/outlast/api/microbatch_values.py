@@ -11,8 +11,8 @@ from typing import Any, TypeGuard
 import torch
 from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
-from torch.utils._pytree import tree_leaves
 
+from outlast.state.fingerprint.initial_state import leaves
 from outlast.state.tracking.frames import Frames, user_frames
 from outlast.state.tracking.objects import Kind
 from outlast.state.tracking.ownership import summarize
@@ -64,7 +64,7 @@ class MicrobatchValues:
             self._due_steps |= {self._step + 1, 2 * self._step - previous} - {self._step}
             return ""
         self._last_calls[place] = None
-        return summarize(filter(None, map(self._name_of, tree_leaves(arguments))))
+        return summarize(filter(None, (self._name_of(value) for _, value in leaves(arguments, ""))))
 
     def _name_of(self, value: Any) -> str:
         if _is_plain_tensor(value) and (name := self._names.get(StorageWeakRef(value.untyped_storage()))):

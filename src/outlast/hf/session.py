@@ -201,17 +201,29 @@ class Session:
         steps.begin(self._with_leader(iter(self.run)), self._offer, self.microbatches.train_mode)
         if self.sampling.is_outdated:  # only now is the leader known
             run.notify(self.sampling.notice)
-        if self.view.num_ranks < (self.context.ddp_ranks or 1) and self._attributes.callbacks:
-            message = (
-                "notice: as when this run began, callbacks count the batches of all ranks, and see "
-                f"gradient_accumulation_steps={t.args.gradient_accumulation_steps}"
-            )
-            run.notify(StartupNotice("earlier_accumulation", message))
+        if not run.behavior.keeps_accumulation_steps:
+            self._report_earlier_counts()
         if sampler := steps.reseeded_sampler():
             run.notify(
                 f"notice: {sampler} is seeded for each epoch, so that any group can read any batch: the sample order "
                 "differs from that of a Trainer without survive()"
             )
+
+    def _report_earlier_counts(self) -> None:
+        """Say how this process counts batches in a run that an earlier release has begun."""
+        assert self.run
+        if self.view.num_ranks > 1:
+            self.run.log_once(
+                "warning: this process has found no checkpoint at its start, so its callbacks count one rank's "
+                "batches, whereas the run is from an earlier release and counts those of all ranks: if training "
+                "depends on that, restart this host with one of the run's checkpoints in its run directory or store"
+            )
+        elif (self.context.ddp_ranks or 1) > 1 and self._attributes.callbacks:
+            message = (
+                "notice: as when this run began, callbacks count the batches of all ranks, and see "
+                f"gradient_accumulation_steps={self._trainer.args.gradient_accumulation_steps}"
+            )
+            self.run.notify(StartupNotice("earlier_accumulation", message))
 
     def _next_evaluation(self, step: int) -> int:
         """Return the first step after `step` in which the trainer evaluates, if it is one of the next two, or 0."""

@@ -33,7 +33,7 @@ def test_a_ported_loop_is_told_of_each_difference_once(server: ForkServer, tmp_p
     assert f"{place_of('scales the rate')} reads get_world_size" in rate
     assert f"{place_of('counts the samples')} calls all_reduce" in count and "--ranks-per-group 2" in count
     assert f"{place_of('divides the batch')} reads WORLD_SIZE" in batch
-    assert f"{place_of('counts them in the update')} calls all_reduce on count" in total
+    assert f"{place_of('counts them in the update')} calls all_reduce" in total and "microbatch's count" in total
     assert sum("uses p.grad in a microbatch" in line for line in lines) == 1
     assert any("LambdaLR is sized for 6 steps, but gets at most 3" in line for line in lines)
     assert any(line.endswith("size: 2") for line in lines)

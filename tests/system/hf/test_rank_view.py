@@ -78,6 +78,15 @@ def test_a_resumed_run_keeps_its_counts(tmp_path: Path, capfd: Any, is_earlier_r
     assert "warning:" not in output and ("as when this run began" in output) == is_earlier_release
 
 
+def test_a_process_that_learns_of_an_earlier_release_too_late_warns(tmp_path: Path, capfd: Any, monkeypatch: Any):
+    monkeypatch.setattr(ReleaseBehavior, "metadata", lambda _: {"omits_cleared_losses": True})
+    with pytest.raises(SystemExit):
+        trained(tmp_path, terminate(1), max_steps=2)
+    monkeypatch.setattr("outlast.hf.session.stored_metadata", lambda *_: None)
+    trained(tmp_path, max_steps=2)
+    assert "found no checkpoint at its start" in "".join(capfd.readouterr())
+
+
 def test_a_callbacks_loop_over_the_loader_gets_all_samples_and_a_warning(tmp_path: Path, capfd: Any) -> None:
     def count_samples(train_dataloader: Any, **_: Any) -> None:
         assert sum(len(batch["x"]) for batch in train_dataloader) == 15

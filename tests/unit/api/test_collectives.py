@@ -89,4 +89,6 @@ def test_an_update_is_told_which_reduced_values_come_from_a_microbatch(warned: s
                 reduce_copy([metrics["peak"], 7])
             loss = model(torch.ones(2)).sum()  # a validation that reuses the name
             library.all_reduce(loss)
-    assert sorted(line.partition(" on ")[2].partition(",")[0] for line in warned) == ["has_nan", "metrics", "size"]
+            library.all_reduce(torch.tensor([loss.item(), 5]))  # its number of samples happens to equal `size`
+    names = [line.partition("microbatch's ")[2].partition(",")[0] for line in warned]
+    assert sorted(names) == ["has_nan", "metrics", "size"]

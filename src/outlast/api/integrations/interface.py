@@ -25,6 +25,7 @@ from outlast.parallel import Ranks
 from outlast.parallel.determinism import nondeterministic_operation
 from outlast.state.forward_buffers import BufferRecorder
 from outlast.state.front_end import INTEGRATION
+from outlast.state.release_behavior import ReleaseBehavior
 from outlast.state.tracking.tracker import StateTracker
 
 
@@ -209,6 +210,11 @@ class IntegrationRun(Run):
         """
         with self._loop.side_effects.computing(microbatch.is_repeat), self._runner.watching_collectives(connect):
             yield
+
+    @property
+    def behavior(self) -> ReleaseBehavior:
+        """What the run keeps from the release that began it. A peer's state may change it."""
+        return self._loop.state.behavior
 
     @property
     def may_fold(self) -> bool:
