@@ -12,9 +12,9 @@ from transformers import Trainer
 from transformers.trainer_pt_utils import find_batch_size
 from transformers.trainer_utils import has_length
 
-from outlast.api.integrations.evaluation.divider import ComputedBatch, EvaluationDivider, PendingBatch
-from outlast.api.integrations.evaluation.records import BatchRecord
-from outlast.api.integrations.evaluation.workload import EvaluationWork
+from outlast.api.evaluation.divider import ComputedBatch, EvaluationDivider, PendingBatch
+from outlast.api.evaluation.records import BatchRecord
+from outlast.api.evaluation.workload import EvaluationWork
 from outlast.data.prepared_loader import PreparedLoader
 from outlast.hf.trl_items import add_evaluation_logs, recording_evaluation_logs
 from outlast.utils.patching import assigned, replaced

@@ -13,10 +13,10 @@ from typing import Any
 import torch
 from lightning_utilities.core.rank_zero import rank_zero_only
 
-from outlast.api.integrations.evaluation.divider import ComputedBatch, EvaluationDivider, PendingBatch
-from outlast.api.integrations.evaluation.guards import Unavailable
-from outlast.api.integrations.evaluation.records import BatchRecord
-from outlast.api.integrations.evaluation.workload import EvaluationWork
+from outlast.api.evaluation.divider import ComputedBatch, EvaluationDivider, PendingBatch
+from outlast.api.evaluation.guards import Unavailable
+from outlast.api.evaluation.records import BatchRecord
+from outlast.api.evaluation.workload import EvaluationWork
 from outlast.lightning.attributes import UserAttributes, tracked_callbacks
 from outlast.lightning.batch_effects import BatchEffects, find_metrics
 from outlast.lightning.hooks import is_passive

@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
-from outlast.api.integrations.evaluation.guards import Obstacle
-from outlast.api.integrations.evaluation.records import BatchRecord
+from outlast.api.evaluation.guards import Obstacle
+from outlast.api.evaluation.records import BatchRecord
 from outlast.data.batch_contents import hash_batch
 from outlast.gradients.numerics.rng import generator_states, global_generators
 from outlast.lightning.attributes import METRICS

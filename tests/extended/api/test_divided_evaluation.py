@@ -70,3 +70,12 @@ def test_generation_and_the_metrics_of_trl_are_divided(kind: str, tmp_path: Path
     results, output = launch(tmp_path, kind, model, groups=2, program="evaluating_text.py")
     assert results == alone and "every group evaluates" not in output and "differs between" not in output
     assert len(notes("batch", 3, directory=tmp_path)) == len(notes("batch", 3, directory=tmp_path / "alone")) == 8
+
+
+def test_a_compiled_model_and_persistent_workers_are_divided(tmp_path: Path) -> None:
+    workers = {"dataloader_num_workers": 2, "dataloader_persistent_workers": True}
+    arguments = json.dumps({"torch_compile_backend": "eager", "eval_on_start": True, **workers})
+    results, output = launch(tmp_path, "transformers", "plain,position", groups=2, ARGUMENTS=arguments)
+    assert_equals_framework([{k: v for k, v in each.items() if "plain" in k} for each in results])
+    assert evaluated(tmp_path, "plain", 3) == [*range(NUM_BATCHES)]
+    assert "because reading a batch changes dataset.position" in output

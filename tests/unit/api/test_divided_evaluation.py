@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from outlast.api.integrations.evaluation import records
-from outlast.api.integrations.evaluation.guards import Obstacle, OutputGuard
-from outlast.api.integrations.evaluation.records import BatchRecord, decode_events
+from outlast.api.evaluation import records
+from outlast.api.evaluation.guards import Obstacle, OutputGuard
+from outlast.api.evaluation.records import BatchRecord, decode_events
 from outlast.config.fault_tolerance import FaultToleranceSettings
 from outlast.config.timeouts import Timeouts
 from outlast.replication import item_sharing

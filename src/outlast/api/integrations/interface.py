@@ -10,7 +10,7 @@ from typing import Any, Self, cast
 from torch import Tensor, nn
 
 from outlast.api.collectives import Connect
-from outlast.api.integrations.evaluation.divider import EvaluationDivider
+from outlast.api.evaluation.divider import EvaluationDivider
 from outlast.api.integrations.folding import OPTION, FoldingPolicy
 from outlast.api.microbatch_hook import MicrobatchHook
 from outlast.api.round_verification import RoundVerifier

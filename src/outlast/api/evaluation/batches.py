@@ -4,8 +4,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from outlast.api.integrations.evaluation.guards import Obstacle
-from outlast.api.integrations.evaluation.reader import PlannedReader
+from outlast.api.evaluation.guards import Obstacle
+from outlast.api.evaluation.reader import PlannedReader
 from outlast.data.batch_loading import BatchRequest
 from outlast.data.sample_orders import derive_seed
 from outlast.gradients.numerics.rng import RngState, seed_all

@@ -5,11 +5,11 @@ from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 
-from outlast.api.integrations.evaluation.batches import EvaluationBatches, SequentialData
-from outlast.api.integrations.evaluation.guards import Obstacle, OutputGuard
-from outlast.api.integrations.evaluation.program_watch import ProgramWatch, can_undo
-from outlast.api.integrations.evaluation.records import BatchRecord, decode_block, encode_block
-from outlast.api.integrations.evaluation.workload import EvaluationWork
+from outlast.api.evaluation.batches import EvaluationBatches, SequentialData
+from outlast.api.evaluation.guards import Obstacle, OutputGuard
+from outlast.api.evaluation.program_watch import ProgramWatch, can_undo
+from outlast.api.evaluation.records import BatchRecord, decode_block, encode_block
+from outlast.api.evaluation.workload import EvaluationWork
 from outlast.api.workload import CustomLoop
 from outlast.engine.interfaces import Workers
 from outlast.errors import UserError

@@ -16,12 +16,12 @@ from typing import Any
 
 import torch
 
-from outlast.api.integrations.evaluation.batches import EvaluationBatches
-from outlast.api.integrations.evaluation.program_watch import ProgramWatch
-from outlast.api.integrations.evaluation.reader import PlannedReader, draw_order, is_indexed
-from outlast.api.integrations.evaluation.records import decode_events
-from outlast.api.integrations.evaluation.window import Window
-from outlast.api.integrations.evaluation.workload import EvaluationWork
+from outlast.api.evaluation.batches import EvaluationBatches
+from outlast.api.evaluation.program_watch import ProgramWatch
+from outlast.api.evaluation.reader import PlannedReader, draw_order, is_indexed
+from outlast.api.evaluation.records import decode_events
+from outlast.api.evaluation.window import Window
+from outlast.api.evaluation.workload import EvaluationWork
 from outlast.api.step_sequence import StepSequence
 from outlast.api.workload import CustomLoop
 from outlast.data.batch_contents import hash_batch

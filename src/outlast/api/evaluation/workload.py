@@ -6,7 +6,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from outlast.api.integrations.evaluation.records import BatchRecord
+from outlast.api.evaluation.records import BatchRecord
 
 
 @dataclass(frozen=True)

@@ -8,8 +8,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from outlast.api.integrations.evaluation.guards import AppendOnly
-from outlast.api.integrations.evaluation.workload import EvaluationWork
+from outlast.api.evaluation.guards import AppendOnly
+from outlast.api.evaluation.workload import EvaluationWork
 from outlast.parallel.shards import reshard
 from outlast.state.tracking.hook_flags import without_hook_flags
 from outlast.state.tracking.objects import Kind, Scope, assign, c_memory
