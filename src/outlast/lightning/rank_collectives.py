@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import cycle
+from types import FunctionType
 from typing import Any
 
 import torch
@@ -19,6 +20,7 @@ from torch import Tensor
 from outlast.api.collectives import COLLECTIVES, program_caller
 from outlast.errors import UserError
 from outlast.lightning.rank_strategy import RankStrategy, is_sum
+from outlast.state.tracking.objects import attributes
 from outlast.utils.patching import replaced
 
 _DIFFERENTIABLE_MODULES = ("torch.distributed.nn", "torch.distributed.nn.functional")
@@ -26,14 +28,18 @@ _DIFFERENTIABLE_MODULES = ("torch.distributed.nn", "torch.distributed.nn.functio
 
 @contextmanager
 def emulating_collectives(strategy: RankStrategy) -> Iterator[None]:
-    """Context manager that replaces those functions for the program's calls in this thread."""
+    """Context manager that replaces those functions, also in the modules that have imported them by name."""
+    names = (*COLLECTIVES, "barrier", "get_backend", "get_rank", "get_world_size")
+    emulations = {getattr(dist, name): getattr(_Call, name, _Call.forward) for name in names}
+    for module in filter(None, map(sys.modules.get, _DIFFERENTIABLE_MODULES)):
+        emulations |= {module.all_gather: _Call.gather_with_grad, module.all_reduce: _Call.reduce_with_grad}
     with ExitStack() as stack:
-        for name in (*COLLECTIVES, "barrier", "get_rank", "get_world_size"):
-            emulate = getattr(_Call, name, _Call.forward)
-            stack.enter_context(replaced(dist, name, _dispatching(strategy, getattr(dist, name), emulate)))
-        for module in filter(None, map(sys.modules.get, _DIFFERENTIABLE_MODULES)):
-            for name, emulate in (("all_gather", _Call.gather_with_grad), ("all_reduce", _Call.reduce_with_grad)):
-                stack.enter_context(replaced(module, name, _dispatching(strategy, getattr(module, name), emulate)))
+        for module_name, module in [*sys.modules.items()]:
+            if module_name.startswith("torch.") and module is not dist and module_name not in _DIFFERENTIABLE_MODULES:
+                continue
+            for name, member in [*attributes(module).items()]:
+                if type(member) is FunctionType and member in emulations:
+                    stack.enter_context(replaced(module, name, _dispatching(strategy, member, emulations[member])))
         yield
 
 
@@ -47,10 +53,14 @@ def _dispatching(
         # A module that is imported during `fit` may keep this function afterwards.
         if torch.compiler.is_compiling() or not isinstance(strategy, RankStrategy):  # pyright: ignore
             return original(*args, **kwargs)
-        place = threading.current_thread() is thread and program_caller("torch.utils.data.distributed")
+        is_in_backward = torch._C._current_graph_task_id() >= 0  # which has a thread of its own on a GPU
+        place = (threading.current_thread() is thread or is_in_backward) and program_caller(
+            "torch.utils.data.distributed"
+        )
         if not place or (strategy.shown_size is None and dist.is_initialized()):
             return original(*args, **kwargs)
-        return emulate(_Call(strategy, original, place), *args, **kwargs)
+        emulated = _Call(strategy, original, place)
+        return original(*args, **kwargs) if emulated.has_all_ranks else emulate(emulated, *args, **kwargs)
 
     return call
 
@@ -62,6 +72,10 @@ class _Call:
         self._strategy, self._original, self._place = strategy, original, place
         is_connected = dist.is_initialized() and strategy.device_index is None
         self._num_processes = dist.get_world_size() if is_connected else 1
+        self.has_all_ranks = self._num_processes == strategy.num_ranks
+
+    def get_backend(self, group: Any = None) -> str:
+        return dist.get_backend(group) if dist.is_initialized() else dist.Backend.GLOO
 
     def get_rank(self, group: Any = None) -> int:
         return dist.get_rank(group) if self._num_processes > 1 else self._strategy.global_rank
@@ -99,8 +113,22 @@ class _Call:
         return self.all_gather([*output_tensor.view(-1, *input_tensor.shape)], input_tensor)
 
     def all_gather_object(self, object_list: list[Any], obj: Any, *_: Any, **__: Any) -> None:
-        values = self._gathered(self._original, object_list, obj)
+        values = self._gathered(dist.all_gather_object, object_list, obj)
         object_list[:] = [next(values) for _ in object_list]
+
+    def gather(self, tensor: Tensor, gather_list: list[Tensor] | None = None, *_: Any, **__: Any) -> Any:
+        return self.all_gather(gather_list or [tensor.clone() for _ in range(self._num_processes)], tensor)
+
+    def gather_object(self, obj: Any, object_gather_list: list[Any] | None = None, *_: Any, **__: Any) -> None:
+        self.all_gather_object(object_gather_list or [None] * self._num_processes, obj)
+
+    def reduce_scatter(self, output: Tensor, input_list: list[Tensor], *args: Any, **kwargs: Any) -> Any:
+        work = self.all_reduce(parts := torch.stack(input_list), *args, **kwargs)
+        output.data.copy_(parts[self.get_rank()].detach())
+        return work
+
+    def reduce_scatter_tensor(self, output: Tensor, input: Tensor, *args: Any, **kwargs: Any) -> Any:
+        return self.reduce_scatter(output, [*input.reshape(-1, *output.shape)], *args, **kwargs)
 
     def gather_with_grad(self, tensor: Tensor, *_: Any, **__: Any) -> tuple[Tensor, ...]:
         return (tensor,) * self._count_copies() * self._num_processes
@@ -116,13 +144,11 @@ class _Call:
         size = self._strategy.num_ranks
         raise UserError(
             f"{self._place} calls {self._original.__name__}, but the {size} ranks of --data-parallel have no process "
-            f"group: expected all_gather, all_reduce or broadcast; or use --batch-multiplier {size} with devices=1"
+            f"group: expected a gather, a reduction or a broadcast; or use --batch-multiplier {size} with devices=1"
         )
 
     def _count_copies(self) -> int:
         """Return for how many ranks each process's value stands, and warn of that."""
-        if self._num_processes == self._strategy.num_ranks:
-            return 1
         return self._strategy.begin_collective(self._original.__name__, self._place) // self._num_processes
 
     def _gathered(self, gather: Callable[..., Any], outputs: list[Any], value: Any) -> Iterator[Any]:

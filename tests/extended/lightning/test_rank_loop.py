@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,6 +18,7 @@ from lightning_ranks import BATCH_HOOKS, PROGRAMS, DropsBatches, train, train_ca
 from parity.healing import InProcessHeal
 from paths import PROGRAMS_DIR
 from shared_session import shared_directory
+from torch.distributed import all_gather, get_rank
 from torch.utils.data import DataLoader, Subset, WeightedRandomSampler
 
 from outlast.errors import EXIT_OK, EXIT_STOPPED
@@ -87,14 +89,28 @@ class Weighted(Plain):
         return DataLoader(Rows(), 4, sampler=WeightedRandomSampler(range(1, 27), 26))
 
 
+class GatherLayer(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, own: torch.Tensor) -> Any:
+        all_gather(parts := [torch.zeros_like(own) for _ in range(dist.get_world_size())], own)
+        dist.gather_object(dist.get_backend(), None if get_rank() else [None, None])
+        return tuple(parts)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: torch.Tensor) -> Any:
+        dist.reduce_scatter(own := torch.empty_like(gradients[0]), [*gradients])
+        return own
+
+
 class Gathers(Plain):
-    """Takes its negatives from all ranks."""
+    """Takes its negatives and its statistics from all ranks."""
+
+    def setup(self, stage: str) -> None:
+        self.norm = torch.nn.SyncBatchNorm.convert_sync_batchnorm(torch.nn.BatchNorm1d(1))
 
     def training_step(self, batch: Any, batch_idx: int) -> Any:
-        parts = [own := self.backbone(batch[0])]
-        if self.trainer.world_size > 1:
-            dist.all_gather(parts := [torch.zeros_like(own) for _ in range(self.trainer.world_size)], own)
-            parts[self.global_rank] = own
+        own = self.norm(self.backbone(batch[0])[:, None])[:, 0]
+        parts = GatherLayer.apply(own) if self.trainer.world_size > 1 else [own]
         self.log("parts", float(len(parts)))
         return super().training_step(batch, batch_idx) + (own @ torch.cat(parts).T).logsumexp(1).mean()
 
@@ -219,3 +235,12 @@ def test_a_tuners_callback_gets_the_other_loop(tmp_path: Path, capfd: pytest.Cap
 
     train(Plain, 1, tmp_path, with_tuner)
     assert "cover the batches of all ranks" in capfd.readouterr().out
+
+
+def test_a_compiled_module_fills_and_reads_its_lists(tmp_path: Path) -> None:
+    def compiling(trainer: Any) -> Any:
+        fit = with_outlast(trainer).fit
+        return SimpleNamespace(fit=lambda module, **loaders: fit(torch.compile(module, backend="eager"), **loaders))
+
+    fit = partial(train_case, "StacksLists-2", max_epochs=2, limit_val_batches=0)
+    assert_close(fit(tmp_path / "compiled", compiling), fit(tmp_path / "eager", with_outlast))
