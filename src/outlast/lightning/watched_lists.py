@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from outlast.lightning.attributes import describe
@@ -79,6 +80,8 @@ class _WatchedList(list[Any]):
 
     def extend(self, items: Any) -> None:
         super().extend(items)
+        if torch.compiler.is_compiling():  # its guards read the list, so they must not depend on `was_read`
+            return
         if not self.was_read and type(first := next(super().__iter__(), None)) is Tensor:
             super().__setitem__(0, _WatchedTensor(first))
 
@@ -113,7 +116,7 @@ class _WatchedTensor:
 
 def _noting_read(method: Callable[..., Any]) -> Callable[..., Any]:
     def read(self: Any, *args: Any, **kwargs: Any) -> Any:
-        for value in (self, *args):
+        for value in () if torch.compiler.is_compiling() else (self, *args):
             if isinstance(value, _WatchedList | _WatchedDeque):
                 value.note_read()
         return method(self, *args, **kwargs)

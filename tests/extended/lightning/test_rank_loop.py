@@ -237,10 +237,20 @@ def test_a_tuners_callback_gets_the_other_loop(tmp_path: Path, capfd: pytest.Cap
     assert "cover the batches of all ranks" in capfd.readouterr().out
 
 
-def test_a_compiled_module_fills_and_reads_its_lists(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_whole", [True, False])
+def test_a_compiled_module_fills_and_reads_its_lists(is_whole: bool, tmp_path: Path) -> None:
+    class Stacks(PROGRAMS["StacksLists"]):
+        log = torch.compiler.disable(Plain.log)  # Dynamo fails to trace it
+
     def compiling(trainer: Any) -> Any:
         fit = with_outlast(trainer).fit
         return SimpleNamespace(fit=lambda module, **loaders: fit(torch.compile(module, backend="eager"), **loaders))
 
-    fit = partial(train_case, "StacksLists-2", max_epochs=2, limit_val_batches=0)
-    assert_close(fit(tmp_path / "compiled", compiling), fit(tmp_path / "eager", with_outlast))
+    class CompilesPart(Stacks):
+        def training_step(self, batch: Any, batch_idx: int) -> Any:
+            return torch.compile(super().training_step, backend="eager")(batch, batch_idx)
+
+    torch.compiler.reset()
+    kind, wrap = (Stacks, compiling) if is_whole else (CompilesPart, with_outlast)
+    fit = partial(train, max_epochs=2, limit_val_batches=0)
+    assert_close(fit(kind, 2, tmp_path / "compiled", wrap), fit(Stacks, 2, tmp_path / "eager", with_outlast))
