@@ -18,7 +18,7 @@ from outlast.lightning.internals import import_for
 from outlast.lightning.loader_sources import count_shards, has_readable_shards, resharded, unsharded
 from outlast.lightning.rank_collectives import emulating_collectives
 from outlast.lightning.rank_strategy import RANK, WORLD_SIZE, RankStrategy, call_in_own_view
-from outlast.lightning.run_selection import LOOP_ENTRY
+from outlast.state.storage.run_identity import LIGHTNING_LOOP
 from outlast.utils.batch_multiplier import data_parallel
 from outlast.utils.patching import replaced
 from outlast.utils.startup_notices import StartupNotice
@@ -35,7 +35,7 @@ def why_no_rank_loop(trainer: Any, sampling: DdpSampling, context: TrainingConte
     if sampling.num_ranks == 1:
         line = f"notice: in semi-synchronous training, {difference}" if context.is_semi_sync and data_parallel() else ""
     elif sampling.stored_entries is not None:
-        line = "" if LOOP_ENTRY in sampling.stored_entries else f"notice: as when this run began, {difference}"
+        line = "" if LIGHTNING_LOOP in sampling.stored_entries else f"notice: as when this run began, {difference}"
     elif any(inherits(callback, ["BatchSizeFinder", "LearningRateFinder"]) for callback in trainer.callbacks):
         line = f"warning: unlike under DDP, {difference}, because a callback tunes the trainer: use Tuner before fit"
     else:

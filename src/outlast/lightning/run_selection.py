@@ -23,15 +23,13 @@ from outlast.state.fingerprint.dataset import digest_datasets
 from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.state.fingerprint.hyperparameters import settings_entries, short_hash
 from outlast.state.storage import checkpoint_files
-from outlast.state.storage.run_identity import describe_differences
+from outlast.state.storage.run_identity import LIGHTNING_LOOP, describe_differences
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
 from outlast.utils.log import logger
 
 PROGRAM_FILE = "program.json"
 """The file in a run directory that records the callbacks and the code with which the run was last trained."""
-LOOP_ENTRY = "Lightning's loop"
-"""The fingerprint entry of a run that has the rank loop."""
 
 _TRAINER_SETTINGS = ("precision", "gradient_clip_val", "gradient_clip_algorithm", "overfit_batches")
 _STOP_SETTINGS = ("min_epochs", "min_steps", "val_check_interval", "check_val_every_n_epoch", "limit_val_batches")
@@ -51,7 +49,7 @@ def fingerprint_entries(trainer: Any, data: TrainingData) -> FingerprintEntries:
         "batches in an epoch": data.length if data.source.is_indexed else str(trainer.num_training_batches),
         "scheduler intervals": [f"{c.frequency} {c.interval}" for c in trainer.lr_scheduler_configs],
         **data.sampling.settings,
-        **({LOOP_ENTRY: "that of rank 0"} if has_rank_loop(trainer) else {}),
+        **({LIGHTNING_LOOP: "that of rank 0"} if has_rank_loop(trainer) else {}),
     }
     dataset = digest_datasets(data.loaders)
     first_batch = data.first_batch() if data.source.available(0, 0, 1) else None

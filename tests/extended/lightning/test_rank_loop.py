@@ -21,7 +21,9 @@ from shared_session import shared_directory
 from torch.distributed import all_gather, get_rank
 from torch.utils.data import DataLoader, Subset, WeightedRandomSampler
 
+from outlast.api.integrations.resume_check import stored_fingerprint
 from outlast.errors import EXIT_OK, EXIT_STOPPED
+from outlast.gradients.numerics.mismatch_message import describe_difference
 from outlast.lightning import survive
 from outlast.utils.batch_multiplier import BATCH_MULTIPLIER, DATA_PARALLEL
 
@@ -226,6 +228,9 @@ def test_a_stored_run_keeps_its_loop(tmp_path: Path, capfd: pytest.CaptureFixtur
             fit(tmp_path / "stopped", stop_at=3)
     assert_identical(fit(tmp_path / "stopped")["weights"], expected)
     assert expected["num_updates"] == 21 and "as when this run began, hooks" in capfd.readouterr().out
+    fit(tmp_path / "new", max_steps=1)
+    new, stored = (stored_fingerprint(tmp_path / name / "_outlast") or {} for name in ("new", "stopped"))
+    assert "a copy of its run directory" in describe_difference(new, stored)
 
 
 def test_a_tuners_callback_gets_the_other_loop(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:

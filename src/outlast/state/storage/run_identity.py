@@ -30,6 +30,8 @@ HARDWARE_ENTRIES = ("threads", FUSED_RANKS, INITIAL_STATE)
 BATCH_KEYS = ("data", "the first batch", "the last batch")
 ROUNDED_BATCHES = "the rounded batches"
 """A hash of the same batches without their rounding, which may depend on the CPU. It is never a difference itself."""
+LIGHTNING_LOOP = "Lightning's loop"
+"""The entry of a Lightning run that has the loop of DDP's rank 0, which those up to 0.4.0 haven't."""
 STORED_SAMPLES, NUM_SAMPLES = DATASET_ENTRIES = "the stored samples", "len(dataset)"
 """The entries of a `DatasetDigest`. Runs up to 0.4.0 lack them, so their absence is no difference."""
 _LENGTH_ENTRIES = ("len(train_dataset)", "batches in an epoch", "batches per epoch")
