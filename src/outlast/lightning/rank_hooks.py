@@ -14,7 +14,6 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_leaves
 
 from outlast.api.collectives import warn_of_difference
 from outlast.data.batch_contents import copy_batch, hash_batch, tensors_in
@@ -275,5 +274,5 @@ class _TensorUse(TorchFunctionMode):
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
-        self.is_used = self.is_used or not self._ids.isdisjoint(map(id, tree_leaves((args, kwargs))))
+        self.is_used = self.is_used or not self._ids.isdisjoint(map(id, tensors_in((args, kwargs))))
         return func(*args, **(kwargs or {}))
