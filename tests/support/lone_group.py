@@ -11,6 +11,7 @@ from functools import cached_property
 from types import SimpleNamespace
 from typing import Any
 
+from outlast.engine.interfaces import Coordinator, Workers
 from outlast.replication.connection import Connection
 from outlast.replication.coordinator import ReplicatedCoordinator
 from outlast.replication.deadlines import Deadlines
@@ -66,6 +67,9 @@ class LoneGroup(ReplicatedCoordinator):
 
     def build_member(self, protocol: StepStateMachine) -> Replica:
         return Replica(protocol, 60.0)
+
+    def workers(self, are_ranks: bool) -> Workers:
+        return Coordinator.workers(self, are_ranks)
 
     def warm_up(self) -> None:
         pass

@@ -119,6 +119,8 @@ class _ThreadState(threading.local):
 _thread = _ThreadState()
 _reducing_functions = set[CodeType]()
 """The functions that have called a collective outside a microbatch."""
+_unconnected_functions = set[CodeType]()
+"""The functions that have found `torch.distributed` uninitialized in an update."""
 _early_reads = dict[str, None]()
 """The warnings about the world size that wait for the run to begin."""
 _loop_differences = dict[str, None]()
@@ -262,7 +264,11 @@ def _checked_guard(_: str, is_initialized: Callable[[], bool]) -> Callable[[], b
     @functools.wraps(is_initialized)
     def call() -> bool:
         result = is_initialized()
-        if result or torch.compiler.is_compiling() or not (microbatch := _thread.microbatch):
+        if result or torch.compiler.is_compiling():
+            return result
+        if not (microbatch := _thread.microbatch):
+            if launch_context.has_begun:
+                _unconnected_functions.add(_caller().f_code)
             return result
         if _may_skip_collective(caller := _caller()):
             warn_of_difference(
@@ -303,7 +309,12 @@ def _checked_variable(_: str, get_item: Callable[[Any, Any], Any]) -> Callable[[
 
 
 def _check_read(name: str, size: int, caller: FrameType) -> None:
-    """Warn if code has read a smaller world size than DDP's, and may scale something by it."""
+    """Warn if code has read a smaller world size than DDP's, or DDP's without having its collectives."""
+    if size > 1 and caller.f_code in _unconnected_functions and _may_skip_collective(caller):
+        warn_of_difference(
+            f"{_place(caller)} reads {name}, which is {size}, but finds torch.distributed uninitialized, so it may "
+            f"average a value that it hasn't reduced: test {name} > 1 instead of is_initialized()"
+        )
     is_in_update = launch_context.has_begun and not _thread.microbatch
     if is_in_update and (not _thread.checks_updates or caller.f_code in _reducing_functions):
         return

@@ -104,8 +104,8 @@ class _DataSetup:
         owners = [owner for owner in (trainer.lightning_module, trainer.datamodule) if owner is not None]
         earlier = [dict(vars(owner)) for owner in owners]
 
-        def note_read(name: str) -> None:
-            reads.add(name)
+        def note_read(attribute: str) -> None:
+            reads.add(attribute)
             if reads == {RANK, WORLD_SIZE} and name == "setup":
                 raise _RankAndSizeRead
 

@@ -21,6 +21,7 @@ from shared_session import shared_directory
 from torch.distributed import all_gather, get_rank
 from torch.utils.data import DataLoader, Subset, WeightedRandomSampler
 
+from outlast.api import collectives
 from outlast.api.integrations.resume_check import stored_fingerprint
 from outlast.errors import EXIT_OK, EXIT_STOPPED
 from outlast.gradients.numerics.mismatch_message import describe_difference
@@ -144,6 +145,15 @@ class DividesInSetup(Plain):
         return DataLoader(self.rows, 4)
 
 
+class DividesInPlace(DividesInSetup):
+    def __init__(self) -> None:
+        super().__init__()
+        self.rows = Rows()
+
+    def setup(self, stage: str) -> None:
+        self.rows.x = self.rows.x[self.global_rank :: self.trainer.world_size]
+
+
 class DividesStream(Plain):
     def loader(self) -> Any:
         rank, size = self.global_rank, self.trainer.world_size
@@ -172,6 +182,7 @@ UNDIVIDED = ("Plain", "Streams", "Shards")
     "kind",
     [
         DividesInSetup,
+        DividesInPlace,
         DividesStream,
         DropsBatches,
         SkipsBatches,
@@ -259,3 +270,18 @@ def test_a_compiled_module_fills_and_reads_its_lists(is_whole: bool, tmp_path: P
     kind, wrap = (Stacks, compiling) if is_whole else (CompilesPart, with_outlast)
     fit = partial(train, max_epochs=2, limit_val_batches=0)
     assert_close(fit(kind, 2, tmp_path / "compiled", wrap), fit(Stacks, 2, tmp_path / "eager", with_outlast))
+
+
+def test_a_mean_over_a_skipped_collective_is_named(tmp_path: Path, differences: set[str]) -> None:
+    is_initialized = collectives._checked_guard("", dist.is_initialized)  # as a launch wraps them
+    world_size = collectives._checked_world_size("world_size", lambda trainer: trainer.world_size)
+
+    class Averages(Plain):
+        def on_train_epoch_end(self) -> None:
+            total = torch.ones(())
+            if is_initialized():
+                dist.all_reduce(total)
+            self.log("mean", total / world_size(self.trainer))
+
+    train(Averages, 1, tmp_path, with_outlast, max_epochs=1)
+    assert "which is 2, but finds torch.distributed uninitialized" in str(differences)
