@@ -82,7 +82,7 @@ class Effects:
 
     def __init__(self, net: Net, names: list[str]) -> None:
         self.net, self.count, self.lists = net, 0, {name: list[Tensor]() for name in names}
-        self.bank = torch.zeros(NUM_BATCHES, 200_000 if "bank" in names else 1)
+        self.bank = torch.zeros(NUM_BATCHES, 200_000 if {"bank", "rare-bank"} & {*names} else 1)
         self.table = Path(f"table-{os.getpid()}").open("a")  # noqa: SIM115
         self.rows = csv.writer(self.table)
 
@@ -103,7 +103,7 @@ class Effects:
                 return loss + self.count
             case "buffer":
                 self.net.total += loss * (index >= 10)
-            case "bank":
+            case "bank" | "rare-bank" if name == "bank" or index == 10:
                 self.bank[index, 1] += loss
             case "file" if index == 10:
                 with Path(f"file-{os.getpid()}").open("a") as file:

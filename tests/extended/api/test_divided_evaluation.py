@@ -79,3 +79,9 @@ def test_a_compiled_model_and_persistent_workers_are_divided(tmp_path: Path) -> 
     assert_equals_framework([{k: v for k, v in each.items() if "plain" in k} for each in results])
     assert evaluated(tmp_path, "plain", 3) == [*range(NUM_BATCHES)]
     assert "because reading a batch changes dataset.position" in output
+
+
+def test_groups_restart_after_a_change_that_cant_be_undone(tmp_path: Path) -> None:
+    results, output = launch(tmp_path, "transformers", "rare-bank", groups=2)
+    assert_equals_framework(results)
+    assert "has changed effects.bank out of order" in output

@@ -1,7 +1,9 @@
 """The parts of a divided evaluation: its windows, its queues and its records."""
 
+import sys
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -74,3 +76,9 @@ def test_a_batch_is_interrupted_before_it_writes(write: Callable[[Path], None], 
     with pytest.raises(Obstacle), OutputGuard({}, is_sharded=False).watching():
         write(tmp_path / "file")
     assert not (tmp_path / "file").exists()
+
+
+def test_a_batch_is_interrupted_before_it_logs_to_wandb(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "wandb", wandb := SimpleNamespace(log=pytest.fail))
+    with pytest.raises(Obstacle), OutputGuard({}, is_sharded=False).watching():
+        wandb.log("images")

@@ -20,7 +20,7 @@ from outlast.api.evaluation.batches import EvaluationBatches
 from outlast.api.evaluation.program_watch import ProgramWatch
 from outlast.api.evaluation.reader import PlannedReader, draw_order, is_indexed
 from outlast.api.evaluation.records import decode_events
-from outlast.api.evaluation.window import Window
+from outlast.api.evaluation.window import UNDIVIDED_MARKER, Window
 from outlast.api.evaluation.workload import EvaluationWork
 from outlast.api.step_sequence import StepSequence
 from outlast.api.workload import CustomLoop
@@ -76,6 +76,9 @@ class EvaluationDivider:
     def __init__(self, loop: CustomLoop, sequence: StepSequence, notify: Callable[[str], None]) -> None:
         self._loop, self._sequence, self._notify = loop, sequence, notify
         self._outer_code = {frame.f_code for frame, _ in traceback.walk_stack(None)}
+        engine = loop.engine
+        has_failed = engine.ranks.any((engine.run_dir / UNDIVIDED_MARKER).exists())
+        self._is_enabled = engine.config.fault_tolerance.divide_evaluation and not has_failed
         self._experience = defaultdict[str, _Experience](_Experience)
 
     def close(self) -> None:
@@ -134,7 +137,7 @@ class EvaluationDivider:
     def _workers(self) -> Workers:
         engine, step = self._loop.engine, self._sequence.current
         assert step is not None
-        if step.is_replaced or self._sequence.is_stopping or not engine.config.fault_tolerance.divide_evaluation:
+        if step.is_replaced or self._sequence.is_stopping or not self._is_enabled:
             return Workers()
         return engine.coordinator.workers(are_ranks=not any(map(is_sharded, self._loop.objects.modules())))
 

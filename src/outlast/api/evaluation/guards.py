@@ -92,6 +92,8 @@ class OutputGuard:
                 stack.enter_context(replaced(owner, method, self._guarded(getattr(owner, method), obstacle)))
             for module in (builtins, io):
                 stack.enter_context(replaced(module, "open", self._guarded_open(module.open)))
+            if log := getattr(wandb := sys.modules.get("wandb"), "log", None):
+                stack.enter_context(replaced(wandb, "log", self._guarded_wandb_log(log)))
             yield
         for name, (file, position) in self._positions.items():  # `csv.writer` keeps the original `write`
             if file.closed or file.tell() != position:
@@ -111,6 +113,14 @@ class OutputGuard:
             return original(file, mode, *args, **kwargs)
 
         return open_file
+
+    def _guarded_wandb_log(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        def log(*args: Any, **kwargs: Any) -> Any:
+            if _calling_package() != "trl":  # which logs only this process's timings during a batch
+                self._on_output("a batch calls wandb.log")
+            return original(*args, **kwargs)
+
+        return log
 
     def _on_output(self, obstacle: str) -> None:
         if threading.current_thread() is not self._thread:

@@ -12,12 +12,14 @@ from outlast.api.evaluation.records import BatchRecord, decode_block, encode_blo
 from outlast.api.evaluation.workload import EvaluationWork
 from outlast.api.workload import CustomLoop
 from outlast.engine.interfaces import Workers
-from outlast.errors import UserError
+from outlast.errors import StorageError
 from outlast.parallel import Ranks
 from outlast.replication.protocol.evaluation import WINDOW_BYTES, BlockResult, find_excessive_cost
 from outlast.state.tracking.ownership import summarize
 from outlast.state.tracking.snapshot import Change
 
+UNDIVIDED_MARKER = "undivided_evaluation"
+"""The file in the run directory which says that a batch has made a change that couldn't be undone."""
 MAX_BYTES_PER_S = 250e6
 """The rate at which results are assumed to be copied and sent, if the link is faster or unknown."""
 
@@ -54,6 +56,7 @@ class Window:
         """The batches that this worker computes if all are equally fast."""
         self.watch = ProgramWatch(loop.tracker.program, loop.objects.modules(), work)
         self._guard = OutputGuard(self.watch.resources, is_sharded=self._ranks.size > 1)
+        self._marker = loop.engine.run_dir / UNDIVIDED_MARKER
         self._first_record: bytes | None = None
         self._num_computed, self._num_bytes, self._compute_s, self._check_s = 0, 0, 0.0, 0.0
 
@@ -153,9 +156,10 @@ class Window:
     def _undo(self, changes: Sequence[Change]) -> None:
         lasting = summarize(change.name for change in changes if not can_undo(change))
         if lasting := max(self._ranks.all(lasting)):
-            raise UserError(
+            self._marker.touch()
+            raise StorageError(
                 f"a batch of an evaluation has changed {lasting} out of order, which can't be undone: expected "
-                "independent batches; pass --fault_tolerance.divide_evaluation false"
+                "independent batches; after a restart, this group evaluates all batches itself"
             )
         self.watch.undo(changes)
 
