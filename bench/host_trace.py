@@ -57,11 +57,6 @@ class Trace:
         changes = [change for change in self.changes if change.time_s <= duration_s]
         return Trace(changes, min(duration_s, self.duration_s))
 
-    def compressed(self, factor: float) -> "Trace":
-        """Return the trace with all times divided by `factor`."""
-        changes = [replace(change, time_s=change.time_s / factor) for change in self.changes]
-        return Trace(changes, self.duration_s / factor)
-
     def live_hosts(self) -> list[tuple[float, int]]:
         """Return the time of each change, and the number of hosts after it."""
         counts = accumulate(1 if change.is_added else -1 for change in self.changes)

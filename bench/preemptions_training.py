@@ -1,4 +1,4 @@
-"""The training program of preemptions.py: one loop, written once for outlast and once for torchft."""
+"""The training program of preemptions.py: one loop, written for outlast, for torchft and for plain PyTorch."""
 
 import hashlib
 import json
@@ -20,15 +20,16 @@ import outlast.script
 WIDTH = 64
 MAX_STEPS = 1_000_000
 """More steps than a run reaches before the benchmark ends it."""
-CHECKPOINT_EVERY = 10
-"""Steps between checkpoints, from which a run resumes if it loses all hosts."""
 PROCESS_GROUP_TIMEOUT_IN_HEARTBEAT_TIMEOUTS = 20
 """outlast's default, which torchft gets too. With its own default, a kill during a reconfiguration costs a minute."""
 
 
 @dataclass(frozen=True)
 class Job:
-    """The settings that the hosts of a run share. `microbatches` is per host, and each microbatch has one sample."""
+    """The settings that the hosts of a run share. `microbatches` is per host, and each microbatch has one sample.
+
+    Only the system "restart" uses `members`, the hosts that were started together, and `num_restarts`.
+    """
 
     system: str
     directory: str
@@ -36,12 +37,15 @@ class Job:
     microbatches: int
     microbatch_s: float
     heartbeat_timeout_ms: int
+    checkpoint_every: int
     lighthouse_port: int = 0
     num_initial_hosts: int = 0
+    members: tuple[int, ...] = ()
+    num_restarts: int = 0
 
 
 def log(job: Job, host: int, kind: str, **fields: Any) -> None:
-    """Append a record to the run's log. Its `kind` is "live", "ready" or "commit"."""
+    """Append a record to the run's log. Its `kind` is "ready" or "commit"."""
     record = {"t": time.monotonic(), "host": host, "kind": kind, **fields}
     with Path(job.directory, "log.jsonl").open("a") as file:
         file.write(json.dumps(record) + "\n")
@@ -81,6 +85,13 @@ def compute_microbatch(job: Job, model: nn.Linear, number: int) -> None:
     (nn.functional.mse_loss(model(inputs), targets) / job.microbatches).backward()
 
 
+def save_checkpoint(state: dict[str, Any], path: Path) -> None:
+    """Replace a checkpoint atomically."""
+    unfinished = path.with_suffix(f".{os.getpid()}.tmp")
+    torch.save(state, unfinished)
+    unfinished.replace(path)
+
+
 def train_outlast(job: Job, host: int) -> None:
     """Train as one of outlast's replica groups."""
     model, optimizer = build_model()
@@ -91,7 +102,7 @@ def train_outlast(job: Job, host: int) -> None:
         optimizer,
         steps=MAX_STEPS,
         microbatches=job.microbatches,
-        checkpoint_every=CHECKPOINT_EVERY,
+        checkpoint_every=job.checkpoint_every,
     ) as run:
         for step in run:
             for microbatch in step:
@@ -140,16 +151,40 @@ def train_torchft(job: Job, host: int) -> None:
         if manager.should_commit():
             optimizer.step()
             log_commit(job, host, model, manager.current_step(), samples=manager.batches_committed() * job.microbatches)
-            if manager.current_step() % CHECKPOINT_EVERY == 0 and manager.participating_rank() == 0:
-                unfinished = checkpoint.with_suffix(f".{host}.tmp")
-                torch.save(state_dict() | {"manager": manager.state_dict()}, unfinished)
-                unfinished.replace(checkpoint)
+            if manager.current_step() % job.checkpoint_every == 0 and manager.participating_rank() == 0:
+                save_checkpoint(state_dict() | {"manager": manager.state_dict()}, checkpoint)
         optimizer.zero_grad()
+
+
+def train_with_restarts(job: Job, host: int) -> None:
+    """Train as one rank of a process group that is restarted from a checkpoint whenever the pool changes."""
+    model, optimizer = build_model()
+    step = samples = 0
+    checkpoint = Path(job.directory, "checkpoint.pt")
+    if checkpoint.exists():
+        saved = torch.load(checkpoint)
+        model.load_state_dict(saved["model"])
+        optimizer.load_state_dict(saved["optimizer"])
+        step, samples = saved["step"], saved["samples"]
+    rank, world_size = job.members.index(host), len(job.members)
+    rendezvous = Path(job.directory, f"rendezvous.{job.num_restarts}").as_uri()
+    torch.distributed.init_process_group("gloo", rendezvous, rank=rank, world_size=world_size)
+    while step < MAX_STEPS:
+        first_number = samples + rank * job.microbatches
+        for number in range(first_number, first_number + job.microbatches):
+            compute_microbatch(job, model, number)
+        torch.distributed.all_reduce(model.weight.grad.div_(world_size))
+        optimizer.step()
+        optimizer.zero_grad()
+        step, samples = step + 1, samples + world_size * job.microbatches
+        log_commit(job, host, model, step, samples)
+        if step % job.checkpoint_every == 0 and rank == 0:
+            state = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
+            save_checkpoint(state | {"step": step, "samples": samples}, checkpoint)
 
 
 def run_host(job: Job, host: int) -> None:
     """Train as one host, in a process that has finished its imports."""
-    log(job, host, "live")
     with Path(job.directory, f"host{host}.log").open("a") as output:
         os.dup2(output.fileno(), sys.stdout.fileno())
         os.dup2(output.fileno(), sys.stderr.fileno())
@@ -163,6 +198,9 @@ def run_host(job: Job, host: int) -> None:
     torch.set_num_threads(1)
     if job.system == "torchft":
         train_torchft(job, host)
+        return
+    if job.system == "restart":
+        train_with_restarts(job, host)
         return
     flags = [f"--data-parallel={job.num_hosts}", f"--job.run_dir={job.directory}/run"]
     flags += [f"--fault_tolerance.detection={job.heartbeat_timeout_ms / 1000}"]

@@ -30,6 +30,15 @@ def test_the_link_benchmark_counts_the_bytes_of_equivalent_training() -> None:
     assert data_parallel["equals_ddp"] and data_parallel["bytes_ratio"] == pytest.approx(1, rel=0.05)
 
 
+def test_the_job_benchmark_counts_the_work_and_divides_the_whole_time() -> None:
+    results = run_benchmark("job.py", "--jobs=tokens", "--hosts=2", "--scale=0.05", "--rounds=1")
+    assert [result["variant"] for result in results] == ["ddp", "data-parallel", "one-share"]
+    assert (results[0]["samples_read"], results[0]["batches_evaluated"]) == (3 * (64 + 16), 3 * 4)
+    for result in results:
+        phases = ("train_s", "evaluate_s", "switch_s", "end_s")
+        assert sum(result[phase] for phase in phases) == pytest.approx(result["job_s"], abs=0.05)
+
+
 def test_the_overhead_benchmark_measures_all_processes() -> None:
     (result,) = run_benchmark("overhead.py", "--groups=2", "--steps=5", "--microbatch-ms=20")
     assert result["groups"] == 2
@@ -52,11 +61,12 @@ def test_the_preemption_benchmark_changes_only_the_weights_of_torchft(tmp_path: 
     pytest.importorskip("torchft", reason="torchft isn't installed")
     trace, plot = tmp_path / "trace.csv", tmp_path / "plot.png"
     trace.write_text("0,add,a\n0,add,b\n60000,remove,b\n180000,add,c\n600000,remove,c\n")
-    sizes = ["--hosts=2", "--microbatches=2", "--microbatch-s=0.15", "--duration-s=10"]
+    sizes = ["--hosts=2", "--microbatches=2", "--microbatch-s=0.15", "--checkpoint-every=3"]
     (result,) = run_benchmark("preemptions.py", str(trace), *sizes, f"--plot={plot}")
-    assert result["compression"] == 60 and plot.exists()
+    assert plot.exists()
     assert result["outlast"]["same_weights"] and not result["torchft"]["same_weights"]
-    assert all(result[system]["samples"] > 0 for system in ("outlast", "torchft"))
+    for system in ("outlast", "torchft", "restart"):
+        assert 0 < result[system]["goodput"] <= 1 and result[system]["skipped_s"] > 0
 
 
 def test_the_rollout_benchmark_measures_all_variants() -> None:

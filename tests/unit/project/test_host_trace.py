@@ -20,9 +20,9 @@ def test_the_capacity_is_the_time_that_hosts_were_live(until_s: float, expected:
     assert TWO_HOSTS.host_seconds(until_s) == expected
 
 
-def test_compression_and_truncation_keep_the_numbers_of_hosts() -> None:
-    shortened = TWO_HOSTS.truncated(6).compressed(2)
-    assert shortened.live_hosts() == [(0, 1), (0, 2), (2, 1)] and shortened.duration_s == 3
+def test_truncation_keeps_the_numbers_of_hosts() -> None:
+    shortened = TWO_HOSTS.truncated(6)
+    assert shortened.live_hosts() == [(0, 1), (0, 2), (4, 1)] and shortened.duration_s == 6
     assert TWO_HOSTS.truncated(99) == TWO_HOSTS
 
 
