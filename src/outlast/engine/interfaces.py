@@ -56,8 +56,6 @@ class Coordinator:
     """The number of the group that led the run's end, if this one has ended together with it."""
     num_groups = 1
     """The number of groups that take part in the current step."""
-    is_step_unshared = False
-    """Whether a group that may have peers computes the whole open step, and none will fetch its side values."""
     num_exchanging_ranks: int
     """How many of this group's ranks communicate with peers: all, or only rank 0 if group sizes differ."""
     position = (0, 1)

@@ -3,7 +3,7 @@
 Every group runs Lightning's loop for every batch, so hooks run in Lightning's order. Only the closure of a batch
 (`training_step`, zeroing the gradient, backward) is replaced:
 
-- `LocalWindow`, in a single process or a group without peers, runs it and hands the gradient to the run.
+- `LocalWindow`, in a single process, runs it and hands the gradient to the run.
 - `ReplicatedWindow` computes this group's share of the batches when the loop reaches the first one, records their
   effects and undoes them. After the exchange, each closure replays its batch's effects.
 

@@ -208,15 +208,10 @@ def _needs_thorough_snapshot(change: Change) -> bool:
     return is_item or isinstance(entry.value, np.ndarray)  # which has no version counter
 
 
-def batch_changes(since: Snapshot, activations: list[Path] | None = None) -> Iterator[tuple[Path, str, Any]]:
-    """Yield the arguments of `apply_change` for what has changed, except for metrics, activations and hooks' flags.
-
-    The paths of the activations are appended to `activations`.
-    """
+def batch_changes(since: Snapshot) -> Iterator[tuple[Path, str, Any]]:
+    """Yield the arguments of `apply_change` for what has changed, except for metrics, activations and hooks' flags."""
     for change in without_hook_flags(since, since.changes()):
         in_metric = any(isinstance(owner.value, METRICS) for owner in change.entry.owners)
-        if activations is not None and not in_metric and change.is_activation:
-            activations.append(change.path)
         if not (in_metric or change.is_activation or (change.action != "replace" and change.is_equal)):
             yield change.path, *_action(change)
 

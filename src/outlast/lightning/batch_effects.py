@@ -42,7 +42,6 @@ class Recording:
     Attributes:
         obstacle: Why they can't be replayed, or an empty string.
         reduced_values: The results of torchmetrics objects that DDP would compute from all ranks' batches.
-        has_cast_metric: Whether a metric was called under autocast, which a replay isn't.
         reads: The names of the module's lists that were read, and not only appended to.
         buffers: For a forward pass, the batch's writes to buffers, which `BatchBuffers` applies.
     """
@@ -52,7 +51,6 @@ class Recording:
         """Copies of the events. Those that can't be sent are kept as they are."""
         self.obstacle = ""
         self.reduced_values: list[Tensor] = []
-        self.has_cast_metric = False
         self.reads: set[str] = set()
         self.buffers: dict[str, Any] = {}
 
@@ -61,7 +59,6 @@ class Recording:
 
         If it can't be serialized or is too large, `name` describes it as the obstacle.
         """
-        self.has_cast_metric |= event[0] == "metric" and any(map(torch.is_autocast_enabled, ("cpu", "cuda")))
         encoded = encode_to_send(event)
         self._events.append(encoded or event)
         if not encoded:
@@ -116,8 +113,6 @@ class BatchEffects:
         self._trainer, self._attributes = trainer, attributes
         self._results = trainer.fit_loop.epoch_loop._results if results is None else results
         self._batch_size_of = import_for(trainer, "utilities.data").extract_batch_size
-        self.are_replays_exact = True
-        """Whether replaying each batch so far has left what computing it in Lightning's loop would have."""
 
     @contextmanager
     def record(self, batch: Any, is_first: bool) -> Iterator[Recording]:
@@ -134,13 +129,10 @@ class BatchEffects:
             if not is_first:
                 stack.enter_context(watching_lists(before, recording.reads))
             yield recording
-        activations = list[Path]()
-        for path, action, value in batch_changes(before, activations):
+        for path, action, value in batch_changes(before):
             recording.add(describe(path), path, action, value)
             if not is_first and action != "append":
                 recording.add_obstacle(describe(path))
-        if activations or recording.has_cast_metric:
-            self.are_replays_exact = False
 
     @contextmanager
     def recording_calls(

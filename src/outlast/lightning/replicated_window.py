@@ -115,7 +115,7 @@ class ReplicatedWindow(Window):
 
     def _replay(self, i: int, recorded: Mapping[str, Any], closure: Any, run: Callable[[], Any]) -> Any:
         """Run a batch's closure with the recorded effects in place of its passes, as far as they can be replayed."""
-        if recorded["loss"] == loss_repr(None) and "forward" not in recorded:  # the loader has yielded None
+        if "forward" not in recorded:  # the loader has yielded None
             with replaced(closure, "_step_fn", lambda: self._optimization.output_result_cls(None)):
                 return run()
         effects = self._context.effects

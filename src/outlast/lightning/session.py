@@ -145,7 +145,6 @@ class Session:
         self._batch_signature: list[Any] | None = None
         self._defers_reads = not (self._manual or self._context.has_batch_hooks or has_custom_transfer(trainer))
         self._rank_hooks: RankHooks | None = None
-        self._num_lone_steps = 0
         self.step: Step | None = None
         """The open step, or None once the run has ended."""
         self._next_step()
@@ -442,7 +441,7 @@ class Session:
         span = Span(indices, self._number(indices.start), load, is_local=is_local)
         if self._training.is_semi_sync:
             span = replace(span, leased=self._load_leased)
-        if not self._is_replicated or self._computes_in_loop():
+        if not self._is_replicated:
             return LocalWindow(self._context, self.step, span)
         if self._before_batch:
             changed = Weights(self._trainer.lightning_module).changed(self._before_batch)
@@ -451,17 +450,6 @@ class Session:
             return RankWindow(self._context, self.step, span, self._staging, self._rank_hooks, self._rank_attributes)
         kind = DeviceWindow if self._num_ranks > 1 else ReplicatedWindow
         return kind(self._context, self.step, span, self._staging)
-
-    def _computes_in_loop(self) -> bool:
-        """Return whether a group without peers runs the step's only batch as a single process does, without a replay.
-
-        A stop can't abandon such a step. Recording a batch also finds a script's mistakes, so it is still done whenever
-        the number of these steps has doubled.
-        """
-        if self._run.microbatches > 1 or self._before_batch or not self._run.is_step_unshared:
-            return False
-        self._num_lone_steps += 1
-        return self._context.effects.are_replays_exact and self._num_lone_steps.bit_count() > 1
 
     def _stage_weights(self) -> None:
         """Point the weights that `on_train_batch_start` modifies at copies, so that peers fetch committed values.

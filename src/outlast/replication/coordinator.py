@@ -199,10 +199,6 @@ class ReplicatedCoordinator(Coordinator):
         return len(self._attempt.active) if self._attempt else 1
 
     @property
-    def is_step_unshared(self) -> bool:
-        return self.num_groups == 1 and isinstance(self.driver, SynchronousDriver) and self.driver.is_step_unshared
-
-    @property
     def num_exchanging_ranks(self) -> int:
         return self._attempt.lanes if self._attempt else self.ranks.size
 

@@ -35,13 +35,6 @@ class SynchronousDriver(ProtocolDriver):
         self._had_peers_at = -math.inf
         """The number of committed steps when a peer last took part in an attempt."""
 
-    @property
-    def is_step_unshared(self) -> bool:
-        """Whether the open step is about to be computed, and its update won't be kept for a peer."""
-        if not (self.engine.plan and self.connection.protocol.plan and isinstance(self.effect, effects.Compute)):
-            return False
-        return self._had_peers_at < self.engine.step - 1 and not self.connection.step_recovery.has_lagging_peers
-
     def _train(self, effect: TrainingEffect) -> Iterator[StepPlan]:
         plan = StepPlan(self._tasks, self.engine.step + 1, is_replay=isinstance(effect, effects.ApplyUpdate))
         if not plan.is_replay:

@@ -103,11 +103,6 @@ class IntegrationRun(Run):
         return self._engine.coordinator.num_groups
 
     @property
-    def is_step_unshared(self) -> bool:
-        """Whether this process computes the whole open step, and no other needs its microbatches' `values`."""
-        return self._ranks.size == 1 and self._engine.coordinator.is_step_unshared
-
-    @property
     def total_steps(self) -> int:
         """The step with which the run ends."""
         return self._engine.total_steps
