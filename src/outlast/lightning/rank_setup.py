@@ -132,7 +132,14 @@ class _DataSetup:
     def _check_division(self, is_training: bool) -> None:
         """Report a loader that may have only rank 0's samples."""
         combined = self._trainer.fit_loop._combined_loader
-        if self._reads != {RANK, WORLD_SIZE} or combined is None or min(map(count_shards, combined.flattened)) > 1:
+        if WORLD_SIZE not in self._reads or combined is None or min(map(count_shards, combined.flattened)) > 1:
+            return
+        if RANK not in self._reads:
+            if not is_training:  # the rank may have come from elsewhere, such as the variable RANK
+                warn_of_difference(
+                    "the training data is set up only for rank 0, after a hook has read world_size, and has no "
+                    "DistributedSampler: if that hook selects a rank's samples, give the loader all of them instead"
+                )
             return
         text = (
             "the training data is set up only for rank 0, by hooks that read global_rank and world_size, and has no "

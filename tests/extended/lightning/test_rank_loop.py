@@ -1,5 +1,6 @@
 """With `--data-parallel N`, a Lightning program sees what rank 0 sees under real DDP."""
 
+import os
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
@@ -285,3 +286,12 @@ def test_a_mean_over_a_skipped_collective_is_named(tmp_path: Path, differences: 
 
     train(Averages, 1, tmp_path, with_outlast, max_epochs=1)
     assert "which is 2, but finds torch.distributed uninitialized" in str(differences)
+
+
+def test_data_that_may_be_divided_by_an_unseen_rank_is_named(tmp_path: Path, differences: set[str]) -> None:
+    class DividesByVariable(DividesInPlace):
+        def setup(self, stage: str) -> None:
+            self.rows.x = self.rows.x[int(os.environ.get("RANK", 0)) :: self.trainer.world_size]
+
+    train(DividesByVariable, 1, tmp_path, with_outlast, max_epochs=1, use_distributed_sampler=False)
+    assert "if that hook selects a rank's samples" in str(differences)
