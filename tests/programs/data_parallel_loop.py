@@ -39,7 +39,7 @@ def update():
     optimizer.zero_grad()
 
 
-num_ranks, rank = int(os.environ.get("WORLD_SIZE", 1)), int(os.environ.get("RANK", 0))
+num_ranks, rank = int(os.environ.get("LOCAL_WORLD_SIZE", 1)), int(os.environ.get("RANK", 0))
 if num_ranks > 1:
     dist.init_process_group("gloo")
 torch.manual_seed(0)
