@@ -1,6 +1,7 @@
 """Finds the causes of a run's incidents: injected faults, crashes, losses, outages, rollbacks, joins and leaves."""
 
 import math
+import signal
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Literal
@@ -148,7 +149,7 @@ class _RecordedDisruptions:
         """Count a process's exit as a crash, unless it was deliberate, or a rejection of the process at its start."""
         latest = self._timeline.latest_incarnation(died.group, died.t, died.pid)
         name = latest.name if latest and latest.start and latest.start.pid == died.pid else ""
-        was_killed_on_leaving = name in self._gone and died.code < 0
+        was_killed_on_leaving = name in self._gone and -died.code in (signal.SIGKILL, signal.SIGTERM)
         was_rejected_at_start = not name and died.code == EXIT_REFUSED
         if died.group in self._killed:
             self._killed.discard(died.group)
