@@ -64,19 +64,20 @@ class _UnreadableError(Exception):
 
 def digest_datasets(loaders: Sequence[Any]) -> DatasetDigest:
     """Return the digest of some loaders, datasets or sequences of batches."""
-    digests, attributes, length, why_partial = list[bytes](), list[bytes](), 0, ""
+    digests, attributes, length, reasons = list[bytes](), list[bytes](), 0, list[str]()
     for loader in (PreparedLoader(each).plain for each in loaders):
         dataset: Any = loader.dataset if isinstance(loader, DataLoader) else loader
         try:
             digest, reason = _hash_rows(dataset, _Hasher)
         except (_UnreadableError, RecursionError) as e:
-            why_partial = "its samples refer to each other" if isinstance(e, RecursionError) else str(e)
+            reasons.append("its samples refer to each other" if isinstance(e, RecursionError) else str(e))
             with suppress(Exception):  # a user's `__len__` may raise anything
                 attributes.append(_hash_rows(dataset, _AttributeHasher)[0])
             continue
         digests.append(digest)
         length += len(dataset)
-        why_partial = reason or why_partial
+        reasons.append(reason)
+    why_partial = "; ".join(dict.fromkeys(filter(None, reasons)))
     return DatasetDigest(_combine(digests), why_partial, length if digests else None, _combine(attributes))
 
 

@@ -418,7 +418,8 @@ def check_changes(
                 f"resume on this GPU, use outlast launch --{MIXED_HARDWARE}"
             )
         # Without a scheduler, another starting point shows only in the weights and in the steps that remain.
-        may_have_moved = INITIAL_STATE in rejected and "steps" in out and not any(map(is_starting_position, stored))
+        has_other_weights_and_steps = INITIAL_STATE in rejected and "steps" in out
+        may_have_moved = has_other_weights_and_steps and not any(map(is_starting_position, stored))
         if moved_start(out) or may_have_moved:
             raise UserError(
                 f"{where} was trained with {found}. Another starting point would shift the data and the schedule: "
@@ -431,6 +432,8 @@ def check_changes(
             change = remedies.allow_change(map(display_name, primary_changes(out)))
         if not flags or not any(map(is_fixed, rejected)):
             risk = "" if out.keys().isdisjoint(SAMPLE_ORDER_ENTRIES) else ", which may skip or repeat samples"
+            if has_other_weights_and_steps:
+                risk += ", unless the script has loaded a later checkpoint of this run"
             remedy += f"; to resume with the change{risk}: {change}"
         if {*rejected} <= {*HARDWARE_ENTRIES}:
             remedy += f"; on another type of GPU or CPU: outlast launch --{MIXED_HARDWARE}"
