@@ -49,24 +49,31 @@ def start_process(command: Sequence[str], log: Path, env: dict[str, str], stack:
     return process.pid
 
 
-def lighthouse_command(system: str, port: int, heartbeat_timeout_ms: int) -> list[str]:
+def lighthouse_command(system: str, port: int, heartbeat_timeout_ms: int, min_replicas: int = 1) -> list[str]:
     """Return the command that starts the lighthouse of "outlast" or "torchft" on a loopback port."""
     bind = f"--bind=127.0.0.1:{port}"
     if system == "outlast":
         flags = [f"--heartbeat-timeout-ms={heartbeat_timeout_ms}", "--state=none", "--http=none"]
-        return [sys.executable, "-m", "outlast.cli", "lighthouse", bind, *flags]
-    flags = [f"--heartbeat_timeout_ms={heartbeat_timeout_ms}", "--min_replicas=1", "--join_timeout_ms=10000"]
+        return [sys.executable, "-m", "outlast.cli", "lighthouse", bind, f"--min-replicas={min_replicas}", *flags]
+    flags = [
+        f"--heartbeat_timeout_ms={heartbeat_timeout_ms}",
+        f"--min_replicas={min_replicas}",
+        "--join_timeout_ms=10000",
+    ]
     return [str(TORCHFT_LIGHTHOUSE), bind, *flags]
 
 
-def start_lighthouse(system: str, heartbeat_timeout_ms: int, directory: Path, stack: ExitStack) -> int:
+def start_lighthouse(
+    system: str, heartbeat_timeout_ms: int, directory: Path, stack: ExitStack, min_replicas: int = 1
+) -> int:
     """Start the lighthouse of "outlast" or "torchft", and return its port once it accepts connections.
 
     Raises:
         TimeoutError: The lighthouse didn't start.
     """
     port = free_port()
-    start_process(lighthouse_command(system, port, heartbeat_timeout_ms), directory / "lighthouse.log", {}, stack)
+    command = lighthouse_command(system, port, heartbeat_timeout_ms, min_replicas)
+    start_process(command, directory / "lighthouse.log", {}, stack)
     deadline = time.monotonic() + LISTEN_TIMEOUT_S
     while time.monotonic() < deadline:
         try:

@@ -33,7 +33,7 @@ def commands(
 ) -> list[tuple[list[str], dict[str, str]]]:
     """Return the command and the environment variables of each process that a system needs, once it can start."""
     if system == "torchft":
-        port = start_lighthouse(system, TORCHFT_HEARTBEAT_TIMEOUT_MS, directory, stack)
+        port = start_lighthouse(system, TORCHFT_HEARTBEAT_TIMEOUT_MS, directory, stack, min_replicas=len(groups))
         env = {"TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{port}", "RANK": "0", "WORLD_SIZE": "1"}
         return [([sys.executable, SCRIPT, *arguments], env | {"REPLICA_GROUP_ID": group}) for group in groups]
     flags = [f"--data-parallel={len(groups)}", f"--run-dir={directory / 'run'}", "--page=off"]

@@ -89,6 +89,8 @@ def torchft_steps(
         context = LocalSGD(manager, model, optimizer, SYNC_STEPS)
     with context:
         yield from range(1, steps + 1)
+    if manager.current_step() != steps // SYNC_STEPS:
+        raise RuntimeError(f"torchft has committed {manager.current_step()} rounds: expected {steps // SYNC_STEPS}")
 
 
 def main(system: str, method: str, groups: str, width: str, rounds: str, directory: str) -> None:
