@@ -322,12 +322,14 @@ def test_every_chunk_is_verified_separately(kind: type[ExactAccumulator], call: 
 
 
 @BOTH
-@pytest.mark.parametrize("call", [3, 5, 7, 8])
+@pytest.mark.parametrize("call", [3, 5, 7, -1])
 def test_means_corrupted_in_transit_change_the_hash(kind: type[ExactAccumulator], call: int):
-    holders = distribute(kind, make_microbatches(4, seed=10), [0, 0, 1, 1], range(4))
+    counted, holders = (distribute(kind, make_microbatches(4, seed=10), [0, 0, 1, 1], range(4)) for _ in range(2))
+    calls = set[int]()
+    settle_together(counted, FakeNetwork(2, lambda holder, at, copy: calls.add(at)))
 
     def stale(holder: int, at: int, copy: Tensor) -> None:
-        if holder == 1 and at == call:
+        if holder == 1 and at == sorted(calls)[call]:
             copy.zero_()
 
     first_totals, second_totals = settle_together(holders, FakeNetwork(2, stale))

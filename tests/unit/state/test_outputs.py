@@ -137,9 +137,9 @@ def test_the_last_copy_reports_a_failure_or_its_deadline(tmp_path: Path, monkeyp
     assert copier.finish(True, True, lambda: True)[1].endswith("time ran out")
 
 
-def save_best(host: Host, step: int) -> Path:
+def save_best(host: Host, step: int, text: str = "") -> Path:
     """Write a file in a step, and take that step's checkpoint."""
-    path = host.write("best.pt", f"step {step}")
+    path = host.write("best.pt", text or f"step {step}")
     host.journal.note("overwritten", str(path))
     for offset in (-1, 0):
         host.journal.note("step", path.stat().st_ctime_ns + offset, [step + offset, []])
@@ -167,6 +167,19 @@ def test_an_earlier_steps_file_wins_only_if_its_host_has_led_to_the_end(tmp_path
     assert ahead.copy() == behind.copy() == {"best.pt": "step 50"}
     assert behind.copy(is_finished=True) == {"best.pt": "step 10"}
     assert ahead.copy(is_finished=True) == {"best.pt": "step 50"}  # a leader repeats an upload that was replaced
+
+
+@pytest.mark.parametrize(("overtaken_after_ns", "winner"), [(None, "own"), (-1, "own"), (1, "step 10")])
+def test_a_file_of_the_same_step_loses_only_if_its_host_was_then_overtaken(
+    tmp_path: Path, overtaken_after_ns: int | None, winner: str
+) -> None:
+    own, other = Host(tmp_path / "a", tmp_path / "store"), Host(tmp_path / "b", tmp_path / "store")
+    written_ns = save_best(own, 10, "own").stat().st_ctime_ns
+    save_best(other, 10)
+    other.copy()
+    if overtaken_after_ns:
+        own.journal.note("overtaken", written_ns + overtaken_after_ns)
+    assert own.copy() == {"best.pt": winner}
 
 
 def test_download_skips_names_that_leave_the_directory(tmp_path: Path) -> None:
