@@ -244,6 +244,7 @@ def _keep_accelerate_single_process(module: Any) -> None:
     @functools.wraps(initialize)
     def initialize_without_local_rank(*args: Any, **kwargs: Any) -> None:
         local_rank = os.environ.pop("LOCAL_RANK", None)
+        kwargs.pop("backend", None)  # with one, accelerate would expect a process group that it hasn't created
         try:
             initialize(*args, **kwargs)
         finally:

@@ -2,10 +2,12 @@
 
 import math
 from pathlib import Path
+from textwrap import dedent
 from typing import Any
 
 import pytest
 import torch
+from forked import FRAMEWORKS, outlast
 from hf_programs import Trainer, make, on, terminate
 from torch.utils.data import DataLoader
 from transformers import TrainerCallback
@@ -93,3 +95,16 @@ def test_a_callbacks_loop_over_the_loader_gets_all_samples_and_a_warning(tmp_pat
 
     trained(tmp_path, on("on_train_end", count_samples), max_steps=1)
     assert "len(loader) is one rank's 4" in "".join(capfd.readouterr())
+
+
+def test_a_script_that_names_its_ddp_backend_trains_on_single_ranks(tmp_path: Path) -> None:
+    script = """
+        from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+
+        model = GPT2LMHeadModel(GPT2Config(n_layer=1, n_embd=8, n_head=1, vocab_size=8))
+        args = TrainingArguments("out", max_steps=2, ddp_backend="gloo", use_cpu=True, report_to="none")
+        Trainer(model, args, train_dataset=[{"input_ids": [1, 2], "labels": [1, 2]}] * 32).train()
+    """
+    (tmp_path / "train.py").write_text(dedent(script))
+    done = outlast("launch", "train.py", "--data-parallel=2", "--groups=1", cwd=tmp_path, server=FRAMEWORKS)
+    assert done.returncode == 0 and "step 2/2" in done.stdout, done.stdout + done.stderr
