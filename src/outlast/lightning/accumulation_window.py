@@ -341,6 +341,8 @@ class Window:
             if not name and path[0] == "module" and action != "append":
                 with suppress(UnsupportedValue):  # an object that can't be sent is taken for a by-product
                     name = encode(value) and describe(path)
+        if name:  # a group that gets no microbatch undoes none, and must still find this in every step
+            self._context.attributes.note_changes(self._start)
         return name and f"{name} changes between the batches of a step"
 
     def _fall_back(self, i: int) -> None:

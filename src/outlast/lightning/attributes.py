@@ -136,15 +136,20 @@ class UserAttributes(DeferredState):
         self._latest = Snapshot(self.roots, self._batch_scope, limits, reuse)
         return self._latest
 
+    def note_changes(self, snapshot: Snapshot) -> list[Change]:
+        """Return the changes since a snapshot, and make sure that all later snapshots show such changes too."""
+        changes = [*without_hook_flags(snapshot, snapshot.changes(exact=True))]
+        if any(map(_needs_thorough_snapshot, changes)):
+            self._thorough_left = math.inf
+        return changes
+
     def restore(self, snapshot: Snapshot) -> None:
         """Undo the changes since a snapshot. New hooks stay, and so do their flags.
 
         Raises:
             UserError: A tensor that is too large to be copied has changed in place.
         """
-        for change in without_hook_flags(snapshot, snapshot.changes(exact=True)):
-            if _needs_thorough_snapshot(change):
-                self._thorough_left = math.inf
+        for change in self.note_changes(snapshot):
             if not change.undo() and change.entry.kind is Kind.ARRAY:
                 raise UserError(
                     f"{change.name} is changed in place while a batch is computed, and is too large to be sent to "
