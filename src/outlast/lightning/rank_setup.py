@@ -48,6 +48,9 @@ def showing_ranks(trainer: Any, num_ranks: int, seed: int) -> Iterator[None]:
     """Context manager for `fit`, in which the trainer has the world size and the training loaders of DDP's rank 0."""
     strategy, data = trainer.strategy, _DataSetup(trainer, num_ranks, seed)
     calls, validation = import_for(trainer, "trainer.call"), trainer.fit_loop.epoch_loop.val_loop
+    # What a tuner's trial has logged refers to the strategy's own `reduce`, and Lightning rejects a change of that.
+    trainer.fit_loop.epoch_loop._results.clear()
+    validation._results.clear()
     with ExitStack() as stack:
         mix_in(strategy, RankStrategy)
         stack.callback(remove_mixin, strategy)
