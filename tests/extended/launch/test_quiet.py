@@ -141,7 +141,7 @@ EXPECTED = {
     "lightning": (
         *(SURVIVE, BATCH, VERIFIED, rf"{NOT_COPIED}\S+/epoch=0-step=4\.ckpt"),
         r"epoch \d, step \d: loss \S+  accuracy \S+",
-        r"also saving what training has changed: module\.accuracy\. To exclude a name, .*",
+        r"also saving what training has changed: sampler\.epoch, module\.accuracy\. To exclude a name, .*",
     ),
     "built-in": (r"8 steps are \S+ epochs of the text", r"step \d/8  loss \S+  lr \S+  grad norm .*"),
 }
