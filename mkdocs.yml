@@ -1,4 +1,3 @@
-# docs/ is flat because `outlast docs NAME` reads the same files; only this navigation groups the pages.
 site_name: outlast
 site_description: Fault-tolerant PyTorch training with bitwise-reproducible results
 site_dir: build/site
@@ -8,60 +7,58 @@ theme:
 
 nav:
   - Home: index.md
-  - Tutorial:
-      - getting-started.md
-      - spot.md
-  - How-to guides:
-      - own-loop.md
-      - loop-shapes.md
-      - rl.md
-      - parallelism.md
-      - huggingface.md
-      - accelerate.md
-      - lightning.md
-      - torchtitan.md
-      - torchft.md
-      - state.md
-      - trainer.md
-      - extending.md
-      - frameworks.md
-      - data.md
-      - streaming.md
-      - evaluation.md
-      - launch.md
-      - ddp.md
-      - checkpoints.md
-      - outputs.md
-      - watching.md
-      - audit.md
-      - replay.md
-      - costs.md
-      - gpus.md
-      - machines.md
-      - clusters.md
-      - lighthouse.md
-      - semi-sync.md
-      - internet.md
-  - Concepts:
-      - concepts.md
-      - faults.md
+  - Guides:
+      - guides/getting-started.md
+      - guides/concepts.md
+      - guides/spot.md
+      - guides/own-loop.md
+      - guides/recipes.md
+      - guides/huggingface.md
+      - guides/lightning.md
+      - guides/torchtitan.md
+      - guides/trainer.md
+      - guides/launch.md
+      - guides/watching.md
+      - guides/gpus.md
+      - guides/machines.md
+      - guides/semi-sync.md
   - Reference:
-      - supported.md
-      - api.md
-      - cli.md
-      - config.md
-      - events.md
-      - limits.md
-      - troubleshooting.md
-      - stability.md
-      - benchmarks.md
-  - Contributing:
-      - architecture.md
-      - protocol.md
-      - gradients.md
-      - design.md
-      - patches.md
-      - libraries.md
+      - reference/supported.md
+      - reference/api.md
+      - reference/cli.md
+      - reference/config.md
+      - reference/troubleshooting.md
+      - reference/state.md
+      - reference/streaming.md
+      - reference/rl.md
+      - reference/parallelism.md
+      - reference/ddp.md
+      - reference/accelerate.md
+      - reference/torchft.md
+      - reference/evaluation.md
+      - reference/data.md
+      - reference/extending.md
+      - reference/checkpoints.md
+      - reference/outputs.md
+      - reference/faults.md
+      - reference/audit.md
+      - reference/replay.md
+      - reference/clusters.md
+      - reference/lighthouse.md
+      - reference/internet.md
+      - reference/costs.md
+      - reference/benchmarks.md
+      - reference/events.md
+      - reference/limits.md
+      - reference/stability.md
+  - Internals:
+      - internals/architecture.md
+      - internals/protocol.md
+      - internals/gradients.md
+      - internals/design.md
+      - internals/patches.md
+      - internals/libraries.md
+      - internals/frameworks.md
 
 validation:
   omitted_files: warn

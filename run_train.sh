@@ -11,7 +11,7 @@
 #   LOG_RANK       ranks whose output is shown, such as 0,1 (default: 0)
 #   MAX_RESTARTS   how often torchrun restarts the group after a rank dies (default: 0)
 #
-# Other variables, such as REPLICA_GROUP_ID, TORCHFT_LIGHTHOUSE and OUTLAST_TOKEN, are passed through: see docs/cli.md.
+# Other variables, such as REPLICA_GROUP_ID, TORCHFT_LIGHTHOUSE and OUTLAST_TOKEN, are passed through: see docs/reference/cli.md.
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 ranks=${NGPU:-1}

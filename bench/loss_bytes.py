@@ -1,6 +1,6 @@
 """Measure the loss against the bytes sent, for data parallelism and every semi-synchronous method and codec.
 
-    python bench/loss_bytes.py --results bytes.jsonl --plot docs/loss-bytes.png    # rerun it to resume
+    python bench/loss_bytes.py --results bytes.jsonl --plot docs/images/loss-bytes.png    # rerun it to resume
     python bench/loss_bytes.py --results bytes.jsonl --only "2 groups, SparseLoCo" --seeds 0
 
 The runs are those of `semisync.py`, with its small model trained from scratch for 50 rounds of 30 inner steps.

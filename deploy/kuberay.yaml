@@ -1,4 +1,4 @@
-# A Ray cluster that scales up for four replica groups, and replaces the pods that it loses. See docs/clusters.md.
+# A Ray cluster that scales up for four replica groups, and replaces the pods that it loses. See docs/reference/clusters.md.
 #
 #     kubectl create configmap outlast-code --from-file=train.py
 #     kubectl apply -f deploy/kuberay.yaml

@@ -1,4 +1,4 @@
-# Four pods with one GPU each that train one run together. See docs/clusters.md.
+# Four pods with one GPU each that train one run together. See docs/reference/clusters.md.
 #
 #     kubectl apply -f deploy/kubernetes.yaml
 #

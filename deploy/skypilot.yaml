@@ -1,4 +1,4 @@
-# One spot instance that joins a run. See docs/clusters.md. From the root of the clone, once per instance:
+# One spot instance that joins a run. See docs/reference/clusters.md. From the root of the clone, once per instance:
 #
 #     sky jobs launch deploy/skypilot.yaml --env STORE=s3://bucket/mine --secret OUTLAST_TOKEN
 #

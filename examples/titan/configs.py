@@ -23,7 +23,7 @@ LAYERS, SEQ_LEN, MICROBATCHES = 2, 64, 4
 def llama() -> Trainer.Config:
     """Return the trainer's config. The first call writes the dataset and the tokenizer."""
     if not (ASSETS / "tokenizer/tokenizer_config.json").exists():
-        manual = (files("outlast") / "docs/own-loop.md").read_text(encoding="utf-8")
+        manual = (files("outlast") / "docs/guides/own-loop.md").read_text(encoding="utf-8")
         write_assets(ASSETS, manual.split("\n\n"), vocab_size=512)
     config = _llama_03() if cpu.IS_03 else _llama_since_04()
     config.dump_folder, config.hf_assets_path = "runs/titan", str(ASSETS / "tokenizer")

@@ -6,9 +6,15 @@ import shlex
 from paths import ROOT
 
 
+def page_text(name: str) -> str:
+    """Return the text of a page, whichever folder it is in."""
+    (file,) = (ROOT / "docs").rglob(f"{name}.md")
+    return file.read_text()
+
+
 def code_block(page: str, marker: str) -> str:
     """Return the first fenced block of a page that contains `marker`."""
-    blocks = re.findall(r"^```\w+\n(.*?)^```", (ROOT / "docs" / f"{page}.md").read_text(), re.DOTALL | re.MULTILINE)
+    blocks = re.findall(r"^```\w+\n(.*?)^```", page_text(page), re.DOTALL | re.MULTILINE)
     return next(block for block in blocks if marker in block)
 
 

@@ -35,4 +35,4 @@ def missing_config_hint(missing: str | Path) -> str:
 
 def bundled_docs() -> dict[str, Path]:
     """Return the bundled documentation pages by name."""
-    return {file.stem: file for file in sorted((_PACKAGE_DIR / "docs").glob("*.md"))}
+    return {file.stem: file for file in sorted((_PACKAGE_DIR / "docs").rglob("*.md"))}

@@ -11,7 +11,7 @@ METHODS = {
     "local_sgd": "outlast.semisync.local_sgd:LocalSGD",
     "sparseloco": "outlast.semisync.sparseloco:SparseLoCo",
 }
-"""Maps `fault_tolerance.semi_sync_method` to the class that implements the outer update; see docs/semi-sync.md."""
+"""Maps `fault_tolerance.semi_sync_method` to the class of the outer update; see docs/guides/semi-sync.md."""
 MAX_UNITS = 10_000
 """Maximum microbatches per step. The lighthouse's 4 MiB messages and the accumulator's headroom are sized for it."""
 MAX_LEASED = 1_000_000

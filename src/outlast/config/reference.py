@@ -1,6 +1,6 @@
-"""Generator of the configuration reference, docs/config.md, from the field docstrings. Imports no torch.
+"""Generator of the configuration reference, docs/reference/config.md, from the field docstrings. Imports no torch.
 
-python -m outlast.config.reference docs/config.md
+python -m outlast.config.reference docs/reference/config.md
 """
 
 import dataclasses
@@ -18,7 +18,7 @@ from outlast.trainer.config.sections import Config
 _HEAD = """# Settings
 
 Every setting is a TOML key in its section, and a flag of the same name: `steps` in `[training]` is
-`--training.steps=500`. [Flags override the file](launch.md#reference-which-value-wins).
+`--training.steps=500`. [Flags override the file](../guides/launch.md#reference-which-value-wins).
 `outlast config FILE` validates a file or a run directory, and with
 `--print` shows all of its settings with their descriptions.
 
@@ -26,7 +26,7 @@ The **fingerprint** column marks the settings that affect the trained weights. A
 on them, and resuming with a different value is rejected unless `checkpoint.allow_change` lists the setting.
 
 This page is generated from the docstrings of the settings by
-`python -m outlast.config.reference docs/config.md`.
+`python -m outlast.config.reference docs/reference/config.md`.
 """
 
 

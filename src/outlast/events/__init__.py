@@ -1,7 +1,7 @@
 """The event log: typed JSON lines, which are a running job's only external interface.
 
 Each process appends to its own file, `RUN/events/SOURCE.jsonl`. The audit, the displays and the benchmarks read only
-these files. `docs/events.md` lists the event kinds and their fields.
+these files. `docs/reference/events.md` lists the event kinds and their fields.
 
 Imports no torch.
 """

@@ -1,4 +1,4 @@
-"""The automatic setting of DiLoCo's outer optimizer. docs/benchmarks.md has the measurements behind it."""
+"""The automatic setting of DiLoCo's outer optimizer. docs/reference/benchmarks.md has the measurements behind it."""
 
 import math
 from dataclasses import dataclass

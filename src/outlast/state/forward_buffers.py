@@ -1,4 +1,4 @@
-"""Buffers that a forward pass writes. docs/state.md has the rules."""
+"""Buffers that a forward pass writes. docs/reference/state.md has the rules."""
 
 import functools
 from collections import Counter

@@ -16,8 +16,12 @@ _API_DIRECTIVE = re.compile(
     r"^::: (?P<module>[\w.]+)\.(?P<name>\w+)$(?:\n +options:\n +members: \[(?P<members>[\w, ]*)\])?", re.MULTILINE
 )
 """An mkdocstrings directive for a top-level function or class, in the one form that `api.md` uses."""
+_INDEX_ENTRY = re.compile(r"^- \[(?P<title>.+?)\]\((?P<folder>\w+)/(?P<name>[\w-]+)\.md\)", re.MULTILINE)
 _MAX_SIGNATURE_LENGTH = 100
-_MERGED_PAGES = {"buffers": "state"}
+_MERGED_PAGES = {
+    "buffers": "state",
+    "loop-shapes": "recipes",
+}
 """The pages that answer to the page names of earlier releases."""
 
 _Definition = ast.FunctionDef | ast.ClassDef
@@ -30,14 +34,12 @@ def docs_command(args: Sequence[str]) -> int:
         ConfigError: There is no such page.
     """
     parser = Parser(prog="outlast docs", description="Show a page of the manual. Without PAGE, list the pages.")
-    parser.add_argument("page", metavar="PAGE", nargs="?", help="page name, such as getting-started")
+    parser.add_argument("page", metavar="PAGE", nargs="?", help="name or path of a page, such as getting-started")
     page, pages = parser.parse_args(args).page, bundled_docs()
     if page is None:
-        for name, file in pages.items():
-            title = file.read_text(encoding="utf-8").partition("\n")[0].lstrip("# ")
-            print(f"  outlast docs {name:16} {title}")
+        print(_table_of_contents(pages))
         return 0
-    name: str = page.removeprefix("docs/").removesuffix(".md")
+    name = Path(page.partition("#")[0]).stem  # a link from another page works as well
     name = _MERGED_PAGES.get(name, name)
     if name not in pages:
         matches = difflib.get_close_matches(name, pages, 1, 0.4)
@@ -54,6 +56,14 @@ def docs_command(args: Sequence[str]) -> int:
     else:
         print(text, end="")
     return 0
+
+
+def _table_of_contents(pages: dict[str, Path]) -> str:
+    """Return the list of pages by folder, in the order of the index page."""
+    folders: dict[str, list[str]] = {}
+    for entry in _INDEX_ENTRY.finditer(pages["index"].read_text(encoding="utf-8")):
+        folders.setdefault(entry["folder"], []).append(f"  outlast docs {entry['name']:18} {entry['title']}")
+    return "\n\n".join("\n".join([f"{folder.capitalize()}:", *lines]) for folder, lines in folders.items())
 
 
 def _expand_directive(directive: re.Match[str]) -> str:

@@ -1,4 +1,4 @@
-"""The Slurm batch script in docs/clusters.md, when the scheduler signals only the shell."""
+"""The Slurm batch script in docs/reference/clusters.md, when the scheduler signals only the shell."""
 
 import os
 import re
@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 from cases import in_full
-from paths import ROOT
+from manual import page_text
 from runs import Shell, alive, end_all, eventually, reference, same_bits, settings
 
 from outlast.events import read_events
 from outlast.state.storage import checkpoint_files
 
-(SCRIPT,) = re.findall(r"```bash\n(#!/bin/bash\n.*?)```", (ROOT / "docs" / "clusters.md").read_text(), re.DOTALL)
+(SCRIPT,) = re.findall(r"```bash\n(#!/bin/bash\n.*?)```", page_text("clusters"), re.DOTALL)
 STEPS = 20
 
 

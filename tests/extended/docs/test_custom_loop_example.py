@@ -1,4 +1,4 @@
-"""Tests of examples/own_loop, its diff in docs/loop-shapes.md, and the README's first example."""
+"""Tests of examples/own_loop, its diff in docs/guides/recipes.md, and the README's first example."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""The loops of docs/getting-started.md and docs/own-loop.md match plain PyTorch, also through a kill."""
+"""The loops of docs/guides/getting-started.md and docs/guides/own-loop.md match plain PyTorch, also through a kill."""
 
 import os
 from pathlib import Path
@@ -45,7 +45,7 @@ for epoch in range(10):
         torch.save(model.state_dict(), "best.pt")
     print(epoch, sum(losses) / len(losses), val_loss, sep=",", file=open("log.csv", "a"))
 """
-"""The script that docs/own-loop.md converts."""
+"""The script that docs/guides/own-loop.md converts."""
 KILL = '--chaos "kill all at step 20"'
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from cases import by_check, in_full
-from paths import ROOT
+from manual import page_text
 from runs import TIMEOUT_S, Shell, end_all, eventually, groups_of
 
 from outlast.events import read_events
@@ -54,7 +54,7 @@ class Reader:
 
     def start(self, page: str, containing: str, flags: str = "", steps: int | None = None) -> Shell:
         """Start the page's first command that contains the text."""
-        text = (ROOT / "docs" / f"{page}.md").read_text().replace("\\\n", "")
+        text = page_text(page).replace("\\\n", "")
         commands = re.findall(r"^(?:    |\$ )?((?:outlast|openssl) (?!launch:)[^#\n]*)", text, re.MULTILINE)
         command = re.sub(r" -- \w*ARGS", "", next(each for each in commands if containing in each))
         command = re.sub(r"\d+(\.\d+){3}", "127.0.0.1", command).replace(":29510", f":{self.port}")

@@ -1,4 +1,4 @@
-"""The mesh example of docs/parallelism.md trains, and its checkpoint loads as the page says."""
+"""The mesh example of docs/reference/parallelism.md trains, and its checkpoint loads as the page says."""
 
 from pathlib import Path
 

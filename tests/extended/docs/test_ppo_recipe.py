@@ -1,4 +1,4 @@
-"""The PPO recipe of docs/rl.md ends with the same weights after a kill. It uses gymnasium if that is installed."""
+"""The PPO recipe of docs/reference/rl.md ends with the same weights after a kill. It uses gymnasium if installed."""
 
 import subprocess
 import sys

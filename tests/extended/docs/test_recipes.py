@@ -1,4 +1,4 @@
-"""The recipes of docs/loop-shapes.md and docs/streaming.md train as the plain loops that they stand for."""
+"""The recipes of docs/guides/recipes.md and docs/reference/streaming.md train as their plain loops do."""
 
 import json
 from pathlib import Path
@@ -38,7 +38,7 @@ def train(scope: dict[str, Any], run_dir: Path, body: str, arguments: str = "") 
 
 
 def one_step(recipe: str) -> str:
-    return f"for i, step in epoch.steps():\n{indent(code_block('loop-shapes', recipe), '  ')}  optimizer.step()\n"
+    return f"for i, step in epoch.steps():\n{indent(code_block('recipes', recipe), '  ')}  optimizer.step()\n"
 
 
 def joined(data: list[Any]) -> list[torch.Tensor]:
@@ -46,7 +46,7 @@ def joined(data: list[Any]) -> list[torch.Tensor]:
 
 
 def test_weighted_batches_and_a_divided_validation(tmp_path: Path) -> None:
-    body = one_step("microbatch.backward") + code_block("loop-shapes", "run.evaluation")
+    body = one_step("microbatch.backward") + code_block("recipes", "run.evaluation")
     scope = train(names(sizes=(1, 2, 7)), tmp_path, body, "microbatches=3")
     plain = names(sizes=(1, 2, 7))
     x, y = joined(plain["data"])
@@ -63,7 +63,7 @@ def test_values_cover_the_whole_step(tmp_path: Path) -> None:
 
 
 def test_a_hidden_state_is_carried_between_steps(tmp_path: Path) -> None:
-    body = code_block("loop-shapes", "init_hidden") + "    optimizer.step()\n    optimizer.zero_grad()\n"
+    body = code_block("recipes", "init_hidden") + "    optimizer.step()\n    optimizer.zero_grad()\n"
     scope, plain = train(names(Recurrent), tmp_path, body), names(Recurrent)
     hidden = plain["model"].init_hidden()
     for x, y in plain["data"]:

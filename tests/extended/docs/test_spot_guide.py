@@ -1,4 +1,4 @@
-"""Follows docs/spot.md with a tiny model. The bucket and the cloud's metadata service are stand-ins on loopback."""
+"""Follows docs/guides/spot.md with a tiny model. The bucket and the cloud's metadata service are mocks on loopback."""
 
 import json
 import signal

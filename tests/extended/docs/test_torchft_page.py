@@ -1,4 +1,4 @@
-"""The diffs of docs/torchft.md: each port ends with the weights that its original has on the installed torchft."""
+"""The diffs of docs/reference/torchft.md: each port ends with the weights of its original on the installed torchft."""
 
 import os
 import shlex

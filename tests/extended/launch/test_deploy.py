@@ -124,7 +124,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 def test_pods_train_together(cluster: Cluster) -> None:
     pods = cluster.start_pods(0, 1)
     wait_for_commit(cluster.volumes, pods)
-    for node, address in enumerate(cluster.network.hosts[:2]):  # as docs/clusters.md states: never on all interfaces
+    for node, address in enumerate(cluster.network.hosts[:2]):  # as the manual states: never on all interfaces
         assert {place.rpartition(":")[0] for place in cluster.network.listeners(node)} == {address, "127.0.0.1"}
     cluster.evict(pods)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from cases import in_full
-from manual import minimal_requirements
+from manual import minimal_requirements, page_text
 from paths import ROOT
 from pins import PINS, parse_pins
 from runs import Shell, reference, same_bits, settings
@@ -132,7 +132,7 @@ def test_the_wheel_prepares_survives_a_kill_and_exports(versions: str, venv: Pat
     assert {"model.safetensors", "config.json", "tokenizer.json"} <= set(os.listdir(tmp_path / "exported"))
     outlast("sample", "killed", "--prompt", "The")
     outlast("plot", "killed")
-    assert outlast("docs", "launch") == (ROOT / "docs/launch.md").read_text()
+    assert outlast("docs", "launch") == page_text("launch")
 
 
 @pytest.mark.timeout(3600)
@@ -141,7 +141,7 @@ def test_the_wheel_prepares_survives_a_kill_and_exports(versions: str, venv: Pat
 def test_the_wheel_runs_the_example_of_the_torchtitan_page(
     version: str, venv: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    block = (ROOT / "docs/torchtitan.md").read_text().split("```")[1].replace("\\\n", "")
+    block = page_text("torchtitan").split("```")[1].replace("\\\n", "")
     install, *commands = (shlex.split(line, comments=True) for line in block.splitlines()[1:])
     wheel = f"{build_wheel(venv / 'pip', tmp_path)}{install.pop().removeprefix('.')}"
     uv = pytest.importorskip("uv").find_uv_bin()  # it links the gigabytes from its cache

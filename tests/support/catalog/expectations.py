@@ -8,7 +8,7 @@ EXCEPTIONS = {
     "callback/ModelPruning": "ModelPruning",
     "masked/ibert": "embeddings_act1.x_min",
 }
-"""An entry that doesn't survive -> what its warning or error must name. docs/supported.md lists these entries."""
+"""An entry that doesn't survive -> what its warning or error must name. docs/reference/supported.md lists them."""
 
 _REQUIRED = (
     r"causal/(llama|qwen|gemma|mistral|ministral|mixtral|deepseek|glm|phi|gpt_oss).*",

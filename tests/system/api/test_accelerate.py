@@ -8,6 +8,7 @@ from accelerate import Accelerator
 from accelerate.state import AcceleratorState
 from accelerate.utils import ProjectConfiguration
 from forked import FRAMEWORKS
+from manual import page_text
 from paths import ROOT
 from runs import Shell
 from safetensors.torch import load_file
@@ -45,7 +46,7 @@ def test_the_example_has_the_weights_of_its_original_and_logs_each_step_once(tmp
 def test_the_guide_shows_the_examples_loop():
     script = (EXAMPLE / "survives.py").read_text()
     loop = script[script.index("model, optimizer, loader =") : script.index("\naccelerator.save_state")]
-    assert loop in (ROOT / "docs" / "accelerate.md").read_text()
+    assert loop in page_text("accelerate")
 
 
 def prepared(**options):

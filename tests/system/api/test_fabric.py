@@ -1,4 +1,4 @@
-"""The Fabric loop in docs/frameworks.md trains like plain Fabric."""
+"""The Fabric loop in docs/internals/frameworks.md trains like plain Fabric."""
 
 from pathlib import Path
 

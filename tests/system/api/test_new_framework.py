@@ -1,4 +1,4 @@
-"""The integration in docs/frameworks.md makes a toy framework resume and heal with bitwise identical weights."""
+"""The integration in docs/internals/frameworks.md makes a toy framework resume and heal with identical weights."""
 
 from pathlib import Path
 from typing import Any

@@ -1,4 +1,4 @@
-"""Tests of examples/own_loop, its diff in docs/loop-shapes.md, and the README's first example."""
+"""Tests of examples/own_loop, its diff in docs/guides/recipes.md, and the README's first example."""
 
 import os
 import re
@@ -6,6 +6,7 @@ from difflib import SequenceMatcher
 from pathlib import Path
 
 from forked import Forked
+from manual import page_text
 from paths import ROOT
 from readme import converted_loop
 
@@ -52,7 +53,7 @@ def changed_lines(old: str, new: str) -> list[str]:
 
 
 def test_documented_diff_matches_the_examples() -> None:
-    shown = re.findall(r"```diff\n(.*?)```", (ROOT / "docs" / "loop-shapes.md").read_text(), re.DOTALL)
+    shown = re.findall(r"```diff\n(.*?)```", page_text("recipes"), re.DOTALL)
     lines = [line[0] + line[1:].strip() for line in shown[0].splitlines() if line.strip()]
     assert [line for line in lines if line[0] != " "] == changed_lines(PLAIN.read_text(), SURVIVES.read_text())
     assert sum(line[0] == "+" for line in lines) == 7, (

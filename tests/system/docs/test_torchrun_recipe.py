@@ -1,8 +1,9 @@
-"""The commands of the torchrun recipe in docs/machines.md, and its errors."""
+"""The commands of the torchrun recipe in docs/guides/machines.md, and its errors."""
 
 from pathlib import Path
 
 import pytest
+from manual import page_text
 from paths import ROOT
 from runs import (
     Shell,
@@ -17,7 +18,7 @@ GROUP = (
 
 
 def test_docs_show_the_tested_commands() -> None:
-    text = (ROOT / "docs" / "machines.md").read_text()
+    text = page_text("machines")
     for line in (LIGHTHOUSE, GROUP.format(ranks=1, group=0)):
         assert f"\n{line}\n" in text
 

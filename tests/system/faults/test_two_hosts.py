@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from holds import StepLimit
 from hosts import LIGHTHOUSE, Job, Network
-from paths import ROOT
+from manual import page_text
 from runs import eventually
 
 from outlast.errors import ConfigError
@@ -30,7 +30,7 @@ def network() -> Iterator[Network]:
 
 
 def test_the_documentation_shows_the_lighthouse_command() -> None:
-    assert f"\n    {LIGHTHOUSE}\n" in (ROOT / "docs" / "lighthouse.md").read_text()
+    assert f"\n    {LIGHTHOUSE}\n" in page_text("lighthouse")
 
 
 def test_a_group_heals_from_another_host(network: Network, tmp_path: Path) -> None:

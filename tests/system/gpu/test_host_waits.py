@@ -1,4 +1,4 @@
-"""The host waits for the GPU as often as docs/benchmarks.md and docs/gpus.md say."""
+"""The host waits for the GPU as often as docs/reference/benchmarks.md and docs/guides/gpus.md say."""
 
 import json
 from pathlib import Path

@@ -16,7 +16,7 @@ def test_package_data_includes_all_configs_and_pages() -> None:
     packaged = {file.resolve() for pattern in settings["package-data"]["outlast"] for file in PACKAGE.glob(pattern)}
     expected = [
         *(ROOT / "configs").glob("*.toml"),
-        *(ROOT / "docs").glob("*.md"),
+        *(ROOT / "docs").rglob("*.md"),
         *(ROOT / "examples").glob("*/*.toml"),
     ]
     assert expected and {file.resolve() for file in expected} <= packaged

@@ -403,8 +403,8 @@ def test_cli_without_a_command_lists_the_commands(capsys: pytest.CaptureFixture[
 
 
 def test_config_reference_is_up_to_date():
-    page = ROOT / "docs/config.md"
-    command = "python -m outlast.config.reference docs/config.md"
+    page = ROOT / "docs/reference/config.md"
+    command = "python -m outlast.config.reference docs/reference/config.md"
     assert page.read_text() == render_reference(), f"the settings have changed: run `{command}` and commit the page"
 
 

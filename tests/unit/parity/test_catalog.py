@@ -6,7 +6,7 @@ import pytest
 import torch
 from catalog.expectations import EXCEPTIONS
 from catalog.verdict import FAULT_STEP_LINE, Outcome, Status, judge
-from paths import ROOT
+from manual import page_text
 
 WHOLE = Outcome(0, FAULT_STEP_LINE, {"weight": torch.ones(2)}, [{"loss": 1.0, "step": 1}])
 RESUMED = replace(WHOLE, output="resumed from step 3")
@@ -53,5 +53,5 @@ def test_an_entry_that_does_not_survive_must_be_named_early(code: int, prefix: s
 
 
 def test_the_manual_lists_the_exceptions() -> None:
-    page = (ROOT / "docs/supported.md").read_text()
+    page = page_text("supported")
     assert [entry for entry in EXCEPTIONS if f"`{entry.partition('/')[2]}`" not in page] == []

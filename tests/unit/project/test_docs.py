@@ -5,6 +5,7 @@ import re
 from pathlib import Path
 
 import pytest
+from manual import page_text
 from paths import ROOT
 
 from outlast import errors
@@ -14,13 +15,9 @@ from outlast.replication.protocol.member_info import PROTOCOL_VERSION
 from outlast.utils.signals import STOP_SIGNALS
 
 
-def page(name: str) -> str:
-    return (ROOT / "docs" / f"{name}.md").read_text()
-
-
 @pytest.mark.parametrize("name", ["architecture", "protocol", "gradients", "design", "patches", "benchmarks"])
 def test_pages_name_existing_files(name: str) -> None:
-    paths = re.findall(r"`(?!RUN/|STORE/)([\w/]+(?:\.py|/))[` ]", page(name))
+    paths = re.findall(r"`(?!RUN/|STORE/)([\w/]+(?:\.py|/))[` ]", page_text(name))
     files = [file for top in ("src/outlast", "bench", "tests", "examples") for file in (ROOT / top).rglob("*.py")]
     known = "\n".join(f"/{file.relative_to(ROOT)}" for file in files)
     assert paths and not [path for path in paths if f"/{path}" not in known]
@@ -35,7 +32,7 @@ def test_architecture_names_existing_methods() -> None:
         for member in node.body
         if isinstance(member, ast.FunctionDef)
     }
-    named = set(re.findall(r"`([A-Z]\w+\.\w+)`", page("architecture")))
+    named = set(re.findall(r"`([A-Z]\w+\.\w+)`", page_text("architecture")))
     assert named and not named - methods
 
 
@@ -47,7 +44,7 @@ def test_events_example_prints_the_committed_losses(
     log.emit("commit", step=1, loss=2.5)
     log.emit("digest", step=1, sha256="")
     log.close()
-    exec(page("events").split("```python")[1].split("```")[0], {})
+    exec(page_text("events").split("```python")[1].split("```")[0], {})
     assert capsys.readouterr().out == "{1: 2.5}\n"
 
 
@@ -85,8 +82,8 @@ def test_reference_lists_all_commands_exit_codes_and_signals() -> None:
     expected = [f"`outlast {command}`" for command in COMMANDS]
     expected += [f"| {code} |" for name, code in vars(errors).items() if name.startswith("EXIT_")]
     expected += [signal.name for signal in STOP_SIGNALS]
-    assert not [text for text in expected if text not in page("cli")]
-    assert f"| protocol between groups | {PROTOCOL_VERSION} |" in page("stability")
+    assert not [text for text in expected if text not in page_text("cli")]
+    assert f"| protocol between groups | {PROTOCOL_VERSION} |" in page_text("stability")
 
 
 def test_troubleshooting_quotes_real_messages() -> None:
@@ -96,7 +93,7 @@ def test_troubleshooting_quotes_real_messages() -> None:
         for node in ast.walk(ast.parse(file.read_text()))
         if isinstance(node, ast.Constant) and isinstance(node.value, str)
     )
-    cells = re.findall(r"^\| (`.*?`) \|", page("troubleshooting"), re.MULTILINE)
+    cells = re.findall(r"^\| (`.*?`) \|", page_text("troubleshooting"), re.MULTILINE)
     fragments = [part.strip() for cell in cells for quote in cell.split("`")[1::2] for part in quote.split("…")]
     assert len(fragments) > 30
     assert not [fragment for fragment in fragments if fragment not in strings]

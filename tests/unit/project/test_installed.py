@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
+from manual import page_text
 from paths import ROOT
 
 from outlast.cli import main
@@ -34,7 +35,7 @@ def test_missing_config_error_suggests_a_bundled_one(
 
 
 def test_configs_named_in_readme_and_trainer_page_exist() -> None:
-    text = (ROOT / "README.md").read_text() + (ROOT / "docs/trainer.md").read_text()
+    text = (ROOT / "README.md").read_text() + page_text("trainer")
     assert (named := set(re.findall(r"--config (\w+)\b(?!/|\.)", text))) and named <= set(bundled_configs())
 
 
@@ -47,7 +48,7 @@ def test_help_refers_only_to_installed_files() -> None:
 
 def test_docs_command_prints_a_page_and_rejects_a_typo(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["docs", "launch"]) == 0
-    assert capsys.readouterr().out == (ROOT / "docs/launch.md").read_text()
+    assert capsys.readouterr().out == page_text("launch")
     assert main(["docs", "lanch"]) == 2
     assert "did you mean launch?" in capsys.readouterr().err
 

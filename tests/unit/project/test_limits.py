@@ -1,8 +1,9 @@
-"""The tables in docs/limits.md have the values of the constants in the source."""
+"""The tables in docs/reference/limits.md have the values of the constants in the source."""
 
 import ast
 import re
 
+from manual import page_text
 from paths import ROOT
 
 CONSTANTS = {
@@ -82,7 +83,7 @@ def value_of(constant: str) -> int:
 
 
 def test_documented_limits_equal_the_constants() -> None:
-    page = (ROOT / "docs/limits.md").read_text()
+    page = page_text("limits")
     rows = re.findall(r"^\| (.+?) \| (\d[\d,]*) ?(\w*) \|", page, re.MULTILINE)
     documented = {label: int(number.replace(",", "")) * UNITS[unit] for label, number, unit in rows}
     assert documented == {label: value_of(constant) for label, constant in CONSTANTS.items()}

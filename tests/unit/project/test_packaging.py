@@ -68,7 +68,7 @@ def test_imported_packages_are_declared_and_torchft_is_not_among_them() -> None:
 
 def test_install_commands_work_as_typed() -> None:
     """outlast is not on PyPI, so its name or a placeholder URL installs nothing, or somebody else's package."""
-    patterns = ("*.md", "*.sh", "docs/*.md", "examples/**/*.md", "examples/**/*.py", "configs/*", "deploy/*")
+    patterns = ("*.md", "*.sh", "docs/**/*.md", "examples/**/*.md", "examples/**/*.py", "configs/*", "deploy/*")
     files = [*SOURCES, *(file for pattern in patterns for file in ROOT.glob(pattern) if file.is_file())]
     commands = [
         (file.name, command)

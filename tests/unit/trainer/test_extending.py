@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 from cases import in_full
+from manual import page_text
 from paths import ROOT
 from tiny_runs import tiny_config, tiny_trainer, trained
 
@@ -81,7 +82,7 @@ FILES = sorted(path for path in (ROOT / "examples" / "extending").glob("*.py") i
 
 
 def test_the_docs_name_every_example_file_and_quote_its_lines() -> None:
-    text = (ROOT / "docs" / "extending.md").read_text()
+    text = page_text("extending")
     assert not [path.name for path in FILES if f"{path.name}`" not in text]
     shown = re.findall(r"`(examples/\S+)`:\n\n```python\n(.*?)```\n", text, re.DOTALL)
     assert len(shown) == text.count("```python")

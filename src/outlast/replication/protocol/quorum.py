@@ -1,7 +1,7 @@
 """The pure function `decide`, which maps a quorum to each member's next action.
 
-All members derive the same plan from the same quorum. `docs/protocol.md` lists the rules and the failure that each
-one prevents.
+All members derive the same plan from the same quorum. `docs/internals/protocol.md` lists the rules and the failure
+that each one prevents.
 """
 
 import hashlib
