@@ -25,8 +25,8 @@ def assert_disjoint(a: Tensor, b: Tensor) -> None:
 
 def main() -> None:
     """Assert that each scenario gives the means of eager accumulation after the backward pass."""
-    sys.path += [sys.argv[1], str(ROOT / "bench")]
-    scenarios, kernels = importlib.import_module("gpu_sums"), fixed_point.triton_kernels()
+    sys.path += [sys.argv[1], str(ROOT)]
+    scenarios, kernels = importlib.import_module("bench.gpu.gradient_sums"), fixed_point.triton_kernels()
     assert kernels
     lock, launches = threading.Lock(), Counter[str]()  # the interpreter isn't thread-safe
 

@@ -322,7 +322,8 @@ def test_a_disk_that_fills_up_and_is_freed(tmp_path: Path) -> None:
 @pytest.mark.timing  # the kills follow the clock, so on a busy machine too many come before the first commit
 def test_only_the_dead_groups_microbatches_are_recomputed(tmp_path: Path) -> None:
     num_kills = by_check(5, full=12)
-    command = [sys.executable, "bench/gap.py", f"--kills={num_kills}", "--stops=0", "--hangs=0", f"--folder={tmp_path}"]
+    command = [sys.executable, "-m", "bench", "recovery_time", f"--folder={tmp_path}"]
+    command += [f"--kills={num_kills}", "--stops=0", "--hangs=0"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stdout + done.stderr
     results = json.loads(done.stdout)

@@ -10,17 +10,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from paths import ROOT
 from runs import Process, corpus, end_all, eventually, groups_of, settings
 
+from bench.common import netns, sites
 from outlast.audit import audit_command
 from outlast.events import read_events
 from outlast.launch.lighthouse import free_port
 from outlast.tools.dashboard.run_model import RunFollower
-
-sys.path.append(str(ROOT / "bench"))
-import netns
-import sites
 
 OUTAGE_S = 30
 DILOCO = {"fault_tolerance__semi_sync_method": "diloco", "fault_tolerance__codec": "int4"}

@@ -11,9 +11,10 @@ from paths import ROOT
 pytestmark = pytest.mark.only_in_full
 
 
-def run_benchmark(script: str, *args: str) -> list[dict]:
+def run_benchmark(name: str, *args: str) -> list[dict]:
     """Run a benchmark, and return its JSON lines."""
-    done = subprocess.run([sys.executable, ROOT / "bench" / script, *args], capture_output=True, text=True, timeout=300)
+    command = [sys.executable, "-m", "bench", name, *args]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300)
     if "run as root" in done.stderr:
         pytest.skip(done.stderr.strip())
     assert done.returncode == 0, done.stdout + done.stderr
@@ -24,14 +25,14 @@ def run_benchmark(script: str, *args: str) -> list[dict]:
 def test_the_link_benchmark_counts_the_bytes_of_equivalent_training() -> None:
     sizes = ["--microbatches=2", "--steps=4", "--layer-size=65536", "--compute-s=0.2"]
     variants = ["--variants", "ddp", "data-parallel", "exact-deferred"]
-    ddp, data_parallel, exact = run_benchmark("link.py", *sizes, "--rtt-ms=5", *variants)
+    ddp, data_parallel, exact = run_benchmark("slow_link", *sizes, "--rtt-ms=5", *variants)
     assert ddp["bytes"] == pytest.approx(4, rel=0.05), "two ranks each send one float32 per parameter"
     assert exact["matches_ddp"] and 0.9 < exact["bytes_ratio"] < 1.6
     assert data_parallel["equals_ddp"] and data_parallel["bytes_ratio"] == pytest.approx(1, rel=0.05)
 
 
 def test_the_job_benchmark_counts_the_work_and_divides_the_whole_time() -> None:
-    results = run_benchmark("job.py", "--jobs=tokens", "--hosts=2", "--scale=0.05", "--rounds=1")
+    results = run_benchmark("job", "--jobs=tokens", "--hosts=2", "--scale=0.05", "--rounds=1")
     assert [result["variant"] for result in results] == ["ddp", "data-parallel", "one-share"]
     assert (results[0]["samples_read"], results[0]["batches_evaluated"]) == (3 * (64 + 16), 3 * 4)
     for result in results:
@@ -40,20 +41,20 @@ def test_the_job_benchmark_counts_the_work_and_divides_the_whole_time() -> None:
 
 
 def test_the_overhead_benchmark_measures_all_processes() -> None:
-    (result,) = run_benchmark("overhead.py", "--groups=2", "--steps=5", "--microbatch-ms=20")
+    (result,) = run_benchmark("overhead", "--groups=2", "--steps=5", "--microbatch-ms=20")
     assert result["groups"] == 2
     assert all(result[name][key] > 0 for name in ("ddp", "data_parallel", "exact") for key in ("overhead_ms", "cpu_ms"))
 
 
 def test_the_missing_group_benchmark_runs_both_variants() -> None:
-    results = run_benchmark("missing.py", "--groups=2", "--microbatches=1", "--microbatch-s=0.2")
+    results = run_benchmark("missing_group", "--groups=2", "--microbatches=1", "--microbatch-s=0.2")
     assert [result["variant"] for result in results] == ["data-parallel", "exact"]
     assert min(result["after_s"] for result in results) >= 0.4, "one group computes both microbatches"
 
 
 def test_the_speedup_benchmark_ends_with_the_weights_of_one_group() -> None:
     sizes = ["--data-parallel=2", "--microbatches=2", "--microbatch-s=0.1", "--steps=6"]
-    (result,) = run_benchmark("speedup.py", *sizes, "--speeds", "1", "0.5")
+    (result,) = run_benchmark("speedup", *sizes, "--speeds", "1", "0.5")
     assert result["same_weights"] and result["one_s"] >= 0.4
 
 
@@ -62,7 +63,7 @@ def test_the_preemption_benchmark_changes_only_the_weights_of_torchft(tmp_path: 
     trace, plot = tmp_path / "trace.csv", tmp_path / "plot.png"
     trace.write_text("0,add,a\n0,add,b\n60000,remove,b\n180000,add,c\n600000,remove,c\n")
     sizes = ["--hosts=2", "--microbatches=2", "--microbatch-s=0.15", "--checkpoint-every=3"]
-    (result,) = run_benchmark("preemptions.py", str(trace), *sizes, f"--plot={plot}")
+    (result,) = run_benchmark("preemptions", str(trace), *sizes, f"--plot={plot}")
     assert plot.exists()
     assert result["outlast"]["same_weights"] and not result["torchft"]["same_weights"]
     for system in ("outlast", "torchft", "restart"):
@@ -70,17 +71,17 @@ def test_the_preemption_benchmark_changes_only_the_weights_of_torchft(tmp_path: 
 
 
 def test_the_rollout_benchmark_measures_all_variants() -> None:
-    (result,) = run_benchmark("rollouts.py", "--groups=2", "--items=4", "--steps=3")
+    (result,) = run_benchmark("rollouts", "--groups=2", "--items=4", "--steps=3")
     assert all(result[key] > 0 for key in ("one_s", "groups_s", "ddp_s"))
 
 
 def test_the_join_benchmark_times_the_phases_of_a_new_host() -> None:
     pytest.importorskip("s3fs", reason="s3fs isn't installed")
-    (result,) = run_benchmark("join.py", "--programs=loop", "--rtt-ms=0")
+    (result,) = run_benchmark("join_time", "--programs=loop", "--rtt-ms=0")
     assert 0 < result["found_s"] <= result["forked_s"] <= result["started_s"] <= result["joined_s"]
     assert result["cpu_s"] > 0 and result["requests"] > 0
 
 
 def test_the_lora_benchmark_measures_all_variants() -> None:
-    (result,) = run_benchmark("lora.py", "--rounds=1", "--steps=6", "--layers=1")
+    (result,) = run_benchmark("lora", "--rounds=1", "--steps=6", "--layers=1")
     assert all(result[key] > 0 for key in ("plain", "float", "exact"))

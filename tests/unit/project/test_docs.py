@@ -67,13 +67,15 @@ def test_links_outside_the_manual_resolve(name: str) -> None:
 def test_the_indexes_list_every_example_and_benchmark() -> None:
     examples = {file.parent.name for file in (ROOT / "examples").glob("*/__init__.py")}
     assert set(re.findall(r"^\| \[`(\w+)`", (ROOT / "examples/README.md").read_text(), re.MULTILINE)) == examples
-    sources = {file.stem: file.read_text() for file in (ROOT / "bench").glob("*.py")}
+    files = list(ROOT.glob("bench/*/[!_]*.py"))
+    sources = {file.stem: file.read_text() for file in files}
+    assert len(sources) == len(files), "`python -m bench` finds a benchmark by its file name"
     listed = set(re.findall(r"`(\w+)\.py`", (ROOT / "bench/README.md").read_text()))
     used = {
         name
         for name in sources
         for user, text in sources.items()
-        if user != name and re.search(rf"^\s*(from|import) {name}\b|\b{name}\.py", text, re.MULTILINE)
+        if user != name and re.search(rf"^\s*from bench\..*\b{name}\b|\b{name}\.py", text, re.MULTILINE)
     }
     assert listed <= sources.keys() <= listed | used
 

@@ -1,10 +1,10 @@
-"""The traces of bench/preemptions.py, and the capacity against which it measures."""
+"""The traces of bench/faults/preemptions.py, and the capacity against which it measures."""
 
 from pathlib import Path
 
 import pytest
 
-from bench.host_trace import HOUR_S, Change, Trace, TraceError, draw_trace, read_trace
+from bench.faults.host_trace import HOUR_S, Change, Trace, TraceError, draw_trace, read_trace
 
 TWO_HOSTS = Trace([Change(0, 0, True), Change(0, 1, True), Change(4, 1, False), Change(7, 1, True)], duration_s=10)
 

@@ -1,8 +1,8 @@
-"""Skipping a steady span in bench/preemptions.py gives the result of running it."""
+"""Skipping a steady span in bench/faults/preemptions.py gives the result of running it."""
 
 import pytest
 
-from bench.steady_rate import Commit, insert_skips, plan_skip, steady_commits
+from bench.faults.steady_rate import Commit, insert_skips, plan_skip, steady_commits
 
 
 def commits_until(end_s: float) -> list[Commit]:

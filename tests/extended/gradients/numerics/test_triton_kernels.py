@@ -1,11 +1,9 @@
 """Tests of folding through the Triton kernels, of their compilation, and of a step's GPU traffic. None needs a GPU."""
 
-import importlib
 from pathlib import Path
 
 import pytest
 from cases import in_full
-from paths import ROOT
 from tiny_runs import tiny_corpus
 
 from tests.system.gradients.numerics.test_triton_kernels import WITH_TRITON, run_with_triton
@@ -31,13 +29,12 @@ def test_the_watchdog_learns_of_compilations_and_autotuning(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("overlaps", [True, *in_full(False)])
-def test_step_avoids_gpu_synchronization_and_gradient_copies_to_the_host(
-    overlaps: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    """Uses the counters of bench/traffic.py on a small model."""
-    monkeypatch.syspath_prepend(ROOT / "bench")
+def test_step_avoids_gpu_synchronization_and_gradient_copies_to_the_host(overlaps: bool, tmp_path: Path) -> None:
+    """Uses the counters of bench/cost/gpu_traffic.py on a small model."""
+    from bench.cost import gpu_traffic  # not at collection, because it adds a device module to torch
+
     (tmp_path / "corpus").symlink_to(tiny_corpus())
-    found = importlib.import_module("traffic").count(tmp_path, "debug", seq=64, units=3, overlaps=overlaps)
+    found = gpu_traffic.count(tmp_path, "debug", seq=64, units=3, overlaps=overlaps)
     assert 0 < found["add"] <= 20 and 0 < found["mean"] <= 6
     assert found["waits"]["exchange_thread"] == overlaps * found["pieces"]
     assert found["waits"]["step"] + found["waits"]["exchange_thread"] <= 5 + found["pieces"]

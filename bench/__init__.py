@@ -1,0 +1,6 @@
+"""The benchmarks. Run one with `python -m bench NAME`; README.md lists them."""
+
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+"""The root of the clone."""

@@ -1,0 +1,1 @@
+"""The parts that benchmarks of several subjects share."""

@@ -1,0 +1,1 @@
+"""Benchmarks of what outlast costs when nothing fails, beside plain PyTorch and DDP."""

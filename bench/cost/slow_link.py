@@ -1,0 +1,354 @@
+"""Compare the step time and network traffic of outlast and DistributedDataParallel on a rate-limited link.
+
+    python -m bench slow_link [--mbit 500] [--microbatches 1 4] [--variants ddp data-parallel exact] [--dtype bfloat16]
+    python -m bench slow_link --microbatches 1 --variants exact --steps 5        # one measurement, in about 30 s
+    python -m bench slow_link --rtt-ms 30 --layer-size 4096 --compute-s 0.3 --microbatches 1 --steps 30     # latency
+    python -m bench slow_link --mbit 2000 --flow-mbit 250 --connections 1 8 --microbatches 1    # a limit per connection
+    python -m bench slow_link --mbit 1000 --layer-size 16777216 --microbatches 6 --compute-s 6 --slowdown 2 \\
+        --variants data-parallel whole-shares        # a gradient of 1 GB and a straggler, in about 5 minutes
+
+Two groups train in network namespaces of their own, which needs root privileges and iproute2. The model's layers sleep
+instead of computing, a third of the time in the forward pass and the rest in the backward pass, so the result doesn't
+depend on this host's compute speed. Each microbatch has its own normally distributed gradient. The variants are:
+
+    ddp              DistributedDataParallel over Gloo
+    data-parallel    `outlast.run` without options, launched with `--data-parallel 2`
+    whole-shares     the same, with an empty gradient hook, which keeps outlast from splitting a share between groups
+    exact            `outlast.run` with exact accumulation and `accumulate_in_backward=True`
+    exact-deferred   `outlast.run` without options: gradients are freed only after each microbatch
+
+With `--flow-mbit`, the rate from which outlast uses several connections is scaled down in proportion to 5 Gbit/s.
+
+Prints one JSON line per variant and number of microbatches. The first two steps are not measured.
+
+    step_s, range_s           median step time, and the shortest and longest
+    bytes                     median bytes sent per parameter, group and step, as the network interface counts them
+    step_ratio, bytes_ratio   the same, relative to ddp
+    matches_ddp, equals_ddp   whether a sample of the final weights equals ddp's, up to rounding and exactly
+"""
+
+import argparse
+import json
+import math
+import os
+import signal
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import asdict, dataclass
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import psutil
+import torch
+from torch import Tensor, nn
+
+import outlast
+from bench.common.netns import NamespaceError, connect, inside, namespaces
+from outlast.replication.transport import cross_group
+from outlast.utils.memory import retain_freed_memory
+from outlast.utils.safe_stdout import fast_exit
+
+VARIANTS = ("ddp", "data-parallel", "whole-shares", "exact", "exact-deferred")
+DEFAULT_VARIANTS = ("ddp", "data-parallel", "exact", "exact-deferred")
+DATA_PARALLEL_VARIANTS = ("data-parallel", "whole-shares")
+GROUPS = 2
+WARM_UP_STEPS = 2
+GRADIENT_SCALE = 1e-3
+STRIDE = 7919  # a prime, so that the gradients' offsets into the noise don't repeat
+
+
+@dataclass(frozen=True)
+class Setting:
+    """One measurement. `microbatches` and `compute_s` are per group and step, and `layer_size` counts parameters."""
+
+    variant: str
+    microbatches: int
+    connections: int
+    mbit: int
+    flow_mbit: int
+    rtt_ms: float
+    layers: int
+    layer_size: int
+    compute_s: float
+    slowdown: float
+    steps: int
+    dtype: str
+
+    @property
+    def parameters(self) -> int:
+        """The size of the model."""
+        return self.layers * self.layer_size
+
+    def microbatch_s(self, rank: int) -> float:
+        """Return how long a microbatch takes in one of the two processes."""
+        return self.compute_s / self.microbatches * (self.slowdown if rank else 1)
+
+
+class SleepingLayer(torch.autograd.Function):
+    """An identity function that takes `duration_s` in its two passes, and gives its weight a prescribed gradient."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, weight: Tensor, gradient: Tensor, duration_s: float) -> Tensor:
+        ctx.gradient, ctx.duration_s = gradient, duration_s
+        time.sleep(duration_s / 3)
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor, Tensor, None, None]:
+        until = time.monotonic() + ctx.duration_s * 2 / 3
+        gradient = ctx.gradient * grad_outputs[0]
+        time.sleep(max(0.0, until - time.monotonic()))
+        return grad_outputs[0], gradient, None, None
+
+
+class SleepingModel(nn.Module):
+    """A model whose gradient depends only on the microbatch's number.
+
+    Each gradient is another window into one tensor of noise. That is much cheaper than drawing it, and the values that
+    are summed for an element are still independent, which matters to lossless compression.
+    """
+
+    def __init__(self, layers: int, layer_size: int, dtype: torch.dtype) -> None:
+        super().__init__()
+        self.weights = nn.ParameterList(
+            torch.zeros(layer_size, dtype=dtype).view(-1, math.gcd(layer_size, 2048)) for _ in range(layers)
+        )
+        self.noise = GRADIENT_SCALE * torch.randn(2 * layer_size, generator=torch.Generator().manual_seed(0)).to(dtype)
+
+    def forward(self, number: int, duration_s: float) -> Tensor:
+        """Return the loss of a microbatch, numbered from the start of the run."""
+        loss: Any = torch.ones(())
+        for index, weight in enumerate(self.weights, number * len(self.weights)):
+            offset = index * STRIDE % weight.numel()
+            gradient = self.noise[offset : offset + weight.numel()].view_as(weight)
+            loss = SleepingLayer.apply(loss, weight, gradient, duration_s / len(self.weights))
+        return loss
+
+
+def train_ddp(setting: Setting, model: nn.Module, update: Callable[[], None], rank: int, directory: Path) -> None:
+    """Train as one rank of DistributedDataParallel, and exit."""
+    torch.distributed.init_process_group("gloo", f"file://{directory}/store", rank=rank, world_size=GROUPS)
+    ddp = nn.parallel.DistributedDataParallel(model, init_sync=False, bucket_cap_mb=8)
+    for step in range(setting.steps):
+        for index in range(setting.microbatches):
+            with ddp.no_sync() if index < setting.microbatches - 1 else nullcontext():
+                number = (step * GROUPS + rank) * setting.microbatches + index
+                (ddp(number, setting.microbatch_s(rank)) / setting.microbatches).backward()
+        update()
+    torch.distributed.barrier()
+    fast_exit(0)  # destroying DDP's process group right after a collective can hang
+
+
+def train_outlast(
+    setting: Setting,
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    update: Callable[[], None],
+    rank: int,
+    directory: Path,
+) -> None:
+    """Train as one replica group."""
+    is_data_parallel = setting.variant in DATA_PARALLEL_VARIANTS
+    microbatches = setting.microbatches * (1 if is_data_parallel else GROUPS)  # that flag multiplies
+    if setting.variant == "whole-shares":
+        next(model.parameters()).register_post_accumulate_grad_hook(lambda _: None)
+    cross_group.CONNECTIONS = setting.connections
+    if setting.flow_mbit:  # a small host can't fill a cloud's link, so this one is scaled down from 5 Gbit/s per flow
+        cross_group.FAST_RATE *= min(1, setting.flow_mbit / 5000)
+    options: dict[str, Any] = {"accumulate_in_backward": True} if setting.variant == "exact" else {}
+    run_dir = str(directory / "run")
+    with outlast.run(run_dir, model, optimizer, steps=setting.steps, microbatches=microbatches, **options) as run:
+        for step in run:
+            for microbatch in step:
+                (model(microbatch.number, setting.microbatch_s(rank)) / microbatches).backward()
+            update()
+
+
+def train(setting: Setting, rank: int, interface: str, directory: Path) -> None:
+    """Train as one of the two processes. The first one writes its measurements to `steps.jsonl`."""
+    torch.set_num_threads(1)
+    retain_freed_memory()  # outlast does this anyway, and it helps DDP too
+    dtype = getattr(torch, setting.dtype)
+    model = SleepingModel(setting.layers, setting.layer_size, dtype)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+
+    def update() -> None:
+        optimizer.step()
+        optimizer.zero_grad()
+        if rank == 0:
+            counters = psutil.net_io_counters(pernic=True)[interface]
+            sample = [value for weight in model.weights for value in weight.flatten()[:4].tolist()]
+            record = {"t": time.monotonic(), "sent": (counters.bytes_sent + counters.bytes_recv) / GROUPS}
+            with (directory / "steps.jsonl").open("a") as f:
+                print(json.dumps(record | {"weights": sample}), file=f)
+
+    if setting.variant == "ddp":
+        train_ddp(setting, model, update, rank, directory)
+    else:
+        train_outlast(setting, model, optimizer, update, rank, directory)
+
+
+@contextmanager
+def python_in(namespace: str, args: Sequence[str], env: dict[str, str]) -> Iterator[subprocess.Popen[bytes]]:
+    """Context manager that runs Python in a namespace, with its output on stderr, and kills it afterwards."""
+    command = [*inside(namespace), sys.executable, *args]
+    with subprocess.Popen(command, env=os.environ | env, stdout=sys.stderr) as child:
+        try:
+            yield child
+        finally:
+            child.kill()
+
+
+def run_groups(setting: Setting) -> list[dict[str, Any]]:
+    """Train in two new namespaces, and return the first process's record of each step."""
+    with namespaces(GROUPS) as names, tempfile.TemporaryDirectory(prefix="outlast-link-") as directory:
+        interface, addresses = connect(
+            names[0], names[1], setting.mbit, rtt_s=setting.rtt_ms / 1e3, flow_mbit=setting.flow_mbit
+        )
+        lighthouse = f"{addresses[0]}:29510"
+        env = {"GLOO_SOCKET_IFNAME": interface, "TORCH_CPP_LOG_LEVEL": "ERROR", "WORLD_SIZE": "1"}
+        with ExitStack() as stack:
+            if setting.variant != "ddp":
+                args = ["-m", "outlast.cli", "lighthouse", f"--bind={lighthouse}", "--heartbeat-timeout-ms=2000"]
+                stack.enter_context(python_in(names[0], [*args, "--http=none", f"--state={directory}/state.db"], env))
+            children = []
+            for rank, name in enumerate(names):
+                args = [__file__]
+                if setting.variant != "ddp":
+                    flags = f"enable replica_id={rank} min_replica_size={GROUPS} detection=wan interface={interface}"
+                    flags = [f"--fault_tolerance.{f}" for f in (*flags.split(), f"lighthouse=http://{lighthouse}")]
+                    flags += [f"--data-parallel={GROUPS}"] * (setting.variant in DATA_PARALLEL_VARIANTS)
+                    args = ["-m", "outlast.script", __file__, *flags, "--checkpoint.enable=false", "--"]
+                worker = json.dumps([asdict(setting), rank, interface, directory])
+                children.append(stack.enter_context(python_in(name, [*args, f"--worker={worker}"], env)))
+            wait_for(children, setting)
+        return [json.loads(line) for line in Path(directory, "steps.jsonl").read_text().splitlines()]
+
+
+def wait_for(children: Sequence[subprocess.Popen[bytes]], setting: Setting) -> None:
+    """Wait until all processes have succeeded, and exit if one fails or they take far too long."""
+    limit_s = 120 + 5 * setting.steps * (
+        setting.compute_s * setting.slowdown + 64 * setting.parameters / (1e6 * (setting.flow_mbit or setting.mbit))
+    )
+    deadline = time.monotonic() + limit_s
+    while (codes := [child.poll() for child in children]) != [0] * len(children):
+        if any(codes):
+            sys.exit(f"slow_link: {setting.variant} exited with codes {codes}; see its output above")
+        if time.monotonic() > deadline:
+            sys.exit(f"slow_link: {setting.variant} didn't finish in {limit_s:.0f} s; see its output above")
+        time.sleep(0.1)
+
+
+@dataclass(frozen=True)
+class Measurement:
+    """The duration of each measured step, the bytes sent per parameter, and a sample of the final weights."""
+
+    steps_s: list[float]
+    num_bytes: float
+    weights: Tensor
+
+
+def measure(setting: Setting) -> Measurement:
+    """Train one variant."""
+    records = run_groups(setting)[WARM_UP_STEPS - 1 :]
+    steps_s, sent = ([after[key] - before[key] for before, after in pairwise(records)] for key in ("t", "sent"))
+    return Measurement(steps_s, statistics.median(sent) / setting.parameters, torch.tensor(records[-1]["weights"]))
+
+
+def summarize(setting: Setting, measured: Measurement, ddp: Measurement | None) -> dict[str, Any]:
+    """Return the line to print for a measurement."""
+    step_s = statistics.median(measured.steps_s)
+    result: dict[str, Any] = {
+        "variant": setting.variant,
+        "microbatches": setting.microbatches,
+        "step_s": round(step_s, 3),
+        "range_s": [round(min(measured.steps_s), 3), round(max(measured.steps_s), 3)],
+        "bytes": round(measured.num_bytes, 3),
+    }
+    if ddp:
+        result["step_ratio"] = round(step_s / statistics.median(ddp.steps_s), 3)
+        result["bytes_ratio"] = round(measured.num_bytes / ddp.num_bytes, 3)
+        tolerance = GRADIENT_SCALE * (1e-5 if setting.dtype == "float32" else 0.05)
+        result["matches_ddp"] = torch.allclose(measured.weights, ddp.weights, atol=tolerance)
+        result["equals_ddp"] = torch.equal(measured.weights, ddp.weights)
+    return result | {
+        "dtype": setting.dtype,
+        "connections": setting.connections,
+        "mbit": setting.mbit,
+        "flow_mbit": setting.flow_mbit,
+        "rtt_ms": setting.rtt_ms,
+        "parameters": setting.parameters,
+        "compute_s": setting.compute_s,
+        "slowdown": setting.slowdown,
+    }
+
+
+def main() -> None:
+    """Run the benchmark, or act as one of its training processes."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=DEFAULT_VARIANTS, help="ratios need ddp")
+    parser.add_argument("--microbatches", nargs="+", type=int, default=[1, 4], help="per group and step")
+    parser.add_argument("--mbit", type=int, default=500, help="the link's rate in each direction, in Mbit/s")
+    parser.add_argument("--flow-mbit", type=int, default=0, help="a lower limit for each TCP connection")
+    parser.add_argument("--connections", nargs="+", type=int, default=[cross_group.CONNECTIONS], help="of outlast")
+    parser.add_argument("--rtt-ms", type=float, default=0.0, help="a round-trip time to add to the link")
+    parser.add_argument("--layers", type=int, default=16, help="number of layers")
+    parser.add_argument("--layer-size", type=int, default=2**21, help="parameters per layer")
+    parser.add_argument("--compute-s", type=float, default=3.0, help="a group's forward and backward time per step")
+    parser.add_argument("--slowdown", type=float, default=1.0, help="multiplies the second group's --compute-s")
+    parser.add_argument("--steps", type=int, default=7, help=f"number of steps, including {WARM_UP_STEPS} to warm up")
+    parser.add_argument("--dtype", choices=["float32", "bfloat16"], default="float32", help="of weights and gradients")
+    parser.add_argument("--worker", type=json.loads, help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    if args.worker:
+        fields, rank, interface, directory = args.worker
+        train(Setting(**fields), rank, interface, Path(directory))
+        return
+    if args.steps <= WARM_UP_STEPS:
+        parser.error(f"--steps is {args.steps}: expected more than the {WARM_UP_STEPS} warm-up steps")
+    if (
+        min(
+            *args.microbatches,
+            *args.connections,
+            args.mbit,
+            args.flow_mbit + 1,
+            args.layers,
+            args.layer_size,
+            args.compute_s,
+            args.slowdown,
+        )
+        <= 0
+    ):
+        parser.error("a size, rate or time is 0 or negative: expected positive values")
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the namespaces are removed
+    sizes = (
+        args.mbit,
+        args.flow_mbit,
+        args.rtt_ms,
+        args.layers,
+        args.layer_size,
+        args.compute_s,
+        args.slowdown,
+        args.steps,
+        args.dtype,
+    )
+    for microbatches in args.microbatches:
+        measured: dict[str, Measurement] = {}
+        for variant in (name for name in VARIANTS if name in args.variants):
+            for connections in [1] if variant == "ddp" else args.connections:
+                setting = Setting(variant, microbatches, connections, *sizes)
+                try:
+                    measured[variant] = measure(setting)
+                except NamespaceError as e:
+                    sys.exit(f"slow_link: {e}")
+                print(json.dumps(summarize(setting, measured[variant], measured.get("ddp"))), flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""Benchmarks of semi-synchronous training."""

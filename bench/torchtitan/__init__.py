@@ -1,0 +1,1 @@
+"""Comparisons with torchtitan, on its own and on torchft."""
