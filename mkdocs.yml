@@ -51,6 +51,7 @@ nav:
       - reference/events.md
       - reference/limits.md
       - reference/stability.md
+      - reference/glossary.md
   - Internals:
       - internals/architecture.md
       - internals/protocol.md

@@ -25,5 +25,5 @@ def command(page: str, marker: str) -> str:
 
 
 def minimal_requirements() -> list[str]:
-    """Return the requirements that the minimal installation of Getting started names."""
-    return shlex.split(command("getting-started", "torch>="))[2:]
+    """Return the requirements that the manual's minimal installation names."""
+    return shlex.split(command("supported", "torch>="))[2:]
