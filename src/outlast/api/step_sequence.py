@@ -1,4 +1,17 @@
-"""The steps of a custom loop, in order: each is opened, yielded to the script, and committed when the next is due."""
+"""The steps of a custom loop, in order: each is opened, yielded to the script, and committed when the next is due.
+
+The script owns the loop, so outlast learns that a step's update is complete only when the script asks for the next
+step. `StepSequence._generate` is the whole run as one generator, and the script's loop body runs wherever it yields:
+
+1. After a resume, it may yield the run's first step again, to check that the data is unchanged (`data_check`).
+2. For each step that the engine plans, it opens the step, yields it, and commits it. `StepDriver` handles what happens
+   within the step.
+3. If the run is stopped, it writes the last checkpoint and yields the beginning of one more step. The resumed run is
+   verified against the loss of that step's first microbatch (`resume_verification`).
+
+The *tracked values* are those that training changes outside any `state_dict()`, such as a `best_loss`. After a
+checkpoint or a peer's state was loaded, they are assigned when the next step opens, unless the front end does that.
+"""
 
 import time
 from collections.abc import Generator, Iterator
@@ -73,7 +86,7 @@ class StepSequence:
 
     def abandon(self) -> NoReturn:
         """Skip the rest of the script before the open step's update, because this group stops."""
-        self._loop.tracker.state()  # for the last checkpoint, before the code after the loop runs
+        self._capture_tracked_values()
         self._stop()
 
     def _stop(self) -> NoReturn:
@@ -82,57 +95,91 @@ class StepSequence:
             raise Ended(EXIT_OK if self._engine.ranks.first(self._engine.is_done()) else EXIT_STOPPED)
 
     def _generate(self) -> Generator[Step, None, None]:
-        engine, state, data_check = self._engine, self._loop.state, self._data_check
-        tracker = self._loop.tracker
-        self._loop.side_effects.watch_loop()
-        state.begin()
-        self._loop.side_effects.watch_signals()
-        state.gradients.keep_flat_buffers()
-        engine.clear_gradients()  # gradients from before the run would count again after each resume
-        if data_check and data_check.is_due:
-            self.is_checking_data = True
-            for self.current in data_check.first_step():
-                yield self.current
-            self.current, self.is_checking_data = None, False
-        for plan in engine:
-            if data_check:
-                data_check.before_step()
-            self.current = step = Step(plan.number)
-            step.is_extra, step.is_idle = plan.is_extra, plan.is_idle
-            self._open(step)
-            yield from self._driver.body(step, self._microbatches(step, plan))
-            self.current = None
-            if plan.is_inner:
-                state.capture_update()
-                self._commit_tracked(step, is_checkpoint=False)
-            elif plan.totals:  # otherwise a peer's state is loaded now
-                self._commit(plan)
-        tracker.state()  # for the last checkpoint, before the code after the loop runs
-        if engine.step < engine.total_steps:
+        """Yield every step that the script runs in this process."""
+        self._begin_run()
+        yield from self._check_data()
+        for plan in self._engine:
+            yield from self._run_step(plan)
+        self._capture_tracked_values()
+        is_stopped = self._engine.step < self._engine.total_steps
+        if is_stopped:
             yield from self._record_next_step()
             self._stop()
-        if tracker.restores_itself:
-            tracker.restore()
+        self._prepare_rest_of_script()
+
+    def _begin_run(self) -> None:
+        """Start to track the training state, as the script has left it before its loop."""
+        loop = self._loop
+        loop.side_effects.watch_loop()
+        loop.state.begin()
+        loop.side_effects.watch_signals()
+        loop.state.gradients.keep_flat_buffers()
+        self._engine.clear_gradients()  # gradients from before the run would count again after each resume
+
+    def _check_data(self) -> Iterator[Step]:
+        """Yield the run's first step again, if a resume has to check the data."""
+        if self._data_check and self._data_check.is_due:
+            self.is_checking_data = True
+            for step in self._data_check.first_step():
+                self.current = step
+                yield step
+            self.current, self.is_checking_data = None, False
+
+    def _run_step(self, plan: StepPlan) -> Iterator[Step]:
+        """Open a step and yield it. Commit it when the script asks for the next."""
+        if self._data_check:
+            self._data_check.before_step()
+        self.current = step = Step(plan.number)
+        step.is_extra, step.is_idle = plan.is_extra, plan.is_idle
+        self._open(step)
+        yield from self._driver.body(step, self._microbatches(step, plan))
+        self.current = None
+        if plan.is_inner:  # semi-synchronous groups commit only whole rounds
+            self._loop.state.capture_update()
+            self._commit_tracked(step, is_checkpoint=False)
+        elif plan.totals:  # otherwise a peer's state is loaded now
+            self._commit(plan)
+
+    def _capture_tracked_values(self) -> None:
+        """Have the tracker keep its values for the last checkpoint, before the code after the loop changes them."""
+        self._loop.tracker.state()
+
+    def _prepare_rest_of_script(self) -> None:
+        """Give the code after the loop the final state, even if this process has loaded that and opened no step."""
+        if self._loop.tracker.restores_itself:
+            self._loop.tracker.restore()
         self._driver.assign_loaded(in_step=False)
         self.seed_end()
 
-    def _open(self, step: Step) -> None:
-        """Give the script the tracked values with which a step begins."""
+    def _restore_tracked_values(self, step: Step) -> None:
+        """Assign the tracked values of a loaded state, if any, and record those with which an epoch begins.
+
+        An epoch's sample order may depend on such values. A process that enters an epoch in the middle therefore gets
+        the values of the epoch's beginning first, fixes the order, and only then gets the current ones.
+        """
         tracker, feed = self._loop.tracker, self._feed
-        if tracker.restores_itself:
-            epoch, index = feed.position(step) if feed else (None, 0)
-            tracker.restore(epoch)
-            if feed and epoch is not None and not index and feed.epoch_steps != 1:
-                tracker.begin_epoch(epoch)
-            elif feed and epoch is not None and tracker.loaded:
-                feed.enter(epoch)
-                tracker.restore()
+        if not feed:
+            tracker.restore()
+            return
+        epoch, index = feed.position(step)
+        tracker.restore(epoch)
+        if index == 0 and feed.epoch_steps != 1:  # an epoch of one step has no middle
+            tracker.begin_epoch(epoch)
+        elif tracker.loaded:
+            feed.enter(epoch)
+            tracker.restore()
+
+    def _open(self, step: Step) -> None:
+        """Give the script the values with which a step begins, and copy those that a peer or a stop may need."""
+        if self._loop.tracker.restores_itself:
+            self._restore_tracked_values(step)
         follow_leader(self._engine, self._engine.is_leader())
         opened_at, self._opened_at = self._opened_at, time.monotonic()
         is_slow = self._opened_at - opened_at > SLOW_STEP_S
         self._loop.open_step(may_export=is_slow or not isinstance(self._engine.coordinator, LocalCoordinator))
 
     def _commit_tracked(self, step: int, is_checkpoint: bool) -> None:
+        """Tell the tracker that an update has ended. Whenever it examines its values, look at signal handlers too."""
         if self._loop.tracker.commit(step, is_checkpoint):
             self._loop.side_effects.watch_signals()
 
@@ -186,7 +233,8 @@ class StepSequence:
 
     def _begin_update(self, step: Step, plan: StepPlan) -> Iterator[Microbatch]:
         """Assign a step's gradient and report the step, unless this group has abandoned it."""
-        if not plan.totals and not plan.skipped:
+        is_abandoned = not plan.totals and not plan.skipped
+        if is_abandoned:
             self._record_abandoned_step()
             self.abandon()
         self._loop.tracker.begin_update()
@@ -194,7 +242,7 @@ class StepSequence:
         step.skipped = plan.skipped or None
         if plan.is_idle:
             yield from self._driver.update.begin_idle(step)
-        elif not plan.totals:
+        elif not plan.totals:  # a peer's state replaces this group's after the step
             yield from self._driver.update.begin_replaced(step, plan)
         else:
             self._driver.update.begin(step, plan.totals, self._loop.spec.microbatches, is_first=step == 1)
@@ -206,7 +254,8 @@ class StepSequence:
         """Commit a synchronous step, once the script has applied its update."""
         engine, state = self._engine, self._loop.state
         if self._feed and engine.step + 1 < engine.total_steps:
-            state.is_ending |= self.is_past_last_epoch(self._feed.position(engine.step + 2)[0])
+            next_epoch, _ = self._feed.position(engine.step + 2)  # the engine hasn't counted the open step yet
+            state.is_ending |= self.is_past_last_epoch(next_epoch)
         state.capture_update()
         engine.advance(state.describe_values)
         state.hash_update(plan)

@@ -1,7 +1,22 @@
-"""An optimizer step whose batches several processes share. Uses private names of Lightning."""
+"""An optimizer step whose batches several processes share. Uses private names of Lightning.
+
+Lightning's loop expects to compute the batches of a step (a *window*) one after another, and to call hooks between
+them. Here each group computes only some of them, but its hooks and metrics must still see all. So a step has two parts:
+
+1. When the loop reaches the first batch, `_exchange` computes all microbatches that this group is assigned. It records
+   each one's side effects, such as logged values and changed attributes, and undoes them. The all-reduce then gives
+   every group the step's gradient and all records.
+2. The loop goes through the batches as usual, but `_replay` applies each batch's record in place of its forward and
+   backward passes. If a record has an *obstacle*, which is an effect that can't be sent, every group runs that pass.
+
+In semi-synchronous training (`span.leased`), a group's microbatches come from anywhere in the data, and their number
+may differ from that of the loop's batches. The loop then cycles through the records that there are.
+
+`index` counts the batches of the epoch, and `i` those of the window. The window's first `_shared` batches are divided
+among the groups; see `accumulation_window` for the others.
+"""
 
 from collections.abc import Callable, Mapping
-from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -50,7 +65,9 @@ class ReplicatedWindow(Window):
     def _recorded(self, i: int) -> Mapping[str, Any]:
         """Return the side values of the microbatch that has computed the loop's batch `i`."""
         values = self._step.values
-        return (values[i % len(values)] or values[0]) if self.span.leased else values[i]
+        if self.span.leased:
+            return values[i % len(values)] or values[0]
+        return values[i]
 
     def _position_of(self, slot: int) -> int | None:
         """Return the position of a microbatch's batch in the source, or None if the microbatch is empty."""
@@ -68,14 +85,27 @@ class ReplicatedWindow(Window):
         context.run.declare_batches(batches)
 
     def _exchange(self) -> None:
+        """Compute this group's microbatches, and set the all-reduced gradient aside, unless that is already done."""
         if self._step.settled:
             return
         self._declare_batches()
+        self._serve_microbatches()
+        self._staging.commit()
+        if self._shared < len(self.span.indices):  # every group computes the remaining batches
+            self._context.reader.prefetch(self.span.indices)
+        if self.span.leased and not self._step.is_idle:
+            self._apply_all_buffer_writes()
+        if self._shared and self._step.is_replaced:
+            raise StateReplaced
+        self._gradients = self._take_gradients()
+
+    def _serve_microbatches(self) -> None:
+        """Compute each microbatch that the run assigns to this process. The iteration ends with the all-reduce."""
         weights = Weights(self._trainer.lightning_module)
         signatures = weights.signatures()
-        with self._staging.swapped():
+        with self._staging.swapped():  # between microbatches, the run and its peers see the committed weights
             for microbatch in self._microbatches:
-                with self._staging.swapped():
+                with self._staging.swapped():  # a batch sees the weights as the hooks have left them
                     if self._context.run.is_probing:  # the run itself has replaced the weights
                         self._serve_probe(microbatch)
                         continue
@@ -83,78 +113,79 @@ class ReplicatedWindow(Window):
                         self._serve_leased(microbatch, self.span.leased(microbatch.number))
                     else:
                         self._serve_shared(microbatch)
-                    if changed := weights.overwritten(signatures):
-                        raise UserError(
-                            f"{changed[0]} changed while a batch was computed, but only the optimizer and hooks may "
-                            "change it, because each group computes different batches: move the update to "
-                            "on_train_batch_end"
-                        )
-        self._staging.commit()
-        if self._shared < len(self.span.indices):
-            self._context.reader.prefetch(self.span.indices)
-        if self.span.leased and not self._step.is_idle:  # the loop replays some batches twice, and others never
-            for values in self._step.values:
-                self._context.buffers.apply(values.get("forward", {}).get("buffers", {}))
-        if self._shared and self._step.is_replaced:
-            raise StateReplaced
-        self._gradients = self._take_gradients()
+                    _check_unchanged(weights, signatures)
+
+    def _apply_all_buffer_writes(self) -> None:
+        """Apply each record's writes once, because a semi-synchronous loop replays some twice, and others never."""
+        for values in self._step.values:
+            self._context.buffers.apply(values.get("forward", {}).get("buffers", {}))
 
     def _compute_shared(self, i: int, closure: Any, run: Callable[[], Any]) -> Any:
+        """Replay batch `i` in Lightning's loop, and leave the whole step's gradient in the parameters."""
         self._take_gradients()
         self._exchange()
         recorded = self._recorded(i)
-        if i and i == self._shared - 1 and not self.span.leased:
-            self._context.shared_steps += 1
-            if self._context.shared_steps.bit_count() == 1:
-                loss, _ = self._speculate(i, self._context.attributes.snapshot(), backward=False)
-                self._check_loss(i, loss, recorded, "a global variable or an attribute that an earlier batch changes")
+        is_last_of_several = i > 0 and i == self._shared - 1
+        if is_last_of_several and not self.span.leased:
+            self._check_independence(i, recorded)
         result = self._replay(i, recorded, closure, run)
-        self._take_gradients()
+        self._take_gradients()  # those of a backward pass that had to run again
         assign_gradients(self._gradients)
         return result
+
+    def _check_independence(self, i: int, recorded: Mapping[str, Any]) -> None:
+        """Check that batch `i` still has its recorded loss, now that the earlier batches' effects have been applied.
+
+        That costs a forward pass, so it is done only in this process's shared steps 1, 2, 4, 8 and so on.
+        """
+        self._context.shared_steps += 1
+        if self._context.shared_steps.bit_count() == 1:
+            loss, _ = self._speculate(i, self._context.attributes.snapshot(), backward=False)
+            self._check_loss(i, loss, recorded, "a global variable or an attribute that an earlier batch changes")
 
     def _replay(self, i: int, recorded: Mapping[str, Any], closure: Any, run: Callable[[], Any]) -> Any:
         """Run a batch's closure with the recorded effects in place of its passes, as far as they can be replayed."""
         if "forward" not in recorded:  # the loader has yielded None
-            with replaced(closure, "_step_fn", lambda: self._optimization.output_result_cls(None)):
-                return run()
+            return _run_with(closure, run, lambda: self._optimization.output_result_cls(None), closure._backward_fn)
         effects = self._context.effects
         forward, backward = recorded["forward"], recorded["backward"]
         if forward["obstacle"] == WRITTEN_WEIGHTS:
             self._note_written_weights()
-        in_backward = effects.obstacle(backward, self._start)
-        obstacle = effects.obstacle(forward, self._start) or in_backward
-        if obstacle:
-            self._context.notify(f"{obstacle} can't be sent to other groups, so every group runs training_step")
-        step_fn = self._real_forward(i, closure._step_fn) if obstacle else lambda: self._replayed_forward(forward)
-        backward_fn = closure._backward_fn if in_backward else lambda _: effects.replay(backward)
+        backward_obstacle = effects.obstacle(backward, self._start)
+        obstacle = effects.obstacle(forward, self._start) or backward_obstacle  # a backward pass needs its forward pass
+        backward_fn = closure._backward_fn if backward_obstacle else lambda _: effects.replay(backward)
+        if not obstacle:
+            return _run_with(closure, run, lambda: self._replayed_forward(forward), backward_fn)
+
+        self._context.notify(f"{obstacle} can't be sent to other groups, so every group runs training_step")
         buffers, written = self._context.buffers, dict[str, Any]()
-        with (
-            replaced(closure, "_step_fn", step_fn),
-            replaced(closure, "_backward_fn", backward_fn),
-            buffers.recording(written) if obstacle else nullcontext(),
-        ):
-            result = run()
-        if obstacle:
-            if not self.span.leased:  # only this group's record has what the hooks for zeroing the gradient wrote
-                buffers.apply(written if i == 0 and self._has_zero_grad_hook else forward["buffers"])
-            self._check_loss(i, result.loss, recorded, obstacle)
+        with buffers.recording(written):
+            result = _run_with(closure, run, self._real_forward(i, closure._step_fn), backward_fn)
+        if not self.span.leased:  # only this group's record has what the hooks for zeroing the gradient wrote
+            buffers.apply(written if i == 0 and self._has_zero_grad_hook else forward["buffers"])
+        self._check_loss(i, result.loss, recorded, obstacle)
         return result
 
     def _serve_shared(self, microbatch: Microbatch) -> None:
+        """Compute a batch assigned to this group in synchronous training, and record its effects."""
         self._serve(microbatch, record=True)
 
     def _serve_leased(self, microbatch: Microbatch, batch: Any) -> None:
         """Compute a batch assigned to this group in semi-synchronous training, as if it were the step's first."""
         self.span = replace(self.span, first_number=microbatch.number)
-        if batch is not None:
+        if batch is None:
+            self._serve_missing_batch(microbatch)
+        else:
             self._first_batch = self._context.data.transfer(batch)
-        earlier = self._take_gradients() if batch is None else []
-        self._serve(microbatch, record=True, position=0, folds=batch is not None)
-        if batch is None:  # past the end of its epoch
-            microbatch.values.get("forward", {}).get("buffers", {}).clear()
-            self._take_gradients()
-            assign_gradients(earlier)
+            self._serve(microbatch, record=True, position=0)
+
+    def _serve_missing_batch(self, microbatch: Microbatch) -> None:
+        """Give a microbatch past the end of its epoch the last batch's record, without a gradient or buffer writes."""
+        earlier = self._take_gradients()
+        self._serve(microbatch, record=True, position=0, folds=False)
+        microbatch.values.get("forward", {}).get("buffers", {}).clear()
+        self._take_gradients()
+        assign_gradients(earlier)
 
     def _serve_probe(self, microbatch: Microbatch) -> None:
         """Compute the batch that verifies a resume, with the same `batch_idx` in an extra step as in any other."""
@@ -166,6 +197,8 @@ class ReplicatedWindow(Window):
         self.span, self._first_batch = span, first_batch
 
     def _real_forward(self, i: int, step_fn: Callable[[], Any]) -> Callable[[], Any]:
+        """Return a function that runs `training_step` with the seed of batch `i`."""
+
         def forward() -> Any:
             reseed(self._trainer, self.span.first_number + i)
             return step_fn()
@@ -173,6 +206,7 @@ class ReplicatedWindow(Window):
         return forward
 
     def _replayed_forward(self, recorded: Mapping[str, Any]) -> Any:
+        """Apply the recorded effects of `training_step`, and return its recorded result."""
         if not self.span.leased:
             self._context.buffers.apply(recorded["buffers"])
         loss, extra = self._context.effects.replay(recorded)
@@ -186,3 +220,18 @@ class ReplicatedWindow(Window):
                 f"step, and {recorded['loss']} without them: training_step depends on {suspect}. Make the batches "
                 f"independent, or pass {remedies.option('sequential', True)}"
             )
+
+
+def _run_with(closure: Any, run: Callable[[], Any], step_fn: Callable[[], Any], backward_fn: Any) -> Any:
+    """Run Lightning's closure with other functions in place of its forward and backward passes."""
+    with replaced(closure, "_step_fn", step_fn), replaced(closure, "_backward_fn", backward_fn):
+        return run()
+
+
+def _check_unchanged(weights: Weights, signatures: dict[str, Any]) -> None:
+    """Raise a `UserError` if a batch has overwritten a weight since `signatures` were taken."""
+    if changed := weights.overwritten(signatures):
+        raise UserError(
+            f"{changed[0]} changed while a batch was computed, but only the optimizer and hooks may change it, "
+            "because each group computes different batches: move the update to on_train_batch_end"
+        )

@@ -1,10 +1,19 @@
-"""A simulated replica group with a custom loop, whose updates may depend on state that outlast doesn't track."""
+"""A simulated replica group with a custom loop, whose updates may depend on state that outlast doesn't track.
+
+In a custom loop, the user's code applies each update. Two groups can therefore get different weights from the same
+gradient, for example if a restart has reset a counter in one of them. To detect that, each group adds a hash of its
+update's outcome to its lineage. This module simulates such a group, and a test overrides `hidden_state` to make one
+diverge.
+
+As everywhere in the simulator, one integer stands for the weights, and a coroutine yields a number of seconds to let
+that much time pass.
+"""
 
 from dataclasses import replace
 
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed
-from outlast.sim.model import mix
+from outlast.sim.model import CachedUpdate, mix
 from outlast.sim.process import SimCoroutine
 from outlast.sim.replica import SimReplica
 
@@ -24,23 +33,31 @@ class CustomLoopReplica(SimReplica):
 
     def update(self, effect: effects.ApplyUpdate) -> SimCoroutine:
         """Apply a step's update to the simulated weights, and add the result's hash to the commit history."""
-        w, update, hidden = self.world, self.reduced, self.hidden_state()
-        if effect.assignment:
-            w.committing(self, effect, self.total, update.skipped)
-        yield w.between(0.0, 0.01)
-        self.state = mix(update.apply(self.inputs), hidden) if hidden else update.apply(self.inputs)
-        yield from self.after_update()
-        self.drop_gradients()
-        self.step += 1
-        update_hash = f"{self.state:x}"
-        if not effect.assignment:
+        update, hidden_state = self.reduced, self.hidden_state()
+        is_replay = not effect.assignment
+        if is_replay:  # the protocol compares the hash with that of the peer which has sent the update
+            update_hash = yield from self._run_script_update(update, hidden_state)
             return effects.UpdateApplied(self.unit_s, update_hash=update_hash)
+
+        self.world.committing(self, effect, self.total, update.skipped)  # checks the sum of the gradients
+        update_hash = yield from self._run_script_update(update, hidden_state)
         self.replica.record_update_outcome(update_hash, {})
-        if not hidden:  # a corrupt update isn't recorded: only its effect on the peers is checked
-            w.has_committed(self, replace(effect, lineage=self.protocol.lineage))
+        if not hidden_state:  # a corrupt update isn't recorded: only its effect on the peers is checked
+            self.world.has_committed(self, replace(effect, lineage=self.protocol.lineage))
         yield from self.save_if_due()
         self.cache_update(replace(update, after=self.make_snapshot()))
         return effects.UpdateApplied(self.unit_s, self.cached_from)
+
+    def _run_script_update(self, update: CachedUpdate, hidden_state: int) -> SimCoroutine:
+        """Simulate the script from `optimizer.step()` to the end of the step, and return a hash of the new weights."""
+        yield self.world.between(0.0, 0.01)
+        self.state = update.apply(self.inputs)
+        if hidden_state:
+            self.state = mix(self.state, hidden_state)
+        yield from self.after_update()
+        self.drop_gradients()
+        self.step += 1
+        return f"{self.state:x}"
 
     def receive_update(self, effect: effects.FetchUpdate) -> SimCoroutine:
         """Fetch a missed update from a peer, together with a hash of the peer's state after applying it."""
