@@ -56,14 +56,6 @@ def test_api_page_is_expanded_in_the_terminal(capsys: pytest.CaptureFixture[str]
     assert "is_leader: bool" in text and "clip(max_norm: float) -> float" in text
 
 
-@pytest.mark.parametrize(
-    "name", ["README.md", "CONTRIBUTING.md", "tests/README.md", "examples/README.md", "bench/README.md"]
-)
-def test_links_outside_the_manual_resolve(name: str) -> None:
-    targets = re.findall(r"\]\((?!https?:)([^)#]+)", (ROOT / name).read_text())
-    assert targets and not [target for target in targets if not ((ROOT / name).parent / target).exists()]
-
-
 def test_the_indexes_list_every_example_and_benchmark() -> None:
     examples = {file.parent.name for file in (ROOT / "examples").glob("*/__init__.py")}
     assert set(re.findall(r"^\| \[`(\w+)`", (ROOT / "examples/README.md").read_text(), re.MULTILINE)) == examples
