@@ -29,13 +29,9 @@ nav:
       - reference/config.md
       - reference/troubleshooting.md
       - reference/state.md
-      - reference/streaming.md
-      - reference/rl.md
-      - reference/parallelism.md
+      - reference/loops.md
       - reference/ddp.md
-      - reference/accelerate.md
-      - reference/torchft.md
-      - reference/evaluation.md
+      - reference/integrations.md
       - reference/data.md
       - reference/extending.md
       - reference/checkpoints.md

@@ -36,7 +36,7 @@ class Peer:
         """Return the torchrun command for one group, or for a plain run. It needs the variables from `env`."""
         command = [str(self.python.parent / "torchrun"), f"--nproc-per-node={ranks}", f"--max-restarts={max_restarts}"]
         command += ["--rdzv-backend=c10d", "--rdzv-endpoint=localhost:0", "--local-addr=127.0.0.1"]
-        if on_outlast:  # as docs/reference/torchft.md describes
+        if on_outlast:  # as docs/guides/torchtitan.md describes
             command += ["-m", "outlast.titan.train", "--module=job_config", "--config=benchmark"]
             command += [f"--dump_folder={directory / 'dump'}", f"--fault_tolerance.replica_id={group}"]
             return [*command, f"--outlast.job.run_dir={directory}"]

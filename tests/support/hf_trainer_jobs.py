@@ -56,7 +56,7 @@ class TrainerJobs:
             self.run(directory, SCRIPT, "model")
             script, args, chaos = EXAMPLE, [str(directory / "model"), "8"], "kill g1 at step 3"
         if case.startswith("accelerate"):
-            loop = code_block("accelerate", "accelerator.prepare(")
+            loop = code_block("huggingface", "accelerator.prepare(")
             (script := directory / "loop.py").write_text(ACCELERATE_PREAMBLE + loop)
             args, chaos = [], "kill g1 at step 3"
         if script != SCRIPT:

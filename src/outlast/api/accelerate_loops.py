@@ -1,4 +1,4 @@
-"""What a custom loop needs if it uses an `accelerate.Accelerator`. docs/reference/accelerate.md describes such loops.
+"""What a custom loop needs if it uses an `accelerate.Accelerator`. docs/guides/huggingface.md describes such loops.
 
 Every group is Accelerate's main process. That stays so, because scripts create and swap state under
 `is_main_process`, which all groups must do alike.

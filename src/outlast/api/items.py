@@ -82,7 +82,7 @@ class ItemMapper:
             self._engine.reproducibility.note_nondeterminism(reason)
             message = (
                 f"warning: this program isn't reproducible: {reason}. The groups stay equal, but a restart may change "
-                "the result, and rechecks are off; see `outlast docs rl`"
+                "the result, and rechecks are off; see `outlast docs loops`"
             )
             self._engine.log(StartupNotice("not_reproducible", message))
 

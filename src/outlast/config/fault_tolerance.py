@@ -74,7 +74,7 @@ class FaultToleranceSettings:
     """
     divide_evaluation: bool = True
     """Divide the batches of a transformers, TRL or Lightning evaluation among the groups. Turn it off if a batch has
-    an effect that outlast can't observe, such as a file that native code writes. See `outlast docs evaluation`.
+    an effect that outlast can't observe, such as a file that native code writes. See `outlast docs integrations`.
     """
 
     recheck: float | None = None

@@ -1,6 +1,6 @@
 """`torchrun … -m outlast.titan.train`: the drop-in for `torchtitan.train`, which takes the same arguments.
 
-See docs/reference/torchft.md.
+See docs/guides/torchtitan.md.
 """
 
 import sys

@@ -107,7 +107,7 @@ def _check_class(trainer: Any) -> None:
     """Reject an object that isn't torchtitan's plain trainer or a subclass."""
     if any(cls.__name__ == "FaultTolerantTrainer" for cls in type(trainer).__mro__):
         raise ConfigError(
-            "survive was given torchft's FaultTolerantTrainer: expected a plain Trainer; see `outlast docs torchft` "
+            "survive was given torchft's FaultTolerantTrainer: expected a plain Trainer; see `outlast docs torchtitan` "
             "for how to run its config"
         )
     if not is_from(trainer, "torchtitan.trainer"):

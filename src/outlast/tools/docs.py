@@ -19,8 +19,14 @@ _API_DIRECTIVE = re.compile(
 _INDEX_ENTRY = re.compile(r"^- \[(?P<title>.+?)\]\((?P<folder>\w+)/(?P<name>[\w-]+)\.md\)", re.MULTILINE)
 _MAX_SIGNATURE_LENGTH = 100
 _MERGED_PAGES = {
+    "accelerate": "huggingface",
     "buffers": "state",
+    "evaluation": "integrations",
     "loop-shapes": "recipes",
+    "parallelism": "recipes",
+    "rl": "recipes",
+    "streaming": "recipes",
+    "torchft": "torchtitan",
 }
 """The pages that answer to the page names of earlier releases."""
 

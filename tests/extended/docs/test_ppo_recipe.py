@@ -1,4 +1,4 @@
-"""The PPO recipe of docs/reference/rl.md ends with the same weights after a kill. It uses gymnasium if installed."""
+"""The manual's PPO recipe ends with the same weights after a kill. It uses gymnasium if installed."""
 
 import subprocess
 import sys
@@ -69,7 +69,7 @@ def test_kills_change_no_bit(tmp_path: Path) -> None:
     if not find_spec("gymnasium"):
         (packages / "gymnasium.py").write_text(STAND_IN)
     path = f"import sys; sys.path.append({str(packages)!r})"
-    (tmp_path / "ppo.py").write_text(path + DEFINITIONS + code_block("rl", "gym.make_vec"))
+    (tmp_path / "ppo.py").write_text(path + DEFINITIONS + code_block("recipes", "gym.make_vec"))
 
     def launch(name: str, *flags: str) -> str | None:
         command = [

@@ -1,4 +1,4 @@
-"""The recipes of docs/guides/recipes.md and docs/reference/streaming.md train as their plain loops do."""
+"""The recipes of docs/guides/recipes.md train as the plain loops that they stand for."""
 
 import json
 from pathlib import Path
@@ -98,7 +98,7 @@ def test_a_stream_trains_on_its_batches_in_order(tmp_path: Path, monkeypatch: py
             "optimizer": torch.optim.SGD(model.parameters(), lr=0.1),
         }
 
-    code = code_block("streaming", "load_dataset").replace("10_000", "1")
+    code = code_block("recipes", "load_dataset").replace("10_000", "1")
     exec(code, scope := script_names())
     exec(code.partition("\n\n")[0], plain := script_names())
     for _, batch in zip(range(8), plain["loader"], strict=False):

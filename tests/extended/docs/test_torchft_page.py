@@ -1,4 +1,4 @@
-"""The diffs of docs/reference/torchft.md: each port ends with the weights of its original on the installed torchft."""
+"""The manual's ports from torchft end with the weights that their originals have on the installed torchft."""
 
 import os
 import shlex
@@ -28,7 +28,7 @@ torchft.Manager = functools.partial(torchft.Manager, **addresses)
 
 def write_script(directory: Path, marker: str, omitted: str, prefix: str = "") -> None:
     """Write one side of a diff to `train.py`, without the lines that begin with `omitted`."""
-    lines = (line[1:] for line in code_block("torchft", marker).splitlines() if not line.startswith(omitted))
+    lines = (line[1:] for line in code_block("torchtitan", marker).splitlines() if not line.startswith(omitted))
     directory.mkdir(exist_ok=True)
     (directory / "train.py").write_text(prefix + "\n".join(lines) + "\n")
 
@@ -36,7 +36,7 @@ def write_script(directory: Path, marker: str, omitted: str, prefix: str = "") -
 def start_lighthouse(directory: Path, stack: ExitStack) -> str:
     """Start the lighthouse of the page's first terminal on a free port, and return its address."""
     address = f"127.0.0.1:{free_port()}"
-    words = shlex.split(command("torchft", "outlast lighthouse").replace("127.0.0.1:29510", address))[1:]
+    words = shlex.split(command("trainer", "outlast lighthouse --bind").replace("127.0.0.1:29510", address))[1:]
     words += ["--min-replicas=2", "--http=none", "--state=none"]
     log = directory / "lighthouse.log"
     server = Forked(["-m", "outlast.cli", *words], log, None, os.environ, directory)
@@ -63,7 +63,7 @@ def test_a_port_has_the_weights_of_its_original(tmp_path: Path, name: str) -> No
     write_script(original, f'"runs/{name}"', omitted="+", prefix=ON_LOOPBACK)
     write_script(port, f'"runs/{name}"', omitted="-")
     train_with_torchft(original)
-    done = outlast(*shlex.split(command("torchft", f"--run-dir runs/{name}"))[1:], "--page=off", cwd=port)
+    done = outlast(*shlex.split(command("torchtitan", f"--run-dir runs/{name}"))[1:], "--page=off", cwd=port)
     assert done.returncode == 0, done.stdout + done.stderr
     torch.testing.assert_close(torch.load(port / "model.pt"), torch.load(original / "model.pt"))
 
@@ -73,7 +73,9 @@ def test_three_terminals(tmp_path: Path) -> None:
     with ExitStack() as stack:
         address, launchers = start_lighthouse(tmp_path, stack), []
         for name in ("first", "second"):
-            words = shlex.split(command("torchft", f"runs/{name}").replace("127.0.0.1:29510", address))[1:]
+            words = shlex.split(command("trainer", f"29510 --run-dir runs/{name}").replace("127.0.0.1:29510", address))[
+                1:
+            ]
             log = tmp_path / f"{name}.log"
             launchers.append(Forked(["-m", "outlast.cli", *words, "--page=off"], log, None, os.environ, tmp_path))
             stack.callback(launchers[-1].kill)
@@ -87,4 +89,4 @@ def test_an_unchanged_script_is_pointed_to_the_page(tmp_path: Path, prefix: str)
     write_script(tmp_path, '"runs/ddp"', omitted="+", prefix=prefix)
     done = outlast("launch", "train.py", "--groups=1", "--page=off", cwd=tmp_path)
     output = done.stdout + done.stderr
-    assert done.returncode == 2 and "`outlast docs torchft`" in output and "Traceback" not in output, output
+    assert done.returncode == 2 and "`outlast docs torchtitan`" in output and "Traceback" not in output, output

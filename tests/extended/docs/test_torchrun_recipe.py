@@ -1,4 +1,4 @@
-"""The torchrun recipe in docs/guides/machines.md: a lighthouse and two groups, each started by hand."""
+"""The torchrun recipe in docs/guides/trainer.md: a lighthouse and two groups, each started by hand."""
 
 import os
 import signal

@@ -2,14 +2,17 @@
 
 from pathlib import Path
 
+import pytest
 from manual import code_block, command
 
+from outlast.audit import audit
+from outlast.events import read_events
 from tests.system.docs.test_trainer_page import SMALL_RUN_FLAGS, run, write_texts
 
 
 def test_data_page_prepares_text_and_chats(tmp_path: Path) -> None:
     write_texts(tmp_path)
-    (tmp_path / "chats.jsonl").write_text(code_block("data", '"messages"').splitlines()[-1])
+    (tmp_path / "chats.jsonl").write_text(code_block("trainer", '"messages"').splitlines()[-1])
     for line in (code_block("data", "--vocab-size") + code_block("data", "chat_template.jinja")).splitlines():
         run(line, tmp_path)
     assert (tmp_path / "chats").is_dir()
@@ -19,3 +22,10 @@ def test_extending_page_launches_its_subclass(tmp_path: Path) -> None:
     write_texts(tmp_path)
     run(command("data", "--vocab-size"), tmp_path)
     assert "step 4/4" in run(command("extending", "--trainer"), tmp_path, f"{SMALL_RUN_FLAGS} --data.path=corpus")
+
+
+@pytest.mark.parametrize("config", ["llama3_debug", "llama3_ft_debug", "llama3_diloco_debug"])
+def test_first_commands_need_no_preparation(tmp_path: Path, config: str) -> None:
+    run(command("trainer", f"--config {config}"), tmp_path, f"{SMALL_RUN_FLAGS} --training.steps=10")
+    (run_dir,) = tmp_path.glob(f"runs/{config}*")
+    assert audit(read_events(run_dir)).finished

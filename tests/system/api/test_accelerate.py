@@ -46,7 +46,7 @@ def test_the_example_has_the_weights_of_its_original_and_logs_each_step_once(tmp
 def test_the_guide_shows_the_examples_loop():
     script = (EXAMPLE / "survives.py").read_text()
     loop = script[script.index("model, optimizer, loader =") : script.index("\naccelerator.save_state")]
-    assert loop in page_text("accelerate")
+    assert loop in page_text("huggingface")
 
 
 def prepared(**options):

@@ -1,4 +1,4 @@
-"""The commands of the torchrun recipe in docs/guides/machines.md, and its errors."""
+"""The commands of the torchrun recipe in docs/guides/trainer.md, and its errors."""
 
 from pathlib import Path
 
@@ -18,7 +18,7 @@ GROUP = (
 
 
 def test_docs_show_the_tested_commands() -> None:
-    text = page_text("machines")
+    text = page_text("trainer")
     for line in (LIGHTHOUSE, GROUP.format(ranks=1, group=0)):
         assert f"\n{line}\n" in text
 

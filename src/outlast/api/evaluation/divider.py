@@ -163,7 +163,7 @@ class EvaluationDivider:
             is_trusted = not result.obstacle
 
     def _report(self, obstacle: str) -> None:
-        self._notify(f"notice: every group evaluates all batches, because {obstacle}; see `outlast docs evaluation`")
+        self._notify(f"notice: every group evaluates all batches, because {obstacle}; see `outlast docs integrations`")
 
 
 def _in_order(batches: EvaluationBatches, indices: range) -> Iterator[PendingBatch]:

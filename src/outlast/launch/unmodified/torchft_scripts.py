@@ -7,7 +7,7 @@ from outlast.errors import UserError
 
 _VARIABLES = ("TORCHFT_LIGHTHOUSE", "REPLICA_GROUP_ID", "NUM_REPLICA_GROUPS")
 """The environment variables that torchft's launchers set. A script may read them before it creates its `Manager`."""
-_REMEDY = "but outlast launch expects a script that calls outlast.run: see `outlast docs torchft`"
+_REMEDY = "but outlast launch expects a script that calls outlast.run: see `outlast docs torchtitan`"
 
 
 def reject_managers(module: ModuleType) -> None:
