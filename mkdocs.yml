@@ -34,14 +34,11 @@ nav:
       - reference/integrations.md
       - reference/data.md
       - reference/extending.md
+      - reference/launcher.md
       - reference/checkpoints.md
-      - reference/outputs.md
       - reference/faults.md
-      - reference/audit.md
-      - reference/replay.md
       - reference/clusters.md
-      - reference/lighthouse.md
-      - reference/internet.md
+      - reference/rounds.md
       - reference/costs.md
       - reference/benchmarks.md
       - reference/events.md

@@ -59,7 +59,7 @@ spec:
             - -m # An example that is installed with outlast. Replace these two lines by your script.
             - outlast.examples.images.train
             - --data-parallel=4 # Sets the batch. Any number of pods trains the same weights.
-            - --training.threads=2 # The CPU request. The default is the node's core count.
+            - --training.threads=2 # The CPU request. A script's default is 1.
             - --checkpoint.store=s3://bucket/first
             - --with-others
             # - --checkpoint.stop_grace_s=10 # On GKE's spot nodes, which give a pod only 15 s.

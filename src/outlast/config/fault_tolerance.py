@@ -130,7 +130,7 @@ class FaultToleranceSettings:
     """Factor by which SparseLoCo's unsent updates shrink in each round. 1: they are kept until they are sent."""
     bucket: str = ""
     """Object store (such as s3://bucket/mine) or shared directory through which the groups exchange rounds and heal, so
-    that none needs an open port. Empty: groups connect to each other. See `outlast docs internet`.
+    that none needs an open port. Empty: groups connect to each other. See `outlast docs semi-sync`.
     """
     outer_device: Literal["model", "cpu"] = "model"
     """Where the outer weights and momentum are stored: on the model's device, or in CPU memory."""

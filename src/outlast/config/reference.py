@@ -18,7 +18,7 @@ from outlast.trainer.config.sections import Config
 _HEAD = """# Settings
 
 Every setting is a TOML key in its section, and a flag of the same name: `steps` in `[training]` is
-`--training.steps=500`. [Flags override the file](../guides/launch.md#reference-which-value-wins).
+`--training.steps=500`. [Flags override the file](launcher.md#which-value-wins).
 `outlast config FILE` validates a file or a run directory, and with
 `--print` shows all of its settings with their descriptions.
 

@@ -64,7 +64,8 @@ class Reproducibility:
                 kernels = likely_kernels() if reason in (OTHER_ROUNDING, VARYING_ROUNDING) else ""
                 message = (
                     f"warning: this program isn't reproducible: {reason}{kernels}. It trains and resumes, but a "
-                    f"restart may change the result, and rechecks are off; see `outlast docs gpus`{self.gpu_difference}"
+                    "restart may change the result, and rechecks are off; "
+                    f"see `outlast docs faults`{self.gpu_difference}"
                 )
                 self._log(StartupNotice("not_reproducible", message))
 
@@ -80,6 +81,6 @@ class Reproducibility:
             ft = self._config().fault_tolerance
             if not (ft.semi_sync_method or ft.mixed_hardware):
                 message = (
-                    f"notice: kernels may round differently: {subjects} differ in {found}; see `outlast docs gpus`"
+                    f"notice: kernels may round differently: {subjects} differ in {found}; see `outlast docs faults`"
                 )
                 self._log(StartupNotice("other_kernels", message))

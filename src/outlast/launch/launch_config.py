@@ -39,7 +39,7 @@ class LaunchConfig:
     """Train across the internet, with no open port: exchange semi-synchronous rounds through this object store, such as
     s3://bucket/mine. Needs --lighthouse and OUTLAST_TOKEN. Without --config, join the run in the bucket with its
     settings. Changes the defaults to one group, the bucket as checkpoint.store, and fault_tolerance.detection = "wan".
-    See `outlast docs internet`."""
+    See `outlast docs semi-sync`."""
     ray: str = ""
     """Run the groups on a Ray cluster: its head node's HOST:PORT, or "auto", also inside `ray job submit`. Needs
     --checkpoint.store or, with --run-dir, a file system that all nodes share. See `outlast docs clusters`."""
@@ -54,6 +54,6 @@ class LaunchConfig:
     starts when it is first opened, and requires an access token on any address other than loopback."""
     chaos: str = ""
     """Faults to inject, for example "kill every 10s" or "kill g1 at step 30; stop 1 every 8s for 2s". See
-    `outlast docs launch` for the grammar."""
+    `outlast docs launcher` for the grammar."""
     chaos_seed: int = 0
     """Random seed for fault injection (--chaos)."""

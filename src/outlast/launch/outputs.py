@@ -132,7 +132,7 @@ class OutputCopier:
             return
         self.summary = f"copied {pluralize(len(copied), 'file')} to {self._address}"
         if left := find_left_out(self.journal, records, copied):
-            self.summary += f"; not copied (see `outlast docs outputs`): {join_some(left)}"
+            self.summary += f"; not copied (see `outlast docs checkpoints`): {join_some(left)}"
         if is_finished and leads(records):
             self.lost = lost_outputs(self.journal, OutputIndex.read(self.journal.store), math.inf)
             if names := [name for name in self.lost if is_in_lost_model(path_of(self.journal, name), records)]:

@@ -1,6 +1,6 @@
 """Wire formats for pseudo-gradients, with 4, 2, 1 or half a byte per element.
 
-`docs/guides/semi-sync.md` specifies the formats. An encoding is the concatenation of its blocks' encodings, so
+`docs/reference/rounds.md` specifies the formats. An encoding is the concatenation of its blocks' encodings, so
 splitting a tensor at multiples of `Codec.block` gives the same bytes. All devices produce the same bytes, because every
 rounding is a single elementwise IEEE operation. Division by a Python scalar is avoided: torch computes it differently
 on a GPU.

@@ -1,6 +1,6 @@
 """SparseLoCo's wire format: the largest elements of each block of 4,096, with two bits for each value.
 
-`docs/guides/semi-sync.md` specifies the format. Positions use the Elias-Fano code, whose size is fixed and, at a
+`docs/reference/rounds.md` specifies the format. Positions use the Elias-Fano code, whose size is fixed and, at a
 density of 2%, within 12% of the least possible. Ranking and summing are done on integers, so all devices produce the
 same bytes.
 """

@@ -20,10 +20,15 @@ _INDEX_ENTRY = re.compile(r"^- \[(?P<title>.+?)\]\((?P<folder>\w+)/(?P<name>[\w-
 _MAX_SIGNATURE_LENGTH = 100
 _MERGED_PAGES = {
     "accelerate": "huggingface",
+    "audit": "watching",
     "buffers": "state",
     "evaluation": "integrations",
+    "internet": "semi-sync",
+    "lighthouse": "clusters",
     "loop-shapes": "recipes",
+    "outputs": "checkpoints",
     "parallelism": "recipes",
+    "replay": "watching",
     "rl": "recipes",
     "streaming": "recipes",
     "torchft": "torchtitan",

@@ -106,12 +106,12 @@ def test_checkpoints_replay_and_plot(reader: Reader) -> None:
     run = reader.directory / "runs/mine"
     reader.run("checkpoints", "--checkpoint.interval", "--groups=1", steps=510)
     assert checkpoint_files.checkpoint_steps(run) == [510, 500]
-    reader.run("checkpoints", "--allow-change", steps=520)
-    reader.run("checkpoints", "load_step", "--allow-change steps")
+    reader.run("launch", "--allow-change", steps=520)
+    reader.run("launch", "load_step", "--allow-change steps")
     assert checkpoint_files.newest_step(run) == 520 and (run / "rolled-back").exists()
     assert "outlast launch" in reader.run("checkpoints", "branch")
-    assert "computed by" in reader.run("replay", "--step 236")
-    assert "verified" in reader.run("replay", "--verify")
+    assert "computed by" in reader.run("watching", "--step 236")
+    assert "verified" in reader.run("watching", "--verify")
     reader.run("watching", "plot")
     assert (reader.directory / "loss.svg").exists()
 
@@ -126,20 +126,20 @@ def test_alerts_reach_both_destinations(reader: Reader) -> None:
 
 
 def test_audit_lists_the_injected_fault(reader: Reader) -> None:
-    reader.run("audit", "--chaos", steps=300)
-    assert "kill g1" in reader.run("audit", "outlast audit")
+    reader.run("watching", "--chaos", steps=300)
+    assert "kill g1" in reader.run("watching", "outlast audit")
 
 
 @pytest.mark.parametrize(
     ("page", "containing"),
     [
-        ("launch", "--chaos"),
+        ("launcher", "--chaos"),
         *in_full(
-            ("checkpoints", "--checkpoint.store"),
+            ("launch", "--checkpoint.store"),
             ("gpus", "--training.deterministic"),
             ("semi-sync", "codec=int4"),
             ("semi-sync", "num_fragments"),
-            ("semi-sync", "sparseloco"),
+            ("rounds", "sparseloco"),
         ),
     ],
 )
@@ -155,16 +155,18 @@ def test_hosts_find_each_other(reader: Reader, containing: str) -> None:
     assert [host.end() for host in hosts] == [0, 0], [host.output() for host in hosts]
 
 
-@pytest.mark.parametrize("page", ["lighthouse", *in_full("semi-sync", "internet")])
-def test_two_sites_train_with_a_lighthouse(reader: Reader, page: str) -> None:
-    if page == "internet":
+@pytest.mark.parametrize(
+    ("page", "has_bucket"), [("clusters", False), *in_full(("semi-sync", False), ("semi-sync", True))]
+)
+def test_two_sites_train_with_a_lighthouse(reader: Reader, page: str, has_bucket: bool) -> None:
+    if has_bucket:
         reader.run(page, "openssl")
         reader.env["OUTLAST_LIGHTHOUSE_CA"] = "lighthouse.pem"
-    reader.start(page, "lighthouse --bind", "--http=none --min-replicas=2")
+    reader.start(page, "--tls-cert" if has_bucket else "lighthouse --bind", "--http=none --min-replicas=2")
     assert not wait_for_listener(("127.0.0.1", reader.port), TIMEOUT_S, 0.1)
-    first = reader.start(page, "--lighthouse", "--run-dir=first")
-    if page == "internet":
+    first = reader.start(page, "--bucket" if has_bucket else "--lighthouse", "--run-dir=first")
+    if has_bucket:
         eventually((reader.directory / "mine/settings").exists, "the first site shares its settings")
-    joining = "--data-parallel 4 -- ARGS" if page == "internet" else "--lighthouse"
+    joining = "--data-parallel 4 -- ARGS" if has_bucket else "--lighthouse"
     second = reader.start(page, joining, "--run-dir=second")
     assert (first.end(), second.end()) == (0, 0), first.output() + second.output()

@@ -134,7 +134,7 @@ COMMON = (
 BATCH = r"--data-parallel 2: each step has 2 microbatches of 4 samples: the global batch size is 8"
 VERIFIED = r"verified the resume: step 7 has the loss that was recorded"
 SURVIVE = r"outlast: calling survive to make Trainer\.(train|fit) fault-tolerant; --no-survive turns that off"
-NOT_COPIED = r"outlast launch: copied \d+ files to \S+; not copied \(see `outlast docs outputs`\): "
+NOT_COPIED = r"outlast launch: copied \d+ files to \S+; not copied \(see `outlast docs checkpoints`\): "
 EXPECTED = {
     "loop": (rf"{BATCH}; an epoch has 4 steps, so use that instead of len\(loader\) in a scheduler", VERIFIED),
     "transformers": (SURVIVE, BATCH, VERIFIED, rf"{NOT_COPIED}out/checkpoint-8"),

@@ -1,4 +1,4 @@
-"""Properties of the top-k codec, and a decoder written only from the description in docs/guides/semi-sync.md."""
+"""Properties of the top-k codec, and a decoder written only from the description in docs/reference/rounds.md."""
 
 import numpy as np
 import torch

@@ -1,5 +1,6 @@
 """Run the commands in deploy/ as shipped. The tests supply only mounts, a network and environment variables."""
 
+import configparser
 import os
 import re
 import shutil
@@ -142,6 +143,19 @@ def test_task_restarts_without_limit_only_after_a_clean_stop() -> None:
     recovery = TASK["resources"]["job_recovery"]
     assert [code for code in EXIT_CODES if code in recovery["recover_on_exit_codes"]] == [EXIT_STOPPED]
     assert recovery["max_restarts_on_errors"] == 10
+
+
+# --- systemd ---------------------------------------------------------------------------------------
+
+
+def test_unit_sets_the_batch_and_has_time_to_checkpoint() -> None:
+    unit = configparser.ConfigParser()
+    unit.read_string(code_block("clusters", "[Service]"))
+    service = unit["Service"]
+    assert "--data-parallel" in service["ExecStart"].split()
+    assert int(service["TimeoutStopSec"]) > Checkpoint().stop_grace_s + 10
+    assert int(service["SuccessExitStatus"]) == EXIT_STOPPED
+    assert str(EXIT_REFUSED) in service["RestartPreventExitStatus"].split()
 
 
 # --- Docker ----------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""The codecs, compared with a reference written only from the tables in docs/guides/semi-sync.md."""
+"""The codecs, compared with a reference written only from the tables in docs/reference/rounds.md."""
 
 import numpy as np
 import pytest

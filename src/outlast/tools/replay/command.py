@@ -34,7 +34,7 @@ Recompute steps of a synchronous run and compare them with its record. The run i
 _EPILOG = """\
 If files have moved, add settings such as --data.path=DIR, or name the script: train.py -- ARGS.
 Exit code: 0 if the steps match the record, 5 if the record is wrong, 2 if they can't be compared.
-See `outlast docs replay`.
+See `outlast docs watching`.
 """
 
 
