@@ -24,14 +24,14 @@ nav:
       - guides/semi-sync.md
   - Reference:
       - reference/supported.md
+      - reference/troubleshooting.md
       - reference/api.md
       - reference/cli.md
       - reference/config.md
-      - reference/troubleshooting.md
-      - reference/state.md
       - reference/loops.md
-      - reference/ddp.md
       - reference/integrations.md
+      - reference/ddp.md
+      - reference/state.md
       - reference/data.md
       - reference/extending.md
       - reference/launcher.md
