@@ -163,9 +163,9 @@ def test_the_launcher_gives_up_on_a_group_that_keeps_failing_at_one_step(
     overrides: dict[str, Any] = {"job__trainer": "breaks:Breaks"}
     overrides |= {"fault_tolerance__min_replica_size": 2}  # the run waits for it
     run = TrainerLaunch(tmp_path / "run", 2, "kill g1 at step 3", training__min_unit_ms=20, **overrides)
-    eventually(lambda: [e for e in run.events("died") if e["restart_in"] is None], "the launcher gives up on g1")
-    run.join()
-    assert run.end_in_order().count("ValueError: this machine can't read them") >= 6
+    output = run.end_in_order(1)
+    assert output.count("ValueError: this machine can't read them") >= 6
+    assert "g1 keeps failing, which leaves 1 of the 2 groups" in output
     died = [e for e in run.events("died") if e["group"] == 1]
     assert [e["restart_in"] for e in died] == [0.0, 0.0, 0.5, 1.0, 2.0, 4.0, None]
     assert re.match(
