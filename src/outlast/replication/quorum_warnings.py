@@ -15,10 +15,10 @@ MISSING_S = 30.0
 """For how much training time groups must be missing before a notice. A restart takes less."""
 
 
-def slow_exchange_warning(
+def slow_exchange_notice(
     exchange_us: int, step_us: int, ft: FaultToleranceSettings, has_gpus: bool, links: int
 ) -> str:
-    """Return a warning if exchanging gradients takes over a tenth of a step and a setting may help, or else "".
+    """Return a notice if exchanging gradients takes over a tenth of a step and a setting may help, or else "".
 
     `has_gpus` is whether each group has its own, and `links` counts this host's network interfaces, 0 on loopback.
     """
@@ -33,8 +33,8 @@ def slow_exchange_warning(
         "a new run with a larger batch or --fault_tolerance.semi_sync_method=diloco": True,
     }
     return (
-        f"warning: exchanging gradients between groups takes {exchange_us / 1e6:.2f} s of a {step_us / 1e6:.2f} s "
-        f"step: expected at most a tenth; try {', or '.join(text for text, fits in remedies.items() if fits)}"
+        f"notice: exchanging gradients between groups takes {exchange_us / 1e6:.2f} s of a {step_us / 1e6:.2f} s "
+        f"step; to shorten it, try {', or '.join(text for text, fits in remedies.items() if fits)}"
     )
 
 
@@ -89,7 +89,7 @@ class QuorumWarnings:
                 self._log(text)
 
     def inspect_exchange(self, plan: Attempt, ft: FaultToleranceSettings, is_on_gpu: bool) -> None:
-        """Record the time of the last exchange, and warn on the first group if those of several steps were long."""
+        """Record the time of the last exchange, and log a notice on the first group if several were long."""
         if plan.connect:  # so that all members have the same times
             self._exchanges_us.clear()
         elif plan.exchange_us:
@@ -98,7 +98,7 @@ class QuorumWarnings:
             exchange_us, self._exchanges_us = median_low(self._exchanges_us), []
             has_gpus = is_on_gpu and len({*plan.machines.values()}) == len(plan.machines)
             links = 0 if is_loopback(ft.host) else len(interfaces().keys() - {"lo"})
-            if text := slow_exchange_warning(exchange_us, plan.step_us, ft, has_gpus, links):
+            if text := slow_exchange_notice(exchange_us, plan.step_us, ft, has_gpus, links):
                 self.warned_of_exchange = True
                 if plan.active[0] == self._name:
                     self._log(text)

@@ -7,7 +7,7 @@ import pytest
 
 from outlast.replication.protocol.decisions import Attempt
 from outlast.replication.protocol.quorum import decide
-from outlast.replication.quorum_warnings import TIMED_STEPS, QuorumWarnings, slow_exchange_warning
+from outlast.replication.quorum_warnings import TIMED_STEPS, QuorumWarnings, slow_exchange_notice
 from outlast.trainer.config import FaultTolerance
 from tests.unit.replication.protocol.test_protocol import make_member, make_rules
 
@@ -27,13 +27,13 @@ SECOND = 1_000_000
     ],
 )
 def test_the_advice_fits(settings: dict, has_gpus: bool, links: int, expected: set[str]) -> None:
-    text = slow_exchange_warning(SECOND, 4 * SECOND, FaultTolerance(**settings), has_gpus, links)
+    text = slow_exchange_notice(SECOND, 4 * SECOND, FaultTolerance(**settings), has_gpus, links)
     assert {x for x in ("process_group=nccl", "NCCL_DEBUG", "interface", "larger batch") if x in text} == expected
 
 
 @pytest.mark.parametrize(("exchange_us", "step_us"), [(SECOND, 10 * SECOND), (20_000, 30_000)])
 def test_a_short_exchange_is_not_reported(exchange_us: int, step_us: int) -> None:
-    assert not slow_exchange_warning(exchange_us, step_us, FaultTolerance(), has_gpus=True, links=2)
+    assert not slow_exchange_notice(exchange_us, step_us, FaultTolerance(), has_gpus=True, links=2)
 
 
 def logged(exchanges_s: Sequence[tuple[float, float]], machines: str = "ab") -> list[str]:
