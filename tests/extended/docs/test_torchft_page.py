@@ -72,7 +72,7 @@ def test_three_terminals(tmp_path: Path) -> None:
     write_script(tmp_path, '"runs/ddp"', omitted="-")
     with ExitStack() as stack:
         address, launchers = start_lighthouse(tmp_path, stack), []
-        for name in ("first", "second"):
+        for name in ("left", "right"):
             words = shlex.split(command("trainer", f"29510 --run-dir runs/{name}").replace("127.0.0.1:29510", address))[
                 1:
             ]
@@ -80,7 +80,7 @@ def test_three_terminals(tmp_path: Path) -> None:
             launchers.append(Forked(["-m", "outlast.cli", *words, "--page=off"], log, None, os.environ, tmp_path))
             stack.callback(launchers[-1].kill)
         assert [each.wait(240) for each in launchers] == [0, 0], log.read_text()
-    commits = [event for event in read_events(tmp_path / "runs/second") if event["kind"] == "commit"]
+    commits = [event for event in read_events(tmp_path / "runs/right") if event["kind"] == "commit"]
     assert (tmp_path / "model.pt").exists() and len(commits[-1]["by"]) == 2, log.read_text()
 
 
