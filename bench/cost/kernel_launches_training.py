@@ -2,11 +2,12 @@
 
 import sys
 
+from bench.cost import kernel_launches_counter  # before peft can import bitsandbytes
+
+# isort: split
 import torch
 from peft import LoraConfig, get_peft_model
 from transformers import BitsAndBytesConfig, LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
-
-from bench.cost import kernel_launches_counter
 
 
 class Counts(TrainerCallback):

@@ -15,24 +15,18 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from bench.torchtitan import trainer_comparison
 from bench.torchtitan.installation import Peer, require_peer
+from bench.torchtitan.trainer_comparison import PEER, ROUND_STEPS, TITAN_ON_OUTLAST, WORKLOAD, measure, ratio
 
 
 def compare_steps(args: argparse.Namespace, directory: Path, peer: Peer) -> dict[str, Any]:
     """Return the ratio of outlast's step time to torchft's."""
-    work = replace(
-        trainer_comparison.WORKLOAD, mode="ft", groups=args.groups, batch=args.batch, accumulation=args.accumulation
-    )
-    seconds = {
-        name: list[float]() for name in (trainer_comparison.TITAN_ON_OUTLAST, f"{trainer_comparison.PEER} on torchft")
-    }
+    work = replace(WORKLOAD, mode="ft", groups=args.groups, batch=args.batch, accumulation=args.accumulation)
+    seconds = {name: list[float]() for name in (TITAN_ON_OUTLAST, f"{PEER} on torchft")}
     for _ in range(args.rounds):
-        for name, steps in trainer_comparison.measure(
-            dict.fromkeys(seconds, work), trainer_comparison.ROUND_STEPS, directory, peer
-        ).items():
+        for name, steps in measure(dict.fromkeys(seconds, work), ROUND_STEPS, directory, peer).items():
             seconds[name] += steps
-    return trainer_comparison.ratio(*seconds.values())
+    return ratio(*seconds.values())
 
 
 def main() -> None:
