@@ -1,6 +1,6 @@
 """Replay a trace of preempted hosts, and compare the throughput of three systems with the hosts' capacity.
 
-    python -m bench preemptions                          # a drawn trace, in about 45 minutes
+    python -m bench preemptions                          # a drawn trace, in about 40 minutes
     python -m bench preemptions TRACE.csv [--hours 2]    # lines of `milliseconds,add or remove,node`
 
 Without a file, the trace is drawn from --seed. Its statistics approximate those of the spot instances in Thorpe et al.,
@@ -17,13 +17,13 @@ A removed host gets SIGKILL. Each process is forked from this one, so no system 
 All systems write a checkpoint every --checkpoint-every steps, and resume from it if they lose all hosts.
 
 Each change of the pool runs in real time, until all live hosts train and the rate is steady. The time until the next
-change is then counted at that measured rate, instead of being run; see steady_rate.py. Writes a plot, and prints one
-JSON line with the settings, and with these values for each system:
+change is then counted at that measured rate, instead of being run; see steady_rate.py. Prints each rate to stderr,
+writes a plot, and prints one JSON line with the settings, and with these values for each system:
 
     samples        committed samples, without those that a return to a checkpoint discarded
     capacity       samples that the live hosts could have computed, without any communication or waiting
     goodput        samples / capacity
-    same_weights   whether the final weights are bitwise identical to those after as many steps on all hosts
+    same_weights   whether the weights after each step are bitwise identical to those of an undisturbed run
     crashes        processes that exited by themselves, and were restarted
     steps          steps that were really run
     skipped_s      the time that was counted instead of run
@@ -53,7 +53,7 @@ from bench.common.processes import (
 )
 from bench.faults.host_trace import HOUR_S, Change, Trace, TraceError, draw_trace, read_trace
 from bench.faults.preemptions_training import Job, read_log, run_host
-from bench.faults.steady_rate import Commit, Skip, insert_skips, plan_skip, steady_commits
+from bench.faults.steady_rate import Commit, Skip, insert_skips, plan_skip, rate, steady_commits
 from outlast.launch.forkserver import preload_modules
 from outlast.launch.forkserver_client import PRELOAD
 from outlast.utils.parent_death import die_with_parent
@@ -75,7 +75,9 @@ LAZY_IMPORTS = (
 """What a host would import while it counts as live. With `python -X importtime`, the hosts' logs show what is left."""
 WARM_UP_STEPS = 3
 POLL_INTERVAL_S = 0.1
-STEADY_POLL_INTERVAL_S = 2.0
+STEADY_POLL_INTERVAL_S = 1.0
+MIN_MEASURED_FRACTION = 0.01
+"""A rate is measured for at least this fraction of the time for which it counts."""
 EMPTY_POOL_WAIT_S = 15.0
 """How long an empty pool runs in real time, so that the lighthouses notice it."""
 STALL_TIMEOUT_S = 180.0
@@ -132,6 +134,11 @@ class Launcher:
         for host in sorted(hosts - self.processes.keys()):
             self.add(host)
 
+    def returns_to_checkpoint(self, changes: Iterable[Change]) -> bool:
+        """Return whether simultaneous changes of the pool would end all processes."""
+        removed = {change.host for change in changes if not change.is_added}
+        return self.job.system == "restart" or removed >= self.processes.keys()
+
     def close(self) -> None:
         """Kill all processes."""
         for host in list(self.processes):
@@ -164,13 +171,13 @@ class Launcher:
             self.sleep_until(time.monotonic() + POLL_INTERVAL_S)
 
     def commits_of_all_hosts(self, since_s: float) -> list[Commit]:
-        """Return the commits that follow each live host's first commit after a time."""
+        """Return the commits from the first one by which each live host has committed since a time."""
         waiting = set(self.processes)
         for record in read_log(self.job, "commit"):
             if record["t"] > since_s:
                 waiting.discard(record["host"])
             if not waiting:
-                return [commit for commit in read_commits(self.job) if commit.time_s > record["t"]]
+                return [commit for commit in read_commits(self.job) if commit.samples >= record["samples"]]
         return []
 
 
@@ -198,15 +205,18 @@ class Measurement:
     num_crashes: int
 
 
-def run_until_steady(launcher: Launcher, deadline: float) -> Skip:
+def run_until_steady(launcher: Launcher, deadline: float, period_steps: int) -> Skip:
     """Train after a change of the pool until the rate is steady, and return what can be skipped before a deadline."""
     changed_at = time.monotonic()
+    interval_s = deadline - changed_at
     while (now := time.monotonic()) < deadline:
         if not launcher.processes:
             if now > changed_at + EMPTY_POOL_WAIT_S:
                 return Skip(now, deadline - now, samples=0)
-        elif steady := steady_commits(launcher.commits_of_all_hosts(changed_at)):
-            return plan_skip(steady, now, deadline, launcher.job.checkpoint_every)
+        elif steady := steady_commits(launcher.commits_of_all_hosts(changed_at), MIN_MEASURED_FRACTION * interval_s):
+            pool = f"{len(launcher.processes)} hosts for {interval_s:.0f} s"
+            print(f"{launcher.job.system}: {pool}, {rate(steady):.3f} samples per second", file=sys.stderr)
+            return plan_skip(steady, now, deadline, period_steps)
         launcher.sleep_until(min(deadline, now + STEADY_POLL_INTERVAL_S))
     return Skip(now, 0.0, samples=0)
 
@@ -224,7 +234,8 @@ def replay(job: Job, trace: Trace) -> Measurement:
         )
         for time_s, changes in schedule:
             deadline = first.time_s + time_s - sum(skip.duration_s for skip in skips)
-            skips.append(run_until_steady(launcher, deadline))
+            period_steps = job.checkpoint_every if launcher.returns_to_checkpoint(changes) else 1
+            skips.append(run_until_steady(launcher, deadline, period_steps))
             launcher.sleep_until(deadline - skips[-1].duration_s)
             launcher.apply(changes)
     commits = insert_skips([commit for commit in read_commits(job) if commit.time_s >= first.time_s], skips)
@@ -242,16 +253,22 @@ def replay_side_by_side(jobs: dict[str, Job], trace: Trace) -> dict[str, Measure
                 worker.terminate()
 
 
-def undisturbed_digest(job: Job, step: int) -> str:
-    """Return the hash of the weights after a step of a run that keeps all its hosts, and doesn't sleep."""
+def matches_undisturbed_run(job: Job, commits: list[Commit]) -> bool:
+    """Return whether the commits have the weights of a run that has the full pool's batch and no faults."""
     job = replace(
         job,
         directory=f"{job.directory}-undisturbed",
         microbatch_s=0.0,
         heartbeat_timeout_ms=TORCHFT_HEARTBEAT_TIMEOUT_MS,  # without sleeps, the processes overload this machine
     )
-    with launch(job, list(range(job.num_hosts))) as launcher:
-        return launcher.wait_for_commit(lambda commit: commit.step == step).digest
+    digests = {commit.step: commit.digest for commit in commits}
+
+    def differs(commit: Commit) -> bool:
+        return commit.step in digests and commit.digest != digests[commit.step]
+
+    num_hosts = 1 if job.system == "outlast" else job.num_hosts  # one of outlast's hosts computes the whole batch
+    with launch(job, list(range(num_hosts))) as launcher:
+        return not differs(launcher.wait_for_commit(lambda commit: differs(commit) or commit.step == commits[-1].step))
 
 
 def summarize(job: Job, trace: Trace, measured: Measurement) -> dict[str, Any]:
@@ -262,7 +279,7 @@ def summarize(job: Job, trace: Trace, measured: Measurement) -> dict[str, Any]:
         "samples": last.samples,
         "capacity": round(capacity),
         "goodput": round(last.samples / capacity, 3),
-        "same_weights": last.digest == undisturbed_digest(job, last.step),
+        "same_weights": matches_undisturbed_run(job, measured.commits),
         "crashes": measured.num_crashes,
         "steps": last.step - first.step,
         "skipped_s": round(measured.skipped_s),

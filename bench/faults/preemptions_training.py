@@ -1,5 +1,6 @@
 """The training program of preemptions.py: one loop, written for outlast, for torchft and for plain PyTorch."""
 
+import functools
 import hashlib
 import json
 import os
@@ -51,10 +52,16 @@ def log(job: Job, host: int, kind: str, **fields: Any) -> None:
         file.write(json.dumps(record) + "\n")
 
 
+@functools.cache
+def parse_record(line: str) -> dict[str, Any]:
+    """Parse a line of the log only once, so that polling the log takes little CPU time from the hosts."""
+    return json.loads(line)
+
+
 def read_log(job: Job, kind: str) -> list[dict[str, Any]]:
     """Return the run's records of one kind, in time order."""
     lines = Path(job.directory, "log.jsonl").read_text().split("\n")[:-1]  # the last line may be incomplete
-    records = [record for record in map(json.loads, lines) if record["kind"] == kind]
+    records = [record for record in map(parse_record, lines) if record["kind"] == kind]
     return sorted(records, key=lambda record: record["t"])
 
 

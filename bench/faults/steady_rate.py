@@ -1,15 +1,13 @@
 """Decides when a job's rate is steady, and counts a span of time at that rate instead of running it."""
 
-import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
-STEADY_STEPS = 4
+MIN_STEPS = 5
+"""The fewest steps over which a rate is measured."""
 TOLERANCE = 0.03
-"""A rate is steady if that of each of the last `STEADY_STEPS` steps is within this fraction of their median."""
-MAX_STEPS = 20
-"""If the rate still varies after this many steps, their mean counts."""
+"""A step belongs to a recovery if its rate is this fraction below that of each of the next `MIN_STEPS` steps."""
 
 
 @dataclass(frozen=True)
@@ -31,26 +29,33 @@ class Skip:
     samples: int
 
 
-def steady_commits(commits: Sequence[Commit]) -> Sequence[Commit]:
-    """Return the latest commits if they show the lasting rate, and otherwise none."""
-    if len(commits) > MAX_STEPS:
-        return commits
-    if len(commits) <= STEADY_STEPS:
-        return []
-    latest = commits[-STEADY_STEPS - 1 :]
-    rates = [(after.samples - before.samples) / (after.time_s - before.time_s) for before, after in pairwise(latest)]
-    median = statistics.median(rates)
-    return latest if all(abs(rate - median) <= TOLERANCE * median for rate in rates) else []
+def rate(commits: Sequence[Commit]) -> float:
+    """Return the samples per second from the first commit to the last."""
+    return (commits[-1].samples - commits[0].samples) / (commits[-1].time_s - commits[0].time_s)
 
 
-def plan_skip(steady: Sequence[Commit], now: float, deadline: float, checkpoint_every: int) -> Skip:
-    """Return the longest span before a deadline that consists of whole intervals between checkpoints.
+def steady_commits(commits: Sequence[Commit], min_duration_s: float) -> Sequence[Commit]:
+    """Return the commits that follow the first step at the lasting rate, or none if they don't suffice to measure it.
 
-    A fault at the deadline thus comes at the same point of a step, and as long after a checkpoint, as without the skip.
+    Later steps count however slow they are. Waiting for steps of equal length would leave out checkpoints and stalls.
+    """
+    rates = [rate(step) for step in pairwise(commits)]
+    for start in range(1, len(commits) - MIN_STEPS):
+        if rates[start - 1] >= (1 - TOLERANCE) * min(rates[start : start + MIN_STEPS]):
+            is_long_enough = commits[-1].time_s - commits[start].time_s >= min_duration_s
+            return commits[start:] if is_long_enough else []
+    return []
+
+
+def plan_skip(steady: Sequence[Commit], now: float, deadline: float, period_steps: int) -> Skip:
+    """Return the longest span before a deadline whose number of steps is a multiple of `period_steps`.
+
+    A fault at the deadline thus comes at the same point of a step as without the skip. If the period is that of the
+    checkpoints, the fault also comes as long after one.
     """
     first, last, num_steps = steady[0], steady[-1], len(steady) - 1
     step_s = (last.time_s - first.time_s) / num_steps
-    skipped_steps = (deadline - now) // (checkpoint_every * step_s) * checkpoint_every
+    skipped_steps = (deadline - now) // (period_steps * step_s) * period_steps
     samples = round(skipped_steps * (last.samples - first.samples) / num_steps)
     return Skip(last.time_s, skipped_steps * step_s, samples)
 
