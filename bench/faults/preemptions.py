@@ -107,6 +107,7 @@ class Launcher:
 
         def run() -> None:
             die_with_parent(parent)
+            os.setsid()  # Linux divides busy cores among sessions, so all hosts would otherwise get one program's share
             run_host(self.job, host)
 
         self.processes[host] = multiprocessing.get_context("fork").Process(target=run)
@@ -177,7 +178,8 @@ class Launcher:
             if record["t"] > since_s:
                 waiting.discard(record["host"])
             if not waiting:
-                return [commit for commit in read_commits(self.job) if commit.samples >= record["samples"]]
+                later = [commit for commit in read_commits(self.job) if commit.time_s > since_s]
+                return [commit for commit in later if commit.samples >= record["samples"]]
         return []
 
 
