@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from outlast.config.field_metadata import union_members
+from outlast.config.script_settings import IGNORED_SETTINGS
 from outlast.config.toml_writer import field_descriptions, toml_value
 from outlast.trainer.config.sections import Config
 
@@ -24,6 +25,7 @@ Every setting is a TOML key in its section, and a flag of the same name: `steps`
 
 The **fingerprint** column marks the settings that affect the trained weights. All replica groups of a run must agree
 on them, and resuming with a different value is rejected unless `checkpoint.allow_change` lists the setting.
+A script's fingerprint also has `training.threads`, and [entries of its own](state.md#resume-with-a-changed-script).
 
 This page is generated from the docstrings of the settings by
 `python -m outlast.config.reference docs/reference/config.md`.
@@ -38,6 +40,8 @@ def render_reference() -> str:
         part = getattr(default, section.name)
         hints, descriptions = typing.get_type_hints(type(part)), field_descriptions(type(part))
         out += [f"## [{section.name}]", "", inspect.getdoc(type(part)) or "", ""]
+        if scope := _describe_scope(section.name, [f.name for f in dataclasses.fields(part)]):
+            out += [scope, ""]
         out += ["| setting | values | default | fingerprint | description |", "|---|---|---|---|---|"]
         for f in dataclasses.fields(part):
             value = getattr(part, f.name)
@@ -47,6 +51,14 @@ def render_reference() -> str:
             out.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")
         out.append("")
     return "\n".join(out)
+
+
+def _describe_scope(section: str, keys: Sequence[str]) -> str:
+    """Return a sentence that says which of a section's settings a script ignores, or "" if there are none."""
+    ignored = [f"`{key}`" for key in keys if f"{section}.{key}" in IGNORED_SETTINGS]
+    if len(ignored) == len(keys):
+        return "Only the built-in trainer uses this section."
+    return f"Only the built-in trainer uses {', '.join(ignored)}." if ignored else ""
 
 
 def _describe_type(kind: Any) -> str:
