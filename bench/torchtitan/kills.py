@@ -13,7 +13,8 @@ since, it is killed again instead, so that some group always has the weights. Th
     built-in        the built-in trainer under `outlast launch`
 
 The first three have the same config and one torchrun per group, where a restart repeats all imports. `outlast launch`
-forks a replacement instead, so the last job isn't comparable with them.
+forks a replacement instead, so the last job isn't comparable with them. outlast uses float accumulation with one
+share per group, which is what `--data-parallel` selects.
 
 A round runs every job once, in new processes and with the same seed. Each round starts with another job, and has
 another seed. Prints each run's values to stderr, and then one JSON line with these values for each job:
@@ -57,7 +58,7 @@ from outlast.events import read_events
 
 POLL_INTERVAL_S = 0.2
 START_TIMEOUT_S = 180.0
-WORKLOAD = Workload(mode="ft", accumulation="exact", dim=128, layers=4, steps=100_000)
+WORKLOAD = Workload(mode="ft", accumulation="float", dim=128, layers=4, steps=100_000)
 WARM_UP_STEPS = 5
 TORCHTITAN_JOBS = {
     "outlast": ("outlast", OUTLAST_HEARTBEAT_TIMEOUT_MS),
@@ -139,6 +140,8 @@ def start_torchtitan(name: str, work: Workload, directory: Path, stack: ExitStac
     torchrun_pids: list[int] = []
     for group in range(work.groups):
         command = peer.train_command(run_dir, group, max_restarts=1000, on_outlast=system == "outlast")
+        if system == "outlast":
+            command.append(f"--outlast.training.accumulation={work.accumulation}")
         torchrun_pids.append(start_process(command, directory / f"g{group}.log", peer.env(work, port), stack))
     if system == "outlast":
         return OutlastJob(run_dir, work.batch * work.groups, torchrun_pids)
