@@ -73,6 +73,8 @@ LAZY_IMPORTS = (
     "tyro._backends._tyro_backend",
 )
 """What a host would import while it counts as live. With `python -X importtime`, the hosts' logs show what is left."""
+CHECKPOINT_EVERY = 7
+"""Bamboo's pool changes at whole minutes, so with ten steps of 2 s, most changes would just miss a checkpoint."""
 WARM_UP_STEPS = 3
 POLL_INTERVAL_S = 0.1
 STEADY_POLL_INTERVAL_S = 1.0
@@ -318,7 +320,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("trace", nargs="?", type=Path, help="a trace file (default: draw a trace)")
     parser.add_argument("--seed", type=int, default=0, help="random seed for the trace, or for the choice of its nodes")
     parser.add_argument("--hours", type=float, default=float("inf"), help="replay only the trace's first hours")
-    parser.add_argument("--checkpoint-every", type=int, default=10, help="steps between checkpoints")
+    parser.add_argument("--checkpoint-every", type=int, default=CHECKPOINT_EVERY, help="steps between checkpoints")
     parser.add_argument("--hosts", type=int, default=8, help="number of hosts in the full pool")
     parser.add_argument("--microbatches", type=int, default=4, help="per host and step, in the full pool")
     parser.add_argument("--microbatch-s", type=float, default=0.5, help="how long each microbatch sleeps")
