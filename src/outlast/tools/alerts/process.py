@@ -6,15 +6,18 @@ process's stdout to the console. The process outlives a killed launcher in order
 Usage: python -m outlast.tools.alerts.process
 """
 
+import heapq
 import io
 import json
 import select
 import signal
 import socket
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from outlast.config.launch_context import training_location
 from outlast.events import EventTail, event_files
 from outlast.events.checks import DamageReporter, EventChecker
 from outlast.tools.alerts.deduplication import AlertMarkers
@@ -35,17 +38,40 @@ MAX_TEXT_CHARS = 3000
 """The length at which an alert's description is cut, so that services and commands accept it."""
 
 
+class LaunchTail:
+    """Follows the events of all of a program's trainings, each of which has its own directory.
+
+    Args:
+        run_dir: The directory of the first training, which also has the launcher's events.
+        began: The Unix time at which the launch started. Files that were last written before it are skipped.
+    """
+
+    def __init__(self, run_dir: Path, began: float) -> None:
+        self._run_dir, self._began = run_dir, began
+        self._tails = [self._open(run_dir)]
+
+    def stream(self) -> Iterator[dict[str, Any]]:
+        """Return the events since the last call, in time order."""
+        while (directory := Path(training_location(self._run_dir, len(self._tails) + 1))).is_dir():
+            self._tails.append(self._open(directory))
+        return heapq.merge(*(tail.stream() for tail in self._tails), key=lambda event: event["t"])
+
+    def _open(self, directory: Path) -> EventTail:
+        on_damaged = DamageReporter(lambda line: logger.warning(line, extra=STDERR))  # the launcher tells the console
+        tail = EventTail(directory, on_damaged=on_damaged, check=EventChecker().check)
+        for file in event_files(directory):
+            if file.stat().st_mtime < self._began - MAX_CLOCK_SKEW_S:
+                tail.mark_finished(file.stem)
+        return tail
+
+
 def main() -> None:
     """Follow the run's events and send alerts until the launcher exits."""
     stdin = io.FileIO(0)  # unbuffered, so that `select` sees the input after the first line
     settings = json.loads(stdin.readline())
     run_dir, began, outbox = Path(settings["run_dir"]), settings["began"], Outbox(settings["to"])
     rules = AlertRules(settings["no_step_s"], settings["save_every"], began, str(run_dir))
-    on_damaged = DamageReporter(lambda line: logger.warning(line, extra=STDERR))  # the launcher tells the console
-    tail, markers = EventTail(run_dir, on_damaged=on_damaged, check=EventChecker().check), AlertMarkers(run_dir)
-    for file in event_files(run_dir):
-        if file.stat().st_mtime < began - MAX_CLOCK_SKEW_S:  # written by an earlier launch
-            tail.mark_finished(file.stem)
+    tail, markers = LaunchTail(run_dir, began), AlertMarkers(run_dir)
     shutdown_message, ended = b"", False
     while not ended:
         if select.select([stdin], [], [], POLL_INTERVAL_S)[0]:

@@ -8,16 +8,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_run import FakeRun, with_trainer
+from fake_run import FakeRun, with_trainer, write_run
 from runs import end_all
 
 from outlast.config import kept_toml
+from outlast.config.launch_context import training_location
 from outlast.errors import ConfigError
 from outlast.state.storage.store_outage import SETTLE_S, SILENT_S
 from outlast.tools.alerts import payloads
 from outlast.tools.alerts.deduplication import AlertMarkers
 from outlast.tools.alerts.delivery import Outbox, send
-from outlast.tools.alerts.process import as_json
+from outlast.tools.alerts.process import LaunchTail, as_json
 from outlast.tools.alerts.rules import MAX_NONFINITE_STEPS, Alert, AlertRules
 from outlast.trainer.commands.launch import read_options
 from outlast.trainer.config import Config, load_config
@@ -44,6 +45,17 @@ def test_a_stall_sends_one_alert_and_one_all_clear() -> None:
     run.t += 500
     before = len(run.events)
     assert alerts_for(run.run(9).events[before:], rules) == [("stalled", False)]
+
+
+def test_the_steps_of_a_second_training_are_no_stall(tmp_path: Path) -> None:
+    rules, tail = AlertRules(60, 0, 100.0), LaunchTail(tmp_path, 100.0)
+    for training in (1, 2):
+        run = FakeRun(steps=5)
+        run.t += 500 * training
+        run.start(0, 1)
+        write_run(Path(training_location(tmp_path, training)), run.run(5).events)
+        assert not alerts_for([*tail.stream()], rules)
+        assert not [*rules.on_tick(run.t + 10)]
 
 
 def test_a_group_that_is_given_up_alerts_and_a_restarted_one_does_not() -> None:
