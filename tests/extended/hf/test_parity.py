@@ -87,6 +87,16 @@ def test_a_stream_continues_from_a_transformers_checkpoint_as_in_the_plain_train
     assert wrapped.state.global_step == plain.state.global_step
 
 
+@pytest.mark.parametrize("step", [3, 4], ids=["after an epoch", "within an epoch"])
+def test_the_plain_trainer_continues_from_a_checkpoint_written_under_outlast(step: int, tmp_path: Path) -> None:
+    survive(make(tmp_path / "first", save_strategy="steps", save_steps=step)).train()
+    plain, continued = make(tmp_path / "plain"), make(tmp_path / "continued")
+    plain.train()
+    continued.train(resume_from_checkpoint=str(tmp_path / f"first/checkpoint-{step}"))
+    assert_weights(continued, plain)
+    assert continued.state.global_step == plain.state.global_step
+
+
 def test_the_batch_multiplier_multiplies_the_accumulation_of_each_call(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: Any
 ) -> None:
