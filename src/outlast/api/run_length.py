@@ -21,7 +21,7 @@ from outlast.state.structure_changes import StructureChanges
 from outlast.utils.batch_multiplier import batch_multiplier, multiplier_flag
 from outlast.utils.startup_notices import StartupNotice
 
-_REMEDY = "divide len(loader) by outlast.get_data_parallel_size()"
+_REMEDY = "divide the batches of all ranks by outlast.get_data_parallel_size() (see `outlast docs ddp`)"
 _NUM_PROBES = 64
 """At how many steps a schedule's function is evaluated, to find about where it ends."""
 

@@ -39,6 +39,9 @@ def get_data_parallel_size() -> int:
     world size.
 
     Example:
+        This needs a loader that has all batches. If it is split among several ranks of a group, first multiply its
+        length by their number.
+
         ```python
         steps_per_epoch = math.ceil(len(loader) / outlast.get_data_parallel_size())
         ```
