@@ -50,26 +50,45 @@ class EffectHandler:
 
     def perform(self, effect: effects.Effect) -> Any:
         """Perform a protocol request that doesn't need the training loop, such as a quorum, and return its result."""
-        engine, checkpoints, connection = self._engine, self._engine.checkpoints, self._connection
+        if isinstance(effect, effects.LocalEffect):
+            return self._perform_locally(effect)
+        if isinstance(effect, effects.PeerEffect):
+            return self._coordinate(effect)
+        if isinstance(effect, effects.RecoveryEffect):
+            return self._recover(effect)
+        if isinstance(effect, effects.ReportEffect):
+            return self._report(effect)
+        if isinstance(effect, effects.DropGradients):
+            return self._engine.discard()
+        assert isinstance(effect, effects.AllReduce), effect
+        return self._all_reduce(effect)
+
+    def _perform_locally(self, effect: effects.LocalEffect) -> Any:
+        engine, checkpoints = self._engine, self._engine.checkpoints
         match effect:
             case effects.PollStatus():
                 return self._poll()
+            case effects.ScanCheckpoints():
+                return self._scan_checkpoints()
+            case effects.FindCheckpoints(steps):
+                return checkpoints.loader.newest_until(steps) if engine.ranks.rank == 0 else ()
             case effects.HashState(always):
                 with self._slow_phase():
                     return self.hasher.hash_state() if always or checkpoints.is_due(engine.step) else ""
             case effects.SaveCheckpoint():
                 with self._slow_phase():
-                    is_writer = connection.replica.writes_checkpoints
+                    is_writer = self._connection.replica.writes_checkpoints
                     checkpoints.maybe_save(engine.step, is_writer, engine.checkpoint_state, verified=True)
             case effects.SharesRunDir(members):
                 return engine.ranks.first(any(has_events(engine.run_dir, member) for member in members))
-            case effects.ScanCheckpoints():
-                return self._scan_checkpoints()
-            case effects.FindCheckpoints(steps):
-                return checkpoints.loader.newest_until(steps) if engine.ranks.rank == 0 else ()
             case effects.Sleep(seconds):
                 with timed_as("exchanging"):
                     time.sleep(seconds)
+        return None
+
+    def _coordinate(self, effect: effects.PeerEffect) -> Any:
+        connection = self._connection
+        match effect:
             case effects.SetAway(reason):
                 self._away.close()
                 if reason:
@@ -78,22 +97,27 @@ class EffectHandler:
                 return connection.quorums.request(effect)
             case effects.Connect():
                 return connection.collectives.connect(effect, connection.plan)
-            case effects.Disconnect():
-                connection.collectives.disconnect()
             case effects.Barrier():
                 connection.collectives.barrier(connection.plan)
+            case effects.Disconnect():
+                connection.collectives.disconnect()
+        return None
+
+    def _recover(self, effect: effects.RecoveryEffect) -> Any:
+        connection = self._connection
+        match effect:
             case effects.ServeState():
                 return connection.recovery.serve(connection.protocol.step, connection.protocol.lineage, effect)
-            case effects.DropGradients():
-                engine.discard()
-            case effects.AllReduce():
-                return self._all_reduce(effect)
             case effects.FetchState():
                 return connection.recovery.heal(effect)
             case effects.FetchUpdate():
                 return self._fetch_update(effect)
             case effects.ReplayRound():
                 return connection.recovery.replay_round(effect)
+
+    def _report(self, effect: effects.ReportEffect) -> None:
+        checkpoints, connection = self._engine.checkpoints, self._connection
+        match effect:
             case effects.Emit(kind, fields):
                 self._emit(kind, fields)
             case effects.ReportWaiting(reason):
@@ -103,9 +127,6 @@ class EffectHandler:
             case effects.LogRollback(key, step):
                 logged_at = time.time() if step < connection.protocol.step else 0.0
                 checkpoints.record_rollback(rollback_log.Rollback(key, step, logged_at))
-            case _:
-                raise AssertionError(effect)
-        return None
 
     def begin_attempt(self, effect: effects.Compute) -> bool:
         """Tell the accumulator what the all-reduce of a synchronous step needs to know of the current attempt.

@@ -100,6 +100,17 @@ class SimReplica(SimGroup):
 
     def execute(self, effect: effects.Effect) -> SimCoroutine:
         """Simulate one I/O request (effect) of the protocol, and return its result."""
+        if isinstance(effect, effects.LocalEffect):
+            return (yield from self._execute_locally(effect))
+        if isinstance(effect, effects.PeerEffect):
+            return (yield from self._coordinate(effect))
+        if isinstance(effect, effects.StepEffect):
+            return (yield from self._train(effect))
+        if isinstance(effect, effects.RecoveryEffect):
+            return (yield from self._recover(effect))
+        return self._report(effect)
+
+    def _execute_locally(self, effect: effects.LocalEffect) -> SimCoroutine:
         w = self.world
         match effect:
             case effects.PollStatus():
@@ -109,8 +120,6 @@ class SimReplica(SimGroup):
                 return effects.CheckpointScan(newest, any(getattr(process, "saving", False) for process in w.alive))
             case effects.FindCheckpoints(steps):
                 return w.checkpoints.newest_until(steps)
-            case effects.ReportSuspects(suspects):
-                w.suspects |= suspects
             case effects.HashState(always):
                 return self.state_hash() if always or self.is_due() else ""
             case effects.SaveCheckpoint():
@@ -120,6 +129,10 @@ class SimReplica(SimGroup):
                 return bool(members)
             case effects.Sleep(seconds):
                 yield seconds
+        return None
+
+    def _coordinate(self, effect: effects.PeerEffect) -> SimCoroutine:
+        match effect:
             case effects.SetAway():
                 self.set_away(effect)
             case effects.RequestQuorum():
@@ -128,39 +141,43 @@ class SimReplica(SimGroup):
                 return (yield from self.connect(effect))
             case effects.Disconnect():
                 self.disconnect()
-            case effects.ServeState():
-                return self.serve(effect)
+        return None
+
+    def _train(self, effect: effects.StepEffect) -> SimCoroutine:
+        match effect:
             case effects.DropGradients():
                 self.drop_gradients()
             case effects.ExchangeSummaries():
                 return (yield from self.exchange_summaries(effect))
-            case effects.Compute(_, hashed, rechecks):
-                w.training(self)
-                if self.shares and w.scenario.recheck < 1 and any(unit % self.shares.size for unit in hashed):
-                    w.fail("recheck", f"{self.name} must hash {sorted(hashed)}, but only a share's first is alone")
-                for unit in rechecks:
-                    yield self.unit_s
-                    self.hash_gradient(unit)
-                result = yield from self.compute(effect)
-                if isinstance(result, effects.Computed):
-                    known = self.gradient_hashes
-                    return replace(result, hashes={u: known[u] for u in (*hashed, *rechecks) if u in known})
-                return result
-            case effects.LogRollback(machine, step):
-                w.log_rollback(machine, step)
+            case effects.Compute():
+                return (yield from self.compute_with_rechecks(effect))
             case effects.AllReduce():
                 return (yield from self.all_reduce(effect))
             case effects.ApplyUpdate():
                 return (yield from self.update(effect))
+        return None
+
+    def _recover(self, effect: effects.RecoveryEffect) -> SimCoroutine:
+        match effect:
+            case effects.ServeState():
+                return self.serve(effect)
             case effects.FetchState():
                 return (yield from self.heal(effect))
             case effects.FetchUpdate():
                 return (yield from self.receive_update(effect))
+        return None
+
+    def _report(self, effect: effects.ReportEffect) -> None:
+        w = self.world
+        match effect:
             case effects.Emit(kind, fields):
                 w.on_event(self, kind, fields)
             case effects.ReportWaiting(reason):
                 w.log(self, f"waiting: {reason}")
-        return None
+            case effects.ReportSuspects(suspects):
+                w.suspects |= suspects
+            case effects.LogRollback(machine, step):
+                w.log_rollback(machine, step)
 
     def warm_up(self) -> SimCoroutine:
         """Spend the start-up time of a first microbatch, before any peer relies on this replica."""
@@ -192,6 +209,21 @@ class SimReplica(SimGroup):
         if sorted(batch for part in parts for batch in part) != [(self.step, unit) for unit in units]:
             w.fail("summaries", f"{self.name} gets summaries of {parts}: expected each batch of its step once")
         return tuple(map(self.batch_size, units))
+
+    def compute_with_rechecks(self, effect: effects.Compute) -> SimCoroutine:
+        """Simulate an attempt's rechecks and then its microbatches, and report the hashes that peers compare."""
+        w, hashed, rechecks = self.world, effect.hashed, effect.rechecks
+        w.training(self)
+        if self.shares and w.scenario.recheck < 1 and any(unit % self.shares.size for unit in hashed):
+            w.fail("recheck", f"{self.name} must hash {sorted(hashed)}, but only a share's first is alone")
+        for unit in rechecks:
+            yield self.unit_s
+            self.hash_gradient(unit)
+        result = yield from self.compute(effect)
+        if isinstance(result, effects.Computed):
+            known = self.gradient_hashes
+            return replace(result, hashes={u: known[u] for u in (*hashed, *rechecks) if u in known})
+        return result
 
     def compute(self, effect: effects.Compute) -> SimCoroutine:
         """Simulate computing the given microbatches, and accumulate their gradients."""

@@ -118,14 +118,14 @@ class Sleep:
     seconds: float
 
 
+# Peers -----------------------------------------------------------------------------------------------
+
+
 @dataclass(frozen=True)
 class SetAway:
     """Ask the lighthouse to form quorums without waiting for this group. An empty `reason` cancels that."""
 
     reason: str = ""
-
-
-# Peers -----------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -184,25 +184,6 @@ class Barrier:
 @dataclass(frozen=True)
 class Disconnect:
     """Leave the process group immediately, aborting pending operations."""
-
-
-@dataclass(frozen=True)
-class ServeState:
-    """Offer this group's training state and recent updates to peers that have fallen behind.
-
-    Result: the first step whose update this group has cached, or None.
-
-    Attributes:
-        active: The groups at the same step as this one.
-        behind: The groups that need a snapshot of the current state.
-        unsharded: Whether they need full tensors, because they have a different number of ranks.
-        replaying: The groups that need the cached updates instead.
-    """
-
-    active: tuple[str, ...]
-    behind: tuple[str, ...]
-    unsharded: bool = False
-    replaying: tuple[str, ...] = ()
 
 
 # Training step ---------------------------------------------------------------------------------------
@@ -329,15 +310,26 @@ class UpdateApplied:
     values: Mapping[str, str] = field(default_factory=dict)
 
 
-@dataclass(frozen=True)
-class LogRollback:
-    """Record that the run rolls back to `step`, and discard later progress. `machine` is the record's key."""
-
-    machine: str
-    step: int
-
-
 # Recovery --------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class ServeState:
+    """Offer this group's training state and recent updates to peers that have fallen behind.
+
+    Result: the first step whose update this group has cached, or None.
+
+    Attributes:
+        active: The groups at the same step as this one.
+        behind: The groups that need a snapshot of the current state.
+        unsharded: Whether they need full tensors, because they have a different number of ranks.
+        replaying: The groups that need the cached updates instead.
+    """
+
+    active: tuple[str, ...]
+    behind: tuple[str, ...]
+    unsharded: bool = False
+    replaying: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -431,10 +423,17 @@ class ReportSuspects:
     suspects: Suspects
 
 
-Effect = (
-    PollStatus | ScanCheckpoints | FindCheckpoints | HashState | SaveCheckpoint | SharesRunDir | Sleep | SetAway
-    | RequestQuorum | Connect | Barrier | Disconnect | ServeState
-    | DropGradients | ExchangeSummaries | Compute | AllReduce | ApplyUpdate | LogRollback
-    | FetchState | FetchUpdate | ReplayRound
-    | Emit | ReportWaiting | ReportSuspects
-)  # fmt: skip
+@dataclass(frozen=True)
+class LogRollback:
+    """Record that the run rolls back to `step`, and discard later progress. `machine` is the record's key."""
+
+    machine: str
+    step: int
+
+
+LocalEffect = PollStatus | ScanCheckpoints | FindCheckpoints | HashState | SaveCheckpoint | SharesRunDir | Sleep
+PeerEffect = SetAway | RequestQuorum | Connect | Barrier | Disconnect
+StepEffect = DropGradients | ExchangeSummaries | Compute | AllReduce | ApplyUpdate
+RecoveryEffect = ServeState | FetchState | FetchUpdate | ReplayRound
+ReportEffect = Emit | ReportWaiting | ReportSuspects | LogRollback
+Effect = LocalEffect | PeerEffect | StepEffect | RecoveryEffect | ReportEffect
