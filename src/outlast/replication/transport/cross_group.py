@@ -43,6 +43,8 @@ CONNECTIONS = 8
 """The TCP connections over which a rank spreads its data on a fast link. Clouds limit each to 5 or 10 Gbit/s."""
 FAST_RATE = PACKING_RATE
 """Bytes per second from which a link counts as fast. On a slower one, several connections would only compete."""
+MAX_DIRECT_BYTES = 1 << 17
+"""The most that a rank sends in total to all-reduce integers directly, instead of through Gloo's ring."""
 
 
 class TransportError(Exception):
@@ -186,17 +188,36 @@ class CrossGroupTransport:
         """Start `add` for a CPU tensor, and return a function that waits for it."""
         if (group := self._group) is None:
             return lambda: None
+        if tensor.dtype is torch.int64 and tensor.nbytes * (self.size - 1) <= MAX_DIRECT_BYTES:
+            return self._start_direct_add(group, tensor, timeout_s)
         options = AllreduceOptions()
         options.reduceOp = ReduceOp(ReduceOp.SUM)
         options.timeout = timedelta(seconds=timeout_s)
         return self._start((backend.allreduce([tensor], options) for backend in group.backends[:1]), timeout_s)
+
+    def _start_direct_add(self, group: Gloo, tensor: torch.Tensor, timeout_s: float) -> Wait:
+        """Send integers to all peers at once. A ring of N groups would take 2 (N - 1) hops, one after the other."""
+        received = {peer: torch.zeros_like(tensor) for peer in self._peers()}
+        wait = self._start(group.all_gather(tensor, received), timeout_s)
+
+        def wait_and_add() -> None:
+            wait()
+            for summand in received.values():
+                tensor.add_(summand)
+
+        return wait_and_add
+
+    def _peers(self) -> list[int]:
+        """Return the other ranks, starting with the next, so that they don't all send to the same one first."""
+        rank, size = self.rank, self.size
+        return [(rank + i) % size for i in range(1, size)]
 
     def swap(self, give: Sequence[torch.Tensor], take: Sequence[torch.Tensor], timeout_s: float) -> Wait:
         """Start an all-to-all: send `give[r]` to each peer r, and receive `take[r]` from it. Return a wait function."""
         group, nccl, me = self._group, self._nccl, self.rank
         if group is None:  # another thread has seen a failure
             raise TransportError("the process group was aborted")
-        peers = [(me + i) % self.size for i in range(1, self.size)]
+        peers = self._peers()
         ready, nccl_buffers = None, ()
         if nccl:  # point-to-point NCCL sends would wait for each other
             sizes = [[0 if r == me else len(t) for r, t in enumerate(ts)] for ts in (take, give)]

@@ -4,7 +4,7 @@
 
 import os
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial
@@ -20,6 +20,8 @@ from outlast.utils.cpu_cores import usable_cores
 from outlast.utils.sockets import gloo_address
 
 MIN_PIECE_BYTES = 1 << 18
+_ALL_GATHER_TAGS = 1023 << 21
+"""The first tag of `Gloo.all_gather`. Those of `Gloo.swap` are lower."""
 Messages = Iterable[tuple[int, torch.Tensor]]
 
 
@@ -41,6 +43,7 @@ class Gloo:
     def __init__(self, timeout: timedelta, threads: DaemonThreadPool, host: str = "", connections: int = 1) -> None:
         self.timeout, self._threads, self._connections = timeout, threads, connections
         self._address = gloo_address(host) if host else ""
+        self._num_gathers = 0
         self.backends: list[Any] = []
         """One of torch's process groups for each connection, once `connect` has created them."""
 
@@ -71,6 +74,15 @@ class Gloo:
                 pieces, size = (tensor.tensor_split(count), 1 + tensor.nbytes % 1021) if count > 1 else ([tensor], 0)
                 for backend, piece in zip(self.backends, pieces, strict=False):
                     yield getattr(backend, operation)([piece], peer, (size << 21) + number % (1 << 21))
+
+    def all_gather(self, own: torch.Tensor, received: Mapping[int, torch.Tensor]) -> Iterator[Work]:
+        """Start sending a small tensor to each peer in `received`, and receiving theirs."""
+        self._num_gathers += 1
+        backend, tag = self.backends[0], _ALL_GATHER_TAGS + self._num_gathers % (1 << 21)
+        for peer, buffer in received.items():
+            yield backend.recv([buffer], peer, tag)
+        for peer in received:
+            yield backend.send([own], peer, tag)
 
 
 class Nccl:

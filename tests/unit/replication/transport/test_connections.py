@@ -13,7 +13,7 @@ from torch import Tensor
 from outlast.config.fault_tolerance import FaultToleranceSettings
 from outlast.config.timeouts import Timeouts
 from outlast.gradients.exchange import Wait
-from outlast.replication.transport.cross_group import FAST_RATE, CrossGroupTransport
+from outlast.replication.transport.cross_group import FAST_RATE, MAX_DIRECT_BYTES, CrossGroupTransport
 from outlast.replication.transport.process_groups import MIN_PIECE_BYTES as PIECE
 from outlast.utils.sockets import _tcp_info, listen, serve_store
 
@@ -89,6 +89,37 @@ def begin_swap(transport: CrossGroupTransport, num_bytes: int) -> Wait:
     transport.adapt_to([FAST])
     give, take = torch.zeros(2, num_bytes, dtype=torch.uint8)
     return transport.swap([give] * 2, [take] * 2, NEVER_S)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_sums_of_any_length_may_be_in_flight_together_with_swaps(size: int) -> None:
+    longest_direct = MAX_DIRECT_BYTES // (size - 1)
+    lengths = [8, 8, longest_direct, longest_direct + 8]
+    by_rank = [[noise(n, 9 * rank + i).view(torch.int64) for i, n in enumerate(lengths)] for rank in range(size)]
+    expected = [torch.stack(summands).sum(0) for summands in zip(*by_rank, strict=True)]
+    with connected(size, "127.0.0.1") as transports:
+        waits = list[Wait]()
+        for transport, tensors in zip(transports, by_rank, strict=True):
+            give, take = torch.zeros(2, size, 1, dtype=torch.int64)
+            waits.append(transport.swap(list(give), list(take), NEVER_S))
+            waits += [transport.start_add(tensor, NEVER_S) for tensor in tensors]
+        for wait in waits:
+            wait()
+    torch.testing.assert_close(by_rank, [expected] * size)
+
+
+def test_a_small_sum_takes_one_message_to_each_peer() -> None:
+    """A message is at most three TCP segments: both ends announce it, and then the data follows."""
+    with connected(4, "127.0.0.1") as transports:
+        ends = {fd for transport in transports for fd in transport._sockets}
+
+        def count_segments() -> int:
+            return sum(_tcp_info(fd, "<I", 156)[0] for fd in ends)  # tcpi_data_segs_out
+
+        before = count_segments()
+        for wait in [transport.start_add(torch.ones(64, dtype=torch.int64), NEVER_S) for transport in transports]:
+            wait()
+        assert count_segments() - before < 2 * 3 * (4 * 3), "even if some are retransmitted; a ring takes 144"
 
 
 def test_swaps_reuse_their_threads() -> None:
