@@ -398,18 +398,22 @@ class Accumulator(ABC):
 
         If `reuses_memory` is set, a gradient that needs a conversion overwrites its part of `grad`.
         """
-        layouts, sparse = self.settled.layouts.tolist(), list[dict[int, Tensor]]()
-        if SPARSE in layouts:
-            sparse = [side_values.decode(data).get(SPARSE_KEY, {}) for data in self.settled.values.values()]
-        for i, (p, mean, layout) in enumerate(zip(self.params, self.means, layouts, strict=True)):
-            indices = [each[i] for each in sparse if i in each] if layout == SPARSE else ()
-            grad = None if layout == ABSENT else gradient_of(p, mean, indices)
+        for p, mean, grad in zip(self.params, self.means, self._gradients(), strict=True):
             if reuses_memory and grad is not None and not _is_same_memory(grad, mean):
                 view = view_like(local(mean).view(-1), grad)
                 grad = grad if view is None else view.copy_(grad)
             p.grad = grad = mean.detach() if grad is mean else grad  # a new object, so that its users can be found
             if type(grad) is Tensor:
                 self._lent.append(weakref.ref(grad))
+
+    def _gradients(self) -> Iterator[Tensor | None]:
+        """Yield each of the `means` as autograd would have left it, which usually is that very tensor."""
+        layouts, sparse = self.settled.layouts.tolist(), list[dict[int, Tensor]]()
+        if SPARSE in layouts:
+            sparse = [side_values.decode(data).get(SPARSE_KEY, {}) for data in self.settled.values.values()]
+        for i, (p, mean, layout) in enumerate(zip(self.params, self.means, layouts, strict=True)):
+            indices = [each[i] for each in sparse if i in each] if layout == SPARSE else ()
+            yield None if layout == ABSENT else gradient_of(p, mean, indices)
 
     @abstractmethod
     def clear(self) -> None:

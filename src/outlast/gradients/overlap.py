@@ -123,9 +123,8 @@ def completion_times(buffer: Chunks, arrivals: Sequence[int]) -> np.ndarray[Any,
     Buckets that aren't listed count as last.
     """
     position = {index: i for i, index in enumerate(arrivals)}
-    times = np.zeros(buffer.num_chunks, np.int64)
-    for index in range(len(buffer.buckets)):
-        chunks = buffer.chunks_of(index)
-        part = times[chunks.start : chunks.stop]
-        np.maximum(part, position.get(index, len(buffer.buckets)), out=part)
-    return times
+    times, num_buckets = [0] * buffer.num_chunks, len(buffer.buckets)
+    for index in range(num_buckets):
+        for chunk in buffer.chunks_of(index):
+            times[chunk] = max(times[chunk], position.get(index, num_buckets))
+    return np.array(times, np.int64)

@@ -22,7 +22,7 @@ from outlast.gradients.factors import is_close
 from outlast.gradients.interface import Accumulator, Totals
 from outlast.gradients.microbatch_stats import ABSENT, COUNT, DATA, TOKENS, StepCounters
 from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges
-from outlast.gradients.numerics.flat_gradients import flat_size, flatten_gradient, scale_, shaped_like
+from outlast.gradients.numerics.flat_gradients import empty_gradient, flat_size, flatten_gradient, scale_, shaped_like
 from outlast.gradients.overlap import Background
 from outlast.gradients.pieces import Obstacle, Piece
 from outlast.gradients.reduction import HAS_ACCUMULATED, IS_INVALID, IS_SEPARATE
@@ -33,7 +33,7 @@ from outlast.gradients.terms import ChunkLayout, Term
 from outlast.gradients.watcher import Expected
 from outlast.parallel import Ranks
 from outlast.parallel.collectives import WeightedReduceScatter
-from outlast.parallel.shards import local, use_sum_reduction
+from outlast.parallel.shards import from_local_like, local, use_sum_reduction
 
 _ALIGNMENT = 16
 """Bytes. A GPU adds the elements of a tensor at another address in another order, which would change its norm."""
@@ -335,8 +335,7 @@ class ShareAccumulator(Accumulator):
                 scale_(self.means, reduction.schedule.multiplier)
             return
         del terms  # first, so that the means can take their memory
-        pairs = zip(self.params, layout.dtypes, strict=True)
-        flats = [torch.empty(flat_size(p), dtype=dtype, device=p.device) for p, dtype in pairs]
+        shards = [*map(empty_gradient, self.params, layout.dtypes)]
         for chunk in layout.all:
             is_own = not layout.is_divided or chunk.owner == self.ranks.rank
             means = (
@@ -344,8 +343,8 @@ class ShareAccumulator(Accumulator):
             )
             if layout.is_divided:
                 dist.broadcast(means, chunk.owner)
-            chunk.write(flats, means)
-        self.means, reduction.means = [*map(shaped_like, flats, self.params)], None
+            chunk.write(shards, means)
+        self.means, reduction.means = [*map(from_local_like, shards, self.params)], None
 
     def _adopt(self, grads: list[Tensor | None]) -> list[Tensor]:
         """Return a term's gradients as means. Copy those with an unusual dtype, strides or address."""
@@ -355,20 +354,21 @@ class ShareAccumulator(Accumulator):
             if grad is None:
                 size = 0 if self.settled.layouts[i] == ABSENT else flat_size(p)
                 zeros = torch.zeros(size, dtype=dtype, device=p.device)
-                means.append(shaped_like(zeros, p) if size == flat_size(p) else zeros)
+                means.append(shaped_like(zeros, p).detach() if size == flat_size(p) else zeros)
                 continue
             address = local(grad).data_ptr()
             is_like = grad.dtype is dtype and grad.shape == p.shape and grad.stride() == p.stride()
             if not is_like or grad.requires_grad or address % _ALIGNMENT or address in addresses:
                 is_copy = i in self._replicated  # `_all_reduce` has made it
-                grad = shaped_like(flatten_gradient(grad).to(p.device, dtype, copy=not is_copy), p)
+                grad = shaped_like(flatten_gradient(grad).to(p.device, dtype, copy=not is_copy), p).detach()
             means.append(grad)
             addresses.add(address)
         return means
 
     def hand_out(self, reuses_memory: bool = False) -> None:
         self.spread()
-        super().hand_out()
+        for p, grad in zip(self.params, self._gradients(), strict=True):  # no later step reuses their memory
+            p.grad = grad
         self.means = []  # so that `zero_grad` frees them
 
     def clear(self) -> None:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
+from torch._utils import _unflatten_dense_tensors
 
 from outlast.gradients.numerics.flat_gradients import flat_size, flatten_gradient
 from outlast.gradients.pieces import Piece
@@ -65,10 +66,10 @@ class Chunk:
         """Return all of the chunk's `views` as one tensor, which may be a view too."""
         return _concatenated(self.views(grads, device, range(self.size)))
 
-    def write(self, flats: Sequence[Tensor], values: Tensor) -> None:
-        """Copy the chunk's elements into flat gradients, one for each parameter."""
-        targets = [flats[i][lo:hi] for i, lo, hi in self.spans]
-        torch._foreach_copy_(targets, values.split([len(target) for target in targets]))
+    def write(self, grads: Sequence[Tensor], values: Tensor) -> None:
+        """Copy the chunk's elements into contiguous real gradients, one for each parameter."""
+        targets = [grads[i] if grads[i].numel() == hi - lo else grads[i].view(-1)[lo:hi] for i, lo, hi in self.spans]
+        torch._foreach_copy_(targets, _unflatten_dense_tensors(values, targets))
 
     def view(self, memory: Tensor) -> Tensor:
         """Return the chunk's part of the bytes of a mean gradient."""

@@ -87,7 +87,8 @@ def scale_(grads: Iterable[Tensor | None], factor: float) -> None:
     """Multiply gradients by a factor, as `mul_` does. `_foreach_mul_` may round the factor to a 16-bit dtype."""
     parts = [local(grad) for grad in grads if grad is not None]
     if batched := [part for part in parts if part.dtype is torch.float32]:
-        torch._foreach_mul_(batched, factor)  # pyright: ignore[reportPrivateImportUsage]
+        scalar = torch.tensor(factor, dtype=torch.float32, device="cpu")  # or a CPU would convert it for each part
+        torch._foreach_mul_(batched, scalar)  # pyright: ignore[reportPrivateImportUsage]
     for part in (part for part in parts if part.dtype is not torch.float32):
         part.mul_(factor)
 
@@ -101,6 +102,12 @@ def shaped_like(flat: Tensor, param: Tensor) -> Tensor:
     """Return a view of a flat gradient with the shape of its parameter, sharded like it."""
     shape = local(param).shape
     return from_local_like(flat.view(*shape, 2) if param.is_complex() else flat.view(shape), param)
+
+
+def empty_gradient(param: Tensor, dtype: torch.dtype) -> Tensor:
+    """Return an uninitialized real tensor for this rank's shard of a gradient, with the shape of `shaped_like`."""
+    shard = local(param)
+    return torch.empty((*shard.shape, 2) if shard.is_complex() else shard.shape, dtype=dtype, device=shard.device)
 
 
 def gradient_of(param: Tensor, mean: Tensor, indices: Sequence[Tensor] = ()) -> Tensor:

@@ -1,11 +1,13 @@
 """Tensor hashing on the tensor's device: a GPU reads its memory about 100 times faster than it copies to the host."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import numpy as np
 import torch
 import xxhash
-from torch import Tensor
+from torch import Tensor, nn
+from torch._utils import _flatten_dense_tensors
 from torch.distributed.tensor import DTensor, Shard
 
 from outlast.config.launch_context import launch_context
@@ -41,16 +43,25 @@ def tensor_bytes(t: Tensor) -> memoryview:
     return flat_bytes(part.cpu()).numpy().data
 
 
+@torch.no_grad()
 def host_bytes(tensors: Sequence[Tensor]) -> list[memoryview]:
     """Return `tensor_bytes` of each of some small tensors, with one copy from each GPU."""
-    result = {i: tensor_bytes(t) for i, t in enumerate(tensors) if t.is_cpu}
-    on_gpus = {i: flat_bytes(local(t.detach())) for i, t in enumerate(tensors) if i not in result}
-    for device in {part.device for part in on_gpus.values()}:
-        parts = {i: part for i, part in on_gpus.items() if part.device == device}
-        data = tensor_bytes(torch.cat([*parts.values()]))
-        for i, part in parts.items():
-            result[i], data = data[: part.numel()], data[part.numel() :]
+    by_device = defaultdict[torch.device, dict[int, Tensor]](dict)
+    for i, t in enumerate(tensors):
+        by_device[t.device][i] = t
+    result = {i: data for on_device in by_device.values() for i, data in _copy_together(on_device)}
     return [result[i] for i in range(len(tensors))]
+
+
+def _copy_together(tensors: Mapping[int, Tensor]) -> Iterator[tuple[int, memoryview]]:
+    """Yield the key and the bytes of each tensor of one device. One operator reads all plain float32 tensors."""
+    floats = {i: t for i, t in tensors.items() if type(t) in (Tensor, nn.Parameter) and t.dtype is torch.float32}
+    others = {i: flat_bytes(local(t.detach())) for i, t in tensors.items() if i not in floats}
+    float_bytes = [flat_bytes(_flatten_dense_tensors([*floats.values()]))] if floats else []
+    data, end = tensor_bytes(torch.cat([*float_bytes, *others.values()])), 0
+    for i, t in (floats | others).items():
+        start, end = end, end + t.nbytes
+        yield i, data[start:end]
 
 
 def dtype_named(name: str) -> torch.dtype:

@@ -1,0 +1,18 @@
+"""Tensors that are copied to the host together keep their own bytes."""
+
+import pytest
+import torch
+from torch import nn
+
+from outlast.gradients.numerics.tensor_hash import host_bytes
+
+
+@pytest.mark.parametrize("autocast", [False, True])
+def test_host_bytes_are_those_of_numpy(autocast: bool) -> None:
+    matrix = torch.arange(12.0).view(3, 4)
+    floats = [nn.Parameter(matrix), matrix.T, matrix[1, 2], matrix[1:2, 1], matrix[:0], matrix[0].expand(2, 4)]
+    mixed = [matrix[:, 0] > 1, *floats[:3], matrix.half(), matrix.long().T, *floats[3:]]
+    for tensors in ([], mixed, *([t] for t in mixed)):
+        with torch.autocast("cpu", enabled=autocast):
+            found = host_bytes(tensors)
+        assert [*map(bytes, found)] == [t.detach().numpy().tobytes() for t in tensors]
