@@ -106,9 +106,9 @@ def connect(
     """
     warnings = _make_warnings(engine, name, timeouts, lighthouse)
     if bucket:  # its transport asks for the step only once the protocol below is running
-        links = bucket_links(engine, name, heartbeat, timeouts, bucket, lambda: protocol.step)
+        links = bucket_links(engine, name, heartbeat, timeouts, lighthouse.client, bucket, lambda: protocol.step)
     else:
-        links = direct_links(engine, name, heartbeat, timeouts)
+        links = direct_links(engine, name, heartbeat, timeouts, lighthouse.client)
     quorums = QuorumClient(engine, name, lighthouse, links, heartbeat, timeouts)
     set_hang_limits(engine.ranks, engine.run_dir, name, heartbeat, timeouts)
 

@@ -14,6 +14,7 @@ from outlast.errors import ConfigError
 from outlast.events import describe_outage
 from outlast.replication.all_reduce import PeerCollectives
 from outlast.replication.item_sharing import ItemSharing
+from outlast.replication.lighthouse.client import LighthouseClient
 from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.lighthouse.membership import MembershipWatcher
 from outlast.replication.recovery import Recovery
@@ -51,10 +52,11 @@ class PeerLinks:
     transport: CrossGroupTransport | None = None
 
 
-def direct_links(engine: Engine, name: str, heartbeat: Heartbeat, timeouts: Timeouts) -> PeerLinks:
+def direct_links(
+    engine: Engine, name: str, heartbeat: Heartbeat, timeouts: Timeouts, client: LighthouseClient
+) -> PeerLinks:
     """Start the servers through which peers connect to this group. All ranks call this together."""
     ft, ranks = engine.config.fault_tolerance, engine.ranks
-    lighthouse = lighthouse_address(ft)
     # Without a job token, anyone who can read the lighthouse's answers can also read the state.
     generated_token = "" if job_token() else ranks.first(secrets.token_hex(16))
     interface = os.environ.get("GLOO_SOCKET_IFNAME", "")  # this rank's, which `configure_network` has chosen
@@ -64,10 +66,10 @@ def direct_links(engine: Engine, name: str, heartbeat: Heartbeat, timeouts: Time
     store_address = host_port(ft.host, store.port)
     transport = CrossGroupTransport(name, timeouts, ft.process_group, ranks.device, ft.host)
     membership = MembershipWatcher(
-        lighthouse, name, store_address, timeouts.heartbeat_interval, transport.interrupt, transport.sending
+        client, name, store_address, timeouts.heartbeat_interval, transport.interrupt, transport.sending
     )
     recovery = Recovery(engine, heartbeat, timeouts, server, membership.has_left)
-    ports = {server.port, store.port, host_and_port(lighthouse)[1]}
+    ports = {server.port, store.port, host_and_port(lighthouse_address(ft))[1]}
     collectives = PeerCollectives(engine, transport, membership, heartbeat, timeouts, ports)
     address = json.dumps({"ranks": ranks.all(server.address), "token": generated_token})
     member = f"{name}/{ranks.rank}" if ranks.rank else name
@@ -103,14 +105,19 @@ def open_bucket(engine: Engine, name: str, timeouts: Timeouts) -> "BucketStore":
 
 
 def bucket_links(
-    engine: Engine, name: str, heartbeat: Heartbeat, timeouts: Timeouts, store: "BucketStore", step: Callable[[], int]
+    engine: Engine,
+    name: str,
+    heartbeat: Heartbeat,
+    timeouts: Timeouts,
+    client: LighthouseClient,
+    store: "BucketStore",
+    step: Callable[[], int],
 ) -> PeerLinks:
     """Return links that go through a bucket, and listen on no port. `step` returns the number of commits."""
     from outlast.replication.bucket_recovery import BucketRecovery
     from outlast.replication.transport.bucket import BucketTransport
 
-    lighthouse = lighthouse_address(engine.config.fault_tolerance)
-    membership = MembershipWatcher(lighthouse, name, "", timeouts.heartbeat_interval, lambda _: None)
+    membership = MembershipWatcher(client, name, "", timeouts.heartbeat_interval, lambda _: None)
     transport = BucketTransport(store, timeouts, step, engine.stop.must_abandon_step)
     recovery = BucketRecovery(engine, heartbeat, timeouts, transport, name, membership.missing)
     collectives = PeerCollectives(engine, transport, membership, heartbeat, timeouts, set())

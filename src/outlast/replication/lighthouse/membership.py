@@ -3,7 +3,7 @@
 import threading
 from collections.abc import Callable, Collection, Mapping
 
-from outlast.config import host_and_port, job_token
+from outlast.config import host_and_port
 from outlast.errors import ConfigError
 from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
 from outlast.utils.sockets import resolve
@@ -15,7 +15,8 @@ class MembershipWatcher:
     The lighthouse also learns of this process's death when that stream breaks.
 
     Args:
-        address: The lighthouse's address.
+        client: The connection to the lighthouse, which `close` closes. Quorum requests should share it: gRPC starts a
+            thread for each of them unless a stream keeps one running.
         name: This member's name.
         probe: A host:port on which this process listens until it exits.
         pause_s: The delay between connection attempts.
@@ -26,14 +27,14 @@ class MembershipWatcher:
 
     def __init__(
         self,
-        address: str,
+        client: LighthouseClient,
         name: str,
         probe: str,
         pause_s: float,
         interrupt: Callable[[bool], None],
         sending: Callable[[float], Collection[str]] = lambda _: (),
     ) -> None:
-        self._client = LighthouseClient(address, job_token())
+        self._client = client
         self._name, self._probe, self._pause_s, self._interrupt = name, probe, pause_s, interrupt
         self._changed = threading.Condition()
         self._departed: dict[str, tuple[str, int]] = {}

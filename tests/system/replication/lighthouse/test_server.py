@@ -268,13 +268,10 @@ def test_jobs_are_isolated_and_torchft_clients_form_their_own_quorum(server: Ser
     assert answers[1].result().quorum_id == quorum.quorum_id
 
 
-def test_departures_from_before_a_quorum_are_ignored(
-    server: Server, job: Make, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_departures_from_before_a_quorum_are_ignored(server: Server, job: Make) -> None:
     peers = job("old news")
-    monkeypatch.setenv("OUTLAST_TOKEN", "old news")
     peers.meet("a", "b")
-    watcher = MembershipWatcher(server.url, "a", "", 0.1, lambda gone: None)
+    watcher = MembershipWatcher(LighthouseClient(server.url, "old news"), "a", "", 0.1, lambda gone: None)
 
     def is_connected() -> bool:
         peers.client.heartbeat("c", 5.0)
@@ -415,7 +412,6 @@ def test_an_all_reduce_is_interrupted_for_a_peer_from_another_lighthouse(
     server: Server, job: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job("moved").ask("a").result(30)
-    monkeypatch.setenv("OUTLAST_TOKEN", "moved")
     is_interrupted, is_in_all_reduce, attend = threading.Event(), threading.Event(), LighthouseClient.attend
 
     def attend_frozen_lighthouse(*_: object) -> None:
@@ -424,7 +420,7 @@ def test_an_all_reduce_is_interrupted_for_a_peer_from_another_lighthouse(
         raise LighthouseError("the lighthouse has moved")
 
     monkeypatch.setattr(LighthouseClient, "attend", attend_frozen_lighthouse)
-    watcher = MembershipWatcher(server.url, "a", "", 0.1, lambda gone: is_interrupted.set())
+    watcher = MembershipWatcher(LighthouseClient(server.url, "moved"), "a", "", 0.1, lambda gone: is_interrupted.set())
     watcher.on_quorum(1, {"frozen": "127.0.0.1:1"})
     assert watcher.missing(["a", "frozen"]) == ""
     is_in_all_reduce.set()
