@@ -1,5 +1,6 @@
 """Performs the protocol's effects that don't need the training loop, such as a quorum, an all-reduce or a heal."""
 
+import math
 import time
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, ExitStack
@@ -47,6 +48,7 @@ class EffectHandler:
         self.awaits_verification = False
         self._overlaps = False
         self._away = ExitStack()
+        self._seen_unfinished_at = -math.inf
 
     def perform(self, effect: effects.Effect) -> Any:
         """Perform a protocol request that doesn't need the training loop, such as a quorum, and return its result."""
@@ -66,8 +68,8 @@ class EffectHandler:
     def _perform_locally(self, effect: effects.LocalEffect) -> Any:
         engine, checkpoints = self._engine, self._engine.checkpoints
         match effect:
-            case effects.PollStatus():
-                return self._poll()
+            case effects.PollStatus(max_age_s):
+                return self._poll(max_age_s)
             case effects.ScanCheckpoints():
                 return self._scan_checkpoints()
             case effects.FindCheckpoints(steps):
@@ -154,15 +156,24 @@ class EffectHandler:
     def _slow_phase(self) -> AbstractContextManager[Any]:
         return self._connection.heartbeat.phase(self._connection.timeouts.phase)
 
-    def _poll(self) -> effects.Status:
+    def _poll(self, max_age_s: float) -> effects.Status:
         """Return the time, and whether the group must stop or the run is done, as agreed between the ranks."""
         engine, stop = self._engine, self._engine.stop
-        is_done = engine.ranks.rank == 0 and engine.is_done()
+        is_done = engine.ranks.rank == 0 and self._is_done(max_age_s)
         is_overtaken = engine.checkpoints.loader.stored_step > engine.step
         status = [time.monotonic(), stop.requested, stop.must_abandon_step(), is_done, is_overtaken]
         clocks, stopping, late, done, overtaken = zip(*engine.ranks.all(status), strict=True)
         saved_step, digest = engine.checkpoints.saved_step, engine.digests.get(engine.step, "")
         return effects.Status(clocks[0], any(stopping), any(late), done[0], saved_step, overtaken[0], digest)
+
+    def _is_done(self, max_age_s: float) -> bool:
+        """Return whether the run is marked as finished, without looking if it wasn't within the last `max_age_s`."""
+        now = time.monotonic()
+        if now < self._seen_unfinished_at + max_age_s:
+            return False
+        is_done = self._engine.is_done()
+        self._seen_unfinished_at = -math.inf if is_done else now
+        return is_done
 
     def _scan_checkpoints(self) -> effects.CheckpointScan:
         engine = self._engine

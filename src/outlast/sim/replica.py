@@ -3,6 +3,7 @@
 `replica_io.py` has the network operations, `microbatches.py` the accumulation and `all_reduce.py` the all-reduce.
 """
 
+import math
 from dataclasses import replace
 from typing import Any
 
@@ -32,6 +33,7 @@ class SimReplica(SimGroup):
     corrupt = False
     """Whether a bit has flipped in the state without the commit history's hash showing it yet."""
     has_log = False
+    seen_unfinished_at = -math.inf
     draw = staticmethod(draw)
     """Draws a scenario for this kind of replica."""
 
@@ -113,8 +115,8 @@ class SimReplica(SimGroup):
     def _execute_locally(self, effect: effects.LocalEffect) -> SimCoroutine:
         w = self.world
         match effect:
-            case effects.PollStatus():
-                return effects.Status(w.now, self.stopping, done=w.done)
+            case effects.PollStatus(max_age_s):
+                return effects.Status(w.now, self.stopping, done=self.sees_end_marker(max_age_s))
             case effects.ScanCheckpoints():
                 newest = w.saved.step if w.saved and w.saved.step > self.step else 0
                 return effects.CheckpointScan(newest, any(getattr(process, "saving", False) for process in w.alive))
@@ -188,6 +190,15 @@ class SimReplica(SimGroup):
     def at_end(self) -> bool:
         """Whether the run has no step left to train."""
         return self.step == self.world.scenario.steps
+
+    def sees_end_marker(self, max_age_s: float) -> bool:
+        """Return whether the run is marked as done, as far as a look within the last `max_age_s` has shown."""
+        w = self.world
+        if w.now < self.seen_unfinished_at + max_age_s:
+            w.event_counts["end marker not read"] += 1
+            return False
+        self.seen_unfinished_at = -math.inf if w.done else w.now
+        return w.done
 
     def finish(self) -> SimCoroutine:
         """Write the final checkpoint and mark the run as done, if this replica is the leader."""

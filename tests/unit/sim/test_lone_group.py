@@ -33,6 +33,11 @@ def test_a_lone_group_rarely_asks_the_lighthouse() -> None:
     assert 45 < result.event_counts["local quorum"] < 58
 
 
+def test_short_steps_rarely_read_the_end_marker() -> None:
+    """A lone group polls twice in each of its 60 steps."""
+    assert 100 < simulate(0, groups=1, **CALM).event_counts["end marker not read"] < 118
+
+
 def test_groups_with_peers_always_ask() -> None:
     result = simulate(0, groups=2, **CALM | {"steps": 8})
     assert result.violation is None and not result.event_counts["local quorum"]

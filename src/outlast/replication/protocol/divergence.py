@@ -35,6 +35,9 @@ def agreeing_members(members: Sequence[MemberInfo]) -> Sequence[MemberInfo]:
     A group that runs a user's training loop can't outvote the others with its first update after a start or a recovery,
     because the script may hold state that was not restored.
     """
+    distinct = {claim for m in members for claim in _claims(m)}
+    if len(dict(distinct)) == len(distinct):  # each subject has one hash, so there is nothing to vote on
+        return members
     established = {subject for m in members if not m.first_update for subject, _ in _claims(m)}
     claims = [claim for m in members for claim in _claims(m) if not (m.first_update and claim[0] in established)]
     voters, votes = Counter(subject for subject, _ in claims), Counter(claims)

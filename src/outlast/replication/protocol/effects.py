@@ -35,7 +35,13 @@ class Failed:
 
 @dataclass(frozen=True)
 class PollStatus:
-    """Read the clock, and check whether this group should stop training. Result: `Status`."""
+    """Read the clock, and check whether this group should stop training. Result: `Status`.
+
+    Attributes:
+        max_age_s: How old `Status.done` may be. It comes from the run directory, which may be on a slow file system.
+    """
+
+    max_age_s: float = 0.0
 
 
 @dataclass(frozen=True)

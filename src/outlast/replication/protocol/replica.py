@@ -51,6 +51,8 @@ PAUSE_S = 3.0
 """A delay between two steps after which a group that trains alone may have been replaced."""
 LONE_QUORUM_S = 0.25
 """How long a group that was alone in a quorum begins further steps without asking the lighthouse for another."""
+ROUTINE_POLL = effects.PollStatus(max_age_s=0.25)
+"""The poll of a step in which nothing has failed, and so nothing suggests that others have finished the run."""
 
 EffectGenerator = Generator[effects.Effect, Any, Any]
 
@@ -337,7 +339,7 @@ class Replica:
         p, plan = self.protocol, self.protocol.plan
         if plan and not self.at_end:
             is_alone = len(plan.active) == 1
-            if is_alone and not p.held and not self._should_continue((yield effects.PollStatus())):
+            if is_alone and not p.held and not self._should_continue((yield ROUTINE_POLL)):
                 yield from self._leave()  # asked to stop while waiting, and the peers have left
             if self._may_be_overtaken(is_alone) and (
                 leave := (yield from self._check_newer_checkpoint("the other groups have left"))
@@ -414,7 +416,7 @@ class Replica:
             self._meter.forget_pace()
             lowered = pace_after_idle_step(p.pace, 1e6 * applied.took_s, p.rules.term_size, p.plan.pace)
             p.pace = pace_after_idle_round(p.pace) if p.work else lowered
-        status = yield effects.PollStatus()
+        status = yield ROUTINE_POLL
         p.checkpoint, p.digest = max(p.checkpoint, status.checkpoint), status.digest
         self._had_peers = self.needs_verification
         if not self.at_end and not self._should_continue(status):
