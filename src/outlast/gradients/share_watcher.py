@@ -14,6 +14,7 @@ from outlast.gradients.gradient_hooks import GradientHooks
 from outlast.gradients.term_reduction import TermReduction
 from outlast.gradients.watcher import GradientWatcher
 from outlast.parallel import Ranks
+from outlast.parallel.shards import local
 from outlast.utils.patching import replaced
 
 _GRAD: Any = Tensor.grad
@@ -26,8 +27,7 @@ def version_of(grad: Tensor | None) -> tuple[int, ...] | None:
     """Return a value that changes when a gradient is replaced or added to. A `DTensor` and its shard each count."""
     if not isinstance(grad, DTensor):
         return None if grad is None else (id(grad), grad._version)
-    with torch.no_grad():
-        return id(grad), grad._version, grad.to_local()._version
+    return id(grad), grad._version, local(grad)._version
 
 
 def _is_fsdp(frame: FrameType) -> bool:

@@ -68,7 +68,15 @@ def fsdp_modules(model: nn.Module) -> list[FSDPModule]:
 
 def local(t: Tensor) -> Tensor:
     """Return this rank's shard of a DTensor without a copy, or a plain tensor unchanged."""
-    return t.to_local() if isinstance(t, DTensor) else t
+    if not isinstance(t, DTensor):
+        return t
+    needs_autograd = t.requires_grad or t._local_tensor.requires_grad
+    return t.to_local() if needs_autograd else t._local_tensor
+
+
+def detached_shard(t: Tensor) -> Tensor:
+    """Return `local(t.detach())` for reading, without the cost of an operator on a DTensor."""
+    return (t._local_tensor if isinstance(t, DTensor) else t).detach()
 
 
 def full_tensor(t: Tensor) -> Tensor:

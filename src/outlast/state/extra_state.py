@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
+from outlast.parallel.shards import detached_shard
 from outlast.state.checkpoint.serialization import memory_of
 from outlast.state.constant_tensors import content_hashes
 from outlast.utils.module_wrappers import unwrapped_name
@@ -134,5 +135,5 @@ def is_same_memory(value: Any, t: Tensor | None) -> bool:
 
 def _identity(t: Tensor) -> tuple[Any, ...]:
     if t.layout == torch.strided:
-        return memory_of(t.detach() if t.requires_grad and type(t) is not nn.Parameter else t)
+        return memory_of(detached_shard(t) if t.requires_grad and type(t) is not nn.Parameter else t)
     return memory_of((t._values() if t.is_sparse else t.detach().values()).detach())

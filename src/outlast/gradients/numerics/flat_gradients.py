@@ -7,7 +7,7 @@ from functools import cache
 import torch
 from torch import Tensor
 
-from outlast.parallel.shards import from_local_like, local
+from outlast.parallel.shards import detached_shard, from_local_like, local
 
 SMALL = 2048
 """The most elements of a CPU tensor for which the fixed cost of an operator outweighs a copy into a batch."""
@@ -27,7 +27,7 @@ def flat_dtype(params: Sequence[Tensor]) -> torch.dtype:
 
 def flatten_gradient(grad: Tensor) -> Tensor:
     """Return this rank's shard of a gradient as a dense real vector, in row-major order regardless of its strides."""
-    part = local(grad.detach())
+    part = detached_shard(grad)
     if part.layout != torch.strided:
         part = part.to_dense()
     if part.is_complex():
@@ -135,7 +135,7 @@ def gradient_of(param: Tensor, mean: Tensor, indices: Sequence[Tensor] = ()) -> 
 
 def view_like(memory: Tensor, like: Tensor) -> Tensor | None:
     """Return a view of flat memory with the dtype, shape, strides and sharding of `like`, or None if there is none."""
-    part = local(like.detach())
+    part = detached_shard(like)
     if part.layout is not torch.strided or part.is_complex() or part.device != memory.device:
         return None
     if not 0 < part.nbytes <= memory.nbytes or part.itemsize > memory.itemsize:

@@ -14,7 +14,7 @@ from outlast.config.launch_context import launch_context
 from outlast.gradients.numerics.fixed_point import triton_kernels
 from outlast.gradients.numerics.flat_gradients import stacked
 from outlast.parallel import Ranks
-from outlast.parallel.shards import full_tensor, local, local_row_range
+from outlast.parallel.shards import detached_shard, full_tensor, local_row_range
 
 MULTIPLIERS = (-0x40A7B892E31B1A47, -0x6B2FB644ECCEEE15, -0x61C8864680B583EB)
 """Multipliers of splitmix64 (Steele, Lea and Flood 2014), as signed integers."""
@@ -37,7 +37,7 @@ def tensor_bytes(t: Tensor) -> memoryview:
     """Return the bytes of this rank's shard of a tensor, without a copy if it is contiguous and on the CPU."""
     if _is_array(t) and t.is_contiguous():  # same result, with fewer operator calls
         return t.numpy().ravel().view(np.uint8).data
-    part = local(t.detach())
+    part = detached_shard(t)
     if part.is_cuda and part.nbytes <= _PINNED_BYTES:  # copying to pinned memory is about ten times faster
         part = torch.empty_like(part, device="cpu", pin_memory=True).copy_(part)
     return flat_bytes(part.cpu()).numpy().data
@@ -56,7 +56,7 @@ def host_bytes(tensors: Sequence[Tensor]) -> list[memoryview]:
 def _copy_together(tensors: Mapping[int, Tensor]) -> Iterator[tuple[int, memoryview]]:
     """Yield the key and the bytes of each tensor of one device. One operator reads all plain float32 tensors."""
     floats = {i: t for i, t in tensors.items() if type(t) in (Tensor, nn.Parameter) and t.dtype is torch.float32}
-    others = {i: flat_bytes(local(t.detach())) for i, t in tensors.items() if i not in floats}
+    others = {i: flat_bytes(detached_shard(t)) for i, t in tensors.items() if i not in floats}
     float_bytes = [flat_bytes(_flatten_dense_tensors([*floats.values()]))] if floats else []
     data, end = tensor_bytes(torch.cat([*float_bytes, *others.values()])), 0
     for i, t in (floats | others).items():
@@ -84,7 +84,7 @@ def tensor_from_bytes(data: bytes, dtype: torch.dtype = torch.uint8, shape: Sequ
 
 def byte_chunks(t: Tensor) -> Iterator[memoryview]:
     """Yield the result of `tensor_bytes` in parts, so that a large GPU tensor is never copied to the host at once."""
-    return map(tensor_bytes, [t] if t.is_cpu else flat_bytes(local(t.detach())).split(_PINNED_BYTES))
+    return map(tensor_bytes, [t] if t.is_cpu else flat_bytes(detached_shard(t)).split(_PINNED_BYTES))
 
 
 def digest_input(t: Tensor) -> memoryview:
@@ -93,7 +93,7 @@ def digest_input(t: Tensor) -> memoryview:
     These are the raw bytes of a CPU tensor, and a 128-bit hash of a GPU tensor. For a tensor whose device may differ
     between the hashes that are compared, use `digest_inputs` with `hashed`.
     """
-    return tensor_bytes(t if t.is_cpu else device_hash(local(t.detach())))
+    return tensor_bytes(t if t.is_cpu else device_hash(detached_shard(t)))
 
 
 def state_inputs(tensors: Sequence[Tensor], ranks: Ranks | None = None) -> Iterator[bytes | memoryview]:
@@ -121,7 +121,7 @@ def digest_inputs(
     selected = (i for i, t in enumerate(tensors) if (not t.is_cpu if hashed is None else hashed))
     firsts = {i: _first_word(tensors[i], ranks.size) if ranks else 0 for i in selected}
     batched = [i for i, first in firsts.items() if first >= 0]
-    batches = stacked([local(tensors[i].detach()) for i in batched], starts := [firsts[i] for i in batched])
+    batches = stacked([detached_shard(tensors[i]) for i in batched], starts := [firsts[i] for i in batched])
     hashes = {tuple(batched[i] for i in at): _hash_rows(batch, len(at), starts[at[0]]) for at, batch in batches}
     table = np.zeros((len(tensors), 2), np.int64)
     for indices, data in zip(hashes, host_bytes([*hashes.values()]), strict=True):
