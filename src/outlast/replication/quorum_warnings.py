@@ -15,9 +15,7 @@ MISSING_S = 30.0
 """For how much training time groups must be missing before a notice. A restart takes less."""
 
 
-def slow_exchange_notice(
-    exchange_us: int, step_us: int, ft: FaultToleranceSettings, has_gpus: bool, links: int
-) -> str:
+def slow_exchange_notice(exchange_us: int, step_us: int, ft: FaultToleranceSettings, has_gpus: bool, links: int) -> str:
     """Return a notice if exchanging gradients takes over a tenth of a step and a setting may help, or else "".
 
     `has_gpus` is whether each group has its own, and `links` counts this host's network interfaces, 0 on loopback.
