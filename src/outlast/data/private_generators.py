@@ -1,33 +1,31 @@
-"""Seeding of the random number generators that a map-style dataset, a collate function or a sampler has of its own."""
+"""Seeding of the random number generators that a map-style dataset, a collate function or a sampler has of its own.
 
-import dis
-import functools
-import gc
-import operator
+Any group must get the same batch for the same number, so outlast seeds the global generators before it loads one. That
+doesn't reach a *private* generator, such as a dataset's `self.rng = np.random.default_rng(0)`. Its draws would depend
+on which batches this process has loaded before, and so a restart would change the training data.
+
+`PrivateGenerators.call` therefore finds those generators (`generator_search`), seeds them for one call, and restores
+their states afterwards. Each seed is derived from the call's seed and from the one that the user gave the generator.
+So another user seed still gives other draws, and generators with the same seed still draw alike, as those for an image
+and its mask must.
+"""
+
 import random
-import threading
-import types
-import warnings
-from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from itertools import islice
 from typing import Any, ClassVar, TypeVar
 
 import numpy as np
 import torch
 import xxhash
-from torch import nn
 
 from outlast.data.batch_contents import hash_batch
-from outlast.data.streams.hidden_state import MAX_ITEMS, MAX_OBJECTS, children_of, find_generators
-from outlast.gradients.numerics.rng import GENERATORS, generator_states, load_generator_states
-from outlast.utils.user_sources import is_user_module
+from outlast.data.generator_search import GeneratorSearch
+from outlast.gradients.numerics.rng import generator_states, load_generator_states
 
 T = TypeVar("T")
-_DATA = (int, float, str, bytes, type(None), torch.Tensor, np.ndarray, np.generic)
-_CONTAINERS = (dict, list, tuple, deque)
-_MODULE_INTERNALS = frozenset(vars(nn.Module()))
+_MAX_USER_SEED_BITS = 96
+"""NumPy takes 128 bits from the operating system if it gets no seed. Users choose much smaller numbers."""
 
 
 class PrivateGenerators:
@@ -37,8 +35,8 @@ class PrivateGenerators:
         roots: The objects and functions to search.
 
     Attributes:
-        user_seeds: A hash of each generator's seed by path, or None if it has none. They are recorded once, because
-            a later seed or state may depend on the worker, or on what else the process has drawn.
+        user_seeds: A hash of each generator's seed, or None if it has none, by its path from the roots. They are
+            recorded once, because a later seed or state may depend on the worker, or on what the process has drawn.
     """
 
     were_found: ClassVar[bool] = False
@@ -46,43 +44,53 @@ class PrivateGenerators:
 
     def __init__(self, *roots: Any) -> None:
         self._roots, self.user_seeds = roots, dict[str, int | None]()
-        self._search: _Search | None = None
+        self._search: GeneratorSearch | None = None
         self._recreated = set[str]()
         """The paths at which every call puts a new generator."""
 
     def record_seeds(self, function: Callable[[], object] = lambda: None) -> dict[str, int | None]:
         """Set and return `user_seeds`, including those of the generators that `function` creates."""
-        self.user_seeds = {path: _user_seed(generator) for path, generator in self._find().items()}
+        self.user_seeds = self._read_seeds()
         with suppress(Exception):  # an error that lasts is raised when the result is needed
-            self._seeded(function, 0, self._find())
-        self.user_seeds = {path: _user_seed(generator) for path, generator in self._find().items()} | self.user_seeds
+            self._call_seeded(function, 0, self._find())
+        self.user_seeds = self._read_seeds() | self.user_seeds
         return self.user_seeds
 
     def call(self, function: Callable[[], T], seed: int) -> T:
-        """Call a function with all generators seeded, then restore their states. Repeat it if it has created one."""
-        generators, created = self._find(), set[str]()
+        """Call a function with all generators seeded, then restore their states.
+
+        A function may create a generator on first use, and draw from it before it could be seeded. The call is then
+        repeated. If it replaces the same generator again, it does so every time, and no repetition would help.
+        """
+        before, created_earlier = self._find(), set[str]()
         while True:
-            result = self._seeded(function, seed, generators)
-            seeded, generators = generators, self._find()
-            new = {
-                path for path, generator in generators.items() if generator is not seeded.get(path)
-            } - self._recreated
-            self._recreated |= new & created
-            if new <= created:
+            result = self._call_seeded(function, seed, before)
+            after = self._find()
+            created = {path for path, generator in after.items() if generator is not before.get(path)}
+            self._recreated |= created & created_earlier
+            if created <= self._recreated:
                 return result
-            created |= new
+            before = after
+            created_earlier |= created
+
+    def _read_seeds(self) -> dict[str, int | None]:
+        return {path: _user_seed(generator) for path, generator in self._find().items()}
 
     def _find(self) -> dict[str, Any]:
+        """Return the generators by path. Search again only if the objects have changed."""
         if not (self._search and self._search.is_current()):
-            self._search = _Search(self._roots)
+            self._search = GeneratorSearch(self._roots)
         return self._search.generators
 
-    def _seeded(self, function: Callable[[], T], seed: int, generators: Mapping[str, Any]) -> T:
-        states, paths = generator_states(generators), dict[int, str]()
+    def _call_seeded(self, function: Callable[[], T], seed: int, generators: Mapping[str, Any]) -> T:
+        """Seed some generators, call a function once, and restore their states."""
+        states = generator_states(generators)
+        first_path_by_state = dict[int, str]()
         try:
             for path, generator in sorted(generators.items()):
-                # Generators in equal states keep drawing alike, as for an image and its mask.
-                key = self.user_seeds.get(path) or paths.setdefault(_state_hash(states[path]), path)
+                key = self.user_seeds.get(path)
+                if not key:  # its state differs between processes, but its path doesn't; copies share the first path
+                    key = first_path_by_state.setdefault(_state_hash(states[path]), path)
                 _seed(generator, xxhash.xxh3_64_intdigest(str(key).encode(), seed))
             return function()
         finally:
@@ -103,131 +111,56 @@ def _seed(generator: Any, seed: int) -> None:
         generator.seed(seed)
     elif isinstance(generator, np.random.Generator):
         generator.bit_generator.state = type(generator.bit_generator)(seed).state
-    else:
+    else:  # a np.random.RandomState
         generator.set_state(type(generator._bit_generator)(seed).state)
 
 
 def _state_hash(state: Any) -> int:
-    return hash(state[1]) if isinstance(state, tuple) and isinstance(state[1], tuple) else hash_batch(state)
+    is_python_state = isinstance(state, tuple) and isinstance(state[1], tuple)
+    return hash(state[1]) if is_python_state else hash_batch(state)
 
 
 def _user_seed(generator: Any) -> int | None:
-    """Return a hash of a generator's seed, or else of its state. Return None if the operating system seeded it."""
+    """Return a hash of a generator's seed, or of its state if it keeps no seed. Return None if the user gave none."""
     if isinstance(generator, torch.Generator):
-        seed = generator.initial_seed()
-        return None if seed == torch.Generator().initial_seed() else hash_batch(seed)
+        seed, default_seed = generator.initial_seed(), torch.Generator().initial_seed()
+        return None if seed == default_seed else hash_batch(seed)
     if isinstance(generator, random.Random):
         return None if _is_unseeded(generator) else _state_hash(generator.getstate())
-    if (sequence := generator._bit_generator._seed_seq) is None:
-        return _state_hash(generator._bit_generator.state)
-    return None if isinstance(sequence.entropy, int) and sequence.entropy >> 96 else hash_batch(sequence.pool)
+    return _numpy_user_seed(generator._bit_generator)
+
+
+def _numpy_user_seed(bit_generator: Any) -> int | None:
+    sequence = bit_generator._seed_seq
+    if sequence is None:  # `RandomState(seed)` doesn't keep its seed
+        return _state_hash(bit_generator.state)
+    is_from_system = isinstance(sequence.entropy, int) and sequence.entropy.bit_length() > _MAX_USER_SEED_BITS
+    return None if is_from_system else hash_batch(sequence.pool)
 
 
 def _is_unseeded(generator: random.Random) -> bool:
-    """Return whether a generator is unused and has a seed as long as its state, by inverting `init_by_array`."""
+    """Return whether the operating system has seeded a generator of Python's, and nothing has been drawn from it.
+
+    Python doesn't keep the seed, but it can be recovered until the first draw. A seed from the operating system has as
+    many words as the state, and nearly all of them differ. A user's has one or a few, which are repeated.
+    """
     *words, position = generator.getstate()[1]
-    state, base = np.array(words, np.uint32), np.array(np.random.RandomState(19650218).get_state()[1])  # pyright: ignore
-    mixed = (state + np.arange(len(words), dtype=np.uint32)) ^ np.roll((state ^ state >> 30) * 1566083941, 1)
-    seed = mixed - (base ^ np.roll((mixed ^ mixed >> 30) * 1664525, 1))  # a shorter seed is repeated
-    return position == len(words) and len(set(seed)) > len(words) // 2
+    is_unused = position == len(words)
+    return is_unused and len(set(_recover_seed_words(words))) > len(words) // 2
 
 
-class _Search:
-    """The generators that some objects refer to, and a record of the references, which is much faster to compare."""
+def _recover_seed_words(words: list[int]) -> np.ndarray:
+    """Return what the seed has added to each word of a new Mersenne Twister's state. The first few results are wrong.
 
-    def __init__(self, roots: tuple[Any, ...]) -> None:
-        self._owners, self._globals = list[Any](), list[tuple[dict[str, Any], str]]()
-        self._num_visited = 0
-        self.generators = find_generators(*roots, children=self._children)
-        if self.generators and self._num_visited == MAX_OBJECTS:
-            warnings.warn(
-                f"{type(roots[0]).__name__} refers to more than {MAX_OBJECTS} objects, so some of its random number "
-                "generators may not be seeded, and a restart may change its batches: share one generator",
-                stacklevel=1,
-            )
-        self._values = self._read()
+    This inverts `init_by_array` of the reference implementation, whose constants these are. That function starts from
+    a fixed state, and twice mixes each word with its predecessor. The first pass also adds the seed, and the second
+    subtracts the word's index.
+    """
 
-    def is_current(self) -> bool:
-        """Return whether another search would find the same generators."""
-        old, self._values = self._values, self._read()
-        changed = (value for pair in zip(old, self._values, strict=True) if pair[0] is not pair[1] for value in pair)
-        return len(old) == len(self._values) and (
-            all(map(operator.is_, old, self._values)) or all(isinstance(value, _DATA) for value in changed)
-        )
+    def predecessor_terms(state: np.ndarray, multiplier: int) -> np.ndarray:
+        return np.roll((state ^ (state >> 30)) * multiplier, 1)
 
-    def _read(self) -> list[Any]:
-        return [*gc.get_referents(*self._owners), *(namespace.get(name) for namespace, name in self._globals)]
-
-    def _children(self, owner: Any) -> list[tuple[Any, Any]]:
-        self._num_visited += 1
-        if isinstance(owner, (*GENERATORS, types.ModuleType)):
-            return []
-        if isinstance(owner, types.FunctionType):
-            self._owners += owner.__closure__ or ()
-            found = [*children_of(owner), ("keywords", owner.__kwdefaults__), *self._used_globals(owner)]
-        elif isinstance(owner, types.MethodType | functools.partial):
-            found = children_of(owner)
-        elif isinstance(owner, types.BuiltinMethodType | staticmethod | classmethod | property):
-            found = [(name, getattr(owner, name, None)) for name in ("__self__", "__func__", "fget")]
-        elif isinstance(owner, type):
-            found = [(name, vars(owner).get(name)) for name in ("__getitem__", "__call__", "__iter__")]
-            if is_user_module(owner.__module__):
-                self._owners += gc.get_referents(vars(owner))
-                found = [*vars(owner).items(), ("bases", owner.__bases__)]
-        else:
-            found = self._members(owner)
-        return [(name, value) for name, value in found if not isinstance(value, _DATA)]
-
-    def _members(self, owner: Any) -> list[tuple[Any, Any]]:
-        kind = type(owner)
-        attributes = getattr(owner, "__dict__", {}) if kind.__dictoffset__ or isinstance(owner, threading.local) else {}
-        self._owners.append(attributes)
-        found = [*attributes.items(), ("class", kind)]
-        if isinstance(owner, _CONTAINERS):
-            if len(owner) > MAX_ITEMS:
-                return [*found, *enumerate(_distinct_items(owner))]
-            self._owners.append(owner)
-            return found + [(k if isinstance(k, str) else i, v) for i, (k, v) in enumerate(children_of(owner))]
-        if getattr(kind, "__slots__", None) and not isinstance(owner, set | frozenset):
-            self._owners.append(owner)
-            found += enumerate(value for value in gc.get_referents(owner) if value is not attributes)
-        if isinstance(owner, nn.Module):  # a transform, unless it has parameters
-            layers = owner._modules.items()
-            found = [item for item in found if item[0] not in _MODULE_INTERNALS]
-            self._owners.append(owner._modules)
-            return found + [(name, m) for name, m in layers if m is not None and next(m.parameters(), None) is None]
-        if not is_user_module(kind.__module__) and not _may_load(owner):  # such as a trainer, which leads to everything
-            return [(name, v) for name, v in found if isinstance(v, GENERATORS) or callable(v)]
-        return found
-
-    def _used_globals(self, function: types.FunctionType) -> list[tuple[str, Any]]:
-        """Return the global variables that a user's function reads, in its own module and in imported ones."""
-        if not is_user_module(function.__globals__.get("__name__", "")):
-            return []
-        variables, attributes = _names(function.__code__)
-        used = [(function.__globals__, name) for name in variables]
-        for module in [function.__globals__.get(name) for name in variables]:
-            if isinstance(module, types.ModuleType) and is_user_module(module.__name__):
-                used += [(vars(module), name) for name in attributes]
-        self._globals += used
-        return [(f"{namespace.get('__name__')}.{name}", namespace.get(name)) for namespace, name in used]
-
-
-def _distinct_items(container: Any) -> list[Any]:
-    """Return a long container's first item, or all if each has its own generator, as in a `ConcatDataset`."""
-    kind: Any = next(kind for kind in _CONTAINERS if isinstance(container, kind))  # a subclass may load data
-    items = [*islice(getattr(kind, "values", kind.__iter__)(container), MAX_OBJECTS)]
-    found = {frozenset(map(id, find_generators(item).values())) for item in items[:2]}
-    return items if len(found) > 1 else items[:1]
-
-
-def _may_load(value: Any) -> bool:
-    return callable(value) or hasattr(type(value), "__getitem__") or hasattr(type(value), "__iter__")
-
-
-@functools.lru_cache(4096)
-def _names(code: types.CodeType) -> tuple[list[str], list[str]]:
-    """Return the global variables that some code loads, and all its names, including those of nested functions."""
-    variables = {each.argval for each in dis.get_instructions(code) if each.opname == "LOAD_GLOBAL"}
-    nested = [_names(constant) for constant in code.co_consts if isinstance(constant, types.CodeType)]
-    return sorted(variables.union(*(n[0] for n in nested))), sorted({*code.co_names}.union(*(n[1] for n in nested)))
+    initial = np.array(np.random.RandomState(19650218).get_state()[1])  # pyright: ignore
+    final, indices = np.array(words, np.uint32), np.arange(len(words), dtype=np.uint32)
+    after_first_pass = (final + indices) ^ predecessor_terms(final, 1566083941)
+    return after_first_pass - (initial ^ predecessor_terms(after_first_pass, 1664525))

@@ -133,5 +133,5 @@ def test_an_older_run_resumes_with_another_first_batch_only_if_generators_explai
 
 def test_an_unchanged_dataset_is_searched_once() -> None:
     loader = batches([{"x": i} for i in range(1000)], batch_size=2)
-    with mock.patch("outlast.data.private_generators.find_generators", side_effect=AssertionError):
+    with mock.patch("outlast.data.generator_search.find_generators", side_effect=AssertionError):
         read(loader)
