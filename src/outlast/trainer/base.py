@@ -88,51 +88,75 @@ class Trainer(ReleasedTrainerApi):
     """The class that the config is parsed into: `Config`, or a subclass with custom sections."""
 
     def __init__(self, config: Config, events: EventLog, ranks: Ranks | None = None) -> None:
-        training, cls = config.training, type(self)
-        self.ranks = ranks or Ranks(device=pick_device(training.device, RankEnv().local_rank))
+        self.ranks = ranks or Ranks(device=pick_device(config.training.device, RankEnv().local_rank))
         self.device, self.run_dir = self.ranks.device, Path(config.job.run_dir)
-        self._outlast_engine = engine = TrainerEngine(self, config, events, self.ranks)
+        self._outlast_engine = TrainerEngine(self, config, events, self.ranks)
         self.units = config.own_units(self.ranks.size)
-        self.unit_size = training.local_batch_size * self.ranks.size
-        self.validation_samples: Sequence[Any] = ()
-        self._has_our_loss = cls.loss is Trainer.loss
-        fixed_shape = config.compile.enable and self._has_our_loss
-        self.evaluator = Evaluator(self, engine, cls.evaluate is not Trainer.evaluate, fixed_shape)
+        self.unit_size = config.training.local_batch_size * self.ranks.size
+        self._has_our_loss = not _overrides(self, "loss")
         self._lead = RunAheadLimiter(self.device)
 
+        # These steps have two underscores, so that their names can't collide with those of a subclass.
+        self.__set_up_evaluation(config)
+        self.__set_up_data(config)
+        self.__set_up_model(config)
+        self.__set_up_optimization()
+        self.__set_up_reporting(config, events)
+        has_custom_data = _overrides(self, "batch", "open_data")
+        self.ahead = None if has_custom_data else Prefetcher(self.batch)  # a custom `batch` may use the global RNG
+
+    def __set_up_evaluation(self, config: Config) -> None:
+        """Create the evaluator, which has no samples unless `open_data` sets some."""
+        self.validation_samples: Sequence[Any] = ()
+        fixed_shape = config.compile.enable and self._has_our_loss
+        self.evaluator = Evaluator(self, self._outlast_engine, _overrides(self, "evaluate"), fixed_shape)
+
+    def __set_up_data(self, config: Config) -> None:
+        """Open the data. That comes before the model, which needs the size of the vocabulary."""
         self.open_data()
         check_opened_data(self, Trainer)
         for prompt in config.validation.prompts:
             encode_prompt(self.corpus, prompt)  # reject a bad prompt now, not at the first validation
+
+    def __set_up_model(self, config: Config) -> None:
+        """Build the model, check it, shard it, and only then initialize it, so that no rank needs all the weights."""
+        is_subclass = type(self) is not Trainer
         rng = RngState()
-        seed_torch(training.seed)
+        seed_torch(config.training.seed)
         self.model = self.build_model()
         rng.restore()
-        if cls.build_model is Trainer.build_model and cls.init_weights is Trainer.init_weights:
-            check_training_fits(self.model, config, self.ranks.size, self.device, is_standard=cls is Trainer)
+
+        if not _overrides(self, "build_model", "init_weights"):
+            check_training_fits(self.model, config, self.ranks.size, self.device, is_standard=not is_subclass)
         if config.data.document_mask:
             check_keeps_documents_apart(self.model)
-        is_builtin = self._has_our_loss and cls.build_model is Trainer.build_model and type(self.model) is Llama
+
+        is_builtin = not _overrides(self, "loss", "build_model") and type(self.model) is Llama
         parallelize_model(self.model, config, self.ranks, sequential=is_builtin)
-        engine.code_check = CodeCheck(self, is_subclass=cls is not Trainer)
+        self._outlast_engine.code_check = CodeCheck(self, is_subclass)  # it decides if initialization may be skipped
         self.init_weights()
         finalize_shards(self.model)
+
+    def __set_up_optimization(self) -> None:
+        """Build the optimizer and the gradient accumulator, and give the engine the complete training state."""
+        engine = self._outlast_engine
         self.params = [p for p in self.model.parameters() if p.requires_grad]
         self.optimizer = self.build_optimizer()
-        state = TrainerState(self, engine, engine.code_check, cls.build_optimizer is Trainer.build_optimizer)
+        has_builtin_optimizer = not _overrides(self, "build_optimizer")
+        state = TrainerState(self, engine, engine.code_check, has_builtin_optimizer)
         self.sums = self.make_sums(self.units)
         self.sums.folder.on_disabled = lambda: self.say(DISABLED_MESSAGE)
         engine.attach(state, TrainerWorkload(self, engine), lambda engine: make_strategy(engine, self.model))
-        is_custom = not self._has_our_loss or cls.build_model is not Trainer.build_model
-        engine.buffers = BufferSync(engine, self.model, is_custom)
+        has_custom_forward = _overrides(self, "loss", "build_model")
+        engine.buffers = BufferSync(engine, self.model, has_custom_forward)
 
-        flops = flops_per_token(self.model, training.seq_len)
+    def __set_up_reporting(self, config: Config, events: EventLog) -> None:
+        """Create the metric loggers, the profiler and the user's callbacks."""
+        flops = flops_per_token(self.model, config.training.seq_len)
         self.metrics = Metrics(config, self.run_dir, flops, self.device, self.ranks.size, self._has_our_loss)
         self.profiler = Profiler(config.profiling, self.run_dir, events.common["group"], self.ranks.rank)
         self.callbacks = Callbacks(config.job.callbacks, self.run_dir)
         self.last_norm = math.nan
-        has_custom_data = cls.batch is not Trainer.batch or cls.open_data is not Trainer.open_data
-        self.ahead = None if has_custom_data else Prefetcher(self.batch)  # a custom `batch` may use the global RNG
 
     # Data, model and optimizer ---------------------------------------------------------------------
 
@@ -271,7 +295,7 @@ class Trainer(ReleasedTrainerApi):
             self.resume()
             engine.check_disk_space(self.state())
         self.write_config()
-        has_builtin_schedule = type(self).learning_rate is Trainer.learning_rate
+        has_builtin_schedule = not _overrides(self, "learning_rate")
         is_first_group = self.events.common.get("group", 0) == 0
         if has_builtin_schedule and is_first_group and (warning := default_lr.warmup_warning(config)):
             self.say(warning)
@@ -404,3 +428,8 @@ class Trainer(ReleasedTrainerApi):
     def say(self, text: str) -> None:
         """Log a line, on rank 0 only."""
         Engine.log(self._outlast_engine, text)
+
+
+def _overrides(trainer: Trainer, *methods: str) -> bool:
+    """Return whether a trainer's class overrides any of some methods, so that nothing may be assumed about them."""
+    return any(getattr(type(trainer), name) is not getattr(Trainer, name) for name in methods)

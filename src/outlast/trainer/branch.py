@@ -1,7 +1,13 @@
-"""The config of a run that `outlast branch` starts from a trainer's run. Imports torch only for a custom trainer."""
+"""The config of a run that `outlast branch` starts from a trainer's run. Imports torch only for a custom trainer.
+
+A branch continues from one of its parent's steps, with the settings that the parent had at that step. The parent's
+config file has only its latest settings, so the earlier ones are taken from the fingerprint in the `BranchPlan`. The
+branch is also a separate job on this host: it must neither write to its parent's store nor join its parent's groups.
+"""
 
 import dataclasses
 from pathlib import Path
+from typing import Any
 
 from outlast.config.settings import with_values
 from outlast.errors import UserError
@@ -27,13 +33,24 @@ def branch_config(run_dir: Path, plan: BranchPlan) -> Config:
     """
     config = load_run_config(run_dir / CONFIG if (run_dir / CONFIG).exists() else trained_config_file(run_dir))
     if any(key in _DATA_KEYS for key in plan.later_changes):
-        earlier = with_moved_inputs(load_run_config(_config_with_same_data(run_dir, plan)), run_dir)
-        config = dataclasses.replace(config, data=earlier.data, validation=earlier.validation)
-    recorded, host = {**UNSAID, **plan.fingerprint}, config.fault_tolerance.host
-    is_launched = plan.is_replicated or plan.ranks > 1
+        config = _with_earlier_data(config, run_dir, plan)
+    settings_at_step = {**UNSAID, **plan.fingerprint}  # a fingerprint omits some settings while they are unused
+    return with_values(config, settings_at_step | _separate_job_settings(config, run_dir, plan))
+
+
+def _with_earlier_data(config: Config, run_dir: Path, plan: BranchPlan) -> Config:
+    """Return a config with the data of the branch's step. A fingerprint identifies a corpus, but lacks its path."""
+    earlier = with_moved_inputs(load_run_config(_config_with_same_data(run_dir, plan)), run_dir)
+    return dataclasses.replace(config, data=earlier.data, validation=earlier.validation)
+
+
+def _separate_job_settings(config: Config, run_dir: Path, plan: BranchPlan) -> dict[str, Any]:
+    """Return the settings that run the branch on this host, with as many groups and ranks as its parent had."""
+    is_launched = plan.is_replicated or plan.ranks > 1  # it needs `outlast launch` to start its processes
     groups = _num_groups(run_dir, config) if plan.is_replicated else 1
-    values = recorded | {
-        "checkpoint.enable": config.checkpoint.enable or plan.step > 0,
+    host = config.fault_tolerance.host
+    return {
+        "checkpoint.enable": config.checkpoint.enable or plan.step > 0,  # it resumes from the shared step
         "checkpoint.store": "",
         "fault_tolerance.enable": is_launched,
         "fault_tolerance.group_size": groups if is_launched else FaultTolerance.group_size,
@@ -43,7 +60,6 @@ def branch_config(run_dir: Path, plan: BranchPlan) -> Config:
         "fault_tolerance.host": host if is_local_host(host) else FaultTolerance.host,
         "parallelism.data_parallel_shard_degree": plan.ranks if is_launched else -1,
     }
-    return with_values(config, values)
 
 
 def _config_with_same_data(run_dir: Path, plan: BranchPlan) -> Path:

@@ -65,8 +65,8 @@ def test_no_old_path_is_reused():
 
 
 def test_the_trainer_has_exactly_the_reserved_names(tmp_path):
-    """A new name on `Trainer` would clash with the subclasses that already use it."""
-    names = {name for name in dir(trained(tiny_config(tmp_path))) if not name.startswith("__")}
+    """A new name on `Trainer` would clash with the subclasses that already use it, unless Python mangles it."""
+    names = {name for name in dir(trained(tiny_config(tmp_path))) if not name.startswith(("__", "_Trainer__"))}
     assert names == METHODS | ATTRIBUTES | {"corpus", "samples", "validation_samples", "config_class", "keeps_last"}
 
 
