@@ -1,13 +1,20 @@
 """The loss of one microbatch, and the factor with which its gradients are added to the step's.
 
-A script reports a loss in one of these ways. Each ends with a weight, which is the number of targets, and a factor.
+A step's gradient is a mean over all of its targets, but its microbatches may have different numbers of them. So the
+accumulator needs the gradient of `loss * n * scale` from each, where `loss` is the mean over the microbatch's `n`
+targets (its *weight*), and `scale` is the accumulator's loss scale. A script usually runs backward on something else.
+The *factor* is what `p.grad` must be multiplied by to make up for that:
 
-- `microbatch.backward(loss, n)` runs the backward pass on the mean loss. On a mesh, it weights the loss first.
-- `loss.backward()` and then `microbatch.count(loss, n)` does the same by hand. `microbatch.expect(n)` announces it.
-- A script that reads `microbatch.scale` weights the loss itself, so the factor is 1. `check_scale` compares that
-  assumption with a backward pass.
-- `loss.backward()` or `accelerator.backward(loss)` alone reports nothing. `count_unreported` then counts the losses
-  that were observed.
+    The script calls                                   Backward runs on    Factor
+    microbatch.backward(loss, n)                       loss                n * scale
+    the same, on a mesh                                loss * n * scale    1
+    backward(), then microbatch.count(loss, n, s)      loss * s            n * scale / s
+    microbatch.scale, backward(), count(loss, n)       loss * n * scale    1
+    only backward(); see `count_unreported`            loss * s            scale / s
+
+Usually the factor is needed only when the microbatch ends. In two cases it must be known before a backward pass, which
+is what `microbatch.expect` is for. A sharded model's gradients are accumulated during that pass. And if a microbatch
+has several passes with different factors, `p.grad` must be converted to the new factor before more is added to it.
 """
 
 import math
@@ -76,20 +83,53 @@ class MicrobatchLoss:
         self.factor: float | None = None
         self.backward_pass: Callable[[], AbstractContextManager[None]] = nullcontext
         self._expected_weight: int | None = None
-        self._uses_scale = self._is_closed = False
+        """What `weight` will be once the backward pass that was declared last is counted."""
+        self._uses_scale = False
+        """Whether the script has read `microbatch.scale` in this microbatch."""
+        self._is_closed = False
         self._scaled_weight = 0
         """The number of targets whose loss the script is assumed to have multiplied by `microbatch.scale`."""
-        self._part = ranks.layout.index(*TARGET_DIMS) if ranks.layout else 0
+        self._target_part = ranks.layout.index(*TARGET_DIMS) if ranks.layout else 0
         """Which part of the microbatch's targets this rank of a mesh has."""
-        self._sharded = gradients.accumulator if gradients and gradients.accumulator.scatters_in_backward else None
+        accumulator = gradients.accumulator if gradients else None
+        self._sharded_accumulator = accumulator if accumulator and accumulator.scatters_in_backward else None
         """The accumulator of a sharded model, which must know the factor before the backward pass."""
-        if self._sharded:
-            self._sharded.factor = 1.0 if scale else 0.0
+        if self._sharded_accumulator:
+            self._sharded_accumulator.factor = 1.0 if scale else 0.0
 
     @property
     def mean(self) -> float:
         """The mean loss over the targets."""
         return self.total / max(self.weight, 1)
+
+    # Backward passes that outlast runs ---------------------------------------------------------------
+
+    def backward(self, loss: Tensor, weight: int = 1) -> None:
+        """Run the backward pass of a mean loss over `weight` targets, and count that loss."""
+        self._check_call(weight)
+        if self._ranks.layout:
+            self._backward_on_mesh(loss, weight)
+            return
+        if not weight and not self._sharded_accumulator:  # sharded ranks must all run backward, even without targets
+            self.count(0.0, weight)
+            return
+        fetched = read_scalar_async(self._read_loss(loss))  # before the backward, so that the copy overlaps with it
+        self.expect(weight)
+        loss.backward()
+        if self._uses_scale:  # the script may run a manual backward pass next
+            self._use_factor(1.0)
+        self._add(fetched(), weight)
+
+    def _backward_on_mesh(self, loss: Tensor, weight: int) -> None:
+        """Weight the loss before the backward pass, which sums the gradients of ranks with different weights."""
+        fetched = read_scalar_async(self._read_loss(loss))
+        self._use_factor(1.0)
+        self._expected_weight = self.weight + int(weight)
+        with nullcontext() if self.is_counted else self.backward_pass():
+            (loss * (int(weight) * self._scale)).backward()
+        self._add(fetched(), weight)
+
+    # Backward passes that the script runs ------------------------------------------------------------
 
     def begin_scaled_backward(self) -> float:
         """Prepare for a backward pass whose loss the script weights itself, and return the loss scale for that."""
@@ -102,96 +142,52 @@ class MicrobatchLoss:
         self._use_factor(1.0)
         return self._scale
 
-    def backward(self, loss: Tensor, weight: int = 1) -> None:
-        """See `Microbatch.backward`."""
-        self._check(weight)
-        if self._ranks.layout:
-            self._backward_on_mesh(loss, weight)
-            return
-        if not weight and not self._sharded:  # sharded ranks must all run the backward, even without targets
-            self.count(0.0, weight)
-            return
-        fetched = read_scalar_async(self._plain(loss))  # before the backward, so that the copy overlaps with it
-        self.expect(weight)
-        loss.backward()
-        if self._uses_scale:  # the script may run a manual backward pass next
-            self._use_factor(1.0)
-        self._add(fetched(), weight)
-
-    def _backward_on_mesh(self, loss: Tensor, weight: int) -> None:
-        """Weight the loss before the backward pass, which sums the gradients of ranks with different weights."""
-        fetched = read_scalar_async(self._plain(loss))
-        self._use_factor(1.0)
-        self._expected_weight = self.weight + int(weight)
-        with nullcontext() if self.is_counted else self.backward_pass():
-            (loss * (int(weight) * self._scale)).backward()
-        self._add(fetched(), weight)
-
-    def _plain(self, loss: Tensor) -> Tensor:
-        """Return the value of a loss that may be a DTensor, whose targets are those of all ranks of its mesh."""
-        if isinstance(loss, DTensor) and (layout := self._ranks.layout):
-            self._part = min(layout.index(*TARGET_DIMS, rank=rank) for rank in ranks_of(loss.device_mesh))
-        return full_tensor(loss.detach())
-
     def expect(self, weight: int = 1, scale: float = 1.0) -> None:
-        """See `Microbatch.expect`."""
-        self._check(weight, scale)
+        """Prepare for a backward pass on `scale` times a mean loss over `weight` targets."""
+        self._check_call(weight, scale)
         self._use_factor(int(weight) * self._scale / scale)
         self._expected_weight = self.weight + int(weight)
 
-    def expected_weighting(self, plain_scale: float) -> tuple[float, int | None] | None:
-        """Return the `factor` and `weight` with which this microbatch should end, as far as they are known yet.
-
-        `plain_scale` is the `scale` with which a plain `loss.backward()` is counted.
-        """
-        if self.factor:
-            return self.factor, self._expected_weight
-        may_report = self.is_counted or self._scaling.reports_losses or self._scaling.was_read
-        return (self._scale / plain_scale, 1) if self._scale and not may_report else None
-
-    def expected_on_mesh(self, is_known: bool) -> tuple[float, int] | None:
-        """Return `expected_weighting` for ranks that share this microbatch. They all call this together."""
-        from outlast.api import mesh_reports  # only a mesh needs it
-
-        report = mesh_reports.Report(self._part, 0.0, self._expected_weight or 0, self.factor)
-        reports = self._ranks.all(report if is_known and self._expected_weight is not None else None)
-        if not all(reports):
-            return None
-        _, weight, factor = mesh_reports.combine(reports, self._ranks.rank, self._number)
-        return factor, weight
-
     def count(self, loss: Tensor | float, weight: int = 1, scale: float | None = None) -> None:
-        """See `Microbatch.count`."""
-        self._check(weight, 1.0 if scale is None else scale)
-        if weight and self._scale and (scale is not None or self._sharded or self._has_gradients()):
-            self._record_factor(weight, scale)
-        value = self._plain(loss) if isinstance(loss, Tensor) else loss
+        """Count a mean loss over `weight` targets. Its backward pass, if any, has run on `scale` times that loss."""
+        self._check_call(weight, 1.0 if scale is None else scale)
+        if weight and self._scale and self._has_run_backward(scale):
+            factor = self._infer_factor(weight, scale)
+            self._check_factor(factor, weight)
+            self.factor = factor
+        value = self._read_loss(loss) if isinstance(loss, Tensor) else loss
         self._add(float(value) if weight else 0.0, weight)
 
-    def _has_gradients(self) -> bool:
+    def _has_run_backward(self, scale: float | None) -> bool:
+        """Return whether a loss that is being counted has had a backward pass. A sharded model must always run one."""
+        if scale is not None or self._sharded_accumulator:
+            return True
         return self._gradients is not None and self._gradients.accumulator.has_gradients()
 
-    def _record_factor(self, weight: int, scale: float | None) -> None:
-        """Record the factor of a manual backward pass that has run, which must be the one that was expected."""
-        if scale is None and self._scaling.may_be_divided:
+    def _infer_factor(self, weight: int, scale: float | None) -> float:
+        """Return the factor of a backward pass that the script has run. Without a `scale`, `Scaling` decides."""
+        if scale is not None:
+            return int(weight) * self._scale / scale
+        if self._scaling.may_be_divided:
             raise UserError(
                 "microbatch.count needs scale=, because accelerator.backward divides the loss: after that call, pass "
                 "scale=1 / accelerator.gradient_accumulation_steps; after loss.backward(), pass scale=1.0"
             )
-        if scale is None and self._scaling.was_read:
-            factor = 1.0
+        if self._scaling.was_read:
             self._scaled_weight += int(weight)
-        else:
-            self._scaling.was_unscaled |= scale is None
-            factor = int(weight) * self._scale / (scale or 1.0)
-        used = self._sharded.factor if self._sharded else self.factor
+            return 1.0
+        self._scaling.was_unscaled = True
+        return int(weight) * self._scale
+
+    def _check_factor(self, factor: float, weight: int) -> None:
+        """Raise `UserError` if a backward pass turns out to need another factor than the one with which it has run."""
+        used = self._sharded_accumulator.factor if self._sharded_accumulator else self.factor
         if used is not None and not math.isclose(used, factor, rel_tol=1e-12):
-            why = "the model is sharded" if self._sharded else "its backward passes have unequal weights"
+            why = "the model is sharded" if self._sharded_accumulator else "its backward passes have unequal weights"
             raise UserError(
                 f"microbatch {self._number} needs its number of targets before backward runs, because {why}: call "
                 f"microbatch.expect({weight}) before the backward, or use microbatch.backward(loss, {weight})"
             )
-        self.factor = factor
 
     def check_scale(self, loss: Tensor, scaler_scale: float) -> str | None:
         """Return a warning if the script has read `microbatch.scale`, but doesn't seem to scale its loss by it.
@@ -206,7 +202,7 @@ class MicrobatchLoss:
         expected = self.total * self._scale
         if self._scaling.was_checked or self._scaled_weight != self.weight or not expected:
             return None
-        found = float(self._plain(loss)) / scaler_scale
+        found = float(self._read_loss(loss)) / scaler_scale
         if not math.isfinite(found):
             return None
         self._scaling.was_checked = True
@@ -242,7 +238,33 @@ class MicrobatchLoss:
             )
         self._scaling.reports_losses = self.is_counted
         if not self.is_counted:
-            self.count(sum(float(self._plain(loss)) for loss in losses) * multiplier, 1, scale)
+            self.count(sum(float(self._read_loss(loss)) for loss in losses) * multiplier, 1, scale)
+
+    # The result --------------------------------------------------------------------------------------
+
+    def expected_weighting(self, plain_scale: float) -> tuple[float, int | None] | None:
+        """Return the `factor` and `weight` with which this microbatch should end, as far as they are known yet.
+
+        They are needed to accumulate gradients while the backward pass still runs.
+
+        Args:
+            plain_scale: The `scale` with which a plain `loss.backward()` is counted.
+        """
+        if self.factor:
+            return self.factor, self._expected_weight
+        may_report = self.is_counted or self._scaling.reports_losses or self._scaling.was_read
+        return (self._scale / plain_scale, 1) if self._scale and not may_report else None
+
+    def expected_on_mesh(self, is_known: bool) -> tuple[float, int] | None:
+        """Return `expected_weighting` for ranks that share this microbatch. They all call this together."""
+        from outlast.api import mesh_reports  # only a mesh needs it
+
+        report = mesh_reports.Report(self._target_part, 0.0, self._expected_weight or 0, self.factor)
+        reports = self._ranks.all(report if is_known and self._expected_weight is not None else None)
+        if not all(reports):
+            return None
+        _, weight, factor = mesh_reports.combine(reports, self._ranks.rank, self._number)
+        return factor, weight
 
     def close(self) -> float:
         """End the microbatch, and return the factor with which its gradients are accumulated.
@@ -253,15 +275,7 @@ class MicrobatchLoss:
             UserError: No loss was counted.
         """
         if self._ranks.layout:
-            from outlast.api import mesh_reports
-
-            report = mesh_reports.Report(self._part, self.total, self.weight, self.factor) if self.is_counted else None
-            self.total, self.weight, self.factor = mesh_reports.combine(
-                self._ranks.all(report), self._ranks.rank, self._number
-            )
-            self.is_counted = True
-            if self._gradients:
-                self._gradients.complete_microbatch()
+            self._combine_mesh_ranks()
         if not self.is_counted:
             raise UserError(
                 f"microbatch {self._number} was skipped: call microbatch.backward(loss, num_targets) or "
@@ -271,12 +285,39 @@ class MicrobatchLoss:
         self._is_closed = True
         return (self.factor or 0.0) if self._scale else 0.0
 
+    def _combine_mesh_ranks(self) -> None:
+        """Combine the losses that the ranks of a mesh have counted for their parts, and complete their gradients."""
+        from outlast.api import mesh_reports
+
+        report = (
+            mesh_reports.Report(self._target_part, self.total, self.weight, self.factor) if self.is_counted else None
+        )
+        self.total, self.weight, self.factor = mesh_reports.combine(
+            self._ranks.all(report), self._ranks.rank, self._number
+        )
+        self.is_counted = True
+        if self._gradients:
+            self._gradients.complete_microbatch()
+
+    # Helpers -----------------------------------------------------------------------------------------
+
+    def _read_loss(self, loss: Tensor) -> Tensor:
+        """Return a loss as a plain tensor without a graph.
+
+        A DTensor's value covers the targets of all ranks of its mesh. Those ranks then report the same part of the
+        targets, so that it is counted once.
+        """
+        if isinstance(loss, DTensor) and (layout := self._ranks.layout):
+            self._target_part = min(layout.index(*TARGET_DIMS, rank=rank) for rank in ranks_of(loss.device_mesh))
+        return full_tensor(loss.detach())
+
     def _add(self, loss: float, weight: int) -> None:
         self.total += loss * int(weight) if weight else 0.0
         self.weight += int(weight)
         self.is_counted = True
 
-    def _check(self, weight: int, scale: float = 1.0) -> None:
+    def _check_call(self, weight: int, scale: float = 1.0) -> None:
+        """Raise `UserError` if this microbatch has ended, or if the script has passed an invalid argument."""
         if self._is_closed:
             raise UserError(
                 f"microbatch {self._number} was used after its loop iteration ended: call its backward() or count() "
@@ -295,8 +336,8 @@ class MicrobatchLoss:
 
     def _use_factor(self, factor: float) -> None:
         """Set the factor of the next backward pass. A `p.grad` with another factor is rescaled, so that they add up."""
-        if self._sharded:
-            self._sharded.expect(factor if self._scale else 0.0)
+        if self._sharded_accumulator:
+            self._sharded_accumulator.expect(factor if self._scale else 0.0)
         if not factor:
             return
         if self._gradients:

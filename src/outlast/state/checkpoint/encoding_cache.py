@@ -1,8 +1,14 @@
 """Reuse of the encoding of long lists and dictionaries from one capture of the state to the next.
 
-Nothing is assumed about how a collection changes. Each block of it is compared with the last capture's through
-`marshal`, which is many times faster than encoding and, unlike `==`, tells 1 from 1.0 and True, and 0.0 from -0.0.
-The tensors in dictionaries, such as an optimizer's state, are compared by the memory that they show.
+Each time that the training state is captured, `serialization` encodes it as JSON values and named tensors. That is slow
+for a long collection, such as a history of losses or the state of an optimizer with many parameters, although most of
+its encoding is the same as last time. So a collection is split into blocks, and only changed blocks are encoded again.
+
+Nothing is assumed about how a collection changes. A block counts as unchanged if both of these hold:
+
+- `marshal` gives the same bytes for its plain data. That is many times faster than encoding and, unlike `==`, tells 1
+  from 1.0 and True, and 0.0 from -0.0.
+- Its tensors are the same views of the same memory. Their values don't matter, because an encoding only names them.
 """
 
 import marshal
@@ -10,7 +16,7 @@ from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
@@ -21,26 +27,55 @@ BLOCK = 256
 _MARSHAL_VERSION = 2  # later versions depend on reference counts
 
 
-@dataclass(frozen=True)
-class _Block:
-    """Consecutive elements of a collection: their exact bytes, or None if they can't be reused, and their encoding."""
+class _Contents(NamedTuple):
+    """The elements of a block, in the form in which they are compared.
 
+    Attributes:
+        data: The elements, with `...` in place of the tensors in dictionaries.
+        tensors: Those tensors, in order.
+        signature: The bytes of `data`, or None if it has something that `marshal` doesn't support.
+    """
+
+    data: Any
+    tensors: Sequence[Tensor]
     signature: bytes | None
+
+
+@dataclass(frozen=True)
+class _EncodedBlock:
+    """The JSON values of a block's elements. It holds no tensor, because an encoded state is copied and kept."""
+
     nodes: list[Any]
 
     @cached_property
     def text(self) -> str:
+        """The `repr` of the values, without the brackets."""
         return repr(self.nodes)[1:-1]
 
 
-_Entry = tuple[_Block, dict[str, Tensor]]
-"""A block, and the tensors that it names. They aren't part of it, because an encoded state is copied and kept."""
+class _Entry(NamedTuple):
+    """What the cache keeps of a block.
+
+    Attributes:
+        encoded: Its encoding.
+        tensors: The tensors to which the encoding refers, by name.
+        signature: The signature of the contents that were encoded, or None if the encoding must not be reused.
+    """
+
+    encoded: _EncodedBlock
+    tensors: dict[str, Tensor]
+    signature: bytes | None
+
+    def matches(self, contents: _Contents) -> bool:
+        """Return whether a block with these contents has this encoding."""
+        has_same_data = self.signature is not None and self.signature == contents.signature
+        return has_same_data and _are_same_views(self.tensors, contents.tensors)
 
 
 class _EncodedList(list[Any]):
     """An encoded collection whose `repr`, which digests hash, is joined from the cached texts of its blocks."""
 
-    blocks: Sequence[_Block]
+    blocks: Sequence[_EncodedBlock]
 
     def __repr__(self) -> str:
         return f"[{', '.join(block.text for block in self.blocks)}]"
@@ -73,27 +108,41 @@ class EncodingCache:
             special_keys: Dictionary keys, and ids of tensors, whose encoding depends on more than their value.
             tensors: The dictionary to which `encode` adds tensors.
         """
-        known, entries, result = iter(self._previous.get(path, ())), list[_Entry](), _EncodedList()
-        for part in _split(values):
-            block, named = next(known, (_Block(None, []), {}))
-            found = list[Tensor]()
-            plain = part
-            signature = _signature(plain)
-            if not signature:
-                plain = _without_tensors(part, found, special_keys)
-                signature = _signature(plain)
-            if signature and block.signature == signature and _shows(named, found) and tensors.keys().isdisjoint(named):
-                tensors |= named
+        cached_entries = iter(self._previous.get(path, ()))
+        entries, result = list[_Entry](), _EncodedList()
+        for block in _split(values):
+            entry, contents = next(cached_entries, None), _read_contents(block, special_keys)
+            if entry and entry.matches(contents) and tensors.keys().isdisjoint(entry.tensors):
+                tensors |= entry.tensors
             else:
-                count, nodes = len(tensors), encode(part, len(result))
-                named = dict(islice(tensors.items(), count, None))
-                is_renamed = any(name.endswith("'") for name in named)
-                is_reusable = signature and _is_plain(plain, special_keys) and _shows(named, found) and not is_renamed
-                block = _Block(signature if is_reusable else None, nodes)
-            entries.append((block, named))
-            result += block.nodes
-        self._current[path], result.blocks = entries, [block for block, _ in entries]
+                num_earlier = len(tensors)
+                encoded = _EncodedBlock(encode(block, len(result)))
+                added = dict(islice(tensors.items(), num_earlier, None))
+                signature = contents.signature if _is_reusable(contents, added, special_keys) else None
+                entry = _Entry(encoded, added, signature)
+            entries.append(entry)
+            result += entry.encoded.nodes
+        self._current[path] = entries
+        result.blocks = [entry.encoded for entry in entries]
         return result
+
+
+def _read_contents(block: Any, special_keys: Container[int]) -> _Contents:
+    """Return a block's contents. Looking for tensors is slow, so that is done only if `marshal` rejects the block."""
+    if signature := _signature(block):
+        return _Contents(block, (), signature)
+    tensors = list[Tensor]()
+    data = _without_tensors(block, tensors, special_keys)
+    return _Contents(data, tensors, _signature(data))
+
+
+def _is_reusable(contents: _Contents, named: Mapping[str, Tensor], special_keys: Container[int]) -> bool:
+    """Return whether equal contents will have the same encoding again, given the tensors that the encoder has named."""
+    if contents.signature is None or not _is_plain(contents.data, special_keys):
+        return False
+    if any(name.endswith("'") for name in named):  # the name was taken, which depends on the rest of the state
+        return False
+    return _are_same_views(named, contents.tensors)  # a copy that the encoder has made would become stale
 
 
 def _without_tensors(value: Any, found: list[Tensor], special: Container[int]) -> Any:
@@ -106,7 +155,7 @@ def _without_tensors(value: Any, found: list[Tensor], special: Container[int]) -
     return ...
 
 
-def _shows(named: Mapping[str, Tensor], found: Sequence[Tensor]) -> bool:
+def _are_same_views(named: Mapping[str, Tensor], found: Sequence[Tensor]) -> bool:
     """Return whether the `named` tensors are the same views of the same memory as the `found` ones."""
     try:
         return all(a.dtype is b.dtype and a.is_set_to(b) for a, b in zip(named.values(), found, strict=True))
@@ -115,6 +164,7 @@ def _shows(named: Mapping[str, Tensor], found: Sequence[Tensor]) -> bool:
 
 
 def _split(values: Any) -> Iterator[Any]:
+    """Return the blocks of a collection: dictionaries for a mapping, and lists otherwise."""
     starts = range(0, len(values), BLOCK)
     if type(values) is list:
         return (values[start : start + BLOCK] for start in starts)
@@ -122,9 +172,9 @@ def _split(values: Any) -> Iterator[Any]:
     return (kind(islice(elements, BLOCK)) for _ in starts)
 
 
-def _signature(part: Any) -> bytes | None:
+def _signature(data: Any) -> bytes | None:
     try:
-        return marshal.dumps(part, _MARSHAL_VERSION)
+        return marshal.dumps(data, _MARSHAL_VERSION)
     except ValueError:
         return None
 
