@@ -1,4 +1,15 @@
-"""Runs a user's training script or module as one rank of a replica group, the way that `python` would run it."""
+"""Runs a user's training script or module as one rank of a replica group, the way that `python` would run it.
+
+The script expects what torchrun would give it, so this module first selects its GPUs and sets up its rendezvous.
+
+The launcher decides from a rank's exit code whether to restart its group, and the script's own code doesn't say enough
+for that. Each of these functions calls the next, and corrects one kind of ending:
+
+1. `run_script`: a stop that arrives after training.
+2. `run_program`: an exit before training has begun.
+3. `_run_to_end`: an error after training, for which the group must not be restarted.
+4. `run_with_threads`: an error or a stop that the script has caught, or that has ended only one of its threads.
+"""
 
 import functools
 import os
@@ -72,7 +83,25 @@ def run_program(plan: RankPlan, prepare: Callable[[], AfterTraining]) -> int:
     """Set up this process as a rank, call `prepare`, run the plan's program, and return the exit code."""
     config, program = plan.config, plan.program
     assert program
-    rank_env = RankEnv.from_env()
+    _set_up_process(plan)
+    try:
+        code = _run_to_end(program, prepare(), config.checkpoint.stop_grace_s)
+    except (Exception, SystemExit) as e:
+        is_clean_exit = isinstance(e, SystemExit) and not e.code
+        if _ended_early_on_restart(e, config.job.run_dir):
+            _report_early_end(program, config.job.run_dir, is_clean_exit)
+            raise
+        if launch_context.has_begun or not is_clean_exit:
+            raise
+        code = EXIT_OK
+    if not launch_context.has_begun:
+        raise UserError(f"{program.target} exited without calling outlast.run: wrap its training loop in that call")
+    return code
+
+
+def _set_up_process(plan: RankPlan) -> None:
+    """Give this process its threads and its network settings and, unless torchrun has, its GPUs and its rendezvous."""
+    config, rank_env = plan.config, RankEnv.from_env()
     os.environ["OUTLAST_GROUP"] = str(config.fault_tolerance.replica_id or 0)
     torch.set_num_threads(config.training.threads or 1)
     retain_freed_memory()
@@ -80,25 +109,6 @@ def run_program(plan: RankPlan, prepare: Callable[[], AfterTraining]) -> int:
     if UNDER_TORCHRUN not in os.environ:
         _select_gpus(rank_env, config, plan.options.gpus_per_rank or 1)
         _set_up_rendezvous(rank_env, config)
-    try:
-        code = _complete(program, prepare(), config.checkpoint.stop_grace_s)
-    except (Exception, SystemExit) as e:
-        is_clean_exit = isinstance(e, SystemExit) and not e.code
-        if _ended_early_on_restart(e, config.job.run_dir):
-            logger.warning(
-                f"outlast: {program.target} ended before training, unlike earlier in this run. The script runs again "
-                "at each restart, so it must accept what it has written, such as a non-empty output directory"
-            )
-            if is_clean_exit:
-                if checkpoint_files.done_marker(config.job.run_dir):
-                    raise
-                raise UserError(f"{program.target} exited with code 0, but its run is unfinished") from None
-        if launch_context.has_begun or not is_clean_exit:
-            raise
-        code = EXIT_OK
-    if not launch_context.has_begun:
-        raise UserError(f"{program.target} exited without calling outlast.run: wrap its training loop in that call")
-    return code
 
 
 def _select_gpus(rank_env: RankEnv, config: Settings, num_gpus: int) -> None:
@@ -121,32 +131,36 @@ def _ended_early_on_restart(error: BaseException, run_dir: str) -> bool:
     return has_started(Path(run_dir))
 
 
-def _complete(program: Program, after_training: AfterTraining, grace_s: float) -> int:
-    """Run a program, and return the exit code, which tells a failure after training from one during it."""
+def _report_early_end(program: Program, run_dir: str, is_clean_exit: bool) -> None:
+    """Warn that a restarted program has ended before training. Raise `UserError` if it wrongly reports success."""
+    logger.warning(
+        f"outlast: {program.target} ended before training, unlike earlier in this run. The script runs again "
+        "at each restart, so it must accept what it has written, such as a non-empty output directory"
+    )
+    if is_clean_exit and not checkpoint_files.done_marker(run_dir):
+        raise UserError(f"{program.target} exited with code 0, but its run is unfinished") from None
+
+
+def _run_to_end(program: Program, after_training: AfterTraining, grace_s: float) -> int:
+    """Run a program, and return the exit code, which tells a failure after training from one during it.
+
+    If this group is chosen to run the code after training alone, the others wait for `after_training.finish`. An
+    error in that code counts as finishing it, because they would only repeat the error. A stop doesn't.
+    """
     code = EXIT_OK
     try:
         run_with_threads(program)
     except SystemExit as e:
-        if not (after_training.is_chosen or e.code):
+        if not after_training.is_chosen and not e.code:
             after_training.finish()
         if not after_training.is_chosen or e.code == EXIT_STOPPED:
             raise
-        if isinstance(e.code, str):
+        if isinstance(e.code, str):  # as in `sys.exit("message")`
             report_exit(e.code)
         code = EXIT_FAILED_AFTER_TRAINING if e.code else EXIT_OK
     except Exception as e:
         if not launch_context.has_finished:
-            if isinstance(e, RuntimeError) and is_collective_error(e):
-                raise StorageError(f"another rank of this group exited or hangs: {first_line(e)}") from None
-            if message := nondeterminism_message(e):
-                raise UserError(message) from None
-            if not launch_context.has_begun and (message := describe_missing_variable(e)):
-                raise UserError(message) from None
-            if isinstance(e, RuntimeError) and "invalid device ordinal" in str(e):
-                raise UserError(
-                    f"{program.target} uses a GPU that its rank doesn't have (CUDA_VISIBLE_DEVICES="
-                    f'{os.environ.get("CUDA_VISIBLE_DEVICES")}): use "cuda" without an index, or pass --gpus-per-rank N'
-                ) from None
+            _raise_known_cause(e, program)
             raise
         print_program_traceback(e)
         if message := nondeterminism_message(e):
@@ -158,14 +172,54 @@ def _complete(program: Program, after_training: AfterTraining, grace_s: float) -
     return code
 
 
+def _raise_known_cause(error: Exception, program: Program) -> None:
+    """Raise a one-line error in place of a library's, if its cause is known."""
+    if isinstance(error, RuntimeError) and is_collective_error(error):
+        raise StorageError(f"another rank of this group exited or hangs: {first_line(error)}") from None
+    if message := nondeterminism_message(error):
+        raise UserError(message) from None
+    if not launch_context.has_begun and (message := describe_missing_variable(error)):
+        raise UserError(message) from None
+    if isinstance(error, RuntimeError) and "invalid device ordinal" in str(error):
+        raise UserError(
+            f"{program.target} uses a GPU that its rank doesn't have (CUDA_VISIBLE_DEVICES="
+            f'{os.environ.get("CUDA_VISIBLE_DEVICES")}): use "cuda" without an index, or pass --gpus-per-rank N'
+        ) from None
+
+
 def run_with_threads(program: Program) -> None:
     """Run a program whose training loop may be in any thread, and propagate that loop's exception or exit code.
 
     Python discards what a thread raises, and the program may catch what its loop raises. A failed or stopped run would
     otherwise exit with 0 and count as finished.
     """
-    relay, errors = SignalRelay(lambda: launch_context.has_finished), list[BaseException]()
+    relay = SignalRelay(lambda: launch_context.has_finished)
     relay.install()
+    errors = _record_thread_errors(relay)
+
+    def has_finished_in_main_thread() -> bool:
+        return launch_context.has_finished and not relay.thread
+
+    early_exit = None
+    try:
+        program.run()
+    except SystemExit as e:
+        if e.code:
+            raise
+        early_exit = e  # another thread may still be training
+    if not has_finished_in_main_thread():
+        _wait_for_threads()
+    if errors and not has_finished_in_main_thread():
+        raise errors[-1]
+    if launch_context.has_begun and not launch_context.has_finished:
+        raise _exit_for_unfinished_run(program)
+    if early_exit:
+        raise early_exit
+
+
+def _record_thread_errors(relay: SignalRelay) -> list[BaseException]:
+    """Return a list that receives what the training thread raises, which is `relay.thread` once its run has begun."""
+    errors = list[BaseException]()
     print_error = threading.excepthook
 
     def record_error(args: threading.ExceptHookArgs) -> None:
@@ -179,21 +233,7 @@ def run_with_threads(program: Program) -> None:
             errors.extend([SystemExit(code)] if code else [])
 
     threading.excepthook = record_error
-    early_exit = None
-    try:
-        program.run()
-    except SystemExit as e:
-        if e.code:
-            raise
-        early_exit = e
-    if relay.thread or not launch_context.has_finished:
-        _wait_for_threads()
-    if errors and (relay.thread or not launch_context.has_finished):
-        raise errors[-1]
-    if launch_context.has_begun and not launch_context.has_finished:
-        raise _exit_for_unfinished_run(program)
-    if early_exit:
-        raise early_exit
+    return errors
 
 
 def _exit_for_unfinished_run(program: Program) -> SystemExit:
