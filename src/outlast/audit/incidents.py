@@ -1,7 +1,16 @@
-"""Measures the cost of each incident in a run.
+"""Measures the cost of each incident in a run, for the audit's table and the dashboard.
 
-A group's failure appears in three places: the launcher's events (the cause), the survivors' events (when they detected
-it, when they continued and how long they committed nothing) and the next incarnation's events (its heal).
+No process records what a failure has cost. That follows from the events of several processes:
+
+    the launcher                  died
+    a survivor         commit      |          retry          plan      commit
+                         |         |- detect_s -|- reform_s -|           |
+                         |--------------------- gap_s -------------------|
+    the restarted group                                                       start   heal (heal_s)
+
+`incident_causes` has already found the *disruptions*, which are the faults, joins and leaves with a known cause.
+`find_incidents` measures each of them, and notes the time span in which it explains that steps were retried. A step
+that was retried outside all such spans is an incident of its own.
 """
 
 import math
@@ -17,6 +26,9 @@ from outlast.audit.redone_work import RedoneWork
 from outlast.audit.run_model import Incarnation, RecordedRun
 from outlast.audit.semisync_history import RoundHistory
 from outlast.audit.timeline import Timeline, progress_records
+
+_Span = tuple[float, float]
+"""The Unix times at which something began and ended."""
 
 
 @dataclass(frozen=True)
@@ -66,42 +78,54 @@ def find_incidents(
     if not run.incarnations:
         return ()
     timeline, began = Timeline(run), run.first_t
-    by_group = group_by((d for d in disruptions if d.kind in ("kill", "crash")), lambda d: d.group)
-    deaths = {group: sorted(d.t for d in same) for group, same in by_group.items()}
-    for d in (d for d in disruptions if d.kind in ("stop", "lost")):
-        timeline.away.setdefault(d.incarnation, []).append((d.t, d.ended_at))
-    out: list[Incident] = []
-    redone = RedoneWork(timeline)
+    _note_absences(timeline, disruptions)
+    death_times, redone = _death_times(disruptions), RedoneWork(timeline)
+    incidents: list[Incident] = []
     explained = [*_join_and_leave_spans(timeline)]
+
     for disruption in disruptions:
         if disruption.kind == "join":
             incident, until = _join_incident(timeline, disruption, began)
         else:
-            incident, until = _failure_incident(timeline, disruption, deaths.get(disruption.group, ()), began)
+            incident, until = _failure_incident(timeline, disruption, death_times.get(disruption.group, ()), began)
         explained.append((disruption.since, until))
-        cost = history.cost(disruption) if history else (redone.count(disruption, incident.step), None)
-        out.append(replace(incident, redone_units=cost[0], never_sent=cost[1]))
-    steps_of_losses = {d.step for d in disruptions}  # their times may be by another host's clock than the retries
-    failed = (i for i in _failed_attempts(timeline, explained, began) if i.step not in steps_of_losses)
-    out += [replace(incident, redone_units=0 if history else redone.count_step(incident.step)) for incident in failed]
-    return tuple(sorted(out, key=lambda incident: incident.at_s))
+        if history:
+            redone_units, never_sent = history.cost(disruption)
+        else:
+            redone_units, never_sent = redone.count(disruption, incident.step), None
+        incidents.append(replace(incident, redone_units=redone_units, never_sent=never_sent))
+
+    lighthouses = [record for record in run.launcher if isinstance(record, Lighthouse)]
+    disrupted_steps = {d.step for d in disruptions}  # their times may be by another host's clock than the retries
+    for step, retries in group_by(_unexplained_retries(timeline, explained), lambda retry: retry.step).items():
+        if step not in disrupted_steps:
+            incident = _retry_incident(run, retries, lighthouses, began)
+            incidents.append(replace(incident, redone_units=0 if history else redone.count_step(step)))
+    return tuple(sorted(incidents, key=lambda incident: incident.at_s))
 
 
-def _join_and_leave_spans(timeline: Timeline) -> Iterator[tuple[float, float]]:
-    """Yield the time spans in which step retries are expected, because a group is joining or leaving."""
-    for incarnation in timeline.run.incarnations:
-        begin, end = incarnation.first_t, incarnation.last_t
-        yield begin, incarnation.commits[0].t if incarnation.commits else end
-        if done := incarnation.first(Exit):
-            yield incarnation.commits[-1].t if incarnation.commits else begin, timeline.all_committed_at(done.t)
+def _note_absences(timeline: Timeline, disruptions: Iterable[Disruption]) -> None:
+    """Record when each incarnation was paused or lost, so that it isn't taken for a survivor of another incident."""
+    for disruption in disruptions:
+        if disruption.kind in ("stop", "lost"):
+            timeline.away.setdefault(disruption.incarnation, []).append((disruption.t, disruption.ended_at))
+
+
+def _death_times(disruptions: Iterable[Disruption]) -> dict[int | None, list[float]]:
+    """Return the times at which each group was killed or crashed, ascending."""
+    by_group = group_by((d for d in disruptions if d.kind in ("kill", "crash")), lambda d: d.group)
+    return {group: sorted(death.t for death in deaths) for group, deaths in by_group.items()}
+
+
+# --- Incidents with a known cause ------------------------------------------------------------------
 
 
 def _join_incident(timeline: Timeline, disruption: Disruption, began: float) -> tuple[Incident, float]:
+    """Measure how a new group has delayed the others. Return the incident, and the time until which it lasted."""
     incarnation = timeline.next_incarnation(disruption.group, disruption.t)
     begin, until, gap = disruption.t, disruption.t, None
     if incarnation is not None:
-        begin = incarnation.first_t
-        until = incarnation.commits[0].t if incarnation.commits else incarnation.last_t
+        begin, until = _joining_span(incarnation)
         gap, _ = _commit_gap(_others(timeline, disruption, begin, until), begin, until)
     step = _step_in_progress(timeline, disruption)
     heal_s = _heal_s(incarnation, begin, math.inf)
@@ -113,66 +137,120 @@ def _failure_incident(
 ) -> tuple[Incident, float]:
     """Measure the cost of losing a group, the lighthouse or the bucket.
 
-    `deaths` are the times at which the affected group was killed or crashed, ascending. Returns the incident, and the
-    time until which step retries are attributed to it.
+    Args:
+        timeline: The run's timeline.
+        disruption: The loss.
+        deaths: The times at which the affected group was killed or crashed, ascending.
+        began: The time of the run's first event.
+
+    Returns:
+        The incident, and the time until which step retries are attributed to it.
     """
-    incarnation, step = disruption.incarnation, _step_in_progress(timeline, disruption)
-    detection, new_plan = _recovery(timeline, disruption)
-    end = new_plan.t if new_plan else disruption.t
-    gap, until = _commit_gap(_others(timeline, disruption, disruption.since, end), disruption.since, end)
-    if gap is None:  # no group survived, so the incident lasts until the next commit
-        commit = timeline.earliest(disruption.t, lambda x: x.first_after(Committed, disruption.t))
-        until = commit.t if commit else math.inf
-    if gap is None or disruption.ended_member:
-        gap = max((s for s in (gap, _standstill_s(timeline, disruption)) if s is not None), default=None)
-    restarts = disruption.kind not in ("leave", "bucket")  # otherwise the next incarnation is unrelated
-    recovering = timeline.next_incarnation(disruption.group, disruption.t) if restarts else None
-    if incarnation is not None and (disruption.kind == "stop" or disruption.ended_at < math.inf):
-        recovering = incarnation
-        if disruption.ended_at < math.inf:
-            back = incarnation.first_after(Committed, disruption.ended_at)
-            until = max(until, back.t if back else incarnation.last_t)
+    find_recovery = _lighthouse_recovery if disruption.kind == "lighthouse" else _group_recovery
+    detection, new_plan = find_recovery(timeline, disruption)
+    gap_s, continued_at = _stall(timeline, disruption, new_plan.t if new_plan else disruption.t)
     next_death = bisect_right(deaths, disruption.t)
+    next_death_at = deaths[next_death] if next_death < len(deaths) else math.inf  # a later heal belongs to that death
     incident = Incident(
         disruption.kind,
         disruption.group,
-        step,
+        _step_in_progress(timeline, disruption),
         at_s=_round_s(disruption.t - began),
         detect_s=_round_s(max(0.0, detection.t - disruption.t)) if detection else None,
         reform_s=_round_s(new_plan.t - detection.t) if detection and new_plan else None,
-        heal_s=_heal_s(recovering, disruption.t, deaths[next_death] if next_death < len(deaths) else math.inf),
-        gap_s=gap,
+        heal_s=_heal_s(_healing_incarnation(timeline, disruption), disruption.t, next_death_at),
+        gap_s=gap_s,
         stopped_by=disruption.stopped_by,
     )
-    return incident, until
+    return incident, max(continued_at, _rejoined_at(disruption))
 
 
-def _failed_attempts(timeline: Timeline, explained: list[tuple[float, float]], began: float) -> Iterator[Incident]:
-    """Yield an incident for each step that was retried outside the `explained` time spans, such as in a failover."""
-    run = timeline.run
-    steps = run.reference.steps if run.reference else 0
-    spans, lighthouses = sorted(explained), [r for r in run.launcher if isinstance(r, Lighthouse)]
-    ends = [-math.inf, *accumulate((end for _, end in spans), max)]
-    unexplained = (r for r in timeline.retries if r.step <= steps and r.t > ends[bisect_right(spans, (r.t, math.inf))])
-    for step, retries in group_by(unexplained, lambda r: r.step).items():
-        first, incarnations = retries[0], [run.by_name[name] for name in dict.fromkeys(r.life for r in retries)]
-        new_plan = next((p for p in incarnations[0].after(Plan, first.t) if p.exchange), None)
-        before, until = incarnations[0].latest(Committed, first.t) or first, (new_plan or retries[-1]).t
-        is_failover = count_until(lighthouses, before.t) < count_until(lighthouses, until)
-        yield Incident(
-            "lighthouse" if is_failover else "failed attempt",
-            None if is_failover else incarnations[0].group,
-            step,
-            at_s=_round_s(first.t - began),
-            reform_s=_round_s(new_plan.t - first.t) if new_plan else None,
-            gap_s=_commit_gap(incarnations, first.t, new_plan.t if new_plan else first.t)[0],
-        )
+def _stall(timeline: Timeline, disruption: Disruption, replanned_at: float) -> tuple[float | None, float]:
+    """Return a failure's `gap_s`, and the time of the commit with which training had continued, or infinity."""
+    survivors = _others(timeline, disruption, disruption.since, replanned_at)
+    gap_s, continued_at = _commit_gap(survivors, disruption.since, replanned_at)
+    if gap_s is None:  # no group survived, so the incident lasts until the next commit
+        commit = timeline.earliest(disruption.t, lambda x: x.first_after(Committed, disruption.t))
+        return _standstill_s(timeline, disruption), commit.t if commit else math.inf
+    if disruption.ended_member:  # the survivors may have ended too, just after reporting one more commit
+        gap_s = max(gap_s, _standstill_s(timeline, disruption) or 0.0)
+    return gap_s, continued_at
+
+
+def _healing_incarnation(timeline: Timeline, disruption: Disruption) -> Incarnation | None:
+    """Return the incarnation that has to catch up after a failure: the same one after a pause, or else the next."""
+    is_temporary = disruption.kind == "stop" or disruption.ended_at < math.inf
+    if disruption.incarnation is not None and is_temporary:
+        return disruption.incarnation
+    if disruption.kind in ("leave", "bucket"):  # nothing restarts, so the next incarnation is unrelated
+        return None
+    return timeline.next_incarnation(disruption.group, disruption.t)
+
+
+def _rejoined_at(disruption: Disruption) -> float:
+    """Return when a process that was away for a time committed again or ended, or -infinity if none has come back."""
+    incarnation = disruption.incarnation
+    if incarnation is None or disruption.ended_at == math.inf:
+        return -math.inf
+    commit = incarnation.first_after(Committed, disruption.ended_at)
+    return commit.t if commit else incarnation.last_t
+
+
+# --- Retries without a known cause -----------------------------------------------------------------
+
+
+def _joining_span(incarnation: Incarnation) -> _Span:
+    """Return the time span from an incarnation's first event to its first commit, or to its end if it has none."""
+    return incarnation.first_t, incarnation.commits[0].t if incarnation.commits else incarnation.last_t
+
+
+def _join_and_leave_spans(timeline: Timeline) -> Iterator[_Span]:
+    """Yield the time spans in which step retries are expected, because a group is joining or leaving."""
+    for incarnation in timeline.run.incarnations:
+        yield _joining_span(incarnation)
+        if done := incarnation.first(Exit):
+            leaving_since = incarnation.commits[-1].t if incarnation.commits else incarnation.first_t
+            yield leaving_since, timeline.all_committed_at(done.t)
+
+
+def _unexplained_retries(timeline: Timeline, explained: Iterable[_Span]) -> Iterator[Retry]:
+    """Yield the retries of the run's steps that lie in none of some time spans, which may overlap."""
+    last_step = timeline.run.reference.steps if timeline.run.reference else 0
+    spans = sorted(explained)
+    latest_ends = [-math.inf, *accumulate((end for _, end in spans), max)]  # entry n is of the first n spans
+    for retry in timeline.retries:
+        num_begun = bisect_right(spans, (retry.t, math.inf))
+        if retry.step <= last_step and retry.t > latest_ends[num_begun]:
+            yield retry
+
+
+def _retry_incident(
+    run: RecordedRun, retries: Sequence[Retry], lighthouses: Sequence[Lighthouse], began: float
+) -> Incident:
+    """Measure the unexplained retries of one step. A `lighthouse` event during that step shows a failover."""
+    first = retries[0]
+    incarnations = [run.by_name[name] for name in dict.fromkeys(retry.life for retry in retries)]
+    first_to_retry = incarnations[0]
+    new_plan = _next_plan(first_to_retry, first.t)
+    step_began_at = (first_to_retry.latest(Committed, first.t) or first).t
+    recovered_at = (new_plan or retries[-1]).t
+    is_failover = count_until(lighthouses, step_began_at) < count_until(lighthouses, recovered_at)
+    gap_s, _ = _commit_gap(incarnations, first.t, (new_plan or first).t)
+    return Incident(
+        "lighthouse" if is_failover else "failed attempt",
+        None if is_failover else first_to_retry.group,
+        first.step,
+        at_s=_round_s(first.t - began),
+        reform_s=_round_s(new_plan.t - first.t) if new_plan else None,
+        gap_s=gap_s,
+    )
 
 
 # --- Cost components -------------------------------------------------------------------------------
 
 
 def _step_in_progress(timeline: Timeline, disruption: Disruption) -> int:
+    """Return the step that a disruption has interrupted: the affected group's, or else the run's."""
     if disruption.step:
         committed = disruption.step - 1
     elif disruption.incarnation is None:
@@ -190,18 +268,18 @@ def _others(timeline: Timeline, disruption: Disruption, begin: float, end: float
     return [x for x in present if x.group != disruption.group or disruption.kind == "bucket"]
 
 
-def _recovery(timeline: Timeline, disruption: Disruption) -> tuple[Record | None, Plan | None]:
-    """Return the earliest record that shows a survivor noticing a fault, and the work assignment that follows it.
+def _lighthouse_recovery(timeline: Timeline, disruption: Disruption) -> tuple[Record | None, Plan | None]:
+    """Return the first retry that the loss of the lighthouse has caused, and the first plan after it was back."""
+    retry = next(iter_from(timeline.retries, count_until(timeline.retries, disruption.since)), None)
+    if retry is None or retry.t >= timeline.all_committed_at(disruption.ended_at):  # no group has noticed
+        return None, None
+    back_at = _just_before(max(retry.t, disruption.ended_at))
+    return retry, timeline.earliest(back_at, lambda x: _next_plan(x, back_at))
 
-    The assignment is the first that all-reduces without the lost group, or after the lighthouse is back.
-    """
+
+def _group_recovery(timeline: Timeline, disruption: Disruption) -> tuple[Record | None, Plan | None]:
+    """Return the earliest record in which a survivor misses a lost group, and the first plan without that group."""
     since, lost = disruption.since, disruption.incarnation
-    if disruption.kind == "lighthouse":
-        retry = next(iter_from(timeline.retries, count_until(timeline.retries, since)), None)
-        if retry is None or retry.t >= timeline.all_committed_at(disruption.ended_at):
-            return None, None
-        back_at = math.nextafter(max(retry.t, disruption.ended_at), -math.inf)
-        return retry, timeline.earliest(back_at, lambda x: _plan_without(x, back_at, ""))
     if lost is None:
         return None, None
     survivors = [x for x in _others(timeline, disruption, since, since) if _plan_includes(x, since, lost.name)]
@@ -209,8 +287,8 @@ def _recovery(timeline: Timeline, disruption: Disruption) -> tuple[Record | None
     detection = _first_detection(survivors, lost.name, since, back.t if back else math.inf)
     if detection is None:
         return None, None
-    detected_at = math.nextafter(detection.t, -math.inf)  # the detecting record may be the plan itself
-    plans = (plan for x in survivors if (plan := _plan_without(x, detected_at, lost.name)))
+    detected_at = _just_before(detection.t)  # the detecting record may be the plan itself
+    plans = (plan for x in survivors if (plan := _next_plan(x, detected_at, without=lost.name)))
     return detection, min(plans, key=lambda p: p.t, default=None)
 
 
@@ -235,9 +313,9 @@ def _shows_missing(r: Retry | Quorum | Plan, name: str) -> bool:
     return isinstance(r, Retry) or name not in (r.members if isinstance(r, Quorum) else r.active)
 
 
-def _plan_without(incarnation: Incarnation, after: float, name: str) -> Plan | None:
-    """Return a group's first work assignment after a time that all-reduces without the group `name`, or None."""
-    return next((p for p in incarnation.after(Plan, after) if p.exchange and name not in p.active), None)
+def _next_plan(incarnation: Incarnation, after: float, without: str | None = None) -> Plan | None:
+    """Return a group's first work assignment after a time that all-reduces, and lacks the member `without`."""
+    return next((plan for plan in incarnation.after(Plan, after) if plan.exchange and without not in plan.active), None)
 
 
 def _standstill_s(timeline: Timeline, disruption: Disruption) -> float | None:
@@ -271,8 +349,14 @@ def _commit_gap(incarnations: Iterable[Incarnation], begin: float, end: float) -
 
 
 def _heal_s(incarnation: Incarnation | None, after: float, before: float) -> float | None:
+    """Return the duration of an incarnation's first heal between two times, or None if it had none."""
     healed = incarnation.first_after(Heal, after) if incarnation else None
     return _round_s(healed.seconds) if healed and healed.t <= before else None
+
+
+def _just_before(t: float) -> float:
+    """Return the time from which a search for later records also finds those at `t`."""
+    return math.nextafter(t, -math.inf)
 
 
 def _round_s(seconds: float) -> float:

@@ -128,26 +128,32 @@ class Progress:
 
     def add(self, event: dict[str, Any]) -> None:
         """Update the progress with an event."""
-        kind = event["kind"]
         self.suspect_steps.add(event)
         self._outage.observe(event)
         self._shape.add(event)
         self._interruptions.add(event)
         self._phase_times.add(event)
-        if kind == "quorum":
-            self._hosts |= {group_number(name): host for name, host in event.get("hosts", {}).items()}
+        self._track_first_microbatch(event)
+        self._track_training(event)
+        self._track_groups(event)
+        if incident := _describe_incident(event):
+            self.incident, self.incident_t = incident, event["t"]
+
+    def _track_first_microbatch(self, event: dict[str, Any]) -> None:
+        """Note that an event's writer is alive, and whether it has got past its first microbatch."""
         self._left_behind_t.pop(event.get("life"), None)
-        if kind in ("unit", "commit", "exit"):
+        if event["kind"] in ("unit", "commit", "exit"):
             self._past_first_microbatch.add(event["life"])
-        match kind:
+
+    def _track_training(self, event: dict[str, Any]) -> None:
+        """Follow how far the groups have trained, and what they have saved."""
+        match event["kind"]:
             case "start":
                 self._on_start(event)
             case "commit":
                 self._on_commit(event)
             case "heal":
                 self._on_heal(event)
-            case "quorum":
-                self._on_quorum(event)
             case "checkpoint":
                 self._on_checkpoint(event)
             case "digest":
@@ -156,6 +162,12 @@ class Progress:
                 self.has_finished |= event.get("code") == EXIT_OK
             case "undo":
                 self._roll_back(event["step"])
+
+    def _track_groups(self, event: dict[str, Any]) -> None:
+        """Follow which groups take part in the run."""
+        match event["kind"]:
+            case "quorum":
+                self._on_quorum(event)
             case "launch":
                 first = event.get("first", 0)
                 self.groups = set(range(first, first + event["groups"]))
@@ -169,8 +181,6 @@ class Progress:
                 self.incarnations.pop(event["group"], None)
                 self.holders.pop(event["group"], None)
                 self.training.discard(event["group"])
-        if incident := _describe_incident(event):
-            self.incident, self.incident_t = incident, event["t"]
 
     def _on_start(self, event: dict[str, Any]) -> None:
         """Register a new incarnation. It counts as training only if it starts at the run's current step."""
@@ -209,7 +219,8 @@ class Progress:
         return group, incarnation
 
     def _on_quorum(self, event: dict[str, Any]) -> None:
-        """Adopt a quorum's members, unless a later quorum is known."""
+        """Record a quorum's hosts, and adopt its members unless a later quorum is known."""
+        self._hosts |= {group_number(name): host for name, host in event.get("hosts", {}).items()}
         if event["t"] >= self._members_t:
             self._members_t = event["t"]
             self.members = {number for number in map(group_number, event["members"]) if number is not None}

@@ -195,16 +195,18 @@ class RunState:
             self.rounds = [*self.rounds[-63:], event]
 
     def _add_event(self, source: str, event: Event, line: bytes) -> None:
+        """Record an event of a kind that is rare enough to be parsed every time."""
         self.shape.add(event)
         self.interruptions.add(event)
         self.phase_times.add(event)
+        self._track_training(source, event, line)
+        self._track_launches(source, event)
+
+    def _track_training(self, source: str, event: Event, line: bytes) -> None:
+        """Follow what the groups report about their training."""
         match event["kind"]:
             case "start":
-                self.total_steps = known_steps(event["steps"])
-                self.labels = Labels.of(event.get("trainer", ""), event.get("trajectory", {}))
-                if incarnation := self._incarnation(source, line):
-                    incarnation.host = event.get("host", "")
-                    self.member_hosts[f"g{event['group']}:{event['life']}"] = incarnation.host
+                self._on_start(source, event, line)
             case "exit" if incarnation := self.timeline.incarnations.get(source):
                 incarnation.exited_at = event["t"]
             case "validation" | "evaluation":
@@ -212,13 +214,31 @@ class RunState:
             case "prompts":
                 self.prompts[event["step"]] = event["texts"]
             case "checkpoint":
-                action = "store_fail" if is_store_failure(event) else event["action"]
-                if event["t"] >= self.checkpoint_events.get(action, {"t": 0.0})["t"]:
-                    self.checkpoint_events[action] = event
-                if action in ("store", "store_fail", "fetch"):
-                    self.store_used_at = max(self.store_used_at, event["t"])
+                self._on_checkpoint(event)
             case "suspect" | "undo":
                 self.suspect_steps.add(event)
+            case "retry" | "bucket" as kind:
+                self.newest[kind] = max(event, self.newest.get(kind, event), key=lambda e: e["t"])
+
+    def _on_start(self, source: str, event: Event, line: bytes) -> None:
+        """Adopt the run's length and labels from a new incarnation, and record its host."""
+        self.total_steps = known_steps(event["steps"])
+        self.labels = Labels.of(event.get("trainer", ""), event.get("trajectory", {}))
+        if incarnation := self._incarnation(source, line):
+            incarnation.host = event.get("host", "")
+            self.member_hosts[f"g{event['group']}:{event['life']}"] = incarnation.host
+
+    def _on_checkpoint(self, event: Event) -> None:
+        """Keep the newest event of each action, and note if it shows that the run has a store."""
+        action = "store_fail" if is_store_failure(event) else event["action"]
+        if event["t"] >= self.checkpoint_events.get(action, {"t": 0.0})["t"]:
+            self.checkpoint_events[action] = event
+        if action in ("store", "store_fail", "fetch"):
+            self.store_used_at = max(self.store_used_at, event["t"])
+
+    def _track_launches(self, source: str, event: Event) -> None:
+        """Follow which launchers are running, and when they start groups."""
+        match event["kind"]:
             case "launch":
                 self.launches[source] = event["t"], None
                 if event.get("has_store"):
@@ -231,8 +251,6 @@ class RunState:
                 self.timeline.spawns.setdefault(event["group"], []).append(event["t"])
             case "alive":
                 self._alive_at = max(self._alive_at, event["t"])
-            case "retry" | "bucket" as kind:
-                self.newest[kind] = max(event, self.newest.get(kind, event), key=lambda e: e["t"])
 
     @property
     def end(self) -> Event | None:
