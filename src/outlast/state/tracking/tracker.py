@@ -218,7 +218,7 @@ class StateTracker:
         names = [name for name in names if name not in self._library_internals]
         reasons = {name: "a reading of this process's clock" for name in names if name in self.program.clocks.names}
         saved = [name for name in names if name not in reasons]
-        message = f"also saving what training has changed: {{}}. To exclude a name, pass {_untracked()}"
+        message = "also saving what training has changed: {}. You can exclude a name"
         self.report(saved, message, "saved_values")
         reasons |= self.program.ignored
         for reason in sorted(set(reasons.values()) - {""}):
