@@ -133,15 +133,15 @@ COMMON = (
 )
 BATCH = r"--data-parallel 2: each step has 2 microbatches of 4 samples: the global batch size is 8"
 VERIFIED = r"verified the resume: step 7 has the loss that was recorded"
-SURVIVE = r"outlast: calling survive to make Trainer\.(train|fit) fault-tolerant; --no-survive turns that off"
 NOT_COPIED = r"outlast launch: copied \d+ files to \S+; not copied \(see `outlast docs checkpoints`\): "
+SURVIVE = r"outlast: making Trainer\.(train|fit) fault-tolerant"
 EXPECTED = {
     "loop": (rf"{BATCH}; an epoch has 4 steps, so use that instead of len\(loader\) in a scheduler", VERIFIED),
     "transformers": (SURVIVE, BATCH, VERIFIED, rf"{NOT_COPIED}out/checkpoint-8"),
     "lightning": (
         *(SURVIVE, BATCH, VERIFIED, rf"{NOT_COPIED}\S+/epoch=0-step=4\.ckpt"),
         r"epoch \d, step \d: loss \S+  accuracy \S+",
-        r"also saving what training has changed: sampler\.epoch, module\.accuracy\. To exclude a name, .*",
+        r"also saving what training has changed: sampler\.epoch, module\.accuracy\. You can exclude a name; .*",
     ),
     "built-in": (r"8 steps are \S+ epochs of the text", r"step \d/8  loss \S+  lr \S+  grad norm .*"),
 }

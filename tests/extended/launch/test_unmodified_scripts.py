@@ -113,7 +113,7 @@ def test_script_survives_kills_and_writes_its_model_once_into_one_directory(
     faults = ["--fault_tolerance.min_replica_size=2", "--chaos=kill g0 at step 5", "--", "--die-at-end"]
     code, out = launch(tmp_path, script, "--groups=2", *faults, **hold_env(Hold(8, deaths=1)))
     assert code == EXIT_OK and "2 restarts" in out, out
-    assert out.count("calling survive") == out.count("sets no seed") == 1, out
+    assert out.count("outlast: making ") == out.count("sets no seed") == 1, out
     (folder,) = {file.parent.resolve() for file in tmp_path.glob("out/*/*")}
     assert (tmp_path / "writes").read_text() == "saved\n" and (folder / "saved").exists()
     assert len([*folder.glob("lightning_logs/*")]) == (name != "transformers")
@@ -164,6 +164,21 @@ def test_warm_up_step_is_allowed_before_a_loop_in_a_module_that_is_imported_late
     (tmp_path / "loop.py").write_text(f"from __main__ import *{LOOP}")
     code, out = launch(tmp_path, f"{STEP}import loop", "--groups=1")
     assert code == EXIT_OK, out
+
+
+@pytest.mark.parametrize("name", ["lightning", *in_full("transformers")])
+def test_healthy_launch_of_one_group_mentions_no_internals(tmp_path: Path, name: str) -> None:
+    counting = """
+num_calls = 0
+def count(*args):
+    global num_calls
+    num_calls += 1
+from torch.optim.optimizer import register_optimizer_step_post_hook
+register_optimizer_step_post_hook(count)
+"""
+    code, out = launch(tmp_path, counting + SCRIPTS[name][0], "--data-parallel=1", "--checkpoint.store=store")
+    assert code == EXIT_OK and "fault-tolerant" in out and "also saving" in out, out
+    assert not re.search("lighthouse|survive", out), out
 
 
 def test_opt_out_runs_the_script_untouched(tmp_path: Path) -> None:

@@ -53,3 +53,4 @@ def test_plain_loop_gets_instructions_once_and_fails(tmp_path: Path) -> None:
     code, out = launch(tmp_path, f"{STEP}sys.exit()", "--groups=2")
     assert code == EXIT_REFUSED and out.count("outlast docs own-loop") == 1, out
     assert "exited without calling outlast.run" in out and "0 restarts" in out
+    assert f"the logs are in {tmp_path}/run/logs" in out and "outlast audit" not in out, out

@@ -114,8 +114,7 @@ class TrainerHooks:
             if option in arguments and integration != owner:
                 raise exit_for_error(ConfigError(f"--survive {option}=… applies only to {library}: remove it"))
         if self._announces and self.trainer is None:
-            message = f"outlast: calling survive to make {label} fault-tolerant; --no-survive turns that off"
-            logger.info(StartupNotice("survive_applied", message))
+            logger.info(StartupNotice("survive_applied", f"outlast: making {label} fault-tolerant"))
         self.trainer, launch_context.is_unmodified = trainer, True
         with exit_on_user_error():
             self._before_training(trainer)
