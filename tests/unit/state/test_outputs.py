@@ -54,6 +54,18 @@ def test_what_is_not_copied_is_a_trainers_checkpoint_rather_than_its_output_dire
     assert find_left_out(host.journal, host.journal.read(), set()) == ["out/checkpoint-4"]
 
 
+@pytest.mark.parametrize("variable", ["HF_HOME", "TORCH_HOME"])
+def test_a_download_cache_is_not_listed_as_not_copied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str
+) -> None:
+    host = Host(tmp_path / "a", tmp_path / "store")
+    monkeypatch.setenv(variable, "scratch/downloads")
+    (host.cwd / "scratch/downloads/hub").mkdir(parents=True)
+    assert not find_left_out(host.journal, host.journal.read(), set())
+    (host.cwd / "scratch/model.onnx").touch()
+    assert find_left_out(host.journal, host.journal.read(), set()) == ["scratch"]
+
+
 def test_joined_logs_keep_whole_lines() -> None:
     assert join_logs(b"a\nstep 1\n", b"a\nstep 2\n") == b"a\nstep 1\nstep 2\n"
 

@@ -6,6 +6,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 from outlast.state.outputs.journal import Journal, Records
+from outlast.utils.download_caches import download_caches
 
 OUTSIDE, LOGS = "_root", "_logs"
 """The directories in the store for files outside the working directory, and for the logs of the ranks."""
@@ -159,7 +160,17 @@ def find_left_out(journal: Journal, records: Records, copied: set[Path]) -> list
     launched_ns, console = min(records["launch"], default=0), Path("/proc/self/fd/1").resolve()
     found = {path.resolve() for d in directories for path in d.glob("[!._]*") if _changed_since(path, launched_ns)}
     found = {path for path in found - known - {console} if not path.is_dir() or any(path.glob("*"))}
+    caches = {Path(journal.cwd, directory).resolve() for directory in download_caches().values()}
+    found = {path for path in found if not _holds_only(path, caches)}
     return sorted(str(path).removeprefix(f"{journal.cwd}/") for path in found if found.isdisjoint(path.parents))
+
+
+def _holds_only(path: Path, directories: set[Path]) -> bool:
+    """Return whether a path is one of some directories, or is above them and contains nothing else."""
+    if path in directories:
+        return True
+    is_above = any(path in directory.parents for directory in directories)
+    return is_above and all(_holds_only(entry, directories) for entry in path.glob("*"))
 
 
 def is_foreign(path: Path, records: Records) -> bool:

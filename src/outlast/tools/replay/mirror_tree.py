@@ -15,13 +15,13 @@ from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 
+from outlast.utils.download_caches import download_caches
 from outlast.utils.user_program import Program
 
 MAX_SEARCHED_FILES = 20_000
 """How many entries below a program's working directory are searched for its outputs, nearest first."""
 MAX_COPIED_BYTES = 1 << 28
 """The total size of the outputs that are copied in advance, smallest first."""
-_DOWNLOAD_CACHES = ("XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME", "OUTLAST_CACHE")
 _COMPILER_CACHES = ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "TORCH_EXTENSIONS_DIR")
 
 
@@ -56,7 +56,7 @@ class MirrorTree:
             writable: The directories that the program may change.
         """
         paths = {"TMPDIR": tempfile.gettempdir(), "XDG_CACHE_HOME": "~/.cache"}
-        paths |= {name: value for name in _DOWNLOAD_CACHES if (value := os.environ.get(name))}
+        paths |= download_caches()
         # These start empty, because compilers run in subprocesses, whose writes the view doesn't see.
         env = {name: str(self.root.parent.with_name(name)) for name in _COMPILER_CACHES if "/" not in writable}
         for name, value in paths.items():
