@@ -149,7 +149,7 @@ def _should_continue(trainer: Trainer, done: dict[str, Any]) -> bool:
     if done["step"] != config.training.steps and config.checkpoint.enable:
         return True  # the settings are compared when the checkpoint is loaded
     checkpoint_files.check_changes(
-        done["trajectory"], trainer.trajectory(), config.checkpoint.allow_change, trainer.run_dir
+        done["trajectory"], trainer.trajectory(), config.checkpoint.allow_change, trainer.run_dir, step=done["step"]
     )
     if done["step"] == config.training.steps:
         trainer._outlast_engine.code_check.check(done, str(trainer.run_dir))

@@ -44,6 +44,14 @@ def test_a_run_that_ended_early_is_reopened_only_on_request(tmp_path: Path, opti
     assert checkpoint_files.is_done(tmp_path / "run", options.get("steps", 4))
 
 
+def test_a_resume_is_advised_only_if_steps_remain(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    script(tmp_path, end_at=0)
+    for steps, advice in ((4, "the run is finished, so nothing is left to train"), (5, "to resume with the change")):
+        with pytest.raises(SystemExit):
+            script(tmp_path, end_at=0, steps=steps, seed=1)
+        assert advice in capsys.readouterr().err
+
+
 def test_a_group_that_restarts_while_its_peers_stop_does_not_reopen(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -77,9 +77,10 @@ class ResumeRequest:
             self._check_batch(metadata, where, elsewhere or "run directory")
         is_rollback_ignored = 0 <= self.config.checkpoint.load_step < metadata["step"] and not self._load_step_key()
         gpus = gpu_differences([metadata.get("gpu"), self.gpu])
+        step = metadata["step"] if self.config.checkpoint.load_step < 0 else 0
         try:
             changed = checkpoint_files.check_changes(
-                metadata["trajectory"], self.fingerprint, allowed, where, self.uses_flags, elsewhere, gpus
+                metadata["trajectory"], self.fingerprint, allowed, where, self.uses_flags, elsewhere, gpus, step
             )
         except UserError:
             if is_rollback_ignored:

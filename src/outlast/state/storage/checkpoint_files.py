@@ -386,6 +386,7 @@ def check_changes(
     flags: bool = True,
     location_setting: str = "",
     gpu_difference: str = "",
+    step: int = 0,
 ) -> dict[str, list[Any]]:
     """Check that a resumed run changes only allowed settings, and return the changes as key -> [old, new].
 
@@ -397,6 +398,7 @@ def check_changes(
         flags: Whether the run is configured by command-line flags rather than by `outlast.run` arguments.
         location_setting: The setting to change in order to start a separate run. Defaults to the run directory.
         gpu_difference: How the GPU that wrote the checkpoint differs from this host's, or "".
+        step: The step from which the run would resume, or 0 if that is unknown.
 
     Raises:
         UserError: A key that is not in `allowed` differs.
@@ -431,14 +433,22 @@ def check_changes(
             remedy = location_setting or "run directory"
             change = remedies.allow_change(map(display_name, primary_changes(out)))
         if not flags or not any(map(is_fixed, rejected)):
-            risk = "" if out.keys().isdisjoint(SAMPLE_ORDER_ENTRIES) else ", which may skip or repeat samples"
-            if has_other_weights_and_steps:
-                risk += ", unless the script has loaded a later checkpoint of this run"
-            remedy += f"; to resume with the change{risk}: {change}"
+            purpose = "to resume with the change"
+            if step and step == current.get("steps", current.get("training.steps")):
+                purpose = "the run is finished, so nothing is left to train; to accept the change anyway"
+            remedy += f"; {purpose}{_risk_of(out, has_other_weights_and_steps)}: {change}"
         if {*rejected} <= {*HARDWARE_ENTRIES}:
             remedy += f"; on another type of GPU or CPU: outlast launch --{MIXED_HARDWARE}"
         raise UserError(f"{where} was trained with {found}; use the same settings, or another {remedy}")
     return out
+
+
+def _risk_of(changes: Collection[str], has_other_weights_and_steps: bool) -> str:
+    """Return the clauses that qualify the advice to allow some changes, or ""."""
+    risk = ", which may skip or repeat samples" if any(key in SAMPLE_ORDER_ENTRIES for key in changes) else ""
+    if has_other_weights_and_steps:
+        risk += ", unless the script has loaded a later checkpoint of this run"
+    return risk
 
 
 # --- The run directory -----------------------------------------------------------------------------

@@ -77,4 +77,6 @@ def check_stored_config(config: Config, run_dir: Path) -> None:
         same = trainer["job.trainer"] == config.job.trainer
         stored = trajectory_fields(load_config(file, cls=type(config), check=False)) if same else trainer
         current = {name: value for name, value in trajectory_fields(config).items() if same or name in trainer}
-        checkpoint_files.check_changes(stored, current, config.checkpoint.allow_change, f"the run in {run_dir}")
+        step = checkpoint_files.newest_unverified_step(run_dir) if config.checkpoint.load_step < 0 else 0
+        allowed = config.checkpoint.allow_change
+        checkpoint_files.check_changes(stored, current, allowed, f"the run in {run_dir}", step=step)
