@@ -155,7 +155,7 @@ class GeneratorSearch:
 def _distinct_items(container: Any) -> list[Any]:
     """Return a long container's first item, or all if each has its own generator, as in a `ConcatDataset`."""
     kind: Any = next(kind for kind in _CONTAINERS if isinstance(container, kind))
-    iterate = dict.values if kind is dict else kind.__iter__  # a subclass's own method may load data
+    iterate = kind.values if isinstance(container, dict) else kind.__iter__  # a subclass's own method may load data
     items = [*islice(iterate(container), MAX_OBJECTS)]
     generator_sets = {frozenset(map(id, find_generators(item).values())) for item in items[:2]}
     return items if len(generator_sets) > 1 else items[:1]
