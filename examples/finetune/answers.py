@@ -9,8 +9,6 @@ from datasets import Dataset
 from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingArguments, set_seed
 
-from outlast.hf import survive
-
 MODEL = sys.argv[1] if len(sys.argv) > 1 else "distilbert/distilgpt2"
 STEPS = int(sys.argv[2]) if len(sys.argv) > 2 else 200
 QUESTIONS = ("Why do onions make me cry?", "What does to blanch mean?", "Where should I keep apples?")
@@ -53,7 +51,7 @@ arguments = TrainingArguments(
 lines = Path(__file__).with_name("kitchen.jsonl").read_text().splitlines()
 rows = Dataset.from_list([encode_example(**json.loads(line)) for line in lines])
 trainer = Trainer(get_peft_model(AutoModelForCausalLM.from_pretrained(MODEL), adapter), arguments, collate, rows)
-survive(trainer).train()
+trainer.train()
 trainer.save_model("runs/finetune/adapter")
 
 if trainer.is_world_process_zero():

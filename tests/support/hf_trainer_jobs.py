@@ -63,7 +63,10 @@ class TrainerJobs:
             holds = [Hold(6, groups=2, deaths=1)]
 
         if "groups" not in args:
-            code = self.run(directory / "alone", script, *args)
+            command = [script]
+            if script == EXAMPLE:  # it doesn't call `survive`
+                command = [*OUTLAST, "launch", script, "--groups=1", "--run-dir=run", "--"]
+            code = self.run(directory / "alone", *command, *args)
             if code == EXIT_REFUSED or case == "late_leader":
                 return
         if "steady" in case:

@@ -32,7 +32,7 @@ def output_of(run: Path) -> str:
 
 def digest(run: Path) -> str:
     """Return the final digest of a finished run, with or without groups."""
-    subdirs = ("run", "out/_outlast", "runs/finetune/_outlast", "runs/accelerate_loop")
+    subdirs = ("run", "out/_outlast", "runs/accelerate_loop")
     done = next(filter(None, (checkpoint_files.done_marker(run / subdir) for subdir in subdirs)))
     return done["digest"]
 
