@@ -11,7 +11,7 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -197,6 +197,21 @@ def program_caller(*other_modules: str) -> str:
     return "" if is_handled else _place(caller)
 
 
+def find_imported(
+    functions: Container[Any], torch_modules: Container[str] = ()
+) -> Iterator[tuple[ModuleType, str, FunctionType]]:
+    """Yield the module, the name and the value of each global variable that holds one of some functions.
+
+    Of torch's own modules, only `torch_modules` are searched, because its compiler recognizes the original functions.
+    """
+    for module_name, module in [*sys.modules.items()]:
+        if module_name.partition(".")[0] == "torch" and module_name not in torch_modules:
+            continue
+        for name, member in [*attributes(module).items()]:
+            if type(member) is FunctionType and member in functions:
+                yield module, name, member
+
+
 def _wrap_all(names: Iterable[str], wrap: Callable[[str, Any], Any], module: ModuleType) -> None:
     for path in names:
         class_name, _, name = path.rpartition(".")
@@ -211,13 +226,8 @@ def _wrap_all(names: Iterable[str], wrap: Callable[[str, Any], Any], module: Mod
 
 def _wrap_imported_names() -> None:
     """Give the wrappers to the modules that have already imported the functions by name, as preloaded ones may have."""
-    for module_name, module in [*sys.modules.items()]:
-        if module_name.partition(".")[0] == "torch":  # its compiler recognizes the originals
-            continue
-        members = attributes(module)
-        for name, member in [*members.items()]:
-            if type(member) is FunctionType and member in _wrappers:
-                members[name] = _wrappers[member]
+    for module, name, function in find_imported(_wrappers):
+        attributes(module)[name] = _wrappers[function]
 
 
 def _checked_collective(name: str, collective: Callable[..., Any]) -> Callable[..., Any]:

@@ -10,17 +10,15 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import cycle
-from types import FunctionType
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from outlast.api.collectives import COLLECTIVES, program_caller
+from outlast.api.collectives import COLLECTIVES, find_imported, program_caller
 from outlast.errors import UserError
 from outlast.lightning.rank_strategy import RankStrategy, is_sum
-from outlast.state.tracking.objects import attributes
 from outlast.utils.patching import replaced
 
 _DIFFERENTIABLE_MODULES = ("torch.distributed.nn", "torch.distributed.nn.functional")
@@ -34,12 +32,8 @@ def emulating_collectives(strategy: RankStrategy) -> Iterator[None]:
     for module in filter(None, map(sys.modules.get, _DIFFERENTIABLE_MODULES)):
         emulations |= {module.all_gather: _Call.gather_with_grad, module.all_reduce: _Call.reduce_with_grad}
     with ExitStack() as stack:
-        for module_name, module in [*sys.modules.items()]:
-            if module_name.startswith("torch.") and module is not dist and module_name not in _DIFFERENTIABLE_MODULES:
-                continue
-            for name, member in [*attributes(module).items()]:
-                if type(member) is FunctionType and member in emulations:
-                    stack.enter_context(replaced(module, name, _dispatching(strategy, member, emulations[member])))
+        for module, name, function in find_imported(emulations, (dist.__name__, *_DIFFERENTIABLE_MODULES)):
+            stack.enter_context(replaced(module, name, _dispatching(strategy, function, emulations[function])))
         yield
 
 
