@@ -48,10 +48,9 @@ def showing_ranks(trainer: Any, num_ranks: int, seed: int) -> Iterator[None]:
     """Context manager for `fit`, in which the trainer has the world size and the training loaders of DDP's rank 0."""
     strategy, data = trainer.strategy, _DataSetup(trainer, num_ranks, seed)
     calls, validation = import_for(trainer, "trainer.call"), trainer.fit_loop.epoch_loop.val_loop
-    # What a tuner's trial has logged refers to the strategy's own `reduce`, and Lightning rejects a change of that.
-    trainer.fit_loop.epoch_loop._results.clear()
-    validation._results.clear()
     with ExitStack() as stack:
+        _forget_logged_results(trainer)
+        stack.callback(_forget_logged_results, trainer)
         mix_in(strategy, RankStrategy)
         stack.callback(remove_mixin, strategy)
         strategy.num_ranks = strategy.shown_size = num_ranks
@@ -67,6 +66,15 @@ def showing_ranks(trainer: Any, num_ranks: int, seed: int) -> Iterator[None]:
         stack.enter_context(replaced(type(trainer), "num_devices", property(_count_devices)))
         stack.enter_context(emulating_collectives(strategy))
         yield
+
+
+def _forget_logged_results(trainer: Any) -> None:
+    """Let the same names be logged with another `strategy.reduce`, as a tuner's trials do before or after `fit`.
+
+    Lightning would reject that as a change of the arguments of `self.log`. The trainer's last metrics stay.
+    """
+    trainer.fit_loop.epoch_loop._results.clear()
+    trainer.fit_loop.epoch_loop.val_loop._results.clear()
 
 
 def _count_devices(trainer: Any) -> int:

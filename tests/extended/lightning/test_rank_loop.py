@@ -13,7 +13,9 @@ import torch
 import torch.distributed as dist
 from cases import by_check, in_full
 from forked import FRAMEWORKS, OUTLAST
+from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import LearningRateFinder
+from lightning.pytorch.tuner import Tuner
 from lightning_programs import Plain, Rows, RowStream
 from lightning_ranks import BATCH_HOOKS, PROGRAMS, DropsBatches, train, train_case
 from parity.healing import InProcessHeal
@@ -295,3 +297,14 @@ def test_data_that_may_be_divided_by_an_unseen_rank_is_named(tmp_path: Path, dif
 
     train(DividesByVariable, 1, tmp_path, with_outlast, max_epochs=1, use_distributed_sampler=False)
     assert "if that hook selects a rank's samples" in str(differences)
+
+
+def test_a_tuner_logs_before_and_after_fit(tmp_path: Path) -> None:
+    module = Plain()
+    trainer = Trainer(default_root_dir=tmp_path, accelerator="cpu", max_epochs=1, logger=False)
+    tune = partial(Tuner(with_outlast(trainer)).lr_find, module, module.loader(), num_training=3, update_attr=False)
+    assert tune().results["loss"]
+    trainer.fit(module, module.loader())
+    assert "loss_epoch" in trainer.callback_metrics
+    trainer.fit_loop.max_epochs = 3
+    assert tune().results["loss"]
