@@ -166,7 +166,7 @@ class DataCheck:
         self._state.origin = {**origin, "command": self._command}
 
     def _microbatches(self, step: Step, numbers: Sequence[int]) -> Generator[Microbatch, None, None]:
-        self._driver.begin_microbatches(step)
+        self._driver.microbatch_loops.begin_first_phase(step)
         engine, accumulator, plan = self._engine, self._loop.accumulator, StepPlan(lambda _: iter(()))
         tasks, has_drawn = accumulator.rank_tasks(range(len(numbers))), False
         for task in accumulate_locally(engine, plan, lambda: tasks, lambda: accumulator.settle(units=len(numbers))):

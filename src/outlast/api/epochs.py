@@ -11,9 +11,10 @@ from contextlib import ExitStack
 from typing import Any
 
 from outlast.api.batch_feed import BatchFeed
+from outlast.api.seed_sections import EPOCH, TOP
 from outlast.api.sized_iterator import SizedIterator
 from outlast.api.step import Step
-from outlast.api.step_driver import EPOCH, TOP, StepDriver
+from outlast.api.step_driver import StepDriver
 from outlast.api.step_sequence import StepSequence
 from outlast.api.variables import ScriptVariables
 from outlast.api.workload import CustomLoop

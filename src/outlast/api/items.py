@@ -7,8 +7,8 @@ from typing import Any
 import torch
 import xxhash
 
+from outlast.api.seed_sections import ITEM
 from outlast.api.step import Step
-from outlast.api.step_driver import ITEM
 from outlast.api.step_sequence import StepSequence
 from outlast.api.workload import CustomLoop
 from outlast.data.batch_contents import hash_batch

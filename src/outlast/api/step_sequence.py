@@ -19,8 +19,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NoReturn, cast
 
 from outlast.api.batch_feed import BatchFeed
+from outlast.api.seed_sections import END
 from outlast.api.step import Microbatch, Step
-from outlast.api.step_driver import END, StepDriver
+from outlast.api.step_driver import StepDriver
 from outlast.api.wandb_runs import follow_leader
 from outlast.api.workload import CustomLoop
 from outlast.engine.local_coordinator import LocalCoordinator
@@ -197,7 +198,7 @@ class StepSequence:
             return
 
         def microbatches() -> Generator[Microbatch, None, None]:
-            yield from self._driver.record_first_microbatch(step)
+            yield from self._driver.microbatch_loops.record_first_microbatch(step)
             self._stop()
 
         self.current = step = Step(number)
@@ -214,7 +215,7 @@ class StepSequence:
 
     def _record_abandoned_step(self) -> None:
         """Write a stopped run's checkpoint, and record the loss of the open step's first microbatch, if it is known."""
-        engine, verifier, first = self._engine, self._loop.verifier, self._driver.first_result
+        engine, verifier, first = self._engine, self._loop.verifier, self._driver.microbatch_loops.first_result
         if engine.ranks.first(verifier.is_enabled and first is not None):
             engine.discard()
             engine.finish(mark_done=False)
@@ -228,7 +229,7 @@ class StepSequence:
     def _microbatches(self, step: Step, plan: StepPlan) -> Generator[Microbatch, None, None]:
         """Yield this rank's microbatches of a step, then assign its gradient."""
         with self._driver.noting_interruption():
-            yield from self._driver.microbatches(step, plan)
+            yield from self._driver.microbatch_loops.first_phase(step, plan)
             yield from self._begin_update(step, plan)
 
     def _begin_update(self, step: Step, plan: StepPlan) -> Iterator[Microbatch]:

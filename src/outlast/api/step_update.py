@@ -13,6 +13,7 @@ from outlast.api.built_in_objects import BuiltInObjects
 from outlast.api.microbatch_hook import MicrobatchHook
 from outlast.api.microbatch_runner import CLEARED, CONTINUED, KIND, NO_BATCH, SUMMED, MicrobatchRunner
 from outlast.api.phases import reduce_phase
+from outlast.api.seed_sections import TAIL
 from outlast.api.step import BATCH, Microbatch, Step
 from outlast.api.step_results import StepResult, find_result
 from outlast.api.variables import ScriptVariables
@@ -22,8 +23,6 @@ from outlast.engine.tasks import Task
 from outlast.gradients.accumulator import Totals
 from outlast.state.unregistered_optimizers import UnregisteredOptimizerCheck
 
-TAIL = -1
-"""The section of a script that follows a microbatch loop, for its RNG seed. `step_driver.py` has the other sections."""
 OVERFLOW = "the scaled gradient overflowed"
 
 

@@ -26,9 +26,10 @@ from outlast.api.rank_agreement import (
     describe_split_data,
     device_of,
 )
+from outlast.api.seed_sections import EVALUATION
 from outlast.api.sized_iterator import SizedIterator
 from outlast.api.step import Evaluation, Step
-from outlast.api.step_driver import EVALUATION, StepDriver
+from outlast.api.step_driver import StepDriver
 from outlast.api.step_sequence import StepSequence
 from outlast.api.variables import ScriptVariables
 from outlast.api.wandb_runs import follow_leader
