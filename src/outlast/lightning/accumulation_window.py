@@ -30,18 +30,18 @@ from outlast.config import remedies
 from outlast.config.launch_context import launch_context
 from outlast.data.batch_contents import copy_batch
 from outlast.gradients.gradient_hooks import unobserved_grad
-from outlast.lightning.attributes import UserAttributes, batch_changes, describe
+from outlast.lightning.attributes import UserAttributes, as_events, changes_since, describe
 from outlast.lightning.batch_buffers import BatchBuffers
 from outlast.lightning.batch_effects import BatchEffects, Recording
 from outlast.lightning.batch_reader import BatchReader
 from outlast.lightning.batch_sharing import TRIAL_STEPS, BatchSharingPolicy
+from outlast.lightning.batch_snapshot import BatchSnapshot
 from outlast.lightning.data import TrainingData, UnreadBatch
 from outlast.lightning.hooks import BATCH_HOOKS, Phase, has_hook, reseed
 from outlast.lightning.multiplied_batches import device_multiplier
 from outlast.lightning.rank_strategy import has_rank_loop
 from outlast.lightning.shared_clock import SharedClock
 from outlast.lightning.weight_changes import Weights, recording_writes, tensor_signature, writable_parameters
-from outlast.state.tracking.snapshot import Snapshot
 from outlast.state.value_encoding import UnsupportedValue, encode
 from outlast.utils.log import logger
 from outlast.utils.patching import replaced
@@ -134,7 +134,7 @@ class Window:
         trainer = context.trainer
         self._optimization = trainer.fit_loop.epoch_loop.automatic_optimization
         self._first_batch: Any = None
-        self._start: Snapshot = context.attributes.snapshot()
+        self._start = context.attributes.snapshot(is_new_step=True)
         self._dependency, self._is_closed = "", False
         size, sharing = len(span.indices), context.sharing
         self._is_watching = size > 1 and sharing.is_automatic and not span.leased
@@ -337,12 +337,13 @@ class Window:
         if is_edited:
             return "on_train_batch_start changes the batch"
         name = self._changed_weights or self._context.buffers.written
-        for path, action, value in batch_changes(self._start):
+        changes = changes_since(self._start)
+        for path, action, value in as_events(changes):
             if not name and path[0] == "module" and action != "append":
                 with suppress(UnsupportedValue):  # an object that can't be sent is taken for a by-product
                     name = encode(value) and describe(path)
         if name:  # a group that gets no microbatch undoes none, and must still find this in every step
-            self._context.attributes.note_changes(self._start)
+            self._context.attributes.keep_watching(changes)
         return name and f"{name} changes between the batches of a step"
 
     def _fall_back(self, i: int) -> None:
@@ -433,15 +434,16 @@ class Window:
         return backward_fn and backward
 
     def _speculate(
-        self, i: int, start: Snapshot | None = None, backward: bool = True
+        self, i: int, start: BatchSnapshot | None = None, backward: bool = True
     ) -> tuple[Tensor | None, dict[str, Recording]]:
         """Compute the step's batch `i` out of order, keeping its gradient and undoing its other side effects.
 
         The batch sees the user attributes of the snapshot `start`, by default those at the beginning of the step.
         """
         context, index = self._context, self.span.indices[i]
-        present = context.attributes.snapshot()
-        context.attributes.restore(start or self._start)
+        present, start = context.attributes.snapshot(), start or self._start
+        if start is not present:
+            context.attributes.restore(start)
         with self._progress_at(index), torch.enable_grad():
             batch = self._prepared(i)
             loss, recordings = (None, {}) if batch is None else self._forward_backward(i, batch, backward)

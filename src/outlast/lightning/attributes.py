@@ -3,7 +3,7 @@
 import dataclasses
 import math
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from torchmetrics import Metric, MetricCollection
 
 from outlast.errors import UserError
+from outlast.lightning.batch_snapshot import BatchSnapshot
 from outlast.lightning.hooks import inherits, is_builtin
 from outlast.lightning.internals import import_for
 from outlast.lightning.state import DeferredState
@@ -108,7 +109,7 @@ class UserAttributes(DeferredState):
             "datamodule": trainer.datamodule,
             **tracked_callbacks(trainer),
         }
-        self._latest: Snapshot | None = None
+        self._latest: BatchSnapshot | None = None
         self._thorough_left: float = _NUM_THOROUGH
         super().__init__()
 
@@ -128,33 +129,45 @@ class UserAttributes(DeferredState):
         self._batch_scope = _BatchScope(**vars(scope) | {"opaque_types": opaque_types, "follows_code": False})
         self._batch_scope.skip([getattr(self._loader, "dataset", self._loader), *self._trainer.optimizers])
 
-    def snapshot(self) -> Snapshot:
-        """Return a snapshot of what a batch may change, which shares unchanged tensors' copies with the last one."""
-        limits, latest = _THOROUGH if self._thorough_left > 0 else _QUICK, self._latest
+    def snapshot(self, is_new_step: bool = False) -> BatchSnapshot:
+        """Return a snapshot of what a batch may change.
+
+        Within a step, that is the last one if nothing has changed. A new one shares unchanged tensors' copies with it.
+        """
+        limits = _THOROUGH if self._thorough_left > 0 else _QUICK
         self._thorough_left -= 1
-        reuse = latest.unchanged if latest and latest.limits is limits else lambda _: None
-        self._latest = Snapshot(self.roots, self._batch_scope, limits, reuse)
+        latest = self._latest if self._latest and self._latest.limits is limits else None
+        if latest and not is_new_step and latest.is_current():
+            return latest
+        reuse = latest.unchanged if latest else lambda _: None
+        self._latest = BatchSnapshot(self.roots, self._batch_scope, limits, reuse)
         return self._latest
 
-    def note_changes(self, snapshot: Snapshot) -> list[Change]:
-        """Return the changes since a snapshot, and make sure that all later snapshots show such changes too."""
-        changes = [*without_hook_flags(snapshot, snapshot.changes(exact=True))]
+    def keep_watching(self, changes: Iterable[Change]) -> None:
+        """Make sure that all later snapshots show changes like these."""
         if any(map(_needs_thorough_snapshot, changes)):
             self._thorough_left = math.inf
-        return changes
 
-    def restore(self, snapshot: Snapshot) -> None:
+    def after_replays(self, start: Snapshot) -> None:
+        """Learn what batches change from a process's first steps, even if other groups have computed all of them."""
+        if 0 < self._thorough_left < math.inf:
+            self.keep_watching(changes_since(start))
+
+    def restore(self, snapshot: BatchSnapshot) -> None:
         """Undo the changes since a snapshot. New hooks stay, and so do their flags.
 
         Raises:
             UserError: A tensor that is too large to be copied has changed in place.
         """
-        for change in self.note_changes(snapshot):
+        changes = changes_since(snapshot, exact=True)
+        self.keep_watching(changes)
+        for change in changes:
             if not change.undo() and change.entry.kind is Kind.ARRAY:
                 raise UserError(
                     f"{change.name} is changed in place while a batch is computed, and is too large to be sent to "
                     "other groups: change it in on_train_batch_end, which every group runs"
                 )
+        self._latest = snapshot
 
     @contextmanager
     def starting_epoch(self, epoch: int) -> Iterator[None]:
@@ -213,9 +226,14 @@ def _needs_thorough_snapshot(change: Change) -> bool:
     return is_item or isinstance(entry.value, np.ndarray)  # which has no version counter
 
 
-def batch_changes(since: Snapshot) -> Iterator[tuple[Path, str, Any]]:
-    """Yield the arguments of `apply_change` for what has changed, except for metrics, activations and hooks' flags."""
-    for change in without_hook_flags(since, since.changes()):
+def changes_since(snapshot: Snapshot, exact: bool = False) -> Sequence[Change]:
+    """Return `snapshot.changes`, except for the flags of new hooks."""
+    return without_hook_flags(snapshot, snapshot.changes(exact=exact))
+
+
+def as_events(changes: Iterable[Change]) -> Iterator[tuple[Path, str, Any]]:
+    """Yield the arguments of `apply_change` for each change, except for metrics and activations."""
+    for change in changes:
         in_metric = any(isinstance(owner.value, METRICS) for owner in change.entry.owners)
         if not (in_metric or change.is_activation or (change.action != "replace" and change.is_equal)):
             yield change.path, *_action(change)

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from outlast.data.batch_contents import tensors_in
-from outlast.lightning.attributes import METRICS, UserAttributes, apply_change, batch_changes, describe
+from outlast.lightning.attributes import METRICS, UserAttributes, apply_change, as_events, changes_since, describe
 from outlast.lightning.internals import import_for
 from outlast.lightning.watched_lists import watching_lists
 from outlast.state.tracking.objects import resolve
@@ -129,7 +129,7 @@ class BatchEffects:
             if not is_first:
                 stack.enter_context(watching_lists(before, recording.reads))
             yield recording
-        for path, action, value in batch_changes(before):
+        for path, action, value in as_events(changes_since(before)):
             recording.add(describe(path), path, action, value)
             if not is_first and action != "append":
                 recording.add_obstacle(describe(path))
@@ -169,7 +169,7 @@ class BatchEffects:
         """
         if recorded["obstacle"] or not recorded["reads"]:
             return recorded["obstacle"]
-        changed = {describe(path[: i + 1]) for path, *_ in batch_changes(start) for i in range(len(path))}
+        changed = {describe(path[: i + 1]) for path, *_ in as_events(changes_since(start)) for i in range(len(path))}
         return next((name for name in recorded["reads"] if name in changed), "")
 
     def replay(self, recorded: Mapping[str, Any]) -> Any:

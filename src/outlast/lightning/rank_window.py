@@ -16,6 +16,7 @@ from outlast.data.batch_contents import copy_batch
 from outlast.lightning.accumulation_window import Span, WindowContext, loss_repr
 from outlast.lightning.attributes import apply_change
 from outlast.lightning.batch_effects import Event, Recording
+from outlast.lightning.batch_snapshot import BatchSnapshot
 from outlast.lightning.device_window import DeviceWindow
 from outlast.lightning.hooks import reseed
 from outlast.lightning.rank_attributes import RankAttributes
@@ -23,7 +24,6 @@ from outlast.lightning.rank_gradients import RankGradients
 from outlast.lightning.rank_hooks import RankBatch, RankHooks
 from outlast.lightning.synced_effects import synced_events
 from outlast.lightning.weight_changes import StagedWeights
-from outlast.state.tracking.snapshot import Snapshot
 from outlast.utils.patching import replaced
 
 _COLLECTIVE = "collective"
@@ -145,7 +145,7 @@ class RankWindow(DeviceWindow):
                         pass
         return events
 
-    def _accumulate_others(self, i: int, start: Snapshot | None) -> list[list[Event]]:
+    def _accumulate_others(self, i: int, start: BatchSnapshot | None) -> list[list[Event]]:
         """Add the other ranks' batches `i` to their gradients, and return their effects."""
         others = list[list[Event]]()
         for rank in range(1, self._num_devices):

@@ -133,6 +133,10 @@ class ReplicatedWindow(Window):
         assign_gradients(self._gradients)
         return result
 
+    def _finish(self) -> None:
+        self._context.attributes.after_replays(self._start)
+        super()._finish()
+
     def _check_independence(self, i: int, recorded: Mapping[str, Any]) -> None:
         """Check that batch `i` still has its recorded loss, now that the earlier batches' effects have been applied.
 

@@ -337,17 +337,22 @@ class Snapshot:
 
         Unless `exact` is set, a change in a sampled item counts as one of its whole collection too.
         """
-        found: dict[Entry, list[Change]] = {}
-        for entry in self.entries.values():
-            if entry.contents is entry.value or (entry.contents is None and entry.signature is None):
-                continue
-            if changes := _compare(entry, self.view(entry.value, at, entry.kind)):
-                found[entry] = changes
+        found = dict(self._changes_by_entry(at))
         edited = [entry.sample_of for entry in found if entry.sample_of]
         edited += [entry for entry, fields in self._fields.items() if not _starts_with(_fields_of_items(entry), fields)]
         for whole in () if exact else edited:
             found[whole] = [Change(whole, "replace", MISSING, MISSING if type(whole.value) is tuple else whole.value)]
         return [change for changes in found.values() for change in changes]
+
+    def _changes_by_entry(self, at: "Snapshot | None") -> Iterator[tuple[Entry, list[Change]]]:
+        for entry in self._entries_to_compare():
+            if entry.contents is entry.value or (entry.contents is None and entry.signature is None):
+                continue
+            if changes := _compare(entry, self.view(entry.value, at, entry.kind)):
+                yield entry, changes
+
+    def _entries_to_compare(self) -> Iterable[Entry]:
+        return self.entries.values()
 
     def compare_large_arrays(self) -> None:
         """Make `changes` include the sampled arrays in which any element has changed since the first call."""
