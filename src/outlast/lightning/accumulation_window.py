@@ -41,7 +41,7 @@ from outlast.lightning.hooks import BATCH_HOOKS, Phase, has_hook, reseed
 from outlast.lightning.multiplied_batches import device_multiplier
 from outlast.lightning.rank_strategy import has_rank_loop
 from outlast.lightning.shared_clock import SharedClock
-from outlast.lightning.weight_changes import Weights, recording_writes, tensor_signature, writable_parameters
+from outlast.lightning.weight_changes import Weights, recording_writes, sampled_contents, writable_parameters
 from outlast.state.value_encoding import UnsupportedValue, encode
 from outlast.utils.log import logger
 from outlast.utils.patching import replaced
@@ -317,9 +317,9 @@ class Window:
         """Context manager for a batch that every group computes, which notes if it writes to a parameter."""
         is_watched = not self._context.sharing.writes_weights and self._context.run.step < TRIAL_STEPS
         parameters = [*chain(*self._writable_parameters())] if is_watched else []
-        signatures = [tensor_signature(p.data) for p in parameters]
+        signatures = sampled_contents(parameters)
         yield
-        if signatures != [tensor_signature(p.data) for p in parameters]:
+        if signatures != sampled_contents(parameters):
             self._note_written_weights()
 
     def _note_written_weights(self) -> None:

@@ -38,7 +38,7 @@ from outlast.lightning.accumulation_window import (
 from outlast.lightning.data import UnreadBatch
 from outlast.lightning.hooks import reseed
 from outlast.lightning.rank_strategy import num_loop_ranks
-from outlast.lightning.weight_changes import StagedWeights, Weights
+from outlast.lightning.weight_changes import ParameterGuard, StagedWeights
 from outlast.utils.patching import replaced
 
 
@@ -101,8 +101,7 @@ class ReplicatedWindow(Window):
 
     def _serve_microbatches(self) -> None:
         """Compute each microbatch that the run assigns to this process. The iteration ends with the all-reduce."""
-        weights = Weights(self._trainer.lightning_module)
-        signatures = weights.signatures()
+        parameters = ParameterGuard(self._trainer.lightning_module)
         with self._staging.swapped():  # between microbatches, the run and its peers see the committed weights
             for microbatch in self._microbatches:
                 with self._staging.swapped():  # a batch sees the weights as the hooks have left them
@@ -113,7 +112,7 @@ class ReplicatedWindow(Window):
                         self._serve_leased(microbatch, self.span.leased(microbatch.number))
                     else:
                         self._serve_shared(microbatch)
-                    _check_unchanged(weights, signatures)
+                    parameters.check()
 
     def _apply_all_buffer_writes(self) -> None:
         """Apply each record's writes once, because a semi-synchronous loop replays some twice, and others never."""
@@ -230,12 +229,3 @@ def _run_with(closure: Any, run: Callable[[], Any], step_fn: Callable[[], Any], 
     """Run Lightning's closure with other functions in place of its forward and backward passes."""
     with replaced(closure, "_step_fn", step_fn), replaced(closure, "_backward_fn", backward_fn):
         return run()
-
-
-def _check_unchanged(weights: Weights, signatures: dict[str, Any]) -> None:
-    """Raise a `UserError` if a batch has overwritten a weight since `signatures` were taken."""
-    if changed := weights.overwritten(signatures):
-        raise UserError(
-            f"{changed[0]} changed while a batch was computed, but only the optimizer and hooks may change it, "
-            "because each group computes different batches: move the update to on_train_batch_end"
-        )

@@ -1,6 +1,8 @@
 """Detection and isolation of the changes that hooks and `training_step` make to a module's weights."""
 
-from collections.abc import Collection, Iterator
+import io
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -8,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from outlast.errors import UserError
+from outlast.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.state.tracking.snapshot import is_equal_array
 
 _SAMPLES = 16
@@ -22,17 +25,48 @@ def is_dense(tensor: Tensor) -> bool:
     return is_strided and not (tensor.is_nested or tensor.is_meta or tensor.is_quantized)
 
 
-def tensor_signature(tensor: Tensor) -> tuple[Any, ...] | None:
-    """Return a value that changes when a tensor is written to, or None for a tensor that isn't dense.
+def _sample(tensor: Tensor) -> Tensor:
+    """Return a view of a few evenly spaced elements of a dense tensor. Call it without gradients."""
+    part = tensor if tensor.is_contiguous() else tensor[(0,) * (tensor.dim() - 1)]
+    size = part.numel()
+    spacing = size // _SAMPLES + 1
+    return part.as_strided([-(-size // spacing)], [spacing if part is tensor else spacing * part.stride(0)])
 
-    Writes through `.data` don't increment the version counter, so a few elements are part of the signature.
-    """
-    if not is_dense(tensor):
-        return None
-    data = tensor.detach()
-    flat = data.view(-1) if data.is_contiguous() else data[(0,) * (data.dim() - 1)]
-    sample = flat[:: len(flat) // _SAMPLES + 1].tolist()
-    return 0 if tensor.is_inference() else tensor._version, tensor.shape, repr(sample)
+
+@torch.no_grad()
+def sampled_contents(tensors: Sequence[Tensor]) -> list[tuple[torch.Size, bytes]]:
+    """Return the shape and a few elements of each dense tensor. Those of one dtype share a wait for their device."""
+    by_kind = defaultdict[tuple[torch.dtype, torch.device], dict[int, Tensor]](dict)
+    for i, tensor in enumerate(tensors):
+        by_kind[tensor.dtype, tensor.device][i] = _sample(tensor)
+    elements: dict[int, bytes] = {}
+    for (_, device), samples in by_kind.items():
+        with torch.autocast(device.type, enabled=False):
+            joined = io.BytesIO(tensor_bytes(torch.cat([*samples.values()]).cpu()))
+        elements |= {i: joined.read(sample.nbytes) for i, sample in samples.items()}
+    return [(tensor.shape, elements[i]) for i, tensor in enumerate(tensors)]
+
+
+def _version(tensor: Tensor) -> int:
+    return 0 if tensor.is_inference() else tensor._version
+
+
+class ParameterGuard:
+    """Rejects batches that write to a module's parameters. `BatchBuffers` takes care of the buffers."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._parameters = {name: p for name, p in module.named_parameters("module") if is_dense(p)}
+        self._versions = [*map(_version, self._parameters.values())]
+        self._contents = sampled_contents([*self._parameters.values()])
+
+    def check(self) -> None:
+        """Raise a `UserError` if a parameter has both another version and other contents than at first."""
+        for (name, p), version, contents in zip(self._parameters.items(), self._versions, self._contents, strict=True):
+            if _version(p) != version and sampled_contents([p]) != [contents]:
+                raise UserError(
+                    f"{name} changed while a batch was computed, but only the optimizer and hooks may change it, "
+                    "because each group computes different batches: move the update to on_train_batch_end"
+                )
 
 
 class Weights:
@@ -46,17 +80,17 @@ class Weights:
                     self.tensors[f"{prefix}.{name}"] = tensor
 
     def signatures(self) -> dict[str, Any]:
-        """Return a cheap summary (version, shape, a few elements) of each tensor, for detecting later writes."""
-        return {name: tensor_signature(tensor) for name, tensor in self.tensors.items()}
+        """Return a cheap summary (version, shape, a few elements) of each dense tensor, for detecting later writes.
+
+        Writes through `.data` don't increment the version counter, which is why it includes elements.
+        """
+        dense = {name: tensor for name, tensor in self.tensors.items() if is_dense(tensor)}
+        contents = sampled_contents([*dense.values()])
+        return {name: (_version(tensor), each) for (name, tensor), each in zip(dense.items(), contents, strict=True)}
 
     def changed(self, signatures: dict[str, Any]) -> list[str]:
         """Return the names of the tensors that were written to since `signatures` were taken."""
         return [name for name, signature in self.signatures().items() if signature != signatures.get(name)]
-
-    def overwritten(self, signatures: dict[str, Any]) -> list[str]:
-        """Return the names of the tensors whose version and contents have both changed. Faster than `changed`."""
-        suspects = [(n, t, s) for n, t in self.tensors.items() if (s := signatures.get(n)) and t._version != s[0]]
-        return [name for name, tensor, old in suspects if (tensor_signature(tensor) or old)[1:] != old[1:]]
 
 
 class StagedWeights:
@@ -113,7 +147,7 @@ def _size(tensors: Collection[Tensor]) -> int:
 
 
 @contextmanager
-def recording_writes(parameters: Collection[Tensor], are_expected: bool) -> Iterator[dict[Tensor, Tensor]]:
+def recording_writes(parameters: Sequence[Tensor], are_expected: bool) -> Iterator[dict[Tensor, Tensor]]:
     """Context manager that leaves some parameters as they were, and gives a dictionary that receives their new values.
 
     Args:
@@ -126,13 +160,13 @@ def recording_writes(parameters: Collection[Tensor], are_expected: bool) -> Iter
     """
     writes: dict[Tensor, Tensor] = {}
     if are_expected:
-        signatures, staged = [tensor_signature(p.data) for p in parameters], StagedWeights(parameters)
+        signatures, staged = sampled_contents(parameters), StagedWeights(parameters)
         try:
             yield writes
             writes |= {p: p.data for p in parameters}
         finally:
             staged.discard()
-        if signatures != [tensor_signature(p.data) for p in parameters]:
+        if signatures != sampled_contents(parameters):
             raise UserError(
                 "training_step writes to a weight through a tensor that it took from the parameter earlier, such as a "
                 "stored p.data: expected a write through the parameter; or move that code to on_train_batch_end"
