@@ -236,6 +236,8 @@ class StepSequence:
         """Assign a step's gradient and report the step, unless this group has abandoned it."""
         is_abandoned = not plan.totals and not plan.skipped
         if is_abandoned:
+            if self._loop.undo_microbatches:
+                self._loop.undo_microbatches()
             self._record_abandoned_step()
             self.abandon()
         self._loop.tracker.begin_update()

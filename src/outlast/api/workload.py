@@ -93,6 +93,8 @@ class CustomLoop(Workload):
         """Whether the open microbatch is computed only to verify a semi-synchronous resume; see `probe.py`."""
         self.has_unreproducible_items = False
         """Whether the script has called `step.map` with `reproducible=False`."""
+        self.undo_microbatches: Callable[[], None] | None = None
+        """Undoes what an integration has let the open step's microbatches change, if a stop abandons the step."""
         self._versions: dict[str, int] | None = None
         self.rng_stream = _rng_stream(ranks)
         """Part of each microbatch's seed, which tells the ranks of a mesh apart."""
@@ -151,7 +153,7 @@ class CustomLoop(Workload):
 
     def open_step(self, may_export: bool) -> None:
         """Note that a step begins. `may_export` says whether the last commit's state may be needed during it."""
-        self.batches = None
+        self.batches = self.undo_microbatches = None
         self.tracker.open_step(may_export)
         self._versions = self.state.versions() if may_export else None
 

@@ -526,7 +526,14 @@ def loss_repr(loss: Tensor | None) -> str:
 class LocalWindow(Window):
     """Computes the batches of one optimizer step in order, for a run with a single process."""
 
-    _computed = 0
+    def __init__(self, context: WindowContext, step: Step, span: Span) -> None:
+        super().__init__(context, step, span)
+        self._computed = 0
+        context.run.undo_if_abandoned(self._undo_batches)
+
+    def _undo_batches(self) -> None:
+        self._context.attributes.restore(self._start)
+        self._context.buffers.undo()
 
     def _compute_shared(self, i: int, closure: Any, run: Callable[[], Any]) -> Any:
         # The run checks that its first microbatch doesn't change the model, but this hook may.

@@ -8,6 +8,7 @@ from torch import Tensor, nn
 
 from outlast.state.forward_buffers import BufferRecorder, running_statistics
 from outlast.state.tensor_inventory import submodules
+from outlast.state.tracking.objects import fill
 
 Slots = dict[tuple[nn.Module, str], Tensor | None]
 
@@ -57,6 +58,13 @@ class BatchBuffers:
                 buffer = modules[prefix]._buffers[name]
                 self._initial.setdefault((modules[prefix], name), None if buffer is None else buffer.clone())
         self._recorder.apply([record])
+
+    def undo(self) -> None:
+        """Give the buffers the values with which a step of several records began."""
+        for (module, name), initial in self._initial.items():
+            buffer = module._buffers[name]
+            if initial is not None and buffer is not None:
+                fill(buffer, initial)
 
 
 def _exchanged(buffers: Slots) -> Slots:

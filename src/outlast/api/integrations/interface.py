@@ -199,6 +199,10 @@ class IntegrationRun(Run):
         """
         self._loop.batches = batches
 
+    def undo_if_abandoned(self, undo: Callable[[], None]) -> None:
+        """Have a function called before the last checkpoint, if a stop abandons the open step between microbatches."""
+        self._loop.undo_microbatches = undo
+
     @contextmanager
     def computing(self, microbatch: Microbatch, connect: Connect | None = None) -> Iterator[None]:
         """Context manager for a microbatch's forward and backward pass, without the callbacks around it.
