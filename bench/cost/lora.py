@@ -13,14 +13,8 @@ variants' processes take turns step by step, because a shared machine's speed va
 
 import argparse
 import json
-import os
-import statistics
-import subprocess
-import sys
-import tempfile
-import time
-from contextlib import ExitStack
-from pathlib import Path
+
+from bench.common.turns import measure_turns, summarize_turns
 
 FLAGS = {"plain": None, "float": ["--data-parallel=1"], "exact": ["--groups=1"]}
 """The launcher's flags for each variant."""
@@ -66,40 +60,6 @@ Trainer(model, arguments, train_dataset=data, callbacks=[Clock()]).train()
 """
 
 
-def wait_for_step(process: subprocess.Popen[bytes], directory: Path, step: int) -> list[float]:
-    """Wait until a script has ended a step. Return the CPU times at which its steps have ended and begun."""
-    deadline, file = time.monotonic() + 600, directory / "times"
-    while len(times := file.read_text().split("\n")[:-1] if file.exists() else []) < 2 * step - 1:
-        if process.poll() is not None or time.monotonic() > deadline:
-            raise ChildProcessError(f"the script in {directory} didn't finish step {step}")
-        time.sleep(0.01)
-    return [*map(float, times)]
-
-
-def measure(sizes: dict[str, int]) -> dict[str, list[float]]:
-    """Run all variants, and return the CPU seconds of each of their steps after the third."""
-    seconds: dict[str, list[float]] = {variant: [] for variant in FLAGS}
-    with ExitStack() as stack:
-        running = {}
-        for variant, flags in FLAGS.items():
-            command = ["train.py"] if flags is None else ["-m", "outlast.cli", "launch", "train.py", *flags, "--"]
-            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="outlast-lora-")))
-            (directory / "train.py").write_text(SCRIPT)
-            words, env = [sys.executable, *command, *map(str, sizes.values())], os.environ | {"OMP_NUM_THREADS": "1"}
-            process = stack.enter_context(subprocess.Popen(words, cwd=directory, env=env, stdout=sys.stderr))
-            stack.callback(process.terminate)
-            running[variant] = process, directory
-        for step in range(1, sizes["steps"] + 1):
-            for variant, (process, directory) in running.items():
-                (directory / f"turn-{step - 1}").touch()
-                times = wait_for_step(process, directory, step)
-                seconds[variant] += [times[-1] - times[-2]] if step > 3 else []
-        for process, directory in running.values():
-            (directory / f"turn-{sizes['steps']}").touch()
-            process.wait(600)
-    return seconds
-
-
 def main() -> None:
     """Run the benchmark, and print its result."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -109,16 +69,11 @@ def main() -> None:
     parser.add_argument("--width", type=int, default=32, help="model dimension")
     args = parser.parse_args()
     sizes = {"steps": args.steps, "layers": args.layers, "width": args.width}
-    variants = list(FLAGS)
-    times: dict[str, list[float]] = {variant: [] for variant in variants}
+    times: dict[str, list[float]] = {variant: [] for variant in FLAGS}
     for _ in range(args.rounds):
-        for variant, seconds in measure(sizes).items():
+        for variant, seconds in measure_turns(SCRIPT, [*sizes.values()], FLAGS, args.steps).items():
             times[variant] += seconds
-    result: dict[str, object] = {variant: round(1e3 * statistics.median(times[variant]), 1) for variant in variants}
-    for variant in variants[1:]:
-        ratios = [launched / plain for launched, plain in zip(times[variant], times["plain"], strict=True)]
-        result[f"{variant}_ratio"] = [round(statistics.quantiles(ratios, method="inclusive")[i], 3) for i in (1, 0, 2)]
-    print(json.dumps(result | {"rounds": args.rounds} | sizes))
+    print(json.dumps(summarize_turns(times) | {"rounds": args.rounds} | sizes))
 
 
 if __name__ == "__main__":

@@ -82,6 +82,11 @@ def test_the_join_benchmark_times_the_phases_of_a_new_host() -> None:
     assert result["cpu_s"] > 0 and result["requests"] > 0
 
 
+def test_the_lightning_benchmark_measures_both_variants() -> None:
+    (result,) = run_benchmark("lightning_step", "--turns=5")
+    assert result["plain"] > 0 and result["float"] > 0
+
+
 def test_the_lora_benchmark_measures_all_variants() -> None:
     (result,) = run_benchmark("lora", "--rounds=1", "--steps=6", "--layers=1")
     assert all(result[key] > 0 for key in ("plain", "float", "exact"))
