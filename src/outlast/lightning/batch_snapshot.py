@@ -1,8 +1,6 @@
 """A snapshot that is compared several times for each batch."""
 
 from collections.abc import Callable, Iterable, Mapping
-from itertools import chain
-from operator import is_
 from typing import Any
 
 from torch import nn
@@ -11,6 +9,7 @@ from torchmetrics import Metric
 
 from outlast.state.tracking.objects import Kind, Scope
 from outlast.state.tracking.snapshot import Entry, Limits, Snapshot
+from outlast.utils.dict_contents import DictContents
 
 
 class BatchSnapshot(Snapshot):
@@ -30,7 +29,7 @@ class BatchSnapshot(Snapshot):
                 self._layer_dicts += dicts
             elif entry.contents is not entry.value:  # a tuple can't change
                 self._other_entries.append(entry)
-        self._lengths, self._members = [*map(len, self._layer_dicts)], [*self._present_members()]
+        self._layer_contents = DictContents(self._layer_dicts)
 
     def is_current(self) -> bool:
         """Return whether a new snapshot is known to be equal to this one."""
@@ -39,15 +38,7 @@ class BatchSnapshot(Snapshot):
         return not any(self._changes_by_entry(None))
 
     def _entries_to_compare(self) -> Iterable[Entry]:
-        has_same_lengths = self._lengths == [*map(len, self._layer_dicts)]
-        if has_same_lengths and all(map(is_, self._members, self._present_members())):
-            return self._other_entries
-        return self.entries.values()
-
-    def _present_members(self) -> Iterable[Any]:
-        """Return the keys of all the layers' dictionaries, and then the values."""
-        filled = [*filter(None, self._layer_dicts)]
-        return chain(*filled, *map(dict.values, filled))
+        return self._other_entries if self._layer_contents.matches(self._layer_dicts) else self.entries.values()
 
 
 def _layer_dicts(entry: Entry) -> list[dict[str, Any]]:
@@ -57,5 +48,4 @@ def _layer_dicts(entry: Entry) -> list[dict[str, Any]]:
         return []
     if entry.parent is None or Metric in cls.__mro__ or getattr(cls, "__slots__", None):
         return []
-    dicts = [vars(layer), layer._modules, layer._parameters, layer._buffers]
-    return dicts if all(isinstance(each, dict) for each in dicts) else []
+    return [vars(layer), layer._modules, layer._parameters, layer._buffers]

@@ -24,7 +24,7 @@ from outlast.state.extra_state import ExtraState
 from outlast.state.front_end import CUSTOM_LOOP, FrontEnd
 from outlast.state.object_keys import object_key, object_label
 from outlast.state.pruning import is_renamed
-from outlast.state.tensor_inventory import ModuleTree, ParameterInventory, buffers
+from outlast.state.tensor_inventory import InventoryCache, ModuleTree, ParameterInventory, buffers
 
 _MAX_NAMED_ITEMS = 64
 
@@ -115,10 +115,11 @@ class StatefulObjects:
         self.tree = ModuleTree(self.named_modules)
         self._check_objects()
         self._fsdp_modules = [m for m in self.tree.submodules().values() if isinstance(m, FSDPModule)]
-        self._standalone: dict[str, Tensor] = {}
+        self._inventory = InventoryCache(self.tree, self.named_optimizers, {})
         self._initial_parameters = self._resharded_inventory().parameters
         in_modules = ParameterInventory.of(self.tree, {}, {}).parameters
-        self._standalone = {name: p for name, p in self._initial_parameters.items() if name not in in_modules}
+        standalone = {name: p for name, p in self._initial_parameters.items() if name not in in_modules}
+        self._inventory = InventoryCache(self.tree, self.named_optimizers, standalone)
         self.initial_slots = {prefix: {*m._parameters, *m._buffers} for prefix, m in self.tree.submodules().items()}
         """Maps each submodule to the names of the parameters and buffers that it had when the run started."""
         self._averages = tuple(f"{key}." for key, o in self.named.items() if isinstance(o, AveragedModel))
@@ -203,7 +204,7 @@ class StatefulObjects:
 
     def inventory(self) -> ParameterInventory:
         """Return all current parameters by name, and which of them are in each optimizer's parameter groups."""
-        return ParameterInventory.of(self.tree, self.named_optimizers, self._standalone)
+        return self._inventory.get()
 
     def is_fused(self) -> bool:
         """Return whether an optimizer uses fused kernels, whose rounding on a CPU depends on the sharding."""

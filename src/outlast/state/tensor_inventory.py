@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from outlast.utils.dict_contents import DictContents
 from outlast.utils.module_wrappers import unwrap
 
 _MODULE_HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
@@ -107,9 +108,40 @@ class ParameterInventory:
         return cls(parameters, groups, modules)
 
 
+class InventoryCache:
+    """Builds a `ParameterInventory` again only if a module or an optimizer has other parameters than last time.
+
+    The arguments are those of `ParameterInventory.of`.
+    """
+
+    def __init__(
+        self, tree: ModuleTree, optimizers: Mapping[str, torch.optim.Optimizer], standalone: Mapping[str, Tensor]
+    ) -> None:
+        self._tree, self._optimizers, self._standalone = tree, optimizers, standalone
+        self._inventory = ParameterInventory({}, {}, {})
+        self._registered = DictContents([])
+        self._optimized_ids: list[list[list[int]]] = []
+        """By optimizer and parameter group. The inventory keeps the parameters alive, so the ids aren't reused."""
+
+    def get(self) -> ParameterInventory:
+        """Return the present inventory, which the caller must not modify."""
+        modules = self._tree.submodules()
+        registered = [module._parameters for module in modules.values()]
+        ids = [[[*map(id, group["params"])] for group in each.param_groups] for each in self._optimizers.values()]
+        is_current = modules is self._inventory.modules and ids == self._optimized_ids
+        if not (is_current and self._registered.matches(registered)) or _overrides_parameters(self._tree.roots):
+            self._inventory = ParameterInventory.of(self._tree, self._optimizers, self._standalone)
+            self._registered, self._optimized_ids = DictContents(registered), ids
+        return self._inventory
+
+
+def _overrides_parameters(roots: Mapping[str, nn.Module]) -> bool:
+    return any(getattr(r.named_parameters, "__func__", None) is not nn.Module.named_parameters for r in roots.values())
+
+
 def _named_parameters(roots: Mapping[str, nn.Module], modules: Mapping[str, nn.Module]) -> Iterable[tuple[str, Tensor]]:
     """Return the `named_parameters` of all roots, given their submodules. Tied parameters may be repeated."""
-    if any(getattr(r.named_parameters, "__func__", None) is not nn.Module.named_parameters for r in roots.values()):
+    if _overrides_parameters(roots):
         return chain.from_iterable(root.named_parameters(prefix) for prefix, root in roots.items())
     members = [(path, each) for path, module in modules.items() if len(each := module._parameters)]
     return [(f"{path}.{name}", p) for path, each in members for name, p in each.items() if p is not None]
