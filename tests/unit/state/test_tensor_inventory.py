@@ -81,3 +81,14 @@ def test_finding_the_owners_of_buffers_visits_no_other_module() -> None:
     tree.submodules()
     visits.clear()
     assert [*tree.buffer_owners()] == ["model.1"] and not visits
+
+
+def test_the_inventory_is_kept_until_an_optimizer_has_other_parameters() -> None:
+    model = make_model()
+    optimizer = torch.optim.SGD([model.heads.a.weight], 0.1)
+    objects = StatefulObjects(model, [optimizer])
+    assert objects.inventory() is objects.inventory()
+    optimizer.param_groups[0]["params"][0] = model.heads.a.bias
+    assert objects.inventory().groups == {"0.SGD": [["model.heads.a.bias"]]}
+    optimizer.add_param_group({"params": [nn.Parameter(torch.ones(1))]})
+    assert "0.SGD.params.1" in objects.parameters()

@@ -1,0 +1,43 @@
+"""Comparing all layers at once finds what comparing each of them does."""
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+
+from outlast.lightning.batch_snapshot import BatchSnapshot
+from outlast.lightning.weight_changes import sampled_contents
+from outlast.state.tracking.objects import Scope
+from outlast.state.tracking.snapshot import Limits, Snapshot
+from tests.unit.state.test_tensor_inventory import EDITS, make_model
+
+LAYER_EDITS: dict[str, Callable[[Any], object]] = {
+    "new attribute": lambda m: setattr(m.heads.a, "count", 1),
+    "equal number of another type": lambda m: setattr(m.heads.a, "in_features", 2.0),
+    "mode": lambda m: m.layers.eval(),
+    "write to a buffer": lambda m: m.layers[1].running_mean.add_(1),
+    **EDITS,
+}
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
+@pytest.mark.parametrize("edit", LAYER_EDITS)
+def test_the_changes_are_those_of_an_ordinary_snapshot(edit: str) -> None:
+    roots = {"module": make_model()}
+    ordinary, snapshot = Snapshot(roots, Scope()), BatchSnapshot(roots, Scope(), Limits(), lambda _: None)
+    assert snapshot.is_current()
+    LAYER_EDITS[edit](roots["module"])
+    expected = [change.path for change in ordinary.changes()]
+    assert [change.path for change in snapshot.changes()] == expected
+    assert snapshot.is_current() == (not expected)
+
+
+def test_samples_show_which_tensor_was_written_in_any_layout() -> None:
+    tensors = [torch.ones(()), torch.ones(40, 50).T, torch.ones(99)[3::2], torch.ones(5, dtype=torch.bfloat16)]
+    tensors += [torch.ones(2, 3, 4, 4).to(memory_format=torch.channels_last), torch.ones(3, dtype=torch.bool)]
+    for written in tensors:
+        before = sampled_contents([*tensors, torch.ones(0, 2)])
+        written.data.zero_()
+        is_changed = [new != old for new, old in zip(sampled_contents(tensors), before, strict=False)]
+        assert is_changed == [tensor is written for tensor in tensors]
