@@ -142,6 +142,8 @@ class InterimSchedule:
     def begin(self, step: int) -> None:
         """Start the clock, because training begins after a step."""
         self._step = step
+        self._first_step = 0
+        """The first step that this process has made. After a heal, that is later than the one after `step`."""
         self._began_at = self._stepped_at = self.started_at = time.monotonic()
 
     def request(self, step: int) -> None:
@@ -157,6 +159,7 @@ class InterimSchedule:
         if step == self._step or not self.interval_s:
             return False
         now = time.monotonic()
+        self._first_step = min(self._first_step or step, step)
         self._step, self._stepped_at, self._step_s = step, now, (now - self._stepped_at) / abs(step - self._step)
         self._evaluations.observe(step, self._step_s)
         self._evaluations.announce(self._next_evaluation(step))
@@ -175,7 +178,7 @@ class InterimSchedule:
             awaits_verification: Whether peers must hash their states first, which delays a checkpoint by one step.
         """
         self._describe_once(cost)
-        age_s, steps_left = time.monotonic() - self.started_at, next_step - self._step
+        age_s, steps_left = self._age_s(saved_step), next_step - self._step
         is_late = not is_uploading and is_due_by_time(self.interval_s, cost, age_s, self._step_s, steps_left)
         is_requested = saved_step < self._requested_step <= self._step
         coming_steps = range(self._step + 1, self._step + (3 if awaits_verification else 2))
@@ -183,6 +186,14 @@ class InterimSchedule:
         is_worth_saving = at_risk_s >= MIN_PROTECTED_S and age_s >= cost.min_interval_s
         precedes_evaluation = is_worth_saving and any(map(self._evaluations.is_long, coming_steps))
         return (is_late or is_requested or precedes_evaluation) and self._has_space(cost, saved_step)
+
+    def _age_s(self, saved_step: int) -> float:
+        """Return the training time since the newest checkpoint, including an estimate for steps that peers have made.
+
+        By its own clock alone, no leader that is replaced within `interval_s` would ever write a checkpoint.
+        """
+        num_earlier_steps = max(0, self._first_step - 1 - saved_step)
+        return time.monotonic() - self.started_at + num_earlier_steps * self._step_s
 
     def _describe_once(self, cost: CheckpointCost) -> None:
         has_store, grace_s = bool(self._settings.store), self._settings.stop_grace_s

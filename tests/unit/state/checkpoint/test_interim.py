@@ -2,12 +2,14 @@
 
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tiny_runs import events_of, tiny_config, tiny_trainer
 
+from outlast.config.settings import CheckpointSettings
 from outlast.state.checkpoint import interim
 from outlast.state.checkpoint.interim import CheckpointCost, describe_schedule, is_due_by_time
 from outlast.state.checkpoint.writer import WriterThread
@@ -31,6 +33,20 @@ def test_the_interval_is_as_short_as_asked_and_as_long_as_its_costs_need(pause_s
 def test_no_checkpoint_by_time_starts_just_before_one_by_step():
     cost = CheckpointCost(1, 0.1, 10, 0)
     assert [is_due_by_time(120, cost, 500, 1, steps_left) for steps_left in (5, 50)] == [False, True]
+
+
+@pytest.mark.parametrize("first_step", [1, 100], ids=["from the start", "after a heal"])
+def test_a_new_leader_counts_the_time_of_its_peers_unsaved_steps(first_step, tmp_path, monkeypatch):
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(interim, "time", clock)
+    schedule = interim.InterimSchedule(tmp_path, CheckpointSettings(interval_s=120), 1000, print)
+
+    def is_due_after(step):
+        clock.now += 1
+        schedule.advance(step)
+        return schedule.is_due(CheckpointCost(), 0, 1000, is_uploading=False, awaits_verification=False)
+
+    assert next(filter(is_due_after, range(first_step, 1000))) == 120
 
 
 def test_the_line_has_the_interval_the_work_at_risk_and_the_traffic():
