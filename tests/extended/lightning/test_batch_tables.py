@@ -1,11 +1,9 @@
 """Per-class tables that `training_step` fills count the batches of all groups."""
 
 from forked import FRAMEWORKS, outlast
-from holds import Hold, hold_env
 
 SCRIPT = """
 import lightning as L, numpy as np, torch
-from struck import inject_fault
 
 class Module(L.LightningModule):
     def __init__(self):
@@ -15,8 +13,6 @@ class Module(L.LightningModule):
         self.by_class[1].append(index)
         self.confusion[0, 1] += 1
         return self.layer(batch).square().mean()
-    def on_before_optimizer_step(self, optimizer):
-        inject_fault(0 if self.trainer.is_global_zero else 1, self.global_step, "reduced")
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), 0.01)
 
@@ -34,9 +30,17 @@ def test_long_lists_and_large_arrays_see_every_batch(tmp_path):
     assert f"tables: {[*range(20)]} 20.0" in done.stdout, done.stdout + done.stderr
 
 
-def test_a_group_that_began_without_microbatches_undoes_its_trials(tmp_path):
-    (tmp_path / "train.py").write_text(SCRIPT.replace("accumulate_grad_batches=2, ", ""))
-    env = {"MOMENTS": "0:14:reduced", "STRUCK": ".", **hold_env(Hold(0, groups=2), Hold(17, groups=2))}
-    done = outlast("launch", "train.py", "--groups=2", cwd=tmp_path, server=FRAMEWORKS, **env)
-    assert done.returncode == 0 and (tmp_path / "0:14:reduced").exists(), done.stdout + done.stderr
-    assert f"tables: {[*range(20)]} 20.0" in done.stdout, done.stdout + done.stderr
+def test_a_group_without_microbatches_keeps_watching_a_long_list(tmp_path):
+    """Each group is timed for two steps, so the fifth gets no microbatch while its snapshots are still thorough."""
+    hook = """
+    def on_train_epoch_end(self):
+        is_watched = id(self.by_class[1]) in self.trainer.fit_loop.session.attributes.snapshot().entries
+        with open("watched", "a") as file:
+            print(is_watched, file=file)
+    def configure_optimizers"""
+    script = SCRIPT.replace("accumulate_grad_batches=2, ", "").replace("\n    def configure_optimizers", hook)
+    (tmp_path / "train.py").write_text(script)
+    done = outlast(
+        "launch", "train.py", "--groups=5", "--fault_tolerance.min_replica_size=5", cwd=tmp_path, server=FRAMEWORKS
+    )
+    assert (tmp_path / "watched").read_text().split() == ["True"] * 5, done.stdout + done.stderr

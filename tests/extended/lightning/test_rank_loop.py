@@ -29,6 +29,7 @@ from outlast.api.integrations.resume_check import stored_fingerprint
 from outlast.errors import EXIT_OK, EXIT_STOPPED
 from outlast.gradients.numerics.mismatch_message import describe_difference
 from outlast.lightning import survive
+from outlast.lightning.trainer import detach
 from outlast.utils.batch_multiplier import BATCH_MULTIPLIER, DATA_PARALLEL
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -307,4 +308,5 @@ def test_a_tuner_logs_before_and_after_fit(tmp_path: Path) -> None:
     trainer.fit(module, module.loader())
     assert "loss_epoch" in trainer.callback_metrics
     trainer.fit_loop.max_epochs = 3
+    detach(trainer)  # so that the trial has the trainer's own strategy
     assert tune().results["loss"]
