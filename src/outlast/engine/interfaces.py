@@ -81,14 +81,6 @@ class Coordinator:
     def __iter__(self) -> Iterator[StepPlan]:
         """Yield steps until the run is finished or this process has to stop."""
 
-    def claim_step(self) -> bool:
-        """Try to keep the open step from any group that may join, before its first microbatch. Return whether it is.
-
-        This group then computes all microbatches in order, and commits without another quorum. So no peer gets the
-        state in mid-step, or the microbatches' side values.
-        """
-        return False
-
     def report_update(self, plan: StepPlan) -> None:
         """Add `plan.update_hash` to the hash chain with which groups verify that they have the same history.
 

@@ -29,7 +29,6 @@ class StepPlan:
         is_idle: It is an inner step without tasks, which only advances a user's schedulers and counters.
         is_replay: Other groups have committed it already. It has no tasks; only the update remains to be applied.
         is_redo: The current task was computed before, with another fixed-point range.
-        is_claimed: Nothing but a stop keeps this group from committing it alone; see `Coordinator.claim_step`.
         totals: The all-reduced result. None if this group left the step to its peers.
         skipped: Why the update is skipped. Without `totals`: why a peer's state replaces this group's after the step.
         peer_metadata: The metadata of that state.
@@ -50,7 +49,6 @@ class StepPlan:
     is_idle: bool = False
     is_replay: bool = False
     is_redo: bool = False
-    is_claimed: bool = False
     totals: Totals | None = None
     skipped: str = ""
     peer_metadata: Mapping[str, Any] = field(default_factory=dict)

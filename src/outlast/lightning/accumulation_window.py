@@ -6,7 +6,6 @@ Every group runs Lightning's loop for every batch, so hooks run in Lightning's o
 - `LocalWindow`, in a single process, runs it and hands the gradient to the run.
 - `ReplicatedWindow` computes this group's share of the batches when the loop reaches the first one, records their
   effects and undoes them. After the exchange, each closure replays its batch's effects.
-- `LoneWindow` is a `LocalWindow` for the steps in which a group has no peers.
 
 In a sequential step only the first batch is a microbatch. Every group computes the others as Lightning does.
 Only then may `training_step` write to weights: the microbatch's writes are undone, and repeated in the update.
@@ -40,7 +39,7 @@ from outlast.lightning.batch_snapshot import BatchSnapshot
 from outlast.lightning.data import TrainingData, UnreadBatch
 from outlast.lightning.hooks import BATCH_HOOKS, Phase, has_hook, reseed
 from outlast.lightning.multiplied_batches import device_multiplier
-from outlast.lightning.rank_strategy import has_rank_loop, num_loop_ranks
+from outlast.lightning.rank_strategy import has_rank_loop
 from outlast.lightning.shared_clock import SharedClock
 from outlast.lightning.weight_changes import Weights, recording_writes, sampled_contents, writable_parameters
 from outlast.state.value_encoding import UnsupportedValue, encode
@@ -73,7 +72,7 @@ class WindowContext:
         clock: The training time on which the groups agree.
         notify: Logs a performance notice, once per text.
         has_batch_hooks: Whether code other than `training_step` reads the batches or their outputs.
-        shared_steps: The number of this process's steps with several batches that groups could share.
+        shared_steps: The number of this process's steps whose batches were shared with other groups.
     """
 
     run: IntegrationRun
@@ -135,8 +134,7 @@ class Window:
         trainer = context.trainer
         self._optimization = trainer.fit_loop.epoch_loop.automatic_optimization
         self._first_batch: Any = None
-        if self._may_undo_batches:
-            self._start = context.attributes.snapshot(is_new_step=True)
+        self._start = context.attributes.snapshot(is_new_step=True)
         self._dependency, self._is_closed = "", False
         size, sharing = len(span.indices), context.sharing
         self._is_watching = size > 1 and sharing.is_automatic and not span.leased
@@ -169,11 +167,6 @@ class Window:
 
     def has_batch(self, index: int) -> bool:
         """Return False if the group that has read the batch at `index` has got None, which Lightning's loop skips."""
-        return True
-
-    @property
-    def _may_undo_batches(self) -> bool:
-        """Whether the step needs `_start`, the snapshot of the attributes with which it begins."""
         return True
 
     @property
@@ -242,21 +235,6 @@ class Window:
         yield
         if is_skipped:
             self._take_gradients()
-
-    def _position_of(self, slot: int) -> int | None:
-        """Return the position of a microbatch's batch in the source, or None if the microbatch is empty."""
-        return self.span.indices[slot] if slot < self._available else None
-
-    def _declare_batches(self) -> None:
-        """Let the run prefetch this group's batches, and balance the groups by their sizes."""
-        context = self._context
-        has_one_source = context.data.num_ranks == num_loop_ranks(self._trainer)
-        if self.span.leased or not self.span.indices or not has_one_source:
-            return
-        batches = context.reader.begin_microbatches([*map(self._position_of, range(context.run.microbatches))])
-        if not isinstance(self._first_batch, UnreadBatch):
-            batches.note_read(context.reader.position(self.span.indices.start), self._first_batch)
-        context.run.declare_batches(batches)
 
     def _separate_residual(self, closure: Any) -> None:
         """Make a custom `optimizer_zero_grad` act on the previous step's gradient, and set aside what it leaves."""
@@ -481,13 +459,9 @@ class Window:
         batch = self.span.load(self.span.indices[i])
         return None if batch is None else self._context.data.transfer(batch)
 
-    def _step_arguments(self, i: int, batch: Any) -> dict[str, Any]:
-        """Return the arguments of `training_step` for batch `i`."""
-        return self._trainer.fit_loop.epoch_loop._build_kwargs(OrderedDict(), batch, self.span.indices[i])
-
     def _forward_backward(self, i: int, batch: Any, backward: bool) -> tuple[Tensor | None, dict[str, Recording]]:
         trainer, effects, buffers = self._trainer, self._context.effects, self._context.buffers
-        kwargs = self._step_arguments(i, batch)
+        kwargs = trainer.fit_loop.epoch_loop._build_kwargs(OrderedDict(), batch, self.span.indices[i])
         reseed(trainer, self.span.first_number + i)
         written: dict[str, Any] = {}
         with buffers.recording(written), self._recording_writes() as weights:

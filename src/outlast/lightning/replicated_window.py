@@ -35,7 +35,9 @@ from outlast.lightning.accumulation_window import (
     assign_gradients,
     loss_repr,
 )
+from outlast.lightning.data import UnreadBatch
 from outlast.lightning.hooks import reseed
+from outlast.lightning.rank_strategy import num_loop_ranks
 from outlast.lightning.weight_changes import ParameterGuard, StagedWeights
 from outlast.utils.patching import replaced
 
@@ -66,6 +68,21 @@ class ReplicatedWindow(Window):
         if self.span.leased:
             return values[i % len(values)] or values[0]
         return values[i]
+
+    def _position_of(self, slot: int) -> int | None:
+        """Return the position of a microbatch's batch in the source, or None if the microbatch is empty."""
+        return self.span.indices[slot] if slot < self._available else None
+
+    def _declare_batches(self) -> None:
+        """Let the run prefetch this group's batches, and balance the groups by their sizes."""
+        context = self._context
+        has_one_source = context.data.num_ranks == num_loop_ranks(self._trainer)
+        if self.span.leased or not self.span.indices or not has_one_source:
+            return
+        batches = context.reader.begin_microbatches([*map(self._position_of, range(context.run.microbatches))])
+        if not isinstance(self._first_batch, UnreadBatch):
+            batches.note_read(context.reader.position(self.span.indices.start), self._first_batch)
+        context.run.declare_batches(batches)
 
     def _exchange(self) -> None:
         """Compute this group's microbatches, and set the all-reduced gradient aside, unless that is already done."""

@@ -34,7 +34,6 @@ from outlast.lightning.leader import LeaderRole
 from outlast.lightning.limits import count_steps, other_limits
 from outlast.lightning.logged_metrics import LoggedMetrics
 from outlast.lightning.logger_history import LoggerHistories
-from outlast.lightning.lone_window import LoneSteps
 from outlast.lightning.manual_optimization import NOTICE, ManualSteps
 from outlast.lightning.multiplied_batches import device_multiplier, loss_factor
 from outlast.lightning.rank_attributes import RankAttributes
@@ -146,7 +145,6 @@ class Session:
         self._batch_signature: list[Any] | None = None
         self._defers_reads = not (self._manual or self._context.has_batch_hooks or has_custom_transfer(trainer))
         self._rank_hooks: RankHooks | None = None
-        self._lone_steps = LoneSteps(self._context)
         self.step: Step | None = None
         """The open step, or None once the run has ended."""
         self._next_step()
@@ -228,17 +226,12 @@ class Session:
 
     def _next_validation(self, step: int) -> int:
         """Return the step after which Lightning validates next, given the one that has just been made, or 0."""
-        count = self._batches_until_validation()
-        return step + math.ceil(count / self._num_microbatches) if count else 0
-
-    def _batches_until_validation(self, includes_current: bool = False) -> int:
-        """Return after how many more batches Lightning validates, or 0 if it doesn't validate by a count."""
         trainer, progress = self._trainer, self._loop.epoch_loop.batch_progress
         interval = trainer.val_check_batch if trainer.enable_validation else None
         if not isinstance(interval, int) or interval < 1:  # a time, or a stream of unknown length
             return 0
         done = progress.total.ready if trainer.check_val_every_n_epoch is None else progress.current.ready
-        return interval - (done - includes_current) % interval
+        return step + math.ceil((interval - done % interval) / self._num_microbatches)
 
     def _next_step(self) -> None:
         self._window: Window | None = None
@@ -455,18 +448,8 @@ class Session:
             self._staged_names, self._before_batch = sorted({*self._staged_names, *changed}), {}
         if self._rank_hooks:
             return RankWindow(self._context, self.step, span, self._staging, self._rank_hooks, self._rank_attributes)
-        if self._num_ranks > 1:
-            return DeviceWindow(self._context, self.step, span, self._staging)
-        if self._is_reversible(indices) and (window := self._lone_steps.claim(self.step, span)):
-            return window
-        return ReplicatedWindow(self._context, self.step, span, self._staging)
-
-    def _is_reversible(self, indices: range) -> bool:
-        """Return whether a stop could undo all that Lightning's loop does up to the last of a step's batches."""
-        if self._staged_names:
-            return False
-        has_validation = 0 < self._batches_until_validation(includes_current=True) < len(indices)
-        return len(indices) == 1 or (self._defers_reads and not has_validation)
+        kind = DeviceWindow if self._num_ranks > 1 else ReplicatedWindow
+        return kind(self._context, self.step, span, self._staging)
 
     def _stage_weights(self) -> None:
         """Point the weights that `on_train_batch_start` modifies at copies, so that peers fetch committed values.

@@ -110,8 +110,7 @@ class PeerCollectives:
             try:
                 if started := overlapped or submitted:  # this thread only waits, so the other one reports progress
                     started.heartbeat = self._heartbeat
-                is_claimed = engine.plan and engine.plan.is_claimed  # even if this group was reported absent meanwhile
-                if not (overlapped or is_claimed) and (gone := self._membership.missing(request.active)):
+                if not overlapped and (gone := self._membership.missing(request.active)):
                     raise TransportError(gone)
                 if not overlapped and self._transport.size != size:
                     raise TransportError(f"{self._transport.size} of {size} groups are connected")

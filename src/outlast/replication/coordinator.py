@@ -254,9 +254,6 @@ class ReplicatedCoordinator(Coordinator):
 
     # Updates and history ---------------------------------------------------------------------------
 
-    def claim_step(self) -> bool:
-        return self.num_groups == 1 and isinstance(self.driver, SynchronousDriver) and self.driver.claim_step()
-
     def report_update(self, plan: StepPlan) -> None:
         assert self.driver is not None
         values = [*plan.describe_update().items()] if self.num_groups > 1 else []  # only peers compare them

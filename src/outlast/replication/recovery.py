@@ -70,11 +70,6 @@ class Recovery(StateLoader):
         """The first step whose update is cached for peers to replay, or None."""
         return self._cache.cached_from
 
-    @property
-    def has_lagging_peers(self) -> bool:
-        """Whether a peer that is behind may still request this group's updates."""
-        return self._cache.has_lagging_peers
-
     def is_serving_state(self) -> bool:
         """Return whether a peer still needs the copy of the state in this rank's host buffer."""
         return self._cache.is_serving_state(self._timeouts.exchange)

@@ -35,21 +35,6 @@ class SynchronousDriver(ProtocolDriver):
         self._had_peers_at = -math.inf
         """The number of committed steps when a peer last took part in an attempt."""
 
-    def claim_step(self) -> bool:
-        """Implement `Coordinator.claim_step`, for a group that is alone in its attempt."""
-        plan, attempt = self.engine.plan, self.connection.protocol.plan
-        if not (plan and attempt and attempt.exchange):  # with a joiner, another quorum precedes the all-reduce
-            return False
-        is_whole_step = self.effect == effects.Compute(tuple(range(self.engine.workload.spec.microbatches)))
-        keeps_update = self._has_recent_peers or self.connection.step_recovery.has_lagging_peers
-        plan.is_claimed = is_whole_step and not keeps_update
-        return plan.is_claimed
-
-    @property
-    def _has_recent_peers(self) -> bool:
-        """Whether another group could have the state with which the open step began."""
-        return self._had_peers_at >= self.engine.step - 1
-
     def _train(self, effect: TrainingEffect) -> Iterator[StepPlan]:
         plan = StepPlan(self._tasks, self.engine.step + 1, is_replay=isinstance(effect, effects.ApplyUpdate))
         if not plan.is_replay:
@@ -174,7 +159,6 @@ class SynchronousDriver(ProtocolDriver):
         Within a step the state must not change, so a peer's state is fetched now and loaded after the step.
         """
         while effect := self._next_effect():
-            assert not (plan.is_claimed and isinstance(effect, effects.RequestQuorum)), "a claimed step has one attempt"
             self._release_events_before(effect)
             match effect:
                 case effects.ExchangeSummaries() | effects.Compute() | effects.ApplyUpdate():
@@ -211,13 +195,13 @@ class SynchronousDriver(ProtocolDriver):
 
     def _commit(self, effect: effects.ApplyUpdate, plan: StepPlan) -> None:
         """Give the training loop the step's totals, whether they were all-reduced or fetched from a peer."""
-        accumulator = self.engine.workload.accumulator
+        engine, accumulator = self.engine, self.engine.workload.accumulator
         plan.is_replay = not effect.key
         plan.totals = totals = self.handler.replay_totals() if plan.is_replay else self.handler.totals
         accumulator.commit(totals)
         if not plan.is_replay:
             plan.commit_fields = self._commit_fields(effect)
-        self.connection.step_recovery.before_update(totals, has_peers=self._has_recent_peers)
+        self.connection.step_recovery.before_update(totals, has_peers=self._had_peers_at >= engine.step - 1)
 
     def _commit_fields(self, effect: effects.ApplyUpdate) -> dict[str, Any]:
         """Return what the `commit` event says about the groups."""

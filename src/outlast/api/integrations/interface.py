@@ -199,14 +199,6 @@ class IntegrationRun(Run):
         """
         self._loop.batches = batches
 
-    def claim_step(self) -> bool:
-        """Try to keep the open step to this process, before its first microbatch. Return whether that has succeeded.
-
-        If so, its microbatches come in order, and may change the state at once: a group that joins meanwhile gets
-        the state after the step. No other process needs their `values`.
-        """
-        return self._ranks.size == 1 and self._engine.coordinator.claim_step()
-
     def undo_if_abandoned(self, undo: Callable[[], None]) -> None:
         """Have a function called before the last checkpoint, if a stop abandons the open step between microbatches."""
         self._loop.undo_microbatches = undo
