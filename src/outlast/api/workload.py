@@ -157,6 +157,10 @@ class CustomLoop(Workload):
         self.tracker.open_step(may_export)
         self._versions = self.state.versions() if may_export else None
 
+    def forbid_abandoning(self) -> None:
+        """Note that the open step may change the state in ways that can't be seen, so that a stop must complete it."""
+        self._versions = None
+
     def has_committed_state(self) -> bool:
         if self._versions is None or self.tracker.lacks_committed_values():
             return False

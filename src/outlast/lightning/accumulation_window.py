@@ -529,7 +529,10 @@ class LocalWindow(Window):
     def __init__(self, context: WindowContext, step: Step, span: Span) -> None:
         super().__init__(context, step, span)
         self._computed = 0
-        context.run.undo_if_abandoned(self._undo_batches)
+        if context.has_batch_hooks:  # they may change more than a snapshot copies, such as a large EMA
+            context.run.forbid_abandoning()
+        else:
+            context.run.undo_if_abandoned(self._undo_batches)
 
     def _undo_batches(self) -> None:
         self._context.attributes.restore(self._start)

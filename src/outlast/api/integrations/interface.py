@@ -199,6 +199,10 @@ class IntegrationRun(Run):
         """
         self._loop.batches = batches
 
+    def forbid_abandoning(self) -> None:
+        """Make a stop complete the open step, because what runs between its microbatches can't be undone."""
+        self._loop.forbid_abandoning()
+
     def undo_if_abandoned(self, undo: Callable[[], None]) -> None:
         """Have a function called before the last checkpoint, if a stop abandons the open step between microbatches."""
         self._loop.undo_microbatches = undo
