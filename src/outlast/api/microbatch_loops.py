@@ -42,7 +42,7 @@ class MicrobatchLoops:
     def __init__(
         self, loop: CustomLoop, runner: MicrobatchRunner, update: StepUpdate, built_in: BuiltInObjects
     ) -> None:
-        self._loop, self._engine, self._runner, self._update = loop, loop.engine, runner, update
+        self._loop, self._engine, self._runner, self._step_update = loop, loop.engine, runner, update
         self._structure_changes, self._unapplied, self._feed = built_in.changes, built_in.unapplied, built_in.feed
         self.first_result: tuple[list[float], int | None] | None = None
         """The loss and the batch's hash of the current step's first microbatch, once this rank has computed it."""
@@ -175,7 +175,7 @@ class MicrobatchLoops:
         """Yield this rank's microbatches of a further loop over a step, then assign the new gradient."""
         if step.is_idle:
             self._begin_later_phase(step)
-            yield from self._update.begin_idle(step)
+            yield from self._step_update.begin_idle(step)
             return
         numbers = self._numbers_of(step)
         if not numbers:  # the check of the data, in semi-synchronous training
@@ -193,7 +193,7 @@ class MicrobatchLoops:
         # left, the groups then diverge, which reveals the mistake.
         is_shared = not is_new and not step.is_replaced
         totals = yield from reduce_phase(self._loop, len(numbers), compute, is_shared)
-        self._update.begin(step, totals, len(numbers), is_first=is_new)
+        self._step_update.begin(step, totals, len(numbers), is_first=is_new)
         if step.skipped:
             self._engine.log(
                 f"step {step}: the update after microbatch loop {runner.phase + 1} is skipped: {step.skipped}"
@@ -210,8 +210,8 @@ class MicrobatchLoops:
 
     def _begin_later_phase(self, step: Step) -> bool:
         """End the update of a step's current phase, and begin the next. Return whether no earlier step had that one."""
-        self._update.cleanup.close()
-        self._update.end(step)
+        self._step_update.cleanup.close()
+        self._step_update.end(step)
         self._loop.accumulator.clear()
         self._unapplied.assign_kept(self._loop.objects)
         step.settled = False
