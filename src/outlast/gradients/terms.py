@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
-from torch._utils import _unflatten_dense_tensors
 
 from outlast.gradients.numerics.flat_gradients import flat_size, flatten_gradient
 from outlast.gradients.pieces import Piece
@@ -68,8 +67,8 @@ class Chunk:
 
     def write(self, grads: Sequence[Tensor], values: Tensor) -> None:
         """Copy the chunk's elements into contiguous real gradients, one for each parameter."""
-        targets = [grads[i] if grads[i].numel() == hi - lo else grads[i].view(-1)[lo:hi] for i, lo, hi in self.spans]
-        torch._foreach_copy_(targets, _unflatten_dense_tensors(values, targets))
+        targets = [grads[i].view(-1)[lo:hi] for i, lo, hi in self.spans]
+        torch._foreach_copy_(targets, values.split([len(target) for target in targets]))
 
     def view(self, memory: Tensor) -> Tensor:
         """Return the chunk's part of the bytes of a mean gradient."""

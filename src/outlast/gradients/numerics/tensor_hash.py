@@ -7,7 +7,6 @@ import numpy as np
 import torch
 import xxhash
 from torch import Tensor, nn
-from torch._utils import _flatten_dense_tensors
 from torch.distributed.tensor import DTensor, Shard
 
 from outlast.config.launch_context import launch_context
@@ -54,10 +53,10 @@ def host_bytes(tensors: Sequence[Tensor]) -> list[memoryview]:
 
 
 def _copy_together(tensors: Mapping[int, Tensor]) -> Iterator[tuple[int, memoryview]]:
-    """Yield the key and the bytes of each tensor of one device. One operator reads all plain float32 tensors."""
+    """Yield the key and the bytes of each tensor of one device. Plain float32 tensors are joined first."""
     floats = {i: t for i, t in tensors.items() if type(t) in (Tensor, nn.Parameter) and t.dtype is torch.float32}
     others = {i: flat_bytes(detached_shard(t)) for i, t in tensors.items() if i not in floats}
-    float_bytes = [flat_bytes(_flatten_dense_tensors([*floats.values()]))] if floats else []
+    float_bytes = [flat_bytes(torch.cat([t.flatten() for t in floats.values()]))] if floats else []
     data, end = tensor_bytes(torch.cat([*float_bytes, *others.values()])), 0
     for i, t in (floats | others).items():
         start, end = end, end + t.nbytes
