@@ -529,8 +529,8 @@ class LocalWindow(Window):
     def __init__(self, context: WindowContext, step: Step, span: Span) -> None:
         super().__init__(context, step, span)
         self._computed = 0
-        if context.has_batch_hooks:  # they may change more than a snapshot copies, such as a large EMA
-            context.run.forbid_abandoning()
+        if context.has_batch_hooks or self._has_zero_grad_hook:
+            context.run.forbid_abandoning()  # a hook may change more than a snapshot copies, such as a large EMA
         else:
             context.run.undo_if_abandoned(self._undo_batches)
 
