@@ -20,7 +20,7 @@ _INDEX_ENTRY = re.compile(r"^- \[(?P<title>.+?)\]\((?P<folder>\w+)/(?P<name>[\w-
 _MAX_SIGNATURE_LENGTH = 100
 _MERGED_PAGES = {
     "accelerate": "huggingface",
-    "audit": "watching",
+    "audit": "faults",
     "buffers": "state",
     "evaluation": "integrations",
     "internet": "semi-sync",
