@@ -470,7 +470,7 @@ class Window:
             extra = result.extra if self._context.has_batch_hooks else {}
             forward.add("the output of training_step", "result", (result.loss, extra))
             backward_fn = self._optimization._make_backward_fn(trainer.optimizers[0])
-            with effects.record(batch, is_first=i == 0) as backward_recording:
+            with effects.record(batch, is_first=i == 0, before=forward.unchanged_attributes) as backward_recording:
                 if backward and backward_fn and result.closure_loss is not None:
                     backward_fn(result.closure_loss)
         forward.buffers = written

@@ -12,10 +12,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
-from torchmetrics import Metric, MetricCollection
 
 from outlast.errors import UserError
-from outlast.lightning.batch_snapshot import BatchSnapshot
+from outlast.lightning.batch_snapshot import METRICS, BatchSnapshot
 from outlast.lightning.hooks import inherits, is_builtin
 from outlast.lightning.internals import import_for
 from outlast.lightning.state import DeferredState
@@ -36,7 +35,6 @@ from outlast.state.tracking.snapshot import Change, Limits, Path, Snapshot
 from outlast.state.tracking.tracker import StateTracker
 from outlast.state.value_encoding import decode, encode
 
-METRICS = (Metric, MetricCollection)
 _LOCAL_CALLBACKS = ("ProgressBar", "Checkpoint", "LearningRateMonitor", "ModelSummary", "ThroughputMonitor")
 _TRACKED_BUILTINS = ("StochasticWeightAveraging", "WeightAveraging", "BaseFinetuning", "SpikeDetection")
 _INTERNALS = {
@@ -132,15 +130,14 @@ class UserAttributes(DeferredState):
     def snapshot(self, is_new_step: bool = False) -> BatchSnapshot:
         """Return a snapshot of what a batch may change.
 
-        Within a step, that is the last one if nothing has changed. A new one shares unchanged tensors' copies with it.
+        Within a step, that is the last one if nothing has changed. A new one reuses its unchanged parts.
         """
         limits = _THOROUGH if self._thorough_left > 0 else _QUICK
         self._thorough_left -= 1
         latest = self._latest if self._latest and self._latest.limits is limits else None
         if latest and not is_new_step and latest.is_current():
             return latest
-        reuse = latest.unchanged if latest else lambda _: None
-        self._latest = BatchSnapshot(self.roots, self._batch_scope, limits, reuse)
+        self._latest = BatchSnapshot(self.roots, self._batch_scope, limits, latest)
         return self._latest
 
     def keep_watching(self, changes: Iterable[Change]) -> None:
@@ -231,11 +228,15 @@ def changes_since(snapshot: Snapshot, exact: bool = False) -> Sequence[Change]:
     return without_hook_flags(snapshot, snapshot.changes(exact=exact))
 
 
+def is_in_metric(change: Change) -> bool:
+    """Return whether a change is inside a torchmetrics object, whose calls are recorded instead of its changes."""
+    return any(isinstance(owner.value, METRICS) for owner in change.entry.owners)
+
+
 def as_events(changes: Iterable[Change]) -> Iterator[tuple[Path, str, Any]]:
     """Yield the arguments of `apply_change` for each change, except for metrics and activations."""
     for change in changes:
-        in_metric = any(isinstance(owner.value, METRICS) for owner in change.entry.owners)
-        if not (in_metric or change.is_activation or (change.action != "replace" and change.is_equal)):
+        if not (is_in_metric(change) or change.is_activation or (change.action != "replace" and change.is_equal)):
             yield change.path, *_action(change)
 
 

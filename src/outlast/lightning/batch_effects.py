@@ -8,7 +8,8 @@ import torch
 from torch import Tensor
 
 from outlast.data.batch_contents import tensors_in
-from outlast.lightning.attributes import METRICS, UserAttributes, apply_change, as_events, changes_since, describe
+from outlast.lightning.attributes import UserAttributes, apply_change, as_events, changes_since, describe, is_in_metric
+from outlast.lightning.batch_snapshot import BatchSnapshot
 from outlast.lightning.internals import import_for
 from outlast.lightning.watched_lists import watching_lists
 from outlast.state.tracking.objects import resolve
@@ -44,6 +45,7 @@ class Recording:
         reduced_values: The results of torchmetrics objects that DDP would compute from all ranks' batches.
         reads: The names of the module's lists that were read, and not only appended to.
         buffers: For a forward pass, the batch's writes to buffers, which `BatchBuffers` applies.
+        unchanged_attributes: The snapshot from before the pass, if the pass has changed nothing in it but metrics.
     """
 
     def __init__(self) -> None:
@@ -53,6 +55,7 @@ class Recording:
         self.reduced_values: list[Tensor] = []
         self.reads: set[str] = set()
         self.buffers: dict[str, Any] = {}
+        self.unchanged_attributes: BatchSnapshot | None = None
 
     def add(self, name: str, *event: Any) -> None:
         """Record one side effect of a batch, such as a `self.log` call, for other groups to repeat.
@@ -115,7 +118,7 @@ class BatchEffects:
         self._batch_size_of = import_for(trainer, "utilities.data").extract_batch_size
 
     @contextmanager
-    def record(self, batch: Any, is_first: bool) -> Iterator[Recording]:
+    def record(self, batch: Any, is_first: bool, before: BatchSnapshot | None = None) -> Iterator[Recording]:
         """Context manager that records the side effects of a forward or backward pass, for replay on every group.
 
         Calls of `self.log` are recorded without being executed. The caller must undo the other effects.
@@ -123,13 +126,17 @@ class BatchEffects:
         Args:
             batch: The batch from which Lightning infers the batch size.
             is_first: Whether this is the step's first batch, so that the attributes have their true values.
+            before: The `unchanged_attributes` of the pass that has just ended, which save taking a new snapshot.
         """
-        recording, before = Recording(), self._attributes.snapshot()
-        with self.recording_calls(recording, batch, find_metrics(before), is_first), ExitStack() as stack:
+        recording, before = Recording(), before or self._attributes.snapshot()
+        with self.recording_calls(recording, batch, before.metrics, is_first), ExitStack() as stack:
             if not is_first:
                 stack.enter_context(watching_lists(before, recording.reads))
             yield recording
-        for path, action, value in as_events(changes_since(before)):
+        changes = changes_since(before)
+        if not before.has_new_hooks() and all(map(is_in_metric, changes)):
+            recording.unchanged_attributes = before
+        for path, action, value in as_events(changes):
             recording.add(describe(path), path, action, value)
             if not is_first and action != "append":
                 recording.add_obstacle(describe(path))
@@ -199,12 +206,6 @@ class BatchEffects:
             self._results.reset(metrics=False, fx=hook)
         self._results.log(hook, name, value, sync_dist_fn=self._trainer.strategy.reduce, **options)
         connector._current_fx = hook
-
-
-def find_metrics(snapshot: Snapshot) -> list[tuple[Path, Any]]:
-    """Return the torchmetrics objects in a snapshot, each with its path."""
-    entries = (entry for entry in snapshot.entries.values() if isinstance(entry.value, METRICS))
-    return [(tuple(owner.key for owner in entry.owners), entry.value) for entry in entries]
 
 
 @contextmanager

@@ -20,7 +20,7 @@ from outlast.data.batch_contents import copy_batch, hash_batch, tensors_in
 from outlast.gradients.numerics.rng import RngState
 from outlast.lightning.accumulation_window import WindowContext
 from outlast.lightning.attributes import apply_change
-from outlast.lightning.batch_effects import Event, Recording, find_metrics, recording_metrics
+from outlast.lightning.batch_effects import Event, Recording, recording_metrics
 from outlast.lightning.data import batch_signature
 from outlast.lightning.ddp_ranks import is_synced
 from outlast.lightning.hooks import is_passive
@@ -201,7 +201,7 @@ class _ObservedCall:
         signature, signatures = batch_signature(inputs), Weights(self._models).signatures()
         with ExitStack() as stack:
             stack.enter_context(replaced(results, "log", partial(self._log, results.log)))
-            stack.enter_context(recording_metrics(self._metric_calls, find_metrics(self._attributes), is_first=True))
+            stack.enter_context(recording_metrics(self._metric_calls, self._attributes.metrics, is_first=True))
             stack.enter_context(register_optimizer_step_pre_hook(lambda optimizer, *_: self._stepped.append(optimizer)))
             if signature:
                 stack.enter_context(use)

@@ -18,7 +18,7 @@ from outlast.api.evaluation.guards import Unavailable
 from outlast.api.evaluation.records import BatchRecord
 from outlast.api.evaluation.workload import EvaluationWork
 from outlast.lightning.attributes import UserAttributes, tracked_callbacks
-from outlast.lightning.batch_effects import BatchEffects, find_metrics
+from outlast.lightning.batch_effects import BatchEffects
 from outlast.lightning.hooks import is_passive
 from outlast.lightning.internals import import_for
 from outlast.lightning.validation_metrics import CallRecord, FrozenMetrics
@@ -67,7 +67,7 @@ class DividedValidation:
         work = EvaluationWork(
             f"loader {number}",
             loader,
-            partial(self._compute_ahead, number, find_metrics(self._attributes.snapshot())),
+            partial(self._compute_ahead, number, self._attributes.snapshot().metrics),
             limit=self._loop.max_batches[number],
             roots={"val_dataset": loader.dataset, "val_collate_fn": loader.collate_fn},
             owners={"trainer": self._trainer},

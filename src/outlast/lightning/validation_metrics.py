@@ -12,7 +12,7 @@ from outlast.api.evaluation.guards import Obstacle
 from outlast.api.evaluation.records import BatchRecord
 from outlast.data.batch_contents import hash_batch
 from outlast.gradients.numerics.rng import generator_states, global_generators
-from outlast.lightning.attributes import METRICS
+from outlast.lightning.batch_snapshot import METRICS
 from outlast.utils.patching import replaced
 
 

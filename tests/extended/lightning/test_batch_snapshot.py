@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 import torch
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 from outlast.lightning.batch_snapshot import BatchSnapshot
 from outlast.lightning.weight_changes import sampled_contents
@@ -25,12 +26,38 @@ LAYER_EDITS: dict[str, Callable[[Any], object]] = {
 @pytest.mark.parametrize("edit", LAYER_EDITS)
 def test_the_changes_are_those_of_an_ordinary_snapshot(edit: str) -> None:
     roots = {"module": make_model()}
-    ordinary, snapshot = Snapshot(roots, Scope()), BatchSnapshot(roots, Scope(), Limits(), lambda _: None)
+    ordinary, snapshot = Snapshot(roots, Scope()), BatchSnapshot(roots, Scope(), Limits())
     assert snapshot.is_current()
     LAYER_EDITS[edit](roots["module"])
     expected = [change.path for change in ordinary.changes()]
     assert [change.path for change in snapshot.changes()] == expected
     assert snapshot.is_current() == (not expected)
+
+
+def describe(snapshot: Snapshot) -> list[Any]:
+    """Return each object's name and hash, and the identities of its members."""
+    rows = []
+    for entry in snapshot.entries.values():
+        members = entry.contents if isinstance(entry.contents, dict) else {}
+        rows.append((entry.name, entry.signature, {key: id(value) for key, value in members.items()}))
+    return rows
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
+@pytest.mark.parametrize("edit", LAYER_EDITS)
+def test_reusing_an_earlier_snapshot_gives_the_same_entries(edit: str) -> None:
+    roots = {"module": make_model()}
+    previous = BatchSnapshot(roots, Scope(), Limits())
+    LAYER_EDITS[edit](roots["module"])
+    assert describe(BatchSnapshot(roots, Scope(), Limits(), previous)) == describe(Snapshot(roots, Scope()))
+
+
+def test_a_layer_that_is_replaced_inside_a_wrapper_is_not_reused() -> None:
+    wrapper = checkpoint_wrapper(torch.nn.ReLU())
+    roots = {"module": torch.nn.Sequential(torch.nn.Sequential(wrapper))}
+    previous = BatchSnapshot(roots, Scope(), Limits())
+    wrapper._checkpoint_wrapped_module = torch.nn.Tanh()
+    assert describe(BatchSnapshot(roots, Scope(), Limits(), previous)) == describe(Snapshot(roots, Scope()))
 
 
 def test_samples_show_which_tensor_was_written_in_any_layout() -> None:
