@@ -295,8 +295,10 @@ def start_workers(loader: Any) -> Any:
     """Return an iterator over a loader that has `process_options`. Raise `DataError` if its dataset can't be sent."""
     # Libraries may start threads in the child before it blocks signals. They inherit this thread's signal mask.
     is_forked = loader.multiprocessing_context.get_start_method() == "fork"
+    # A forked worker never leaves a device's context, which passes each of its torch calls through Python.
+    on_cpu = nullcontext() if torch.get_default_device() == CPU else CPU
     try:
-        with CPU, without_fork_warning(), block_stop_signals() if is_forked else nullcontext():
+        with on_cpu, without_fork_warning(), block_stop_signals() if is_forked else nullcontext():
             return iter(loader)
     except (TypeError, AttributeError, PicklingError) as e:
         raise DataError(

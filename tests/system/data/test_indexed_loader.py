@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import torch
 from cases import in_release
+from torch.overrides import has_torch_function
 from torch.utils.data import (
     DataLoader,
     Subset,
@@ -56,6 +57,11 @@ def test_a_worker_runs_the_worker_init_fn(tmp_path: Path) -> None:
 
     indexed = batches(DataLoader(Noisy(), 4, num_workers=1, worker_init_fn=init_worker, collate_fn=length))
     assert [indexed[n] for n in range(3)] == [(100, 2)] * 3
+
+
+def test_torch_calls_in_a_worker_are_not_intercepted() -> None:
+    loader = DataLoader(range(2), num_workers=1, collate_fn=lambda _: has_torch_function([torch.zeros(1)]))
+    assert batches(loader)[0] is next(iter(loader)) is False
 
 
 def test_a_worker_leaves_signals_to_its_parent_and_is_replaced_if_killed(monkeypatch: pytest.MonkeyPatch) -> None:
