@@ -72,6 +72,8 @@ class MicrobatchRunner:
         self._front_end = loop.objects.front_end
         self._user_values, self._unapplied, self.check = built_in.user_values, built_in.unapplied, check
         loop.has_independent_microbatches = check is not False
+        # In a custom loop, the trial could define a variable whose absence reveals that a piece depends on it.
+        loop.warms_up_when_idle = check is True and self._front_end.has_fixed_loop
         self.loss_scaling, self.watcher = LossScaling(loop), BackwardWatcher()
         engine = loop.engine
         self.buffers = buffers = BufferRecorder(loop.objects.tree, engine.ranks.size, engine.log)

@@ -102,6 +102,8 @@ class Workload:
     """Whether `warm_up` computes a microbatch, so that the first timed one is as fast as later ones."""
     has_independent_microbatches = True
     """Whether microbatches are required to depend only on their number and the weights, so that any may run first."""
+    warms_up_when_idle = False
+    """Whether a group without work may compute a step's first microbatch as a trial."""
     batches: StepBatches | None = None
     """The batches of the current synchronous step, if the front end has declared them."""
 

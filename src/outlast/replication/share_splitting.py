@@ -65,7 +65,7 @@ class ShareSplitting:
         self._obstacle, self._has_logged = "", False
         self.meter = LinkMeter()
         self._idle_steps, self._has_logged_idle = 0, False
-        self._has_trained = False
+        self._has_trained = self._has_attempted = False
         self._is_checked = not workload.spec.is_user_program  # a trainer's microbatch gets only its samples
         self._loss_out_of_order: tuple[int, float] | None = None
         """The index and the loss of a microbatch that was computed before its predecessor, until they are compared."""
@@ -120,6 +120,24 @@ class ShareSplitting:
         if self._idle_steps >= IDLE_STEPS and not self._has_logged_idle:
             self._has_logged_idle = True
             self._log(StartupNotice("split_limit", idle_group_notice(plan.split_limit)))
+
+    def warm_up(self, attempt: Attempt | None, effect: Compute, plan: StepPlan) -> Iterator[Task]:
+        """Yield the step's first microbatch as a trial, if this group has no work and can prepare for its pieces.
+
+        Two microbatches are slow. A process's first one starts the loader's workers, compiles and is checked. And the
+        first one in the step that checks the order may read all batches, to count their targets. An idle group does
+        that while its peers do, so that they needn't wait for it later.
+        """
+        workload, batches = self._workload, self._workload.batches
+        is_first, self._has_attempted = not self._has_attempted, True
+        if effect.units or effect.rechecks or not (attempt and batches and workload.warms_up_when_idle):
+            return
+        starts_with_peers = is_first and not attempt.pace
+        must_count = attempt.only_checks and batches.count_targets is not None
+        may_get_pieces = workload.accumulator.piece_bytes is not None and not self._obstacle
+        if (starts_with_peers or must_count) and may_get_pieces and batches.source.is_indexed:
+            yield Task(0, TaskKind.RECHECK)
+            del plan.gradient_hashes[0], plan.summaries[0]  # no peer compares them
 
     def compute_out_of_order(self, effect: Compute, plan: StepPlan) -> Iterator[Task]:
         """If the protocol asks for it, yield a share's second microbatch as a trial before the first is computed.

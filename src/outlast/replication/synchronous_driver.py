@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import replace
+from itertools import chain
 from typing import Any
 
 from outlast.engine.core import Engine
@@ -83,10 +84,11 @@ class SynchronousDriver(ProtocolDriver):
         plan.hashed_indices, plan.gradient_hashes = effect.hashed, {}
         engine.clear_gradients()  # a failed attempt may have left some
 
-        for task in self.connection.splitting.compute_out_of_order(effect, plan):
+        splitting = self.connection.splitting
+        for task in chain(splitting.warm_up(attempt, effect, plan), splitting.compute_out_of_order(effect, plan)):
             with self._timed(task, {}):
                 yield task
-        if attempt and attempt.only_checks and self.connection.splitting.is_checking_order:
+        if attempt and attempt.only_checks and splitting.is_checking_order:
             effect = replace(effect, units=effect.units[:2])
         for index in effect.rechecks:
             task = Task(index, TaskKind.RECHECK)

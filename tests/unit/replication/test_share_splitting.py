@@ -11,6 +11,7 @@ from outlast.gradients.exchange import AttemptInfo
 from outlast.gradients.link_meter import NUM_SAMPLES, REFRESH_REQUESTS, UNMEASURED_RATE, LinkMeter
 from outlast.replication import share_splitting
 from outlast.replication.protocol.decisions import Attempt
+from outlast.replication.protocol.effects import Compute
 from outlast.replication.protocol.splitting import divide_step
 from outlast.replication.share_splitting import IDLE_STEPS, ShareSplitting
 from tests.unit.gradients.test_shares import Group, plain, small_chunks  # noqa: F401
@@ -85,3 +86,29 @@ def test_one_notice_names_what_leaves_a_group_idle(
             splitting.meter.record(GRADIENT_BYTES, GRADIENT_BYTES / rate)
     assert [remedy in line for line in lines] == ([True] if remedy else [])
     assert all(division.assignment.values()) == (not remedy) and requested == num_requested
+
+
+@pytest.mark.parametrize(
+    ("case", "expected"),
+    [
+        ("classifier", [1, 0, 0]),
+        ("counts targets", [1, 0, 1]),
+        *((case, [0, 0, 0]) for case in ("has work", "joins later", "custom loop", "stream", "whole shares")),
+    ],
+)
+def test_an_idle_group_warms_up_only_while_its_peers_do(case: str, expected: list[int]) -> None:
+    source = SimpleNamespace(is_indexed=case != "stream")
+    workload = SimpleNamespace(
+        spec=SimpleNamespace(is_user_program=True),
+        accumulator=SimpleNamespace(piece_bytes=None if case == "whole shares" else GRADIENT_BYTES),
+        batches=SimpleNamespace(source=source, count_targets=len if case == "counts targets" else None),
+        warms_up_when_idle=case != "custom loop",
+    )
+    splitting, effect = ShareSplitting(workload, None, None, print), Compute((0, 1) if case == "has work" else ())
+    for only_checks, num_trials in zip((False, False, True), expected, strict=True):
+        attempt = SimpleNamespace(pace=int(case == "joins later"), only_checks=only_checks)
+        plan, indices = SimpleNamespace(gradient_hashes={}, summaries={}), []
+        for task in splitting.warm_up(attempt, effect, plan):
+            indices.append(task.index)
+            plan.gradient_hashes[task.index] = plan.summaries[task.index] = 7
+        assert indices == [0] * num_trials and not plan.gradient_hashes and not plan.summaries
