@@ -40,11 +40,13 @@ class StepBatches:
 
     Attributes:
         count_targets: The front end sets it if each loss depends on the number of targets in the step's other batches.
+        later_reads: The indices of the batches that the front end reads after its microbatches, perhaps once more.
     """
 
     def __init__(self, source: BatchSource, epoch: int, indices: Sequence[int | None]) -> None:
         self.source, self.epoch, self._indices = source, epoch, indices
         self.count_targets: TargetCounter | None = None
+        self.later_reads: list[int] = []
         self._usual: list[int] = []
         """The batches of the microbatches that this process is likely to compute in the next steps too."""
         self._is_summarized = False
@@ -71,7 +73,7 @@ class StepBatches:
 
     def prefetch(self, indices: Iterable[int]) -> None:
         """Start loading those of these batches that haven't been read, and then this process's of the next steps."""
-        unread = [index for index in indices if index not in self._sizes]
+        unread = [index for index in indices if index not in self._sizes] + self.later_reads
         if unread or self._usual:
             reads = ExpectedReads(unread, self._usual, len(self._indices), self._is_summarized)
             self.source.prefetch(self.epoch, reads)

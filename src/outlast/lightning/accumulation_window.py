@@ -393,9 +393,11 @@ class Window:
         if i >= self._available:
             microbatch.count(0.0, 0)
             return
-        self._report_batch(microbatch)
+        is_unread = isinstance(self._first_batch, UnreadBatch)
+        if not is_unread:
+            microbatch.report_batch(self._first_batch)
         with self._folding(microbatch if folds else None), self._context.run.computing(microbatch):
-            loss, recordings = self._speculate(i)
+            loss, recordings = self._speculate(i, on_batch=microbatch.report_batch if is_unread else None)
         self._count(microbatch, loss)
         self._context.attach(microbatch.values, self.span.indices[i])
         if record:
@@ -434,11 +436,16 @@ class Window:
         return backward_fn and backward
 
     def _speculate(
-        self, i: int, start: BatchSnapshot | None = None, backward: bool = True
+        self,
+        i: int,
+        start: BatchSnapshot | None = None,
+        backward: bool = True,
+        on_batch: Callable[[Any], None] | None = None,
     ) -> tuple[Tensor | None, dict[str, Recording]]:
         """Compute the step's batch `i` out of order, keeping its gradient and undoing its other side effects.
 
         The batch sees the user attributes of the snapshot `start`, by default those at the beginning of the step.
+        `on_batch` receives the batch before `training_step` does.
         """
         context, index = self._context, self.span.indices[i]
         present, start = context.attributes.snapshot(), start or self._start
@@ -446,6 +453,8 @@ class Window:
             context.attributes.restore(start)
         with self._progress_at(index), torch.enable_grad():
             batch = self._prepared(i)
+            if on_batch:
+                on_batch(batch)
             loss, recordings = (None, {}) if batch is None else self._forward_backward(i, batch, backward)
         context.attributes.restore(present)
         return loss, recordings

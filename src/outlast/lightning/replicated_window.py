@@ -82,6 +82,8 @@ class ReplicatedWindow(Window):
         batches = context.reader.begin_microbatches([*map(self._position_of, range(context.run.microbatches))])
         if not isinstance(self._first_batch, UnreadBatch):
             batches.note_read(context.reader.position(self.span.indices.start), self._first_batch)
+        if self._shared > 1 and self._is_check_due:
+            batches.later_reads.append(context.reader.position(self.span.indices[self._shared - 1]))
         context.run.declare_batches(batches)
 
     def _exchange(self) -> None:
@@ -136,13 +138,19 @@ class ReplicatedWindow(Window):
         self._context.attributes.after_replays(self._start)
         super()._finish()
 
+    @property
+    def _is_check_due(self) -> bool:
+        """Whether `_check_independence` has yet to compute a batch in this step, if the step is shared."""
+        return (self._context.shared_steps + 1).bit_count() == 1
+
     def _check_independence(self, i: int, recorded: Mapping[str, Any]) -> None:
         """Check that batch `i` still has its recorded loss, now that the earlier batches' effects have been applied.
 
         That costs a forward pass, so it is done only in this process's shared steps 1, 2, 4, 8 and so on.
         """
+        is_due = self._is_check_due
         self._context.shared_steps += 1
-        if self._context.shared_steps.bit_count() == 1:
+        if is_due:
             loss, _ = self._speculate(i, self._context.attributes.snapshot(), backward=False)
             self._check_loss(i, loss, recorded, "a global variable or an attribute that an earlier batch changes")
 

@@ -56,6 +56,22 @@ def test_an_idle_group_helps_from_the_second_step_although_its_check_takes_over_
     assert sum(map(bool, second["by"].values())) == 2 and not any(event["kind"] == "retry" for event in events)
 
 
+@pytest.mark.parametrize("front_end", ["tokens", *in_full("classifier")])
+def test_the_trials_of_an_idle_group_change_no_bit(tmp_path, front_end):
+    options, script = ["--data-parallel=1"], [front_end, "--accumulation=8", "--samples=24"]
+    found = launch(tmp_path / "groups", 2, options, [*script, "--token-ms=15"])
+    assert found == launch(tmp_path / "alone", 1, options, script)
+
+
+def test_lightning_reads_a_batch_once_for_its_hash_and_its_gradient(tmp_path):
+    def count_reads(interval):
+        options = ["--data-parallel=2", f"--checkpoint.interval={interval}"]
+        launch(tmp_path / str(interval), 1, options, ["lightning", "--accumulation=2", "--samples=32"])
+        return (tmp_path / f"{interval}/reads").stat().st_size
+
+    assert count_reads(2) == count_reads(100)
+
+
 @pytest.mark.parametrize("counting", ["limited", "edits batches", "sets attribute"])
 def test_a_trainer_that_counts_in_its_own_way_gets_all_batches(tmp_path, counting):
     options, script = ["--data-parallel=2"], ["tokens", f"--counting={counting}", "--accumulation=2", "--samples=48"]
