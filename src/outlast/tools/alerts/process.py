@@ -51,10 +51,13 @@ class LaunchTail:
         self._tails = [self._open(run_dir)]
 
     def stream(self) -> Iterator[dict[str, Any]]:
-        """Return the events since the last call, in time order."""
+        """Return the events since the last call, in time order. Each gets the number of its directory as `training`."""
         while (directory := Path(training_location(self._run_dir, len(self._tails) + 1))).is_dir():
             self._tails.append(self._open(directory))
-        return heapq.merge(*(tail.stream() for tail in self._tails), key=lambda event: event["t"])
+        return heapq.merge(*map(self._events_of, range(1, len(self._tails) + 1)), key=lambda event: event["t"])
+
+    def _events_of(self, training: int) -> Iterator[dict[str, Any]]:
+        return (event | {"training": training} for event in self._tails[training - 1].stream())
 
     def _open(self, directory: Path) -> EventTail:
         on_damaged = DamageReporter(lambda line: logger.warning(line, extra=STDERR))  # the launcher tells the console

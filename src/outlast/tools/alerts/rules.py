@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from outlast.config.launch_context import training_location
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_STOPPED
 from outlast.events import describe_exclusion, describe_outage, known_steps
 from outlast.events.suspect_steps import SuspectTracker
@@ -16,6 +17,8 @@ MAX_NONFINITE_STEPS = 5
 MAX_MISSED_CHECKPOINTS = 3
 """The number of checkpoint intervals without a checkpoint that triggers an alert."""
 _EXITS_WITHOUT_RESTART = (EXIT_OK, EXIT_STOPPED, EXIT_FAILED_AFTER_TRAINING)
+_CAUSES_WITHIN_TRAINING = ("unsaved", "loss", "suspect", "excluded")
+"""The problems that are identified by a step or a round, which each of a program's trainings counts anew."""
 
 
 @dataclass(frozen=True)
@@ -56,17 +59,25 @@ class AlertRules:
 
     def __init__(self, no_step_s: float, save_every: int, now: float, run_dir: str = "RUN") -> None:
         self._no_step_s, self._save_every, self._run_dir = no_step_s, save_every, run_dir
-        self._suspect_steps, self._suspect_hosts = SuspectTracker(), set[str]()
-        self._step, self._steps, self._checkpoint_step, self._num_nonfinite = 0, 0, 0, 0
+        self._suspect_steps: dict[str, SuspectTracker] = {}
+        """By the directory of each training."""
         self._committed_at = now
         self._retry_suffix = ""
-        self._last_nonfinite_step = 0
-        self._excluded_in: dict[str, int] = {}
         self._outage = StoreOutage()
         self._bucket_problems: dict[str | None, str] = {}
         """Why each incarnation can't use the bucket, or "" if it can again."""
         self._open: dict[str, str] = {}
         """The alert key of each unresolved problem, by its cause and, where it has one, its subject."""
+        self._begin_training(1)
+
+    def _begin_training(self, number: int) -> None:
+        """Forget the steps and the problems of the program's previous training."""
+        self._training, self._training_dir = number, training_location(self._run_dir, number)
+        self._suspect_steps[self._training_dir], self._suspect_hosts = SuspectTracker(), set[str]()
+        self._step, self._steps, self._checkpoint_step = 0, 0, 0
+        self._num_nonfinite, self._last_nonfinite_step = 0, 0
+        self._excluded_in: dict[str, int] = {}
+        self._open = {name: key for name, key in self._open.items() if not name.startswith(_CAUSES_WITHIN_TRAINING)}
 
     def on_past_event(self, event: Mapping[str, Any]) -> None:
         """Record an event from before this launch, so that an ongoing remote store outage isn't reported again."""
@@ -79,7 +90,11 @@ class AlertRules:
         """Yield the alerts that an event triggers."""
         yield from self._store_recovery(event["t"], 0.0 if event["kind"] == "end" else SETTLE_S)
         self._outage.observe(event)
+        if (training := event.get("training", 1)) > self._training:
+            self._begin_training(training)
         match event["kind"]:
+            case "start" | "commit" if training < self._training:
+                pass  # a restarted group passes through the finished trainings
             case "start":
                 self._steps = event["steps"]
                 self._checkpoint_step = max(self._checkpoint_step, event["step"])
@@ -120,7 +135,11 @@ class AlertRules:
             case "end" if event["code"] != EXIT_STOPPED:
                 done = event["code"] == EXIT_OK
                 outcome = "finished" if done else f"failed: {event['reason']}"
-                suspects = [suspect.describe(self._run_dir) for suspect in self._suspect_steps.suspects()]
+                suspects = [
+                    suspect.describe(directory)
+                    for directory, tracker in self._suspect_steps.items()
+                    for suspect in tracker.suspects()
+                ]
                 text = "; ".join([f"{outcome}, {self._progress()}", *suspects])
                 yield self._message("finished" if done else "failed", text, not done or bool(suspects), self._step)
 
@@ -142,12 +161,13 @@ class AlertRules:
             yield from self._resolve_problem("store", "uploads to the checkpoint store work again")
 
     def _on_suspect_steps(self, event: Mapping[str, Any]) -> Iterator[Alert]:
-        self._suspect_steps.add(event)
-        suspects = {suspect.machine: suspect for suspect in self._suspect_steps.suspects()}
+        tracker = self._suspect_steps[self._training_dir]
+        tracker.add(event)
+        suspects = {suspect.machine: suspect for suspect in tracker.suspects()}
         for host in sorted(self._suspect_hosts - suspects.keys()):
             yield from self._resolve_problem("suspect", f"the suspect steps of {host} were rolled back", host)
         for host, suspect in suspects.items():
-            yield from self._open_problem("suspect", suspect.describe(self._run_dir), suspect.first, host)
+            yield from self._open_problem("suspect", suspect.describe(self._training_dir), suspect.first, host)
         self._suspect_hosts = set(suspects)
 
     def _on_commit(self, event: Mapping[str, Any]) -> Iterator[Alert]:
@@ -190,4 +210,6 @@ class AlertRules:
 
     def _message(self, cause: str, text: str, needs_you: bool, marker: float, subject: str = "") -> Alert:
         key = " ".join(filter(None, (cause, subject, f"{marker:.3f}".rstrip("0").rstrip("."))))
+        if self._training > 1 and cause in _CAUSES_WITHIN_TRAINING:
+            text, key = f"training {self._training}: {text}", f"training {self._training} {key}"
         return Alert(cause, text, needs_you, key)

@@ -58,6 +58,22 @@ def test_the_steps_of_a_second_training_are_no_stall(tmp_path: Path) -> None:
         assert not [*rules.on_tick(run.t + 10)]
 
 
+@pytest.mark.parametrize("recovers", [False, True])
+def test_the_same_problem_in_a_second_training_is_a_new_alert(tmp_path: Path, recovers: bool) -> None:
+    rules, tail, markers = AlertRules(60, 0, 100.0), LaunchTail(tmp_path, 100.0), AlertMarkers(tmp_path)
+    for training in (1, 2):
+        run = FakeRun(steps=10)
+        run.t += 500 * training
+        run.start(0, 1)
+        for event in run.run(MAX_NONFINITE_STEPS + recovers).events:
+            if event["kind"] == "commit" and event["step"] <= MAX_NONFINITE_STEPS:
+                event["loss"] = None
+        write_run(Path(training_location(tmp_path, training)), run.events)
+        sent = [alert for event in tail.stream() for alert in rules.on_event(event) if markers.claim(alert)]
+        assert [alert.needs_you for alert in sent] == ([True, False] if recovers else [True])
+        assert sent[0].text.endswith("NaN or infinite since step 1")
+
+
 def test_a_group_that_is_given_up_alerts_and_a_restarted_one_does_not() -> None:
     run, rules = started_run(), AlertRules(60, 0, 100.0)
     run.run(3).kill(1)
