@@ -11,7 +11,6 @@ import torch
 
 from outlast.api.step import Step
 from outlast.api.workload import CustomLoop
-from outlast.config import remedies
 from outlast.config.launch_context import launch_context
 from outlast.config.script_options import MIN_RANDOM_SEED
 from outlast.utils.import_hooks import patched_when_imported
@@ -80,10 +79,11 @@ def unused_seed_notices() -> list[str]:
     """Return the notice for a run with the default `seed`, if the script has given PyTorch another one."""
     if (seed := torch.initial_seed()) in (0, launch_context.plan.options.default_seed) or seed >= MIN_RANDOM_SEED:
         return []
-    option = remedies.option("seed", seed)
+    # Of the trainers that run unmodified, only Lightning's has no seed among its arguments.
+    remedy = f"call seed_everything({seed})" if launch_context.is_unmodified else f"pass seed={seed} to outlast"
     message = (
-        f"notice: shuffling and dropout use seed 0, not torch.manual_seed({seed}): to change that, pass {option} to "
-        "outlast in a new run directory"
+        f"notice: shuffling and dropout use seed 0, not torch.manual_seed({seed}): to change that, {remedy} "
+        "in a new run directory"
     )
     return [StartupNotice("unused_seed", message)]
 
