@@ -81,10 +81,12 @@ class Recorder:
         durations_s = {each.when: each.duration for each in reports}  # a call's report follows those of its subtests
         self._append([report.nodeid], outcome, sum(durations_s.values()))
 
-    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter, exitstatus: int) -> None:
         terminalreporter.write_sep("=", f"results are recorded in {self._file}")
         for commit, count in self._passes.most_common():
             terminalreporter.write_line(f"{count} passed at commit {commit}")
+        if exitstatus in (pytest.ExitCode.INTERRUPTED, pytest.ExitCode.TESTS_FAILED):
+            terminalreporter.write_line("to run only the tests that haven't passed, repeat the command with --resume")
 
     def _discard_earlier_results(self, tests: Iterable[str]) -> None:
         """Keep a resume of this run from counting the passes of an earlier one."""

@@ -43,10 +43,12 @@ def test_an_interrupted_run_continues_in_another_clone(tmp_path: Path, workers: 
     old, new = new_clone(first := tmp_path / "first"), new_clone(second := tmp_path / "second")
     assert f"7 passed at commit {old}" in run_pytest(first, SUITE, RECORD, *workers)
     (first / "broken").touch()
-    assert f"1 passed at commit {old}" in run_pytest(first, SUITE, RECORD, *workers)
+    output = run_pytest(first, SUITE, RECORD, *workers)
+    assert f"1 passed at commit {old}" in output and "with --resume" in output
     shutil.copy(first / "results.jsonl", second)
     output = run_pytest(second, SUITE, RECORD, "--resume", *workers)
     assert f"6 passed at commit {new}\n1 passed at commit {old}" in output and "1 passed earlier" in output
+    assert "with --resume" not in output
     assert "7 passed earlier" in run_pytest(second, SUITE, RECORD, "--resume", *workers)
 
 
