@@ -17,6 +17,7 @@ class PhaseTimes:
     def __init__(self, events: Iterable[Mapping[str, Any]] = ()) -> None:
         self._latest: dict[tuple[int, str], Mapping[str, float]] = {}
         """The seconds by phase that each incarnation of a group has reported last."""
+        self._has_shared_a_step = False
         for event in events:
             self.add(event)
 
@@ -24,14 +25,20 @@ class PhaseTimes:
         """Record an event of any kind."""
         if event["kind"] == "times":
             self._latest[event["group"], event["life"]] = event["phases"]
+        elif event["kind"] == "commit":  # the events of a peer on another host may be elsewhere
+            self._has_shared_a_step |= len(event.get("by") or ()) > 1
+
+    @property
+    def _num_groups(self) -> int:
+        return len({group for group, _ in self._latest})
 
     def seconds(self) -> dict[str, float]:
         """Return the mean seconds per group of each phase that has occurred."""
-        num_groups, means = len({group for group, _ in self._latest}), dict[str, float]()
+        means = dict[str, float]()
         for phase in _LABELS:
             total_s = sum(phases.get(phase, 0.0) for phases in self._latest.values())
             if total_s > 0:
-                means[phase] = total_s / num_groups
+                means[phase] = total_s / self._num_groups
         return means
 
     def describe(self, lost_fraction: float) -> str:
@@ -42,7 +49,9 @@ class PhaseTimes:
         """
         seconds = self.seconds()
         total_s = sum(seconds.values())
-        parts = [f"{(1 - lost_fraction) * each / total_s:.0%} {_LABELS[phase]}" for phase, each in seconds.items()]
+        has_peers = self._has_shared_a_step or self._num_groups > 1
+        labels = _LABELS if has_peers else _LABELS | {"exchanging": "coordinating"}
+        parts = [f"{(1 - lost_fraction) * each / total_s:.0%} {labels[phase]}" for phase, each in seconds.items()]
         if parts and lost_fraction:
             parts.append(f"{lost_fraction:.0%} recovering")
         return ", ".join(parts)

@@ -85,3 +85,9 @@ def test_the_launcher_and_the_dashboard_show_the_lost_time_as_recovering(tmp_pat
     write_run(tmp_path, run.events)
     expected = "60% computing, 10% waiting for data, 5% exchanging or waiting for peers, 25% recovering"
     assert progress.time_spent == run_status(load_state(tmp_path, order=-1), run.t)["time_spent"] == expected
+
+
+def test_a_single_group_does_not_wait_for_peers() -> None:
+    run = five_steps(1)
+    run.emit("times", 0, step=5, phases={"computing": 19, "exchanging": 1})
+    assert PhaseTimes(run.events).describe(0.0) == "95% computing, 5% coordinating"

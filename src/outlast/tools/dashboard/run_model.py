@@ -189,6 +189,7 @@ class RunState:
         counts = {_group_of(name, event): count_microbatches(held) for name, held in by.items()}
         if not known:
             self.steps.put(event["step"], attempt, event["t"], event, counts)
+            self.phase_times.add(event)
         if incarnation and incarnation.group in counts:
             incarnation.training_since = min(incarnation.training_since, event["t"])
         if "round" in event:
