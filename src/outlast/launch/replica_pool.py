@@ -164,6 +164,12 @@ class ReplicaPool:
         exits, self._exits = self._exits, []
         return exits
 
+    def check_common_error(self) -> LaunchResult | None:
+        """Return a failed result if all groups have raised the same exception before the first step."""
+        if self._loop.progress.committed.total():
+            return None
+        return restart_policy.check_common_error([g.raised for g in self.present()])
+
     def is_active(self) -> bool:
         """Return whether any group is running or being forked."""
         return any(g.state in ("forking", "running") for g in self.groups)
@@ -387,7 +393,8 @@ class ReplicaPool:
         group.outcome, group.reason = decision.outcome, reason
         if (wait_s := decision.restart_in_s) is not None:
             group.state, group.due_s = "waiting", time.monotonic() + wait_s
-            reason += f"; restarting in {wait_s:g} s" if wait_s else "; restarting"
+            if not self.check_common_error():  # which ends the launch instead
+                reason += f"; restarting in {wait_s:g} s" if wait_s else "; restarting"
         self._loop.log(f"{group.name}: {reason}")
         self._exits.append(decision.outcome)
 

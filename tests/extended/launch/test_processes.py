@@ -252,6 +252,14 @@ def test_a_group_and_the_lighthouse_are_killed_by_name(
     assert code == 143 and out.splitlines()[-1].endswith(f"to resume: outlast launch --run-dir {where}")
 
 
+def test_an_error_in_the_first_step_announces_no_restart(launch: Callable[..., Launch], tmp_path: Path) -> None:
+    run_dir = tmp_path / "run"
+    run_dir.mkdir()
+    (run_dir / "order-0").write_text("raise")
+    code, out = launch("--groups", "1", run_dir=run_dir).end()
+    assert code == 1 and "the group failed before the first step" in out and "restarting" not in out, out
+
+
 def test_one_error_in_all_groups_ends_the_run_with_one_traceback(launch: Callable[..., Launch], tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     run_dir.mkdir()
