@@ -1,4 +1,4 @@
-"""A Lightning program that can be held in the middle of a step: `lightning_mid_step.py plain|hook`.
+"""A Lightning program that can be held in the middle of a step: `lightning_mid_step.py plain|hook|validation`.
 
 While the file `gate` exists, the first process that reaches the last batch but one of step 7 waits there, until it is
 asked to stop. It creates the file `waiting` first. The results are in outcome.pt.
@@ -59,10 +59,22 @@ class ModuleWithHook(Module):
         self.mean.update(outputs["loss"])
 
 
+class ModuleWithValidation(Module):
+    """Validates after the first batch of the held step."""
+
+    settings: Any = {"val_check_interval": (HELD_STEP - 1) * K + 1}  # noqa: RUF012
+
+    def on_validation_end(self) -> None:
+        if not self.trainer.sanity_checking:
+            self.trainer.optimizers[0].param_groups[0]["lr"] /= 2
+
+
+MODULES = {"plain": Module, "hook": ModuleWithHook, "validation": ModuleWithValidation}
+
 # Every step counts as slow, and no microbatch fits into the grace period.
 step_sequence.SLOW_STEP_S = 0.0
 StopToken.must_abandon_step = lambda self, remaining_s=0.0, save_s=0.0: self.requested and remaining_s > 0
-trainer = fit(ModuleWithHook if sys.argv[1] == "hook" else Module, None, K, max_steps=STEPS)
+trainer = fit(MODULES[sys.argv[1]], None, K, max_steps=STEPS)
 if trainer.is_global_zero:
     module = trainer.lightning_module
     torch.save(outcome(trainer) | {"mean": module.mean.compute(), "late": module.late}, "outcome.pt")

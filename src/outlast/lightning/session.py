@@ -212,6 +212,7 @@ class Session:
     def _validate(self, validate: Callable[[], list[dict[str, Any]]]) -> list[dict[str, Any]]:
         """Run Lightning's validation loop, and report the metrics of its loaders to the run."""
         trainer = self._trainer
+        self._run.forbid_abandoning()  # it may come between two batches of a step, and its hooks can't be undone
         with DividedValidation(trainer, self.attributes, self._run.evaluations).installed():
             results = validate()
         metrics = {name: value for result in results for name, value in result.items()}

@@ -16,7 +16,7 @@ from tests.system.lightning.test_parity import assert_same
 SCRIPT = str(PROGRAMS_DIR / "lightning_mid_step.py")
 
 
-@pytest.mark.parametrize(("program", "is_abandoned"), [("plain", True), ("hook", False)])
+@pytest.mark.parametrize(("program", "is_abandoned"), [("plain", True), ("hook", False), ("validation", False)])
 def test_a_stop_in_mid_step_changes_no_bit(program: str, is_abandoned: bool, tmp_path: Path) -> None:
     (tmp_path / "gate").touch()
     process = Shell(tmp_path / "stopped.txt", f"python {SCRIPT} {program}", tmp_path, server=FRAMEWORKS)
