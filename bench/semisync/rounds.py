@@ -1,6 +1,6 @@
 """Measure what a round of LocalSGD and of DiLoCo costs a group, on outlast and on torchft.
 
-    python -m bench rounds [--groups 2] [--rounds 8] [--methods local_sgd diloco] [--systems outlast torchft]
+    python -m bench rounds [--groups 2] [--rounds 20] [--methods local_sgd diloco] [--systems outlast torchft]
 
 The groups on this host train four linear layers with fused AdamW and two inner steps per round, and exchange float32
 over loopback. Each system has its own lighthouse. outlast writes no checkpoints, because torchft doesn't. Prints one
@@ -8,7 +8,7 @@ JSON line for each method and system, with the largest of the groups' values:
 
     tensors    the most bytes per parameter in tensors at once, as a GPU would count them; see memory_counter.c
     resident   the peak resident bytes per parameter, above those before the model was built
-    cpu_s      the median CPU seconds of all threads per round, without forward, backward and the inner optimizer
+    cpu_s      the mean CPU seconds of all threads per round, without forward, backward and the inner optimizer
 """
 
 import argparse
@@ -67,7 +67,7 @@ def measure(system: str, method: str, args: argparse.Namespace, directory: Path)
         if any(process.wait(TIMEOUT_S) for process in processes):
             raise RuntimeError(f"{system} has failed with {method}:\n{log.read_text()[-3000:]}")
     results = [json.loads((directory / f"{group}.json").read_text()) for group in groups]
-    return {key: round(max(each[key] for each in results), 2) for key in results[0]}
+    return {key: round(max(each[key] for each in results), 3) for key in results[0]}
 
 
 def main() -> None:
@@ -75,7 +75,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--groups", type=int, default=2, help="number of replica groups")
     parser.add_argument("--width", type=int, default=2048, help="of each layer; 2048 gives 16.8M parameters")
-    parser.add_argument("--rounds", type=int, default=8, help="number of measured rounds")
+    parser.add_argument("--rounds", type=int, default=20, help="measured rounds; outlast takes a digest every 5")
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=METHODS)
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS)
     parser.add_argument("--folder", type=Path, help="keep the runs and logs here (default: a temporary directory)")

@@ -124,7 +124,7 @@ def main(system: str, method: str, groups: str, width: str, rounds: str, directo
     result = {
         "tensors": meter.tensor_bytes / num_parameters,
         "resident": meter.resident_bytes / num_parameters,
-        "cpu_s": statistics.median(after - before for before, after in pairwise(meter.marks[WARM_UP_ROUNDS:])),
+        "cpu_s": statistics.mean(after - before for before, after in pairwise(meter.marks[WARM_UP_ROUNDS:])),
     }
     group = os.environ["REPLICA_GROUP_ID" if system == "torchft" else "OUTLAST_GROUP"]
     Path(directory, f"{group}.json").write_text(json.dumps(result))
