@@ -346,7 +346,7 @@ class CustomLoopState:
             is_mixed = engine.config.fault_tolerance.mixed_hardware
             return self.objects.digest(self._captured, is_mixed and self.behavior.omits_frozen_entries)
         num_ranks = engine.coordinator.num_exchanging_ranks if self._is_sharded or self._ranks.layout else 1
-        return group_digest(engine.replicated_tensors(), self._ranks, num_ranks, device_independent=True)
+        return group_digest(engine.replicated_tensors(), self._ranks, num_ranks, device_independent=True, is_fast=True)
 
     # Snapshots -------------------------------------------------------------------------------------
 

@@ -113,6 +113,7 @@ class Start(Record):
     parameters: int = 0
     trajectory: Mapping[str, Any]
     arithmetic: int = 1
+    fast_outer_digests: bool = _lenient(bool)
     groups: int = _lenient(int)
     host: str = _lenient(str)
     platform: Mapping[str, Any] = _lenient(dict)
@@ -123,6 +124,8 @@ class Start(Record):
     @property
     def digest_version(self) -> int:
         """How the group hashed its state. Digests of different versions can't be compared."""
+        if self.fast_outer_digests:
+            return 3
         return 1 if self.arithmetic < 4 and self.platform.get("device") == "cuda" else 2
 
     @property

@@ -368,9 +368,10 @@ def _check_exclusions(history: RoundHistory) -> Iterator[Finding]:
 
 def _check_digests(history: RoundHistory) -> Iterator[Finding]:
     """Check that groups log the same hash of the synchronized weights and outer momentum after the same round."""
-    first: dict[tuple[str, str], Digest] = {}
+    first: dict[tuple[str, int, str], Digest] = {}
     for d, c in _digests_after_rounds(history):
-        other = first.setdefault((history.run.by_name[d.life].versions.numerics, c.node_id), d)
+        versions = history.run.by_name[d.life].versions
+        other = first.setdefault((versions.numerics, versions.digests, c.node_id), d)
         if other.sha256 != d.sha256:
             yield Finding(c.round, "digests", describe_digests(f"round {c.round}", other, d))
 

@@ -219,6 +219,7 @@ class Engine:
             parameters=num_parameters,
             trainer=trainer_name,
             arithmetic=ARITHMETIC,
+            fast_outer_digests=self.workload.spec.is_user_program and not self.sync.is_synchronous,
             trajectory=self.fingerprint(),
             groups=ft.groups,
             host=socket.gethostname(),

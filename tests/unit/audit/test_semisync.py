@@ -39,6 +39,19 @@ def test_a_killed_run_passes_and_its_cost_is_counted() -> None:
     assert a.rounds.sent_bytes == 20_000 * sum(e["kind"] == "commit" for e in killed_rounds())
 
 
+def test_digests_of_different_hash_functions_are_not_compared() -> None:
+    events = killed_rounds()
+    for group in range(3):
+        for event in (e for e in events if e.get("group") == group):
+            if event["kind"] == "start":
+                event["fast_outer_digests"] = True
+            elif event["kind"] == "digest":
+                event["sha256"] += " by XXH3"
+        assert audit(events).digests_equal
+    comparison = compare(audit(killed_rounds()), audit(events))
+    assert comparison.same and not comparison.common_digests
+
+
 def test_a_round_committed_only_by_a_failed_group_is_allowed() -> None:
     run = FakeRounds()
     run.start(0, 1, 2)

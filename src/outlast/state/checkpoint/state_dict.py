@@ -45,15 +45,19 @@ def named_state(model: nn.Module, optimizer: torch.optim.Optimizer | None = None
     return dict(sorted(out.items()))
 
 
-def digest(state: Mapping[str, Tensor], device_independent: bool = False, ranks: Ranks | None = None) -> str:
+def digest(
+    state: Mapping[str, Tensor], device_independent: bool = False, ranks: Ranks | None = None, is_fast: bool = False
+) -> str:
     """Return the hex SHA-256 of this rank's shards of the training state: names, dtypes, shapes and contents.
 
     Args:
         state: The named tensors.
         device_independent: Whether the digest must be the same on GPU and CPU, at the cost of a copy to the host.
         ranks: If given, the digest is that of the unsharded state, and all these ranks call this together.
+        is_fast: Whether to hash the state with XXH3 instead, which isn't cryptographic.
     """
-    h, names = hashlib.sha256(), sorted(state)
+    h = xxhash.xxh3_128() if is_fast else hashlib.sha256()
+    names = sorted(state)
     contents = state_inputs([state[name] for name in names], ranks)
     for name in names:
         t = state[name]
@@ -63,8 +67,10 @@ def digest(state: Mapping[str, Tensor], device_independent: bool = False, ranks:
     return h.hexdigest()
 
 
-def group_digest(state: Mapping[str, Tensor], ranks: Ranks, lanes: int, device_independent: bool = False) -> str:
-    """Return a hex SHA-256 of a replica group's entire training state, across all of its ranks.
+def group_digest(
+    state: Mapping[str, Tensor], ranks: Ranks, lanes: int, device_independent: bool = False, is_fast: bool = False
+) -> str:
+    """Return a hex digest of a replica group's entire training state, across all of its ranks.
 
     It is the digest of the group's only rank, or a hash of all ranks' digests in order.
 
@@ -74,10 +80,11 @@ def group_digest(state: Mapping[str, Tensor], ranks: Ranks, lanes: int, device_i
         lanes: The number of ranks per group that exchange with other groups. If it is less than `ranks.size`, because
             groups differ in size, the digest is that of the unsharded state.
         device_independent: See `digest`.
+        is_fast: See `digest`.
     """
     if lanes < ranks.size:
-        return digest(state, device_independent, ranks)
-    digests = ranks.all(digest(state, device_independent))
+        return digest(state, device_independent, ranks, is_fast)
+    digests = ranks.all(digest(state, device_independent, is_fast=is_fast))
     return digests[0] if len(digests) == 1 else hashlib.sha256(" ".join(digests).encode()).hexdigest()
 
 
