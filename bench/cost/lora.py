@@ -22,8 +22,9 @@ FLAGS = {"plain": None, "float": ["--data-parallel=1"], "exact": ["--groups=1"]}
 SCRIPT = """
 import os, sys, time
 import torch
-from peft import LoraConfig, get_peft_model
-from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
+from transformers import Trainer, TrainerCallback
+
+from bench.cost.lora_workload import add_lora, make_arguments, make_data, make_llama
 
 steps, layers, width = map(int, sys.argv[1:])
 
@@ -41,21 +42,8 @@ class Clock(TrainerCallback):
 
 
 torch.manual_seed(0)
-config = LlamaConfig(
-    vocab_size=256, hidden_size=width, intermediate_size=2 * width, num_hidden_layers=layers, num_attention_heads=4
-)
-model = get_peft_model(LlamaForCausalLM(config), LoraConfig(r=8, target_modules="all-linear", task_type="CAUSAL_LM"))
-data = [{"input_ids": row, "labels": row} for row in torch.randint(256, (4 * steps, 32))]
-arguments = TrainingArguments(
-    "out",
-    max_steps=steps,
-    per_device_train_batch_size=2,
-    gradient_accumulation_steps=2,
-    save_strategy="no",
-    report_to="none",
-    use_cpu=True,
-    disable_tqdm=True,
-)
+model = add_lora(make_llama(layers, width))
+data, arguments = make_data(steps), make_arguments(steps, use_cpu=True)
 Trainer(model, arguments, train_dataset=data, callbacks=[Clock()]).train()
 """
 
