@@ -3,11 +3,15 @@
 See docs/guides/torchtitan.md.
 """
 
+import gc
 import sys
 
 from outlast.config.torchtitan_args import TORCHTITAN_TRAIN
-from outlast.script import main
 from outlast.utils.safe_stdout import fast_exit
 
 if __name__ == "__main__":
+    # torchtitan's trainer turns automatic collection off too, but only after the imports, which every restart repeats.
+    gc.disable()
+    from outlast.script import main
+
     fast_exit(main(["-m", TORCHTITAN_TRAIN, "--", *sys.argv[1:]]))
