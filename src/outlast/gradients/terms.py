@@ -67,8 +67,8 @@ class Chunk:
 
     def write(self, grads: Sequence[Tensor], values: Tensor) -> None:
         """Copy the chunk's elements into contiguous real gradients, one for each parameter."""
-        targets = [grads[i].view(-1)[lo:hi] for i, lo, hi in self.spans]
-        torch._foreach_copy_(targets, values.split([len(target) for target in targets]))
+        targets = [_sliced(grads[i].view(-1), lo, hi) for i, lo, hi in self.spans]
+        torch._foreach_copy_(targets, values.split([hi - lo for _, lo, hi in self.spans]))
 
     def view(self, memory: Tensor) -> Tensor:
         """Return the chunk's part of the bytes of a mean gradient."""
@@ -176,6 +176,11 @@ class Term:
         spans = chunk.spans_in(elements)
         by_parameter = views if self.stored is None else views[0].split([hi - lo for _, lo, hi in spans])
         return [-view if i in self.skipped else view for (i, _, _), view in zip(spans, by_parameter, strict=True)]
+
+
+def _sliced(vector: Tensor, lo: int, hi: int) -> Tensor:
+    """Return `vector[lo:hi]`, without an operator in the usual case that a chunk has all of a gradient."""
+    return vector if vector.numel() == hi - lo else vector[lo:hi]
 
 
 def _concatenated(vectors: list[Tensor]) -> Tensor:
