@@ -42,18 +42,22 @@ def tensor_bytes(t: Tensor) -> memoryview:
     return flat_bytes(part.cpu()).numpy().data
 
 
-@torch.no_grad()
 def host_bytes(tensors: Sequence[Tensor]) -> list[memoryview]:
     """Return `tensor_bytes` of each of some small tensors, with one copy from each GPU."""
-    by_device = defaultdict[torch.device, dict[int, Tensor]](dict)
+    result, by_gpu = dict[int, memoryview](), defaultdict[torch.device, dict[int, Tensor]](dict)
     for i, t in enumerate(tensors):
-        by_device[t.device][i] = t
-    result = {i: data for on_device in by_device.values() for i, data in _copy_together(on_device)}
+        if t.is_cpu:
+            result[i] = tensor_bytes(t)
+        else:
+            by_gpu[t.device][i] = t
+    for on_gpu in by_gpu.values():
+        result.update(_copy_together(on_gpu))
     return [result[i] for i in range(len(tensors))]
 
 
+@torch.no_grad()
 def _copy_together(tensors: Mapping[int, Tensor]) -> Iterator[tuple[int, memoryview]]:
-    """Yield the key and the bytes of each tensor of one device. Plain float32 tensors are joined first."""
+    """Yield the key and the bytes of each tensor of one GPU. Joining float32 tensors first saves operators."""
     floats = {i: t for i, t in tensors.items() if type(t) in (Tensor, nn.Parameter) and t.dtype is torch.float32}
     others = {i: flat_bytes(detached_shard(t)) for i, t in tensors.items() if i not in floats}
     float_bytes = [flat_bytes(torch.cat([t.flatten() for t in floats.values()]))] if floats else []
@@ -117,6 +121,7 @@ def digest_inputs(
             Either depends on the bytes alone. By default each tensor's device decides.
     """
     tensors = [*tensors]
+    gathers = ranks is not None and ranks.size > 1
     selected = (i for i, t in enumerate(tensors) if (not t.is_cpu if hashed is None else hashed))
     firsts = {i: _first_word(tensors[i], ranks.size) if ranks else 0 for i in selected}
     batched = [i for i, first in firsts.items() if first >= 0]
@@ -132,8 +137,8 @@ def digest_inputs(
         if firsts.get(i, -1) >= 0:
             yield table[i].tobytes()
         else:
-            whole = full_tensor(t.detach()) if ranks else t
-            yield tensor_bytes(device_hash(whole) if i in firsts else whole)
+            whole = full_tensor(t.detach()) if gathers else t
+            yield tensor_bytes(device_hash(detached_shard(whole)) if i in firsts else whole)
 
 
 def _first_word(t: Tensor, num_ranks: int) -> int:
