@@ -22,6 +22,10 @@ MAX_PART_NUMEL = 1 << 24
 """The most elements in one object of a bucket. Decoding them takes 20 bytes each."""
 MAX_EXACT_WEIGHT = 1 << 29
 """Up to this weight, its product with a float32 is exact in float64, so a fused multiply-add changes no bit."""
+CACHED_NUMEL = 1 << 15
+"""The number of elements whose float64 sums and terms fit into a CPU core's own cache."""
+DECODED_CHUNKS = 4
+"""How many of a dense codec's chunks a CPU decodes for a mean at a time, to spread the cost of the calls."""
 
 EncodedChunk = tuple[int, list[Tensor]]
 """A chunk's number of elements, and its encoding by each group that has a weight."""
@@ -206,32 +210,44 @@ def _mean(sent: Sequence[Tensor], weights: Sequence[int], codec: Codec, out: Ten
     a mean over all would shrink the update by their number.
     """
     counted = [(data, weight) for data, weight in zip(sent, weights, strict=True) if weight]
+    weights = [weight for _, weight in counted]
+    is_midpoint = len(weights) == 2 and weights[0] == weights[1] and not codec.is_sparse
     step = codec.cpu_chunk if out.is_cpu else max(len(out), 1)
-    is_midpoint = len(counted) == 2 and counted[0][1] == counted[1][1] and not codec.is_sparse
-    buffers = out.new_empty((2, 0 if is_midpoint else min(step, len(out))), dtype=torch.float64)
+    if uses_blocks := out.is_cpu and not codec.is_sparse:
+        step *= DECODED_CHUNKS
     for start in range(0, len(out), step):
         part = out[start : start + step]
         span = slice(codec.num_bytes(start), codec.num_bytes(start + len(part)))
         decoded = (codec.decode(data[span], len(part)) for data, _ in counted)
         if is_midpoint:  # the same bits as in float64, several times faster
             torch.add(*decoded, out=part).mul_(0.5)
+        elif uses_blocks:
+            blocks = zip(*(value.split(CACHED_NUMEL) for value in decoded), strict=True)
+            _weighted_means(blocks, weights, codec, outs=part.split(CACHED_NUMEL))
         else:
-            part.copy_(_weighted_mean(decoded, [weight for _, weight in counted], codec, buffers[:, : len(part)]))
+            _weighted_means([decoded], weights, codec, outs=[part])
 
 
-def _weighted_mean(values: Iterable[Tensor], weights: Sequence[int], codec: Codec, buffers: Tensor) -> Tensor:
-    """Return the weighted mean of float32 vectors, computed in the two float64 rows of `buffers`."""
-    total, term = buffers[0].zero_(), buffers[1]
-    total_weight = torch.zeros_like(total) if codec.is_sparse else total.new_tensor(sum(weights))
-    for value, weight in zip(values, weights, strict=True):
-        term.copy_(value)
-        if weight <= MAX_EXACT_WEIGHT:
-            total.add_(term, alpha=weight)
-        else:
-            total.add_(term.mul_(weight))
-        if codec.is_sparse:
-            total_weight.add_(term.ne_(0), alpha=weight)
-    return total.div_(total_weight.clamp_(min=1))
+def _weighted_means(
+    blocks: Iterable[Iterable[Tensor]], weights: Sequence[int], codec: Codec, outs: Sequence[Tensor]
+) -> None:
+    """Compute the weighted mean of each block's float32 vectors in float64. Only the last block may be shorter."""
+    total, term = outs[0].new_empty((2, len(outs[0])), dtype=torch.float64)
+    dense_weight = total.new_tensor(sum(weights))
+    for values, out in zip(blocks, outs, strict=True):
+        if out.numel() < total.numel():
+            total, term = total[: len(out)], term[: len(out)]
+        total.zero_()
+        sparse_weight = torch.zeros_like(total) if codec.is_sparse else None
+        for value, weight in zip(values, weights, strict=True):
+            term.copy_(value)
+            if weight <= MAX_EXACT_WEIGHT:
+                total.add_(term, alpha=weight)
+            else:
+                total.add_(term.mul_(weight))
+            if sparse_weight is not None:
+                sparse_weight.add_(term.ne_(0), alpha=weight)
+        out.copy_(total.div_(dense_weight if sparse_weight is None else sparse_weight.clamp_(min=1)))
 
 
 def _encode(flat: Tensor, span: slice, codec: Codec, residual: Tensor | None) -> Tensor:

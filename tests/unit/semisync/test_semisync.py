@@ -113,7 +113,7 @@ def test_a_delayed_fragment_is_mixed_into_the_newer_inner_weights(tmp_path: Path
 
 @pytest.mark.parametrize("weights", [[1, 1], [4095, 4095], [2**28 + 1] * 2, [3, 4], [2**29 - 1, 0, 7], [3**25, 1, 5]])
 def test_the_mean_is_rounded_as_in_float64(weights: list[int]) -> None:
-    generator, shape = torch.Generator().manual_seed(0), (len(weights), 200_000)
+    generator, shape = torch.Generator().manual_seed(0), (len(weights), 600_000)
     values = torch.randn(shape, generator=generator) * 2.0 ** torch.randint(-40, 1, shape, generator=generator)
     expected = sum(value.double() * weight for value, weight in zip(values, weights, strict=True)) / sum(weights)
     average._mean([CODECS["fp32"].encode(value) for value in values], weights, CODECS["fp32"], out=values[0])
