@@ -30,10 +30,13 @@ class BatchSnapshot(Snapshot):
     ) -> None:
         super().__init__(roots, scope, limits, previous._find_unchanged() if previous else lambda _: None)
         self._layer_dicts: list[dict[str, Any]] = []
+        self._layers: list[tuple[nn.Module, dict[str, Any]]] = []
+        """Each layer with its `__dict__`, which a hook could replace."""
         self._other_entries: list[Entry] = []
         for entry in self.entries.values():
             if dicts := _layer_dicts(entry):
                 self._layer_dicts += dicts
+                self._layers.append((entry.value, vars(entry.value)))
             elif entry.contents is not entry.value:  # a tuple can't change
                 self._other_entries.append(entry)
         self._layer_contents = DictContents(self._layer_dicts)
@@ -56,7 +59,8 @@ class BatchSnapshot(Snapshot):
 
     def _find_unchanged(self) -> Callable[[Any], Entry | None]:
         """Return a function that gives the entry of an object if it is known not to have changed."""
-        uncertain = set(self._entries_to_compare())
+        has_same_dicts = all(vars(layer) is attributes for layer, attributes in self._layers)
+        uncertain = set(self._entries_to_compare() if has_same_dicts else self.entries.values())
 
         def find(value: Any) -> Entry | None:
             entry = self.entries.get(id(value))

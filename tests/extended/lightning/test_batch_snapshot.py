@@ -52,6 +52,14 @@ def test_reusing_an_earlier_snapshot_gives_the_same_entries(edit: str) -> None:
     assert describe(BatchSnapshot(roots, Scope(), Limits(), previous)) == describe(Snapshot(roots, Scope()))
 
 
+def test_a_layer_with_another_dict_is_not_reused() -> None:
+    layer = torch.nn.Dropout(0.1)
+    roots = {"module": torch.nn.Sequential(layer)}
+    previous = BatchSnapshot(roots, Scope(), Limits())
+    layer.__dict__ = vars(layer) | {"p": 0.2}
+    assert describe(BatchSnapshot(roots, Scope(), Limits(), previous)) == describe(Snapshot(roots, Scope()))
+
+
 def test_a_layer_that_is_replaced_inside_a_wrapper_is_not_reused() -> None:
     wrapper = checkpoint_wrapper(torch.nn.ReLU())
     roots = {"module": torch.nn.Sequential(torch.nn.Sequential(wrapper))}
