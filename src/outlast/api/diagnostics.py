@@ -79,8 +79,9 @@ def unused_seed_notices() -> list[str]:
     """Return the notice for a run with the default `seed`, if the script has given PyTorch another one."""
     if (seed := torch.initial_seed()) in (0, launch_context.plan.options.default_seed) or seed >= MIN_RANDOM_SEED:
         return []
-    # Of the trainers that run unmodified, only Lightning's has no seed among its arguments.
-    remedy = f"call seed_everything({seed})" if launch_context.is_unmodified else f"pass seed={seed} to outlast"
+    remedy = f"pass seed={seed} to outlast"
+    if launch_context.is_unmodified:  # of those trainers, only Lightning's has no seed among its arguments
+        remedy = f"call seed_everything({seed}) before fit,"
     message = (
         f"notice: shuffling and dropout use seed 0, not torch.manual_seed({seed}): to change that, {remedy} "
         "in a new run directory"
