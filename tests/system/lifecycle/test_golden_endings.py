@@ -25,6 +25,8 @@ ENDINGS = {
 }
 """Name -> whether the run has a store, and the script's variables in each of its launches."""
 _TIMED_EVENTS = ("alive", "quorum", "plan", "unit", "retry", "times")
+_TIMED_FILES = ("written/*.lock", "written/*.requested")
+"""Empty files with which processes signal each other. Whether one remains depends on when the launcher last looked."""
 
 
 def describe_events(run_dir: Path) -> dict[str, list[str]]:
@@ -42,7 +44,7 @@ def describe_events(run_dir: Path) -> dict[str, list[str]]:
 def describe_files(directory: Path) -> list[str]:
     """Return a directory's files without their random parts, and of its checkpoints only the newest."""
     files = (path for path in directory.rglob("*") if path.is_file() and not path.name.endswith(("-wal", "-shm")))
-    names = {str(path.relative_to(directory)) for path in files if not path.match("written/*.lock")}
+    names = {str(path.relative_to(directory)) for path in files if not any(map(path.match, _TIMED_FILES))}
     newest = max((name.split("/")[1] for name in names if name.startswith("checkpoints/step-")), default="")
     kept = (name for name in names if not name.startswith("checkpoints/") or name.split("/")[1] == newest)
     return sorted({re.sub(r"[0-9a-f]{8,}(?<!000000..)", "ID", name) for name in kept if "/." not in f"/{name}"})
