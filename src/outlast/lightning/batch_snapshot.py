@@ -59,8 +59,7 @@ class BatchSnapshot(Snapshot):
 
     def _find_unchanged(self) -> Callable[[Any], Entry | None]:
         """Return a function that gives the entry of an object if it is known not to have changed."""
-        has_same_dicts = all(vars(layer) is attributes for layer, attributes in self._layers)
-        uncertain = set(self._entries_to_compare() if has_same_dicts else self.entries.values())
+        uncertain = set(self._entries_to_compare())
 
         def find(value: Any) -> Entry | None:
             entry = self.entries.get(id(value))
@@ -69,7 +68,10 @@ class BatchSnapshot(Snapshot):
         return find
 
     def _entries_to_compare(self) -> Iterable[Entry]:
-        return self._other_entries if self._layer_contents.matches(self._layer_dicts) else self.entries.values()
+        has_same_dicts = all(vars(layer) is attributes for layer, attributes in self._layers)
+        if has_same_dicts and self._layer_contents.matches(self._layer_dicts):
+            return self._other_entries
+        return self.entries.values()
 
 
 def _layer_dicts(entry: Entry) -> list[dict[str, Any]]:
