@@ -109,15 +109,8 @@ class AlertRules:
             case "spawn":
                 group = f"g{event['group']}"
                 yield from self._resolve_problem("given up", f"{group} was restarted", group)
-            case "checkpoint" if is_store_failure(event):
-                text = f"uploads to {event['path']} are failing and being retried: {event['why']}"
-                yield from self._open_problem("store", text, self._outage.began or event["t"])
-            case "checkpoint" if event["action"] == "fail":
-                text = f"saving the checkpoint of step {event['step']} failed: {event['why']}"
-                yield from self._open_problem("unsaved", text, event["step"])
-            case "checkpoint" if event["action"] == "save":
-                self._checkpoint_step = max(self._checkpoint_step, event["step"])
-                yield from self._resolve_problem("unsaved", f"checkpointing works again: saved step {event['step']}")
+            case "checkpoint":
+                yield from self._on_checkpoint(event)
             case "bucket":
                 self._bucket_problems[event["life"]] = event["why"]
                 if event["why"]:
@@ -133,15 +126,7 @@ class AlertRules:
             case "suspect" | "undo":
                 yield from self._on_suspect_steps(event)
             case "end" if event["code"] != EXIT_STOPPED:
-                done = event["code"] == EXIT_OK
-                outcome = "finished" if done else f"failed: {event['reason']}"
-                suspects = [
-                    suspect.describe(directory)
-                    for directory, tracker in self._suspect_steps.items()
-                    for suspect in tracker.suspects()
-                ]
-                text = "; ".join([f"{outcome}, {self._progress()}", *suspects])
-                yield self._message("finished" if done else "failed", text, not done or bool(suspects), self._step)
+                yield self._final_alert(event)
 
     def on_tick(self, now: float) -> Iterator[Alert]:
         """Yield the alerts that depend on elapsed time: training has stalled, or checkpoint uploads work again."""
@@ -159,6 +144,28 @@ class AlertRules:
     def _store_recovery(self, now: float, settle_s: float) -> Iterator[Alert]:
         if self._outage.close_if_over(now, settle_s):
             yield from self._resolve_problem("store", "uploads to the checkpoint store work again")
+
+    def _on_checkpoint(self, event: Mapping[str, Any]) -> Iterator[Alert]:
+        if is_store_failure(event):
+            text = f"uploads to {event['path']} are failing and being retried: {event['why']}"
+            yield from self._open_problem("store", text, self._outage.began or event["t"])
+        elif event["action"] == "fail":
+            text = f"saving the checkpoint of step {event['step']} failed: {event['why']}"
+            yield from self._open_problem("unsaved", text, event["step"])
+        elif event["action"] == "save":
+            self._checkpoint_step = max(self._checkpoint_step, event["step"])
+            yield from self._resolve_problem("unsaved", f"checkpointing works again: saved step {event['step']}")
+
+    def _final_alert(self, event: Mapping[str, Any]) -> Alert:
+        done = event["code"] == EXIT_OK
+        outcome = "finished" if done else f"failed: {event['reason']}"
+        suspects = [
+            suspect.describe(directory)
+            for directory, tracker in self._suspect_steps.items()
+            for suspect in tracker.suspects()
+        ]
+        text = "; ".join([f"{outcome}, {self._progress()}", *suspects])
+        return self._message("finished" if done else "failed", text, not done or bool(suspects), self._step)
 
     def _on_suspect_steps(self, event: Mapping[str, Any]) -> Iterator[Alert]:
         tracker = self._suspect_steps[self._training_dir]
