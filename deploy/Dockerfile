@@ -1,7 +1,7 @@
 # Build from the root of the clone:
 #
-#     docker build -t outlast:0.4.0 -f deploy/Dockerfile .                                     # CPU
-#     docker build -t outlast:0.4.0-cuda -f deploy/Dockerfile --build-arg TORCH_INDEX_URL= .   # CUDA
+#     docker build -t outlast:0.5.0 -f deploy/Dockerfile .                                     # CPU
+#     docker build -t outlast:0.5.0-cuda -f deploy/Dockerfile --build-arg TORCH_INDEX_URL= .   # CUDA
 #
 # The patch version is pinned because the example corpus is the source of this Python's standard library.
 FROM python:3.12.16-slim

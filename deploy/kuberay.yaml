@@ -49,7 +49,7 @@ spec:
         spec:
           containers:
             - name: ray
-              image: outlast:0.4.0
+              image: outlast:0.5.0
               imagePullPolicy: IfNotPresent
               envFrom:
                 - secretRef: { name: outlast }
@@ -73,7 +73,7 @@ spec:
               node.kubernetes.io/instance-type: m6i.xlarge
             containers:
               - name: ray
-                image: outlast:0.4.0
+                image: outlast:0.5.0
                 imagePullPolicy: IfNotPresent
                 envFrom:
                   - secretRef: { name: outlast }

@@ -18,6 +18,7 @@ LAYER_EDITS: dict[str, Callable[[Any], object]] = {
     "equal number of another type": lambda m: setattr(m.heads.a, "in_features", 2.0),
     "mode": lambda m: m.layers.eval(),
     "write to a buffer": lambda m: m.layers[1].running_mean.add_(1),
+    "another __dict__": lambda m: setattr(m.heads.a, "__dict__", vars(m.heads.a) | {"in_features": 7}),
     **EDITS,
 }
 
@@ -49,14 +50,6 @@ def test_reusing_an_earlier_snapshot_gives_the_same_entries(edit: str) -> None:
     roots = {"module": make_model()}
     previous = BatchSnapshot(roots, Scope(), Limits())
     LAYER_EDITS[edit](roots["module"])
-    assert describe(BatchSnapshot(roots, Scope(), Limits(), previous)) == describe(Snapshot(roots, Scope()))
-
-
-def test_a_layer_with_another_dict_is_not_reused() -> None:
-    layer = torch.nn.Dropout(0.1)
-    roots = {"module": torch.nn.Sequential(layer)}
-    previous = BatchSnapshot(roots, Scope(), Limits())
-    layer.__dict__ = vars(layer) | {"p": 0.2}
     assert describe(BatchSnapshot(roots, Scope(), Limits(), previous)) == describe(Snapshot(roots, Scope()))
 
 
