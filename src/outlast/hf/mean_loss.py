@@ -64,5 +64,5 @@ def notice(trainer: Any) -> str:
     return (
         f"{type(trainer.model).__name__} returns a mean loss, which transformers would sum over "
         f"gradient_accumulation_steps={trainer.args.gradient_accumulation_steps} microbatches; outlast averages it, so "
-        "loss and gradient are that many times smaller than without survive()"
+        "loss and gradient are that many times smaller than without outlast"
     )

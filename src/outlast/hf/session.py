@@ -206,7 +206,7 @@ class Session:
         if sampler := steps.reseeded_sampler():
             run.notify(
                 f"notice: {sampler} is seeded for each epoch, so that any group can read any batch: the sample order "
-                "differs from that of a Trainer without survive()"
+                "differs from that of a Trainer without outlast"
             )
 
     def _report_earlier_counts(self) -> None:
