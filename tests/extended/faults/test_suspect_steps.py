@@ -45,7 +45,7 @@ def assert_cleared(run: TrainerLaunch, other_events: Sequence[Event] = (), **tra
     """Assert that a host was found faulty, and that the run still ended like one without faults."""
     output, report = run.end_in_order(), audit([*run.events(), *other_events])
     assert run.events("wrong") and "suspect" not in output.replace(str(run.run_dir), "")
-    assert "warning" not in output.replace("warning: exchanging gradients", "")  # that one depends on the load
+    assert "warning" not in output
     assert report.finished and report.broken == () and report.digests_equal
     assert report.digests == reference(**trajectory).digests
 

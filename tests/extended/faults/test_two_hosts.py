@@ -114,7 +114,7 @@ def test_a_slow_link_is_reported_once_and_a_straggler_never(network: Network, tm
     job = Job(network, tmp_path, 45, (1, 1), fault_tolerance__detection=2, **options)
     codes, output = [group.end() for group in job.groups], "".join(group.output() for group in job.groups)
     assert codes == [0, 0], output
-    assert output.count("warning: exchanging gradients") == (cause == "link"), output
+    assert output.count("notice: exchanging gradients") == (cause == "link"), output
 
 
 @pytest.mark.parametrize(

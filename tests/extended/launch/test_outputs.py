@@ -99,7 +99,7 @@ def test_exactly_the_runs_files_outlive_two_hosts(tmp_path: Path) -> None:
 
     second = launch(tmp_path / "b", script, str(outside), groups=2)
     assert second.end() == 0 and "warning" not in second.output(), second.output()
-    assert "outputs`): data, hub, notes.txt\n" in second.output()
+    assert "checkpoints`): data, notes.txt\n" in second.output()
     names = {"_logs/g0.log", "_logs/g1.log", log, f"_root{outside}/model.gguf", "step-12.pt", "model.safetensors"}
     assert download(tmp_path, "result") == names
     assert (tmp_path / "result" / log).read_text().split() == ["step", *map(str, range(1, 13))]
