@@ -1,6 +1,7 @@
 """Opens and closes a Weights & Biases run that other processes continue. Uses private names of wandb."""
 
 import functools
+import inspect
 import os
 import random
 from contextlib import suppress
@@ -24,6 +25,16 @@ def is_supported(wandb: Any) -> bool:
     except AttributeError:
         return False
     return True
+
+
+def lacks_api_key(wandb: Any) -> bool:
+    """Return whether wandb is known to need an API key that it doesn't have.
+
+    Older releases can't check that without prompting for a key. There, `wandb.init` reports a missing one.
+    """
+    if wandb.setup().settings.mode != "online" or "prompt" not in inspect.signature(wandb.login).parameters:
+        return False
+    return not wandb.login(prompt=False, verify=False)
 
 
 def background_settings(settings: Any) -> Any:

@@ -17,7 +17,7 @@ from pathlib import Path
 from outlast.config.class_loader import load_class
 from outlast.trackers.leadership import leadership
 from outlast.trackers.tensorboard_files import order_event_files
-from outlast.trackers.wandb_client import background_settings, keep_running, protect_random_state
+from outlast.trackers.wandb_client import background_settings, keep_running, lacks_api_key, protect_random_state
 from outlast.trainer.config import Metrics
 from outlast.utils.log import STDERR, logger
 
@@ -85,7 +85,7 @@ class WandB(Backend):
         with suppress(FileExistsError), id_file.open("x") as f:
             f.write(given or new_id(run_dir))
         shared = first_id(store, "wandb-trainer", id_file.read_text())
-        if wandb.setup().settings.mode == "online" and not wandb.login(prompt=False, verify=False):
+        if lacks_api_key(wandb):
             raise RuntimeError("no Weights & Biases API key found: run `wandb login`, or set WANDB_MODE=offline")
         self._init = partial(
             wandb.init,
