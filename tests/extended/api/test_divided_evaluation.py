@@ -54,6 +54,15 @@ def test_ranks_divide_the_batches_too(framework: str, tmp_path: Path) -> None:
     assert evaluated(tmp_path, "plain", 2) == [*range(NUM_BATCHES)]
 
 
+@pytest.mark.parametrize("framework", BOTH)
+def test_turning_division_off_changes_no_metric(framework: str, tmp_path: Path) -> None:
+    names, options = "plain,random,append", ["--fault_tolerance.divide_evaluation=false"]
+    divided, _ = launch(tmp_path / "divided", framework, names, groups=2)
+    results, _ = launch(tmp_path, framework, names, groups=2, options=options)
+    assert results == divided
+    assert evaluated(tmp_path, "plain", 3) == sorted([*range(NUM_BATCHES)] * 2)
+
+
 def test_sharded_ranks_compute_each_batch_together(tmp_path: Path) -> None:
     arguments = json.dumps({"fsdp": True, "fsdp_config": {"transformer_layer_cls_to_wrap": ["Linear"]}})
     results, _ = launch(

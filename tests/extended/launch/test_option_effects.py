@@ -16,6 +16,7 @@ import torch
 from paths import PROGRAMS_DIR
 from runs import Process, Shell, eventually, groups_of
 
+from outlast.config.parser import Sources
 from outlast.config.settings import Settings
 from outlast.errors import EXIT_OK
 from outlast.events import read_events
@@ -195,7 +196,7 @@ def test_a_site_joins_a_script_with_the_settings_in_its_bucket(tmp_path: Path) -
 
 def test_every_option_in_the_help_is_shown_to_have_an_effect(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
-        exit_if_help(["--help-all"], Settings)
+        exit_if_help(Sources.from_args(["--help-all"]), Settings)
     listed = set(re.findall(r"^  (--[\w.-]+)", capsys.readouterr().out, re.MULTILINE))
     elsewhere = {option for options in ELSEWHERE.values() for option in options}
     assert listed == {option_of(flag) for flag, *_ in IN_PROCESS} | LAUNCHED | elsewhere

@@ -1,6 +1,7 @@
 """Groups divide a framework's evaluation: each batch is read and computed once, and the metrics are the framework's."""
 
 import json
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,11 +18,18 @@ from outlast.state.release_behavior import ReleaseBehavior
 
 
 def launch(
-    directory: Path, *args: str, groups: int, ranks: int = 1, program: str = "evaluating.py", **env: str
+    directory: Path,
+    *args: str,
+    groups: int,
+    ranks: int = 1,
+    program: str = "evaluating.py",
+    options: Sequence[str] = (),
+    **env: str,
 ) -> tuple[list[dict[str, Any]], str]:
     """Run a program that begins once all groups are there. Return its results, and what it has printed."""
     directory.mkdir(exist_ok=True)
     flags = [f"--groups={groups}", f"--ranks-per-group={ranks}", "--data-parallel=2", "--run-dir=run", "--page=off"]
+    flags += options
     env = {"WORKERS": str(groups * ranks), **hold_env(Hold(0, groups)), **env}
     done = outlast("launch", PROGRAMS_DIR / program, *flags, "--", *args, cwd=directory, server=FRAMEWORKS, **env)
     (directory / "output").write_text(output := done.stdout + done.stderr)

@@ -251,6 +251,7 @@ ELSEWHERE = {
     "launch/test_watch_store.py": {
         "--preemption-notice": "test_a_preempted_host_and_its_successor_are_seen_through_an_outage"
     },
+    "api/test_divided_evaluation.py": {f"{FT}divide_evaluation": "test_turning_division_off_changes_no_metric"},
     "api/test_rechecks.py": {f"{FT}max_rollback_s": "test_the_rollback_budget_applies_to_scripts"},
     "gpu/test_custom_loops.py": {"--gpus-per-rank": "test_a_model_that_spans_gpus_is_launched_and_healed"},
     "gpu/test_launch.py": {f"{FT}process_group": "test_a_kill_changes_no_bit"},
