@@ -13,7 +13,7 @@ import argparse
 import json
 from pathlib import Path
 
-from bench.common.turns import measure_turns, summarize_turns
+from bench.common.cpu_time_comparison import measure_turns, summarize_turns
 
 FLAGS = {"plain": None, "float": ["--data-parallel=1"]}
 """The launcher's flags for each variant."""

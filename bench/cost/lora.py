@@ -14,7 +14,7 @@ variants' processes take turns step by step, because a shared machine's speed va
 import argparse
 import json
 
-from bench.common.turns import measure_turns, summarize_turns
+from bench.common.cpu_time_comparison import measure_turns, summarize_turns
 
 FLAGS = {"plain": None, "float": ["--data-parallel=1"], "exact": ["--groups=1"]}
 """The launcher's flags for each variant."""

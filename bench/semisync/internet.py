@@ -3,7 +3,7 @@
     python -m bench internet                                    # as root; takes under four minutes
     python -m bench internet --variants int4 --step-s 4         # DiLoCo without overlap, in longer rounds
 
-The sites are network namespaces that accept no connections (see `sites.py`). The links add no latency, and no
+The sites are network namespaces that accept no connections (see `emulated_wan.py`). The links add no latency, and no
 checkpoint falls into the measured rounds.
 
 Sites that share a few cores would slow each other's inner steps, which would inflate the share. So a step computes one
@@ -20,8 +20,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+from bench.common.emulated_wan import BUCKET, MOTO, OUTLAST, Internet, internet, wait_until
 from bench.common.netns import NamespaceError
-from bench.common.sites import BUCKET, MOTO, OUTLAST, Internet, internet, wait_until
 
 SITES, SYNC_STEPS = 3, 30
 VARIANTS = {
@@ -100,7 +100,7 @@ def main() -> None:
     parser.add_argument("--step-s", type=float, default=0.9, help=f"seconds per inner step; a round has {SYNC_STEPS}")
     parser.add_argument("--rounds", type=int, default=2, help="measured rounds")
     parser.add_argument("--mbit", type=int, default=10)
-    parser.add_argument("--s3-command", default=MOTO, help="starts the S3 server; see sites.py")
+    parser.add_argument("--s3-command", default=MOTO, help="starts the S3 server; see emulated_wan.py")
     options = parser.parse_args()
     for variant in options.variants:
         with (
