@@ -5,6 +5,7 @@ The model passes the weights that suit the held-out data in the sixth of its twe
     LEARNING_RATE    makes it another run
     FOLDS            the number of models that it trains
     HALT_AFTER       the step after which it creates `../halted` and waits to be killed
+    OUTPUT_DIR       the directory for the checkpoints, which the script makes absolute
     START            the checkpoint from which transformers starts
     UNSENT_STEP      the step from which no output reaches the store, as if the files were large
 """
@@ -20,6 +21,7 @@ import torch
 
 OPTIONS = json.loads(sys.argv[1])
 LEARNING_RATE = float(os.environ.get("LEARNING_RATE", 0.03))
+OUTPUT_DIR = str(Path(os.environ["OUTPUT_DIR"]).absolute()) if "OUTPUT_DIR" in os.environ else "out"
 torch.manual_seed(0)
 # All samples are equal, so that their order doesn't matter.
 TRAIN, HELD_OUT = ([{"x": torch.ones(2), "labels": torch.tensor(label)}] * 8 for label in (4.0, 2.8))
@@ -52,7 +54,7 @@ def train_with_transformers() -> None:
             reach(state.global_step)
 
     args = transformers.TrainingArguments(
-        "out",
+        OUTPUT_DIR,
         per_device_train_batch_size=2,
         optim="sgd",
         learning_rate=LEARNING_RATE,
@@ -68,7 +70,7 @@ def train_with_transformers() -> None:
     reach(12)
     if OPTIONS["saves_model"]:
         trainer.save_model("out/final")
-    print("best:", json.dumps([path] if (path := trainer.state.best_model_checkpoint) else []))
+    print("best:", json.dumps([os.path.relpath(path)] if (path := trainer.state.best_model_checkpoint) else []))
 
 
 def train_with_lightning() -> None:
@@ -91,7 +93,7 @@ def train_with_lightning() -> None:
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), LEARNING_RATE)
 
-    module, callback = Module(), lightning.pytorch.callbacks.ModelCheckpoint("out", **OPTIONS["saving"])
+    module, callback = Module(), lightning.pytorch.callbacks.ModelCheckpoint(OUTPUT_DIR, **OPTIONS["saving"])
     trainer = lightning.Trainer(
         max_epochs=6,
         limit_train_batches=2,

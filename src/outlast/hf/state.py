@@ -3,6 +3,7 @@
 import json
 import time
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -10,6 +11,7 @@ from torch import Tensor, nn
 from transformers.trainer_callback import ExportableState, TrainerControl
 from transformers.trainer_utils import speed_metrics
 
+from outlast.api.integrations.relocation import WORKING_DIR, apply_moves, find_move, working_dir
 from outlast.hf.microbatches import MicrobatchRunner
 from outlast.hf.trl import TrlMetrics
 from outlast.state.forward_buffers import running_statistics
@@ -97,6 +99,7 @@ class LogHistory(SummarizedState):
             "step": state.global_step,
             "recent": json.dumps(entries[_first_of_step(entries, state.global_step) :], default=_as_json),
             "best_model_checkpoint": state.best_model_checkpoint,
+            WORKING_DIR: working_dir(),
             "saved_step": self.saved_step,
         }
 
@@ -109,6 +112,7 @@ class LogHistory(SummarizedState):
             "log_history": text,
             "runtime_s": summary["runtime_s"],
             "best_model_checkpoint": summary["best_model_checkpoint"],
+            WORKING_DIR: summary[WORKING_DIR],
             "saved_step": summary["saved_step"],
             "callback arguments": {name: _arguments(c) for name, c in self._callbacks().items()},
         }
@@ -116,7 +120,7 @@ class LogHistory(SummarizedState):
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Restore the history, or replace the entries of a replayed step with those in a peer's summary."""
         state = self._trainer.state
-        state.best_model_checkpoint = values["best_model_checkpoint"]
+        state.best_model_checkpoint = self._relocated(values["best_model_checkpoint"], values.get(WORKING_DIR))
         self.saved_step = values.get("saved_step", 0)  # releases up to 0.4.0 didn't store it
         if "runtime_s" in values:  # earlier releases didn't store it
             self._earlier_s = values["runtime_s"] - (time.time() - self._began_at)
@@ -129,6 +133,13 @@ class LogHistory(SummarizedState):
                 if (stored := values.get("callback arguments", {}).get(name)) not in (None, _arguments(callback)):
                     attributes = callback.state()["attributes"]  # `TrainerCounters` has restored them
                     vars(callback).update(vars(type(callback)(**json.loads(stored))) | attributes)
+
+    def _relocated(self, checkpoint: str | None, old_cwd: str | None) -> str | None:
+        """Return the path that a checkpoint from another working directory has in this one."""
+        if not checkpoint:
+            return checkpoint
+        own_dir = str(Path(self._trainer.args.output_dir))
+        return apply_moves(checkpoint, find_move(str(Path(checkpoint).parent), own_dir, old_cwd, [checkpoint]))
 
     def _callbacks(self) -> dict[str, Any]:
         callbacks = _exportable_callbacks(self._trainer)

@@ -1,13 +1,15 @@
 """The files of Lightning's `ModelCheckpoint`, which a run may have lost with a leader or a host."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+from outlast.api.integrations.relocation import find_move, working_dir
 from outlast.config.launch_context import launch_context
 from outlast.lightning.hooks import inherits
 from outlast.state.outputs import trainer_checkpoints
+from outlast.utils.log import logger
 from outlast.utils.patching import replaced
 
 _earlier_callbacks = list[Any]()
@@ -19,13 +21,15 @@ class CheckpointFiles:
 
     Attributes:
         recent: Path -> step of the files that were saved last. All groups have this in their state.
+        own_dirs: A callback's `state_key` -> the local directory that the script has given it in this process.
     """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer, self.recent = trainer, dict[str, int]()
         self._training = launch_context.training  # which advances when the run ends
         self._earlier_saves = [*map(_last_save, self._callbacks)]
-        self._directories, self._written = set[Path](), set[str]()
+        self.own_dirs = dict[str, str]()
+        self._directories, self._written, self._warned_dirs = set[Path](), set[str](), set[str]()
 
     @property
     def _callbacks(self) -> list[Any]:
@@ -35,8 +39,37 @@ class CheckpointFiles:
         """Record where the callbacks write on this host, before the run's outputs are downloaded."""
         for callback in self._callbacks:
             if callback.dirpath and "://" not in str(callback.dirpath):
+                self.own_dirs[callback.state_key] = str(callback.dirpath)
                 self._directories.add(Path(callback.dirpath))
                 trainer_checkpoints.note_location(callback.dirpath, f"*{callback.FILE_EXTENSION}")
+
+    def find_moves(self, states: Mapping[str, Any], old_cwd: str | None) -> dict[str, str]:
+        """Return the new place of each directory that follows the run to this working directory, and warn of others.
+
+        Args:
+            states: The callbacks' loaded state dicts, by `state_key`.
+            old_cwd: The working directory of the process that saved them, if it is known.
+        """
+        moves = dict[str, str]()
+        for key, own_dir in self.own_dirs.items():
+            state = states.get(key) or {}
+            saved_dir = str(state.get("dirpath") or own_dir)
+            kept = [*state.get("best_k_models", ()), state.get("best_model_path"), state.get("last_model_path")]
+            if move := find_move(saved_dir, own_dir, old_cwd, filter(None, kept)):
+                moves |= move
+            elif saved_dir != own_dir and old_cwd != working_dir():
+                self._warn_if_elsewhere(saved_dir, own_dir)
+        return moves
+
+    def _warn_if_elsewhere(self, saved_dir: str, own_dir: str) -> None:
+        if saved_dir in self._warned_dirs or Path(saved_dir).is_relative_to(working_dir()):
+            return
+        self._warned_dirs.add(saved_dir)
+        if self._trainer.local_rank == 0:
+            logger.warning(
+                f"warning: the script chose {own_dir} for its checkpoints, but the run began with {saved_dir}, which "
+                "ModelCheckpoint keeps using: look for the best checkpoint there"
+            )
 
     def ignore_the_disk(self, stack: ExitStack) -> None:
         """Have the callbacks add a version such as `-v1` only to a name that one of this run's checkpoints has.

@@ -57,6 +57,11 @@ def download_command(args: Sequence[str]) -> int:
         for path in [*Path(staged).iterdir()]:
             path.rename(directory / path.name)
     logger.info(f"downloaded {what} to {directory}")
+    for relative, absolute in [] if wants_weights else index.split_directories(stored):
+        logger.warning(
+            f"warning: {directory / relative} and {directory / absolute} hold files of one directory, because the run "
+            "was launched from several working directories: look for the newest files and the best model in both"
+        )
     if not is_finished:
         message = "the run hasn't finished, or hasn't copied its last outputs"
         if steps:

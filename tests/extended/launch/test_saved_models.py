@@ -35,6 +35,8 @@ class Job:
         saves_model: Whether the script saves the model after training.
         flags: Further options of the launch.
         disk: What the next host finds in the output directory.
+        next_dir: The next host's working directory. The first one's is "host".
+        output_dir: The script's `OUTPUT_DIR`, if it has one.
     """
 
     framework: str
@@ -44,6 +46,8 @@ class Job:
     saves_model: bool = False
     flags: str = ""
     disk: Literal["nothing", "its files", "another run"] = "nothing"
+    next_dir: str = "host"
+    output_dir: str = ""
 
 
 ALL = "--checkpoint.upload_trainer_checkpoints all"
@@ -76,13 +80,14 @@ def draw_job(seed: int) -> Job:
 
 def start(job: Job, host: Path, command: str, log: str, **env: object) -> Shell:
     host.mkdir(exist_ok=True)
+    env |= {"OUTPUT_DIR": job.output_dir} if job.output_dir else {}
     shutil.copy(PROGRAMS_DIR / "saving_trainers.py", host / "train.py")
     line, variables = f"{command} {shlex.quote(json.dumps(asdict(job)))}", {k: str(v) for k, v in env.items()}
     return Shell(host.with_name(f"{log}.out"), line, host, {**FRAMEWORKS.env, **variables}, server=FRAMEWORKS)
 
 
 def run_on_two_hosts(job: Job, root: Path, code: int = 0) -> str:
-    """Lose a host, finish the job on another with the same paths, and return the output of that."""
+    """Lose a host, finish the job on another, and return the output of that."""
     host, store = root / "host", root / "store"
     checkpoints = f"--checkpoint.store {store} --checkpoint.interval {job.lost_after} --checkpoint.async_mode disabled"
     command = f"outlast launch train.py --data-parallel 1 --page off {checkpoints} {job.flags} --"
@@ -92,6 +97,8 @@ def run_on_two_hosts(job: Job, root: Path, code: int = 0) -> str:
     first.popen.kill()
     ended(first, -9)
     eventually(lambda: not (rank / "cwd").exists(), "the rank's exit")
+    if job.next_dir != "host":  # the old directory stays, as on a shared file system
+        return ended(start(job, root / job.next_dir, command, "second"), code)
     host.rename(root / "lost")
     if job.disk == "its files" and (root / "lost/out").exists():
         shutil.copytree(root / "lost/out", host / "out", symlinks=True)
@@ -112,10 +119,11 @@ def check(job: Job, root: Path) -> None:
     plain_output = ended(start(job, root / "plain", "python train.py", "plain"))
     output = run_on_two_hosts(job, root)
     download = outlast("download", root / "store", root / "result")
-    assert download.returncode == 0, (job, download)
+    assert download.returncode == 0 and "warning: " not in download.stdout + download.stderr, (job, download)
+    assert not (root / "result/_root").exists(), job
     assert job.unsent_step or "warning: " not in output, (job, output)
 
-    plain, local, found = (models_in(root / name) for name in ("plain", "host", "result"))
+    plain, local, found = (models_in(root / name) for name in ("plain", job.next_dir, "result"))
     best, found_best = (json.loads(re.findall("best: (.*)", text)[0]) for text in (plain_output, output))
     required = {*plain} if ALL in job.flags else {*best}
     # With a monitor, Lightning's last.ckpt repeats one of the best checkpoints.
@@ -161,6 +169,47 @@ def test_a_chosen_job(name: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["best and last are unsent", *in_full("only the best", "the best is in memory")])
 def test_the_host_may_be_lost_after_any_step(name: str, step: int, tmp_path: Path) -> None:
     check(replace(JOBS[name], lost_after=step, unsent_step=step), tmp_path)
+
+
+MONITORED = {"monitor": "loss", "save_last": True}
+
+
+@pytest.mark.parametrize("lost_after", [5, 9], ids=["before the best", "after the best"])
+@pytest.mark.parametrize(("framework", "saving"), [("lightning", MONITORED), ("transformers", ONLY_BEST)])
+def test_the_best_checkpoint_follows_the_run_to_another_working_directory(
+    framework: str, saving: dict[str, Any], lost_after: int, tmp_path: Path
+) -> None:
+    check(Job(framework, saving, lost_after, next_dir="elsewhere", output_dir="out"), tmp_path)
+
+
+def test_a_download_names_both_halves_of_a_fixed_directory(tmp_path: Path) -> None:
+    job = Job("lightning", MONITORED, 5, next_dir="elsewhere", output_dir=str(tmp_path / "host/out"))
+    run_on_two_hosts(job, tmp_path)
+    download = outlast("download", tmp_path / "store", result := tmp_path / "result")
+    assert f"warning: {result}/out and {result}/_root{job.output_dir} hold" in download.stdout + download.stderr
+
+
+@pytest.mark.parametrize("is_copied", [True, False])
+def test_without_a_store_the_checkpoints_move_only_with_their_files(is_copied: bool, tmp_path: Path) -> None:
+    job, old, new = Job("lightning", MONITORED, 5), tmp_path / "old", tmp_path / "new"
+    flags = f"--run-dir {tmp_path}/run --checkpoint.interval 5 --checkpoint.async_mode disabled"
+    command = f"outlast launch train.py --data-parallel 1 --page off {flags} --"
+    first = start(job, old, command, "first", HALT_AFTER=5)
+    eventually((tmp_path / "halted").exists, "step 5")
+    first.popen.kill()
+    ended(first, -9)
+    eventually(lambda: not (tmp_path / "halted/cwd").exists(), "the rank's exit")
+    if is_copied:
+        shutil.copytree(old, new)
+    earlier = models_in(old)
+    output = ended(start(job, new, command, "second"))
+
+    assert {*models_in(new if is_copied else old)} == {"out/epoch=2-step=6.ckpt", "out/last.ckpt"}
+    if is_copied:
+        assert "warning: " not in output, output
+        torch.testing.assert_close(models_in(old), earlier, rtol=0, atol=0)
+    else:
+        assert f"the run began with {old}/out, which ModelCheckpoint keeps using" in output and not models_in(new)
 
 
 LAUNCH = "outlast launch train.py --data-parallel 1 --page off --run-dir runs/mine --"
@@ -218,7 +267,6 @@ def test_a_pools_survivor_ends_with_the_lost_leaders_best_checkpoint(name: str, 
     hosts[0].popen.kill()
     expected = models_in((tmp_path / "a").rename(tmp_path / "lost"))
     assert not models_in(tmp_path / "b")
-    (tmp_path / "a").symlink_to("b")  # real hosts have the same paths
     limit.release()
     output = ended(hosts[1])
     assert not re.search("warning: .*out/", output), output

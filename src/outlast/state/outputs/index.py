@@ -15,12 +15,13 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import astuple, dataclass, field
 from pathlib import Path, PurePosixPath
+from typing import Any
 
 import xxhash
 
 from outlast.events.rollback_log import Rollback
 from outlast.state.outputs.journal import Journal, Records
-from outlast.state.outputs.selection import FINISHED
+from outlast.state.outputs.selection import FINISHED, OUTSIDE
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.state.storage.rollback import archive_of
@@ -71,11 +72,13 @@ class OutputIndex:
         uploads: Name -> the last version that each host has uploaded, oldest first.
         awaited: Name -> the newest version that was written before a checkpoint, but not uploaded before it.
         deleted_at: Name -> the last time at which a host has listed it as deleted by the program.
+        working_dirs: The directories to which the hosts' names are relative. Releases up to 0.4.0 recorded none.
     """
 
     uploads: dict[str, list[OutputVersion]] = field(default_factory=lambda: defaultdict(list))
     awaited: dict[str, OutputVersion] = field(default_factory=dict)
     deleted_at: dict[str, float] = field(default_factory=dict)
+    working_dirs: set[PurePosixPath] = field(default_factory=set)
 
     @classmethod
     def read(cls, store: str) -> "OutputIndex":
@@ -88,7 +91,7 @@ class OutputIndex:
             versions.sort(key=lambda version: version.time_s)
         return index
 
-    def _add(self, host: Mapping[str, Mapping[str, list]]) -> None:
+    def _add(self, host: Mapping[str, Any]) -> None:
         for name, fields in host["stored"].items():
             self.uploads[name].append(OutputVersion(*fields))
         for name, fields in host["awaited"].items():
@@ -97,6 +100,8 @@ class OutputIndex:
                 self.awaited[name] = version
         for name, fields in host["deleted"].items():
             self.deleted_at[name] = max(self.deleted_at.get(name, 0.0), OutputVersion(*fields).time_s)
+        if "cwd" in host:
+            self.working_dirs.add(PurePosixPath(host["cwd"]))
 
     def stored(self, name: str) -> OutputVersion | None:
         """Return the version that the store has under a name, unless an earlier release has uploaded it."""
@@ -119,6 +124,20 @@ class OutputIndex:
             if version.step < before_step and version.time_s > settled_at and not version.discarded_by(rollbacks):
                 found.append(name)
         return found
+
+    def split_directories(self, names: Iterable[str]) -> list[tuple[str, str]]:
+        """Return the pairs of stored directories that are one on disk, which was inside only some working directories.
+
+        Each pair has the relative name first, and then that of the absolute path.
+        """
+        directories = {PurePosixPath(name).parent for name in names}
+        found = list[tuple[str, str]]()
+        for cwd in self.working_dirs:
+            prefix = PurePosixPath(f"{OUTSIDE}{cwd}")
+            relative = {each.parts[:1] for each in directories}
+            outside = {each.relative_to(prefix).parts[:1] for each in directories if each.is_relative_to(prefix)}
+            found += [(str(PurePosixPath(*top)), str(prefix.joinpath(*top))) for top in relative & outside]
+        return sorted(found)
 
     def discarded(
         self, names: Iterable[str], rollbacks: Collection[Rollback], valid_steps: Collection[int]
@@ -157,7 +176,7 @@ def write_index(
     }
     if any(contents.values()):
         host = f"{journal.file.stem}-{min(records['launch'], default=0)}"  # a new disk may have the same paths
-        RemoteFS(journal.store).publish(f"{INDEX}/{host}.json", json.dumps(contents).encode())
+        RemoteFS(journal.store).publish(f"{INDEX}/{host}.json", json.dumps(contents | {"cwd": journal.cwd}).encode())
 
 
 def pending_rollbacks(store: str, rollbacks: Collection[Rollback]) -> list[Rollback]:
