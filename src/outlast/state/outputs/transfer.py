@@ -22,6 +22,7 @@ from outlast.state.outputs.selection import (
     PARTIAL,
     find_outputs,
     former_best_checkpoints,
+    is_foreign,
     is_within,
     name_of,
     path_of,
@@ -211,6 +212,8 @@ def _remove_obsolete(journal: Journal, remote: RemoteFS, records: Records, store
     index = OutputIndex.read(journal.store) if is_finished else OutputIndex()
     for name in stored:
         is_deleted = is_within(Path(name), deleted) or (index.stored(name) and index.is_deleted(name))
-        is_obsolete = (is_deleted and not path_of(journal, name).exists()) or is_within(Path(name), former_best)
+        path = path_of(journal, name)
+        is_gone = not path.exists() or is_foreign(path, records)
+        is_obsolete = (is_deleted and is_gone) or is_within(Path(name), former_best)
         if is_obsolete or (is_finished and name.startswith(PARTIAL)):
             remote.remove(name)
