@@ -20,7 +20,7 @@ model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Dropout(0.1), torch
 optimizer = torch.optim.AdamW(model.parameters())
 best_loss, counter = 1e9, itertools.count(1)
 average = model[2].weight.detach().clone()
-options = {"microbatches": 4, "checkpoint_every": 1, "store": str(output / "store")}
+options = {"microbatches": 4, "checkpoint_every": 1, "store": os.environ.get("STORE") or str(output / "store")}
 try:
     with outlast.run(str(output / "run"), model, optimizer, data=loader, epochs=5, **options) as run:
         for step in run:

@@ -54,7 +54,10 @@ def test_a_loop_is_identical_and_contacts_nothing(home: Path, microbatch_s: str)
         others = [f"--lighthouse={address}", "--ray", address, "--with-others", f"--bucket={home}/bucket"]
         outputs = [f"--alerts.to=http://{address}", f"--checkpoint.store={home}/store", "--run-dir=run"]
         flags = ["--steps=6", "--allow-network", *others, *outputs]
-        report = rehearse(home, LOOP, *flags, "--", home, MICROBATCH_S=microbatch_s)
+        # The script has a store of its own, which the sandbox for files wouldn't protect.
+        bucket = dict.fromkeys(("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"), "secret")
+        bucket |= {"AWS_ENDPOINT_URL": f"http://{address}", "AWS_EC2_METADATA_DISABLED": "true"}
+        report = rehearse(home, LOOP, *flags, "--", home, MICROBATCH_S=microbatch_s, STORE="s3://bucket/run", **bucket)
         server.setblocking(False)
         with pytest.raises(BlockingIOError):
             server.accept()

@@ -10,6 +10,7 @@ from types import ModuleType
 from typing import Any
 
 from outlast.config.launch_context import launch_context
+from outlast.config.precedence import Origin
 from outlast.launch import rank
 from outlast.tools.rehearse.coordinator import RehearsalCoordinator
 from outlast.tools.rehearse.observations import Observer
@@ -36,6 +37,8 @@ def run_rehearsal(values: dict[str, Any]) -> int:
             fcntl.flock(lock, fcntl.LOCK_EX)
             in_view = MirrorTree(request.mirror_dir).view_of_program(Program.from_dict(program))
         values = values | {"program": in_view.to_dict()}
+    # A rehearsal has no store, whatever the script's `store=` says.
+    values = values | {"origins": values["origins"] | {"checkpoint.store": Origin.LAUNCHER}}
     if not request.allows_network:
         sys.addaudithook(_deny_other_hosts)
     when_imported("transformers.trainer", _skip_hub_uploads)
