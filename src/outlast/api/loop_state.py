@@ -198,7 +198,8 @@ class CustomLoopState:
         values = repr([compared, captured.structure, self.is_ending]) + plan.items_hash
         values_hash = xxhash.xxh3_128_hexdigest(values.encode())
         plan.describe_update = cache(lambda: dict(numeric_leaves(compared)))
-        is_alone = self._engine.coordinator.num_groups == self._ranks.size == 1
+        has_peers = self._engine.coordinator.num_groups > 1
+        is_alone = not has_peers and self._ranks.size == 1
         own = [slice_digest(captured.shared, step, by_tensor=None if is_alone else tensor_hashes), values_hash]
         by_rank = self._ranks.all([*own, self.is_ending, bool(self._engine.reproducibility.own_nondeterminism())])
         hashes = [each[:2] for each in by_rank]
@@ -213,7 +214,8 @@ class CustomLoopState:
             raise UserError(
                 f"step {step}: {IMPURE_UPDATE_MESSAGE}{difference_suffix(leaves[0], leaves[odd]) or tensor}"
             )
-        plan.update_hash, plan.tensor_hashes = " ".join(f"{part}" for each in hashes for part in each), tensor_hashes
+        plan.update_hash = " ".join(f"{part}" for each in hashes for part in each)
+        plan.tensor_hashes = tensor_hashes if has_peers else {}
         self.verifier.on_commit(plan.update_hash)
 
     # TrainState ------------------------------------------------------------------------------------

@@ -39,7 +39,7 @@ class StepPlan:
         items_hash: Set by a front end that has divided items in this step: a hash of their results so far.
         update_hash: Set by a front end whose update is user code: a hash of the result, which joins the lineage.
         describe_update: Returns some of the values behind `update_hash`, so that an error can name one that differs.
-        tensor_hashes: Short hashes of the tensors behind `update_hash`, for the same purpose. A lone rank has none.
+        tensor_hashes: Short hashes of the tensors behind `update_hash`, for the same purpose. Empty without peers.
     """
 
     tasks: Callable[["StepPlan"], Iterator[Task]]
