@@ -170,9 +170,15 @@ def test_a_host_that_is_starting_or_healing_leaves_at_once(pool: Pool) -> None:
     donor.trains()
 
 
-def test_imports_begin_before_the_bucket_answers_and_end_with_a_stop(pool: Pool) -> None:
+def test_a_stop_does_not_wait_for_a_bucket_that_has_never_answered(pool: Pool) -> None:
     os.kill(pool.server.pid, signal.SIGSTOP)
     host = Host(pool, "a")
+    eventually(lambda: [*host.disk.glob("runs/*/users/*")], "the launcher has its run directory")
+    host.terminate().leaves()
+
+
+def test_the_imports_end_with_a_stop(pool: Pool) -> None:
+    host = Host(pool, "a", "at-start")
     (fork_server,) = eventually(
         lambda: [pid for pid in children(host.pid) if "outlast.launch.forkserver" in command_line(pid)], "it starts"
     )

@@ -29,7 +29,8 @@ def rejection_message(run: Shell) -> str:
     *before, last = run.output().splitlines()
     assert code == 2 and last.startswith("outlast: "), run.output()
     assert "Traceback" not in run.output() and "FAILED" not in run.output()
-    expected_notes = ("run directory", "stopped as asked (SIGTERM)")  # torchrun stops the other ranks
+    # torchrun stops the other ranks with SIGTERM.
+    expected_notes = ("run directory", "the command line overrides", "stopped as asked (SIGTERM)")
     assert {line.partition(":")[2] for line in before if not any(note in line for note in expected_notes)} <= {last}
     return last
 
