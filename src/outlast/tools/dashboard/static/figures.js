@@ -44,9 +44,9 @@ function limits(values, latestEvaluation = -Infinity) {
 }
 
 function curve(view, color, name) {
-  const { loss: [x, mean, low, high], smooth, validation: [at, losses] } = view.curves;
+  const { loss: [x, mean, low, high], smooth, validation: [at, losses], validation_name: metricName = "" } = view.curves;
   const line = { mode: "lines", hoverinfo: "skip", showlegend: false };
-  const isMain = !name, metric = asText(view.curves.validation_name);
+  const isMain = !name, metric = asText(metricName);
   return [
     { ...line, x, y: low, line: { width: 0 } },
     { ...line, x, y: high, line: { width: 0 }, fill: "tonexty", fillcolor: faint(color, isMain ? 0.13 : 0.07) },
