@@ -426,8 +426,8 @@ def prepare_command(args: Sequence[str]) -> int:
     tokenizer_options.add_argument(
         "--tokenizer",
         metavar="FILE",
-        help="a Hugging Face tokenizers JSON, or a tokenizer or model directory, copied into DIR; chat data needs its "
-        "chat template; default: byte-level tokens, with a vocabulary of 257",
+        help="a Hugging Face tokenizers JSON, a tokenizer or model directory, or a model's Hub name, copied into DIR; "
+        "chat data needs its chat template; default: byte-level tokens, with a vocabulary of 257",
     )
     tokenizer_options.add_argument(
         "--vocab-size",
