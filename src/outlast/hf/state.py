@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from transformers.trainer_callback import ExportableState, TrainerControl
 from transformers.trainer_utils import speed_metrics
 
-from outlast.api.integrations.relocation import WORKING_DIR, apply_moves, find_move, working_dir
+from outlast.api.integrations.relocation import WORKING_DIR, relocate, replace_dirs, working_dir
 from outlast.hf.microbatches import MicrobatchRunner
 from outlast.hf.trl import TrlMetrics
 from outlast.state.forward_buffers import running_statistics
@@ -82,6 +82,7 @@ class LogHistory(SummarizedState):
     def __init__(self, trainer: Any) -> None:
         self._trainer, self._entries = trainer, list[Any]()
         self._began_at, self._earlier_s = time.time(), 0.0
+        self._cwd, self._output_dir = working_dir(), str(Path(trainer.args.output_dir).absolute())
         self.saved_step = 0
 
     def speed_metrics(self, split: str, start_time: float, *args: Any, **kwargs: Any) -> dict[str, float]:
@@ -99,7 +100,7 @@ class LogHistory(SummarizedState):
             "step": state.global_step,
             "recent": json.dumps(entries[_first_of_step(entries, state.global_step) :], default=_as_json),
             "best_model_checkpoint": state.best_model_checkpoint,
-            WORKING_DIR: working_dir(),
+            WORKING_DIR: self._cwd,
             "saved_step": self.saved_step,
         }
 
@@ -138,8 +139,9 @@ class LogHistory(SummarizedState):
         """Return the path that a checkpoint from another working directory has in this one."""
         if not checkpoint:
             return checkpoint
-        own_dir = str(Path(self._trainer.args.output_dir))
-        return apply_moves(checkpoint, find_move(str(Path(checkpoint).parent), own_dir, old_cwd, [checkpoint]))
+        saved_dir = str(Path(checkpoint).parent)
+        new_dir = relocate(saved_dir, self._output_dir, old_cwd, self._cwd, [checkpoint])
+        return replace_dirs(checkpoint, {saved_dir: new_dir})
 
     def _callbacks(self) -> dict[str, Any]:
         callbacks = _exportable_callbacks(self._trainer)

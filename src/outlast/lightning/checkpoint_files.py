@@ -5,7 +5,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from outlast.api.integrations.relocation import find_move, working_dir
+from outlast.api.integrations.relocation import relocate, replace_dirs, working_dir
 from outlast.config.launch_context import launch_context
 from outlast.lightning.hooks import inherits
 from outlast.state.outputs import trainer_checkpoints
@@ -21,14 +21,16 @@ class CheckpointFiles:
 
     Attributes:
         recent: Path -> step of the files that were saved last. All groups have this in their state.
-        own_dirs: A callback's `state_key` -> the local directory that the script has given it in this process.
+        cwd: The working directory of this training.
     """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer, self.recent = trainer, dict[str, int]()
         self._training = launch_context.training  # which advances when the run ends
         self._earlier_saves = [*map(_last_save, self._callbacks)]
-        self.own_dirs = dict[str, str]()
+        self.cwd = working_dir()
+        self._own_dirs = dict[str, str]()
+        """A callback's `state_key` -> the local directory that the script has chosen for it in this process."""
         self._directories, self._written, self._warned_dirs = set[Path](), set[str](), set[str]()
 
     @property
@@ -39,33 +41,30 @@ class CheckpointFiles:
         """Record where the callbacks write on this host, before the run's outputs are downloaded."""
         for callback in self._callbacks:
             if callback.dirpath and "://" not in str(callback.dirpath):
-                self.own_dirs[callback.state_key] = str(callback.dirpath)
+                self._own_dirs[callback.state_key] = str(callback.dirpath)
                 self._directories.add(Path(callback.dirpath))
                 trainer_checkpoints.note_location(callback.dirpath, f"*{callback.FILE_EXTENSION}")
 
-    def find_moves(self, states: Mapping[str, Any], old_cwd: str | None) -> dict[str, str]:
-        """Return the new place of each directory that follows the run to this working directory, and warn of others.
+    def relocated(self, states: Mapping[str, Any], old_cwd: str | None) -> Mapping[str, Any]:
+        """Return the callbacks' loaded states with the paths that their files have in this working directory.
 
         Args:
-            states: The callbacks' loaded state dicts, by `state_key`.
+            states: The states, by `state_key`.
             old_cwd: The working directory of the process that saved them, if it is known.
         """
-        moves = dict[str, str]()
-        for key, own_dir in self.own_dirs.items():
-            state = states.get(key) or {}
-            saved_dir = str(state.get("dirpath") or own_dir)
-            kept = [*state.get("best_k_models", ()), state.get("best_model_path"), state.get("last_model_path")]
-            if move := find_move(saved_dir, own_dir, old_cwd, filter(None, kept)):
-                moves |= move
-            elif saved_dir != own_dir and old_cwd != working_dir():
-                self._warn_if_elsewhere(saved_dir, own_dir)
-        return moves
+        loaded = {key: states[key] for key in self._own_dirs if states.get(key, {}).get("dirpath")}
+        checkpoints = [path for state in loaded.values() for path in _paths_in(state)]
+        new_dirs = dict[str, str]()
+        for key, state in loaded.items():
+            saved_dir, own_dir = str(state["dirpath"]), self._own_dirs[key]
+            new_dirs[saved_dir] = relocate(saved_dir, own_dir, old_cwd, self.cwd, checkpoints)
+            if Path(own_dir).is_relative_to(self.cwd) and not Path(new_dirs[saved_dir]).is_relative_to(self.cwd):
+                self._warn_of_directory(saved_dir, own_dir)
+        return states if all(old == new for old, new in new_dirs.items()) else replace_dirs(states, new_dirs)
 
-    def _warn_if_elsewhere(self, saved_dir: str, own_dir: str) -> None:
-        if saved_dir in self._warned_dirs or Path(saved_dir).is_relative_to(working_dir()):
-            return
-        self._warned_dirs.add(saved_dir)
-        if self._trainer.local_rank == 0:
+    def _warn_of_directory(self, saved_dir: str, own_dir: str) -> None:
+        if saved_dir not in self._warned_dirs and self._trainer.local_rank == 0:
+            self._warned_dirs.add(saved_dir)
             logger.warning(
                 f"warning: the script chose {own_dir} for its checkpoints, but the run began with {saved_dir}, which "
                 "ModelCheckpoint keeps using: look for the best checkpoint there"
@@ -118,6 +117,12 @@ def _last_save(callback: Any) -> tuple[str, int]:
 
 def _kept_paths(callback: Any) -> list[str]:
     return sorted({*map(str, (*callback.best_k_models, callback.best_model_path, callback.last_model_path))})
+
+
+def _paths_in(state: Mapping[str, Any]) -> list[str]:
+    """Return the files to which a callback's state dict refers."""
+    paths = (*state.get("best_k_models", ()), state.get("best_model_path"), state.get("last_model_path"))
+    return [str(path) for path in paths if path]
 
 
 def _is_taken(filepath: Any, trainer: Any) -> bool:

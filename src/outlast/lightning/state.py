@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from outlast.api.integrations.relocation import WORKING_DIR, apply_moves, working_dir
+from outlast.api.integrations.relocation import WORKING_DIR
 from outlast.lightning.checkpoint_files import CheckpointFiles
 from outlast.lightning.shared_clock import SharedClock
 from outlast.utils.stored_types import SCALARS
@@ -116,13 +116,12 @@ class CallbackStates(DeferredState):
         }
         states |= {_LAST_SAVED: saved} if saved else {}  # a healed group that becomes the leader writes that file
         states |= {_RECENT_FILES: self._files.recent} if self._files.recent else {}
-        states |= {WORKING_DIR: working_dir()} if self._files.own_dirs else {}
+        states |= {WORKING_DIR: self._files.cwd}
         return states | ({_PATIENCE: self._patience} if self._patience else {})
 
     def write(self, values: Mapping[str, Any]) -> None:
         """Load the callbacks' state dicts, and keep writing Lightning checkpoints to the run's directories."""
-        if moves := self._files.find_moves(values, values.get(WORKING_DIR)):
-            values = apply_moves(values, moves)
+        values = self._files.relocated(values, values.get(WORKING_DIR))
         if _CLOCK in values:
             self._clock.load_state_dict(values[_CLOCK])
         self._files.recent = dict(values.get(_RECENT_FILES, {}))

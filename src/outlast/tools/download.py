@@ -57,11 +57,8 @@ def download_command(args: Sequence[str]) -> int:
         for path in [*Path(staged).iterdir()]:
             path.rename(directory / path.name)
     logger.info(f"downloaded {what} to {directory}")
-    for relative, absolute in [] if wants_weights else index.split_directories(stored):
-        logger.warning(
-            f"warning: {directory / relative} and {directory / absolute} hold files of one directory, because the run "
-            "was launched from several working directories: look for the newest files and the best model in both"
-        )
+    if not wants_weights:
+        _warn_of_aliases(index.directory_aliases(stored), directory)
     if not is_finished:
         message = "the run hasn't finished, or hasn't copied its last outputs"
         if steps:
@@ -73,6 +70,14 @@ def download_command(args: Sequence[str]) -> int:
         logger.warning(describe_lost(lost))
         return EXIT_FAILED
     return EXIT_OK if is_finished or wants_weights else EXIT_FAILED
+
+
+def _warn_of_aliases(aliases: list[list[str]], directory: Path) -> None:
+    for names in aliases:
+        logger.warning(
+            f"warning: {' and '.join(str(directory / name) for name in names)} hold files of one directory, because "
+            "the run was launched from several working directories: look for the newest files in each"
+        )
 
 
 def _fetch_outputs(store: str, objects: Mapping[str, int], directory: Path) -> str:

@@ -186,7 +186,7 @@ def test_a_download_names_both_halves_of_a_fixed_directory(tmp_path: Path) -> No
     job = Job("lightning", MONITORED, 5, next_dir="elsewhere", output_dir=str(tmp_path / "host/out"))
     run_on_two_hosts(job, tmp_path)
     download = outlast("download", tmp_path / "store", result := tmp_path / "result")
-    assert f"warning: {result}/out and {result}/_root{job.output_dir} hold" in download.stdout + download.stderr
+    assert f"warning: {result}/_root{job.output_dir} and {result}/out hold" in download.stdout + download.stderr
 
 
 @pytest.mark.parametrize("is_copied", [True, False])

@@ -22,35 +22,39 @@ def working_dir() -> str:
     return outputs.cwd if outputs else str(Path.cwd())
 
 
-def find_move(saved_dir: str, own_dir: str, old_cwd: str | None, kept: Iterable[str]) -> dict[str, str]:
-    """Return a trainer's saved directory -> its place in this working directory, or nothing if it stays where it is.
+def relocate(saved_dir: str, own_dir: str, old_cwd: str | None, cwd: str, checkpoints: Iterable[str]) -> str:
+    """Return the directory that takes the place of the one in a trainer's loaded state. It may be the same one.
 
     Args:
-        saved_dir: The directory in the state that was loaded.
-        own_dir: The directory that the script has given the trainer in this process.
+        saved_dir: The trainer's directory in that state.
+        own_dir: The absolute directory that the script has chosen in this process.
         old_cwd: The working directory of the process that saved the state, if it is known.
-        kept: The checkpoints in `saved_dir` that the trainer keeps.
+        cwd: The working directory of this process.
+        checkpoints: The files or directories that the state refers to.
     """
-    if old_cwd in (None, working_dir()) or saved_dir == own_dir or not Path(saved_dir).is_relative_to(old_cwd):
-        return {}
-    move = {saved_dir: str(working_dir() / Path(saved_dir).relative_to(old_cwd))}
-    if launch_context.plan.outputs:
-        return move
-    # Nothing is downloaded, so a move must not leave a checkpoint behind.
-    files = (str(file) for path in kept for file in files_in(Path(path)))
-    return move if all(_is_copy(apply_moves(file, move), file) for file in files) else {}
+    if old_cwd is None or old_cwd == cwd or not Path(saved_dir).is_relative_to(old_cwd):
+        return saved_dir
+    new_dir = cwd / Path(saved_dir).relative_to(old_cwd)
+    # The script's own directory must have moved too. Its name may differ, for example by a timestamp or a version.
+    if not Path(own_dir).is_relative_to(cwd) or len(Path(own_dir).parts) != len(new_dir.parts):
+        return saved_dir
+    if not launch_context.plan.outputs:  # nothing is downloaded, so no checkpoint may be left behind
+        files = (str(file) for path in checkpoints for file in files_in(Path(path)))
+        if not all(_is_copy(replace_dirs(file, {saved_dir: str(new_dir)}), file) for file in files):
+            return saved_dir
+    return str(new_dir)
 
 
-def apply_moves(value: Any, moves: Mapping[str, str]) -> Any:
-    """Return a copy of a nested value in which the paths below some old directories lie below their new ones."""
+def replace_dirs(value: Any, new_dirs: Mapping[str, str]) -> Any:
+    """Return a copy of a nested value in which each path begins with the new name of its innermost listed directory."""
     if isinstance(value, Mapping):
-        return {apply_moves(key, moves): apply_moves(item, moves) for key, item in value.items()}
+        return {replace_dirs(key, new_dirs): replace_dirs(item, new_dirs) for key, item in value.items()}
     if type(value) in (list, tuple):
-        return type(value)(apply_moves(item, moves) for item in value)
+        return type(value)(replace_dirs(item, new_dirs) for item in value)
     if isinstance(value, str):
-        for old, new in moves.items():
+        for old in sorted(new_dirs, key=len, reverse=True):
             if value == old or value.startswith(f"{old}/"):
-                return new + value.removeprefix(old)
+                return new_dirs[old] + value.removeprefix(old)
     return value
 
 

@@ -72,13 +72,14 @@ class OutputIndex:
         uploads: Name -> the last version that each host has uploaded, oldest first.
         awaited: Name -> the newest version that was written before a checkpoint, but not uploaded before it.
         deleted_at: Name -> the last time at which a host has listed it as deleted by the program.
-        working_dirs: The directories to which the hosts' names are relative. Releases up to 0.4.0 recorded none.
+        working_dirs: Name -> the working directories of the hosts that have uploaded it. Releases up to 0.4.0 didn't
+            record them.
     """
 
     uploads: dict[str, list[OutputVersion]] = field(default_factory=lambda: defaultdict(list))
     awaited: dict[str, OutputVersion] = field(default_factory=dict)
     deleted_at: dict[str, float] = field(default_factory=dict)
-    working_dirs: set[PurePosixPath] = field(default_factory=set)
+    working_dirs: dict[str, set[PurePosixPath]] = field(default_factory=lambda: defaultdict(set))
 
     @classmethod
     def read(cls, store: str) -> "OutputIndex":
@@ -94,14 +95,14 @@ class OutputIndex:
     def _add(self, host: Mapping[str, Any]) -> None:
         for name, fields in host["stored"].items():
             self.uploads[name].append(OutputVersion(*fields))
+            if "cwd" in host:
+                self.working_dirs[name].add(PurePosixPath(host["cwd"]))
         for name, fields in host["awaited"].items():
             version = OutputVersion(*fields)
             if name not in self.awaited or self.awaited[name].time_s < version.time_s:
                 self.awaited[name] = version
         for name, fields in host["deleted"].items():
             self.deleted_at[name] = max(self.deleted_at.get(name, 0.0), OutputVersion(*fields).time_s)
-        if "cwd" in host:
-            self.working_dirs.add(PurePosixPath(host["cwd"]))
 
     def stored(self, name: str) -> OutputVersion | None:
         """Return the version that the store has under a name, unless an earlier release has uploaded it."""
@@ -125,19 +126,23 @@ class OutputIndex:
                 found.append(name)
         return found
 
-    def split_directories(self, names: Iterable[str]) -> list[tuple[str, str]]:
-        """Return the pairs of stored directories that are one on disk, which was inside only some working directories.
+    def directory_aliases(self, names: Iterable[str]) -> list[list[str]]:
+        """Return the names of each directory on disk that hosts with different working directories have named apart.
 
-        Each pair has the relative name first, and then that of the absolute path.
+        Args:
+            names: The outputs in the store.
         """
-        directories = {PurePosixPath(name).parent for name in names}
-        found = list[tuple[str, str]]()
-        for cwd in self.working_dirs:
-            prefix = PurePosixPath(f"{OUTSIDE}{cwd}")
-            relative = {each.parts[:1] for each in directories}
-            outside = {each.relative_to(prefix).parts[:1] for each in directories if each.is_relative_to(prefix)}
-            found += [(str(PurePosixPath(*top)), str(prefix.joinpath(*top))) for top in relative & outside]
-        return sorted(found)
+        aliases = defaultdict[PurePosixPath, set[str]](set)
+        for name in names:
+            for cwd in self.working_dirs.get(name, ()):
+                # The working directory itself counts only for the files directly in it.
+                parents = PurePosixPath(name).parents
+                for directory in parents[:-1] or parents:
+                    is_outside = directory.is_relative_to(OUTSIDE)
+                    on_disk = "/" / directory.relative_to(OUTSIDE) if is_outside else cwd / directory
+                    aliases[on_disk].add(str(directory))
+        several = {path for path in aliases if len(aliases[path]) > 1}
+        return [sorted(aliases[path]) for path in sorted(several) if path.parent not in several - {path}]
 
     def discarded(
         self, names: Iterable[str], rollbacks: Collection[Rollback], valid_steps: Collection[int]

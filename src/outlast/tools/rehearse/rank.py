@@ -37,7 +37,7 @@ def run_rehearsal(values: dict[str, Any]) -> int:
             fcntl.flock(lock, fcntl.LOCK_EX)
             in_view = MirrorTree(request.mirror_dir).view_of_program(Program.from_dict(program))
         values = values | {"program": in_view.to_dict()}
-    # A rehearsal has no store, whatever the script's `store=` says.
+    # `outlast.run` reads the store before the coordinator can replace the settings, so `store=` must lose here too.
     values = values | {"origins": values["origins"] | {"checkpoint.store": Origin.LAUNCHER}}
     if not request.allows_network:
         sys.addaudithook(_deny_other_hosts)
