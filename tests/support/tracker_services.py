@@ -11,12 +11,14 @@ from typing import Any
 
 from runs import eventually
 from tensorboard.context import RequestContext
-from tensorboard.data.server_ingester import SubprocessServerDataIngester, get_server_binary
 from tensorboard.util.grpc_util import ChannelCredsType
 
 
 def shown_steps(directory: Path) -> dict[str, dict[str, list[int]]]:
     """Return the steps that `tensorboard --logdir DIRECTORY` shows, by run and tag."""
+    # Not at the top, because the oldest TensorBoard imports pkg_resources here, which setuptools no longer has.
+    from tensorboard.data.server_ingester import SubprocessServerDataIngester, get_server_binary
+
     reader: Any = SubprocessServerDataIngester(
         get_server_binary(), str(directory), reload_interval=0, channel_creds_type=ChannelCredsType.LOCAL
     )
