@@ -16,6 +16,8 @@ from outlast.errors import EXIT_REFUSED
 
 SCRIPT = PROGRAMS_DIR / "hf_trainer.py"
 EXAMPLE = ROOT / "examples/finetune/answers.py"
+HELD_STEPS = (0, 9, 18)
+"""The steps after which a case waits for both groups: at its start, and after each of its two kills."""
 ACCELERATE_PREAMBLE = """\
 import outlast
 import torch
@@ -51,7 +53,7 @@ class TrainerJobs:
 
     def _run_case(self, case: str, directory: Path) -> None:
         script, args, chaos = SCRIPT, case.split("-"), "kill g1 at step 6; kill g0 at step 15"
-        holds = [Hold(0, groups=2), Hold(9, groups=2, deaths=1), Hold(18, groups=2, deaths=2)]
+        holds = [Hold(step, groups=2, deaths=deaths) for deaths, step in enumerate(HELD_STEPS)]
         if case == "answers":
             self.run(directory, SCRIPT, "model")
             script, args, chaos = EXAMPLE, [str(directory / "model"), "8"], "kill g1 at step 3"

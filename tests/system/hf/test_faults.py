@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from cases import in_full, in_release
-from hf_trainer_jobs import TrainerJobs
+from hf_trainer_jobs import HELD_STEPS, TrainerJobs
 
 from outlast.state.storage import checkpoint_files
 
@@ -55,7 +55,10 @@ def test_killed_groups_match_the_weights_and_log_of_one_process(jobs: TrainerJob
     assert "2 groups, 2 restarts" in output_of(groups), "both killed groups restarted"
     healed = {event["group"] for event in events(groups, "heal")}
     was_last_holder = "[g0] no live group or checkpoint here" in output_of(groups)  # g1 may still have been catching up
-    assert healed == {0, 1} or (was_last_holder and healed == {1})
+    # A case may have a checkpoint of the very step at which it waits, and a group that loads that one needs no heal.
+    loads = (event for event in events(groups, "checkpoint") if event["action"] == "load")
+    returned = healed | {event["group"] for event in loads if event["step"] in HELD_STEPS}
+    assert healed and (returned == {0, 1} or (was_last_holder and returned == {1}))
     assert digest(groups) == digest(alone)
     assert history(groups) == history(alone)
     assert output_of(groups).count("the script ends after step") == 1, "only the leader prints"
