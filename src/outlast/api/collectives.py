@@ -6,7 +6,6 @@ runs.
 """
 
 import functools
-import inspect
 import os
 import sys
 import threading
@@ -358,9 +357,8 @@ def _checked_prepare(name: str, prepare: Callable[..., Any]) -> Callable[..., An
 
 def _caller() -> FrameType:
     """Return the frame that has called the wrapper which calls this."""
-    frame = inspect.currentframe()
-    assert frame and frame.f_back and frame.f_back.f_back
-    return frame.f_back.f_back
+    # A variable with this function's own frame would be a reference cycle, which keeps all callers' tensors alive.
+    return sys._getframe(2)
 
 
 def _is_users(frame: FrameType) -> bool:

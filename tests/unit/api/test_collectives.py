@@ -1,7 +1,9 @@
 """Code that would see more ranks under DDP is named, and code that is right without them isn't."""
 
+import gc
 import os
 import sys
+import weakref
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -48,6 +50,19 @@ def test_only_the_scripts_own_reads_of_the_variable_are_named(warned: set[str], 
     collectives.warn_at_start([], 1, is_custom_loop=True)
     assert len(warned) == 2
     assert all(line.startswith(Path(__file__).name) and "keep it where it splits data" in line for line in warned)
+
+
+def test_a_collective_does_not_keep_its_callers_tensors_until_a_garbage_collection(library: Any):
+    def reduce_gradient() -> weakref.ref[torch.Tensor]:
+        gradient = torch.ones(2)
+        library.all_reduce(gradient)
+        return weakref.ref(gradient)
+
+    gc.disable()
+    try:
+        assert reduce_gradient()() is None
+    finally:
+        gc.enable()
 
 
 def test_a_callback_may_divide_a_collectives_result_by_the_world_size(warned: set[str], library: Any):
