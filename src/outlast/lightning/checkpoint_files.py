@@ -58,7 +58,8 @@ class CheckpointFiles:
         for key, state in loaded.items():
             saved_dir, own_dir = str(state["dirpath"]), self._own_dirs[key]
             new_dirs[saved_dir] = relocate(saved_dir, own_dir, old_cwd, self.cwd, checkpoints)
-            if Path(own_dir).is_relative_to(self.cwd) and not Path(new_dirs[saved_dir]).is_relative_to(self.cwd):
+            has_other_cwd = old_cwd != self.cwd if old_cwd else not Path(saved_dir).is_relative_to(self.cwd)
+            if has_other_cwd and new_dirs[saved_dir] == saved_dir != own_dir:
                 self._warn_of_directory(saved_dir, own_dir)
         return states if all(old == new for old, new in new_dirs.items()) else replace_dirs(states, new_dirs)
 
