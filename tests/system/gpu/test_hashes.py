@@ -30,7 +30,9 @@ def compare_devices() -> None:
         waits = counters().host_waits
         found = state_dict.digest(on_gpu | {name: t})
         assert counters().host_waits == waits + 1
-        assert found == state_dict.digest(on_gpu) != state_dict.digest(on_gpu | {name: t.new_ones(len(t) or 1)})
+        assert found == state_dict.digest(on_gpu)
+        other = t.new_full([len(t) or 1], 100)  # a random number in bfloat16 may well be 1, but not this
+        assert found != state_dict.digest(on_gpu | {name: other})
         assert state_dict.fast_digest(on_gpu | {name: t}, Ranks()) == state_dict.fast_digest(on_gpu, Ranks())
 
 

@@ -119,18 +119,20 @@ def test_a_step_captures_only_its_own_log_entries_and_a_checkpoint_all_of_them(m
     def history(source: str) -> tuple[list[Any], LogHistory]:
         entries = [{"step": step, "source": source} for step in (*range(1000), 999)]
         state = SimpleNamespace(log_history=entries, global_step=999, best_model_checkpoint=source)
-        args, handler = SimpleNamespace(restore_callback_states_from_checkpoint=True), SimpleNamespace(callbacks=[])
+        args = SimpleNamespace(restore_callback_states_from_checkpoint=True, output_dir="out")
+        handler = SimpleNamespace(callbacks=[])
         return entries, LogHistory(SimpleNamespace(state=state, args=args, callback_handler=handler))
 
     (entries, donor), (replayed, replayer) = history("donor"), history("replayer")
     entries[0]["edited"] = True
     summary, committed = donor.summary(), json.dumps(entries)
     entries.append({"step": 1000})
-    assert len(json.dumps(summary)) < 300
+    assert len(json.dumps(summary | {"working directory": ""})) < 300
     assert donor.expand(summary) == {
         "log_history": committed,
         "runtime_s": 0.0,
         "best_model_checkpoint": "donor",
+        "working directory": str(Path.cwd()),
         "saved_step": 0,
         "callback arguments": {},
     }
