@@ -2,7 +2,8 @@
 
 import sys
 import traceback
-from types import FunctionType, ModuleType
+from types import FrameType, FunctionType, ModuleType
+from typing import Any
 
 import outlast
 from outlast.config.launch_context import launch_context
@@ -19,13 +20,32 @@ def imports_outlast() -> bool:
     if launch_context.has_begun or is_running_torchtitan_train():  # the search would slow that program's restart
         return launch_context.has_begun
     packages = _PACKAGES[1:] if outlast._used & _HELPERS else _PACKAGES
-    scopes = [(name, getattr(module, "__dict__", {})) for name, module in [*sys.modules.items()]]
-    for frame, _ in (each for top in sys._current_frames().values() for each in traceback.walk_stack(top)):
-        scopes += [(frame.f_globals.get("__name__", ""), scope) for scope in (frame.f_globals, frame.f_locals)]
     return any(
         (type(value) is FunctionType and (value.__module__, value.__name__) in _ENTRY_POINTS)
         or (type(value) is ModuleType and vars(value).get("__name__") in packages)
-        for name, scope in scopes
-        if name.partition(".")[0] != "outlast"
+        for scope in _users_scopes()
         for value in [*scope.values()]
     )
+
+
+def _users_scopes() -> list[dict[str, Any]]:
+    """Return the variables of each module and of each running function, in all threads, except those of outlast."""
+    modules = [module for name, module in [*sys.modules.items()] if not _is_in_outlast(name)]
+    scopes = [getattr(module, "__dict__", {}) for module in modules]
+    for frame in _users_frames():
+        scopes += [frame.f_globals, frame.f_locals]
+    return scopes
+
+
+def _users_frames() -> list[FrameType]:
+    # A variable with this function's own frame would be a reference cycle, which keeps all callers' tensors alive.
+    return [
+        frame
+        for top in sys._current_frames().values()
+        for frame, _ in traceback.walk_stack(top)
+        if not _is_in_outlast(frame.f_globals.get("__name__", ""))
+    ]
+
+
+def _is_in_outlast(module_name: str) -> bool:
+    return module_name.partition(".")[0] == "outlast"

@@ -1,9 +1,12 @@
 """The launcher leaves a script alone because of what it has imported, whatever its source mentions."""
 
+import gc
 import sys
+import weakref
 from types import SimpleNamespace
 
 import pytest
+import torch
 
 from outlast.config.launch_context import launch_context
 from outlast.launch.unmodified import detection
@@ -27,3 +30,17 @@ def test_only_an_import_that_has_run_counts(monkeypatch: pytest.MonkeyPatch, lin
     for source in (f"{line}\nfound = check()", f"def main():\n  {line}\n  return check()\nfound = main()"):
         exec(source, scope := {"check": detection.imports_outlast})
         assert scope["found"] is expected
+
+
+def test_the_search_keeps_no_variable_of_its_callers_alive(monkeypatch: pytest.MonkeyPatch) -> None:
+    def main() -> weakref.ref:
+        tensor = torch.zeros(1)
+        detection.imports_outlast()
+        return weakref.ref(tensor)
+
+    monkeypatch.setattr(launch_context, "has_begun", False)
+    gc.disable()
+    try:
+        assert main()() is None
+    finally:
+        gc.enable()
