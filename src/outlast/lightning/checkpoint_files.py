@@ -31,7 +31,7 @@ class CheckpointFiles:
         self.cwd = working_dir()
         self._own_dirs = dict[str, str]()
         """A callback's `state_key` -> the local directory that the script has chosen for it in this process."""
-        self._directories, self._written, self._warned_dirs = set[Path](), set[str](), set[str]()
+        self._written, self._warned_dirs = set[str](), set[str]()
 
     @property
     def _callbacks(self) -> list[Any]:
@@ -42,7 +42,6 @@ class CheckpointFiles:
         for callback in self._callbacks:
             if callback.dirpath and "://" not in str(callback.dirpath):
                 self._own_dirs[callback.state_key] = str(callback.dirpath)
-                self._directories.add(Path(callback.dirpath))
                 trainer_checkpoints.note_location(callback.dirpath, f"*{callback.FILE_EXTENSION}")
 
     def relocated(self, states: Mapping[str, Any], old_cwd: str | None) -> Mapping[str, Any]:
@@ -103,7 +102,8 @@ class CheckpointFiles:
         """Record which best checkpoints the leader's host lacks at the end, or which last ones if none is the best."""
         best = {path for callback in self._callbacks if callback.monitor for path in callback.best_k_models}
         for path in (best or {_last_save(callback)[0] for callback in self._callbacks}) - self._written:
-            if not self._directories.isdisjoint(Path(path).parents) and trainer_checkpoints.is_missing(path):
+            is_in_own_dir = any(Path(path).is_relative_to(directory) for directory in self._own_dirs.values())
+            if is_in_own_dir and trainer_checkpoints.is_missing(path):
                 trainer_checkpoints.note_lost(path, self._training, is_best=bool(best))
 
 
