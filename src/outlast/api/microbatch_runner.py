@@ -337,7 +337,6 @@ class MicrobatchRunner:
         terms = self._summed_losses(microbatch.number)
         loop.seed(microbatch.number, *self._seed_suffix())
         records = {hook.key: dict[str, Any]() for hook in self.hooks}
-        scaling = self._scalings[self.phase]
         if self._feed and loop.accumulator.scatters_in_backward:
             microbatch.expect(1, 1 / terms)  # for a plain backward pass; any other declares its own weight
         microbatch.hashes_batch = not (slot or self.phase) and loop.verifier.hashes_batch
@@ -353,7 +352,7 @@ class MicrobatchRunner:
                 yield microbatch
             if self.watcher.num_passes > 1 and loop.gradients.has_freed_gradients:
                 loop.accumulator.folder.disable()  # the script may have cleared the first pass's gradients
-            self._count_plain_losses(microbatch, losses, terms, scaling)
+            self._count_plain_losses(microbatch, losses, terms)
         microbatch.records |= {key: record for key, record in records.items() if record}
 
     def _seed_suffix(self) -> list[int]:
@@ -393,15 +392,14 @@ class MicrobatchRunner:
                 stack.enter_context(microbatch.backward_pass())
             stack.enter_context(loop.gradients.watching_reads())
 
-    def _count_plain_losses(
-        self, microbatch: Microbatch, losses: list[torch.Tensor], terms: float, scaling: Scaling
-    ) -> None:
+    def _count_plain_losses(self, microbatch: Microbatch, losses: list[torch.Tensor], terms: float) -> None:
         """Count the losses of a microbatch's plain `backward()` calls. `terms` is the result of `_summed_losses`."""
         layout = self._engine.ranks.layout
         if layout and layout.size("pp") > 1:  # a stage's backward pass starts from activations
             losses.clear()
         reported = terms if self._omitted_divisor == 1 else 1.0  # the script's own loss is undivided then
         scaler_scale = self.loss_scaling.scale if losses else 1.0
+        is_summed = bool(losses) and not microbatch.losses.is_counted
         microbatch.losses.count_unreported(losses, reported / scaler_scale, 1 / terms)
         # Of several backward passes, some may start from activations, or compute the gradient of an input.
         if len(losses) == 1 and not (self._front_end.marks_microbatches or layout):
@@ -409,7 +407,7 @@ class MicrobatchRunner:
             if warning:
                 self._engine.log(warning)
         if not (self._front_end.marks_microbatches or layout or self._loop.accumulator.scatters_in_backward):
-            self._allow_continue(microbatch, is_summed=bool(losses) and not scaling.reports_losses)
+            self._allow_continue(microbatch, is_summed)
 
     def _allow_continue(self, microbatch: Microbatch, is_summed: bool) -> None:
         """Count a microbatch as empty if the script has left it before a backward pass.

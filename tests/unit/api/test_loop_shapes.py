@@ -154,6 +154,22 @@ def test_continue_skips_a_batch_as_in_plain_pytorch(tmp_path, capsys, exact, is_
     assert "warning" not in "".join(capsys.readouterr())
 
 
+@pytest.mark.parametrize(("targets", "expected"), [([0, 0], None), ([0, None, 1], 3.0), ([1, None, 0], 3.0)])
+def test_the_first_microbatch_may_have_no_targets(tmp_path, targets, expected):
+    """`targets` has each microbatch's number of targets, or None if the script skips it."""
+    model, gradients = nn.Linear(1, 1, bias=False), []
+    with outlast.run(tmp_path, model, steps=2, microbatches=len(targets)) as run:
+        for step in run:
+            for microbatch in step:
+                if (count := targets[microbatch.number % len(targets)]) is None:
+                    continue
+                loss = (model.weight * 3.0 * count).sum()
+                loss.backward()
+                microbatch.count(loss, count)
+            gradients.append(model.weight.grad.item() if step.weight else None)
+    assert gradients == [expected, expected]
+
+
 def test_values_of_a_short_step_are_those_of_its_batches(tmp_path):
     model, found = nn.Linear(1, 1), []
     with outlast.run(tmp_path, model, data=[1.0, 2.0, 3.0, 4.0, 5.0], epochs=1, microbatches=3) as run:
