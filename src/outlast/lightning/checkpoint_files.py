@@ -57,10 +57,17 @@ class CheckpointFiles:
         for key, state in loaded.items():
             saved_dir, own_dir = str(state["dirpath"]), self._own_dirs[key]
             new_dirs[saved_dir] = relocate(saved_dir, own_dir, old_cwd, self.cwd, checkpoints)
-            has_other_cwd = old_cwd != self.cwd if old_cwd else not Path(saved_dir).is_relative_to(self.cwd)
-            if has_other_cwd and new_dirs[saved_dir] == saved_dir != own_dir:
+            if new_dirs[saved_dir] == saved_dir != own_dir and self._began_elsewhere(saved_dir, own_dir, old_cwd):
                 self._warn_of_directory(saved_dir, own_dir)
         return states if all(old == new for old, new in new_dirs.items()) else replace_dirs(states, new_dirs)
+
+    def _began_elsewhere(self, saved_dir: str, own_dir: str, old_cwd: str | None) -> bool:
+        """Return whether a callback's saved directory was chosen in another working directory."""
+        is_outside = not Path(saved_dir).is_relative_to(self.cwd)
+        if old_cwd is None:
+            return is_outside
+        # If the run has moved before its last checkpoint, only the two directories show it.
+        return old_cwd != self.cwd or (is_outside and Path(own_dir).is_relative_to(self.cwd))
 
     def _warn_of_directory(self, saved_dir: str, own_dir: str) -> None:
         if saved_dir not in self._warned_dirs and self._trainer.local_rank == 0:
