@@ -1,8 +1,8 @@
 """A hash of the samples that a dataset stores, computed without running the user's transforms.
 
 The hash is part of stored fingerprints, so its definition is a format, and so are this module's constants. It depends
-only on the samples and their order, and not on the host, or on how they are chunked, cached or selected. The same holds
-for the decision to hash only some of them.
+only on the samples, their order and the parts of a `ConcatDataset`, and not on the host, or on how the samples are
+chunked, cached or selected. The same holds for the decision to hash only some of them.
 """
 
 import array
@@ -171,9 +171,8 @@ class _Hasher:
                 self._add_sequence(value)
             case Tensor() if _is_dense(value):
                 self.cost += _TENSOR_COST
-                self._add(
-                    f"{value.dtype} {[*value.shape]}", tensor_bytes(value.resolve_conj()) if value.numel() else b""
-                )
+                data = tensor_bytes(value.resolve_conj().resolve_neg()) if value.numel() else b""
+                self._add(f"{value.dtype} {[*value.shape]}", data)
             case np.ndarray() if value.dtype.kind in "biufc":
                 self._add(f"{value.dtype.str} {value.shape}", value.tobytes())
             case np.ndarray():

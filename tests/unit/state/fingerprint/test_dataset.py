@@ -37,6 +37,11 @@ def test_one_edited_sample_changes_the_digest(kind: str) -> None:
     assert first == again != other and not first.why_partial
 
 
+def test_a_negated_view_is_hashed_by_its_values() -> None:
+    view = torch.tensor([1j, 2j]).conj().imag
+    assert digest_datasets([[view]]) == digest_datasets([[torch.tensor([-1.0, -2.0])]])
+
+
 def rows(cache: str) -> list[dict[str, Any]]:
     return [
         {"ids": [*range(i % 4)] if i % 5 else None, "is_odd": i % 2 == 1, "image": {"path": f"{cache}/{i}.png"}}
