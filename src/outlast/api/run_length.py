@@ -117,7 +117,8 @@ class ScheduleCheck:
                 if is_new_run:
                     raise UserError(message)
                 self._log(f"warning: {message}, in a new run")
-                self._progress[scheduler] = _Progress(is_projected=True)
+                if isinstance(scheduler, Hashable):
+                    self._progress[scheduler] = _Progress(is_projected=True)
 
     def _follow(self, scheduler: LRScheduler, step: int) -> None:
         """Record a scheduler's position, and compare its length with what is left of the run and of the epoch."""
