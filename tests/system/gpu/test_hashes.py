@@ -31,7 +31,7 @@ def compare_devices() -> None:
         found = state_dict.digest(on_gpu | {name: t})
         assert counters().host_waits == waits + 1
         assert found == state_dict.digest(on_gpu)
-        other = t.new_full([len(t) or 1], 100)  # a random number in bfloat16 may well be 1, but not this
+        other = t.new_full([len(t) or 1], 100)  # a random number in bfloat16 may well be 1, but never 100
         assert found != state_dict.digest(on_gpu | {name: other})
         assert state_dict.fast_digest(on_gpu | {name: t}, Ranks()) == state_dict.fast_digest(on_gpu, Ranks())
 

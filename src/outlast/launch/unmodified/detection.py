@@ -23,21 +23,21 @@ def imports_outlast() -> bool:
     return any(
         (type(value) is FunctionType and (value.__module__, value.__name__) in _ENTRY_POINTS)
         or (type(value) is ModuleType and vars(value).get("__name__") in packages)
-        for scope in _users_scopes()
+        for scope in _user_scopes()
         for value in [*scope.values()]
     )
 
 
-def _users_scopes() -> list[dict[str, Any]]:
+def _user_scopes() -> list[dict[str, Any]]:
     """Return the variables of each module and of each running function, in all threads, except those of outlast."""
     modules = [module for name, module in [*sys.modules.items()] if not _is_in_outlast(name)]
     scopes = [getattr(module, "__dict__", {}) for module in modules]
-    for frame in _users_frames():
+    for frame in _user_frames():
         scopes += [frame.f_globals, frame.f_locals]
     return scopes
 
 
-def _users_frames() -> list[FrameType]:
+def _user_frames() -> list[FrameType]:
     # A variable with this function's own frame would be a reference cycle, which keeps all callers' tensors alive.
     return [
         frame

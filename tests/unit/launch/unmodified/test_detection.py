@@ -32,7 +32,7 @@ def test_only_an_import_that_has_run_counts(monkeypatch: pytest.MonkeyPatch, lin
         assert scope["found"] is expected
 
 
-def test_the_search_keeps_no_variable_of_its_callers_alive(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_callers_variables_are_freed_when_it_returns(monkeypatch: pytest.MonkeyPatch) -> None:
     def main() -> weakref.ref:
         tensor = torch.zeros(1)
         detection.imports_outlast()
