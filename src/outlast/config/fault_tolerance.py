@@ -67,6 +67,10 @@ class FaultToleranceSettings:
     """Ports on which groups and the launcher's lighthouse listen, such as 30000-30999, for a firewall. Gloo and NCCL
     use the kernel's ephemeral ports, so narrow those too; see `outlast docs clusters`. Empty: any ports.
     """
+    encrypt: bool = True
+    """Encrypt the gradients and the state that groups send to other hosts, if the job has an OUTLAST_TOKEN. Turn it off
+    on all hosts to save CPU time on a fast private network. Only holders of the token can connect in either case.
+    """
     mixed_hardware: bool = if_changed(False)
     """Let groups with different GPU or CPU types train together in synchronous mode. After each update, a group whose
     state differs from the leader's receives that state. The groups stay identical, but the run isn't reproducible. It

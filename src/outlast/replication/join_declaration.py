@@ -1,6 +1,5 @@
 """What a group declares to its peers when it joins: the settings and numerics on which they must agree."""
 
-import hashlib
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -12,6 +11,7 @@ from outlast.events import is_progress_lost, last_commit, rollback_log
 from outlast.gradients.numerics.host_description import describe_hardware, describe_processor
 from outlast.gradients.numerics.mismatch_message import ALL_REDUCE_PROBE
 from outlast.gradients.numerics.probe import all_reduce_probe, numerics_probe
+from outlast.replication.lighthouse.client import job_key
 from outlast.replication.protocol.member_info import ProtocolRules
 from outlast.state.storage.rollback import load_step_floor
 from outlast.state.storage.run_identity import shared_entries
@@ -38,7 +38,7 @@ def make_rules(
     local_size = RankEnv.from_env().local_size
     fingerprint = {
         **{key: str(value) for key, value in shared_entries(run_fingerprint).items()},
-        "OUTLAST_TOKEN, hashed,": hashlib.sha256(b"job " + job_token().encode()).hexdigest()[:16],
+        "OUTLAST_TOKEN, hashed,": job_key(job_token())[:16] or "not set",
         "[validation]": workload.validation_fingerprint(),
         "fault_tolerance.bucket": _bucket_label(ft.bucket),
         **({} if ft.bucket else {"fault_tolerance.host": "loopback" if is_loopback(ft.host) else "a network address"}),

@@ -22,7 +22,7 @@ LAYERS = (
     ("events", "lifecycle"),
     ("__init__",),
     ("config",),
-    ("events.checks", "state.storage", "parallel", "trackers"),
+    ("events.checks", "state.storage", "parallel", "trackers", "network"),
     ("gradients.numerics", "state.outputs"),
     ("state.value_encoding", "data.batch_contents", "state.tracking.objects", "state.tracking.ownership"),
     ("state.tracking.snapshot",),

@@ -3,8 +3,6 @@
 torchft's own client can't be interrupted, and supports neither jobs, TLS nor departure notifications.
 """
 
-import hashlib
-import hmac
 import os
 import re
 import threading
@@ -17,6 +15,7 @@ import grpc
 
 from outlast.config import host_and_port, host_port, lighthouse_ca
 from outlast.errors import ConfigError, UserError
+from outlast.network.keys import JobKey
 from outlast.replication.lighthouse import messages
 from outlast.utils.process_state import pid_namespace_id
 
@@ -59,7 +58,7 @@ class UnknownCallError(LighthouseError):
 
 def job_key(token: str) -> str:
     """Return the key that identifies a job to the lighthouse. It grants access to quorums, but not to weights."""
-    return hmac.new(token.encode(), b"outlast lighthouse", hashlib.sha256).hexdigest() if token else ""
+    return JobKey.from_token(token).derive("lighthouse").hex() if token else ""
 
 
 class LighthouseClient:

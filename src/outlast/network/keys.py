@@ -1,0 +1,133 @@
+"""The key with which the processes of a job recognize each other, and the TLS certificates that follow from it.
+
+Every holder of the job's token derives the same key pair, so users create and distribute no certificate.
+"""
+
+import hashlib
+import hmac
+import os
+import secrets
+import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import cache
+
+SERVER_NAME = "outlast"
+"""The host name in every certificate. The key identifies a peer, and its address doesn't."""
+_AUTHORITY_NAME = "outlast job"
+
+
+@dataclass(frozen=True)
+class JobKey:
+    """The secret from which everything that a job shows on the network is derived."""
+
+    secret: bytes = field(repr=False)
+
+    @staticmethod
+    @cache
+    def from_token(token: str) -> "JobKey":
+        """Derive the key from a token.
+
+        Anybody who connects sees the public key, and can test guesses of the token against it. scrypt makes each guess
+        cost 32 MiB and about a tenth of a second. No faster hash of the token may be sent to another host.
+        """
+        secret = hashlib.scrypt(os.fsencode(token), salt=b"outlast job key", n=1 << 15, r=8, p=1, maxmem=64 << 20)
+        return JobKey(secret)
+
+    @staticmethod
+    def generate() -> "JobKey":
+        """Return a random key."""
+        return JobKey(secrets.token_bytes(16))
+
+    def derive(self, purpose: str) -> bytes:
+        """Return 32 bytes that reveal neither the key nor the bytes for another purpose."""
+        return hmac.digest(self.secret, purpose.encode(), "sha256")
+
+    @property
+    def authority_pem(self) -> bytes:
+        """The root certificate, which is the only one that a process of the job trusts."""
+        return _issue(self).authority
+
+    @property
+    def certificate_pem(self) -> bytes:
+        """The certificate that a process presents, as a client or as a server."""
+        return _issue(self).certificate
+
+    @property
+    def private_key_pem(self) -> bytes:
+        """The private key of both certificates. It must never be written to a file or to the store."""
+        return _issue(self).private_key
+
+    def server_context(self) -> ssl.SSLContext:
+        """Return a new TLS 1.3 context that admits only clients with this key."""
+        context = self._context(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        context.num_tickets = 0  # no client resumes a session
+        return context
+
+    def client_context(self) -> ssl.SSLContext:
+        """Return a new TLS 1.3 context that accepts only servers with this key, under the name `SERVER_NAME`."""
+        return self._context(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+
+    def _context(self, context: ssl.SSLContext) -> ssl.SSLContext:
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.load_verify_locations(cadata=self.authority_pem.decode())
+        with _as_path(self.certificate_pem) as certificate, _as_path(self.private_key_pem) as private_key:
+            context.load_cert_chain(certificate, private_key)
+        return context
+
+
+@dataclass(frozen=True)
+class _Credentials:
+    authority: bytes
+    certificate: bytes
+    private_key: bytes = field(repr=False)
+
+
+@cache
+def _issue(key: JobKey) -> _Credentials:
+    """Create the certificates and the private key, in PEM format.
+
+    Signatures are randomized, so each process has other certificates. OpenSSL accepts a self-signed one only if it is
+    bitwise the trusted one, which is why there are two. They never expire, so the hosts' clocks don't matter.
+    """
+    from cryptography import x509  # not at the top: many processes only need `JobKey.derive`
+    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives.asymmetric import ec
+
+    scalar = 1 + int.from_bytes(key.derive("private key")) // 2  # 255 bits are always below the curve's order
+    private_key = ec.derive_private_key(scalar, ec.SECP256R1())  # grpcio doesn't support Ed25519
+
+    def certify(subject: str, extension: x509.ExtensionType) -> bytes:
+        builder = x509.CertificateBuilder(
+            issuer_name=x509.Name.from_rfc4514_string(f"CN={_AUTHORITY_NAME}"),
+            subject_name=x509.Name.from_rfc4514_string(f"CN={subject}"),
+            public_key=private_key.public_key(),
+            serial_number=x509.random_serial_number(),
+            not_valid_before=datetime(1970, 1, 1),
+            not_valid_after=datetime(9999, 12, 31, 23, 59, 59),
+        )
+        certificate = builder.add_extension(extension, critical=False).sign(private_key, hashes.SHA256())
+        return certificate.public_bytes(serialization.Encoding.PEM)
+
+    return _Credentials(
+        authority=certify(_AUTHORITY_NAME, x509.BasicConstraints(ca=True, path_length=0)),
+        certificate=certify(SERVER_NAME, x509.SubjectAlternativeName([x509.DNSName(SERVER_NAME)])),
+        private_key=private_key.private_bytes(
+            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+        ),
+    )
+
+
+@contextmanager
+def _as_path(data: bytes) -> Iterator[str]:
+    """Context manager for the path of a pipe that holds a little data. `ssl` loads a key only from a path."""
+    read_end, write_end = os.pipe()
+    try:
+        with os.fdopen(write_end, "wb") as file:
+            file.write(data)
+        yield f"/dev/fd/{read_end}"
+    finally:
+        os.close(read_end)
