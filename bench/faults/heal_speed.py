@@ -7,7 +7,8 @@ Prints one JSON line:
     plain_s     median time to copy as many bytes over a plain loopback socket and hash them in the same chunks
     heal_s      median time of a heal's transfer from one donor, including verification; interleaved with the above
     ratio       plain_s / heal_s
-    links       MB/s by number of donors, each behind its own rate-limited link; null without root privileges
+    links       encrypted MB/s by number of donors, each behind its own rate-limited link; null without root privileges
+    busy_link   the same from one donor whose main thread runs pure Python, and so holds the GIL for 5 ms at a time
     step        the peers' median step time during heals, relative to their median at other times
 
 `step` comes from an `outlast launch` run with three groups, one of which is killed repeatedly. Its microbatches sleep
@@ -35,8 +36,12 @@ import xxhash
 from bench.common.netns import NamespaceError, connect, inside, namespaces
 from bench.common.workloads import tiny_settings
 from outlast.events import read_events
-from outlast.replication.transfer.client import Donor, fetch
+from outlast.network.addresses import Endpoint
+from outlast.network.connections import Dialer
+from outlast.network.keys import JobKey
+from outlast.replication.transfer.client import fetch
 from outlast.replication.transfer.server import CHUNK, PayloadServer, pack
+from outlast.replication.transport.rank_network import Peer, RankNetwork
 from outlast.trainer import Trainer
 
 TOKEN, NAME, TENSORS = "t", "state/1/x", 40
@@ -55,12 +60,16 @@ def make_state(size_mb: int) -> dict[str, torch.Tensor]:
     return {f"{i:02}": torch.full((size_mb * 250_000 // TENSORS,), float(i)) for i in range(TENSORS)}
 
 
-def serve(host: str, size_mb: int) -> None:
-    """Act as a donor: print the addresses, and serve the state until killed."""
-    server = PayloadServer(host, TOKEN, 10.0)
+def serve(host: str, size_mb: int, is_busy: bool) -> None:
+    """Act as a donor: print the addresses, and serve the state until killed. A busy one runs Python meanwhile."""
+    sock = socket.create_server((host, 0))
+    endpoint = Endpoint(sock.getsockname())
+    server = PayloadServer(RankNetwork(sock, endpoint, str(endpoint), 0, JobKey.from_token(TOKEN)), 10.0)
     payload = server.payloads[NAME] = pack(NAME, make_state(size_mb), {})
     plain = socket.create_server((host, 0))
-    print(server.address, plain.getsockname()[1], flush=True)
+    print(endpoint, plain.getsockname()[1], flush=True)
+    while is_busy:
+        pass
     while True:
         connection, _ = plain.accept()
         connection.sendall(payload.body)
@@ -73,7 +82,7 @@ def take(size_mb: int, addresses: Sequence[str], plain: int) -> None:
     If `plain` is a port, first time a plain socket copy from that port.
     """
     size = size_mb * 1_000_000 // TENSORS // 4 * 4 * TENSORS
-    donors = [Donor(address, address, TOKEN) for address in addresses]
+    donors = [Peer(address, 0, Endpoint.parse(address), Dialer(JobKey.from_token(TOKEN))) for address in addresses]
     for _ in sys.stdin:
         times = []
         if plain:
@@ -123,7 +132,7 @@ def measure_loopback(size_mb: int, repeat: int) -> dict[str, float]:
     return {"plain_s": plain_s, "heal_s": heal_s, "ratio": plain_s / heal_s}
 
 
-def measure_links(size_mb: int, mbit: int, max_donors: int = 3) -> dict[int, float] | None:
+def measure_links(size_mb: int, mbit: int, max_donors: int = 3, flags: Sequence[str] = ()) -> dict[int, float] | None:
     """Return the heal rate in MB/s by number of donors, each in a network namespace with its own link."""
     with ExitStack() as cleanup:
         try:
@@ -132,7 +141,9 @@ def measure_links(size_mb: int, mbit: int, max_donors: int = 3) -> dict[int, flo
         except NamespaceError as e:
             print(f"heal_speed: skipping the rate-limited links: {e}", file=sys.stderr)
             return None
-        served = [run_self(size_mb, "--serve", ip, namespace=name) for name, (_, ip) in zip(hosts, links, strict=True)]
+        served = [
+            run_self(size_mb, "--serve", ip, *flags, namespace=name) for name, (_, ip) in zip(hosts, links, strict=True)
+        ]
         addresses = [read_line(cleanup.enter_context(donor)).split()[0] for donor in served]
         speeds = dict[int, float]()
         for count in range(1, max_donors + 1):
@@ -185,17 +196,19 @@ def main() -> None:
     parser.add_argument("--unit-ms", type=float, default=50.0, help="duration of each microbatch")
     parser.add_argument("--folder", type=Path, help="keep the corpus and run here (default: a temporary directory)")
     parser.add_argument("--serve", help=argparse.SUPPRESS)
+    parser.add_argument("--busy", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--take", nargs="+", help=argparse.SUPPRESS)
     parser.add_argument("--plain", type=int, default=0, help=argparse.SUPPRESS)
     args = parser.parse_args()
     torch.set_num_threads(1)
     if args.serve:
-        serve(args.serve, args.size_mb)
+        serve(args.serve, args.size_mb, args.busy)
     elif args.take:
         take(args.size_mb, args.take, args.plain)
     else:
         result: dict[str, Any] = {"size_mb": args.size_mb} | measure_loopback(args.size_mb, args.repeat)
         result["links"] = measure_links(args.size_mb, args.link_mbit)
+        result["busy_link"] = measure_links(args.size_mb, args.link_mbit, 1, ["--busy"])
         with tempfile.TemporaryDirectory(prefix="outlast-heal-") as scratch:
             directory = args.folder or Path(scratch)
             directory.mkdir(parents=True, exist_ok=True)

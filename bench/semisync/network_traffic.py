@@ -20,7 +20,6 @@ from outlast.events import read_events
 from outlast.gradients.accumulator import Totals
 from outlast.trainer import Trainer
 from outlast.trainer.corpus import prepare
-from outlast.utils.sockets import TrafficCounter
 
 SETTINGS = {
     "model.flavor": "demo",
@@ -37,13 +36,9 @@ SETTINGS = {
 class TrafficCountingTrainer(Trainer):
     """A trainer that adds `sent_bytes` to its commit events, as semi-synchronous training does."""
 
-    def begin(self) -> None:
-        self.traffic, self.sent = TrafficCounter(), 0
-        super().begin()
-
     def commit(self, totals: Totals, **fields: Any) -> None:
-        before, self.sent = self.sent, self.traffic.total()[0]
-        super().commit(totals, sent_bytes=self.sent - before, **fields)
+        sent_bytes, _ = self.coordinator.connection.collectives.take_traffic()
+        super().commit(totals, sent_bytes=sent_bytes, **fields)
 
 
 def measure(directory: Path, name: str, settings: dict[str, Any]) -> float:

@@ -11,6 +11,8 @@ from functools import cached_property
 from types import SimpleNamespace
 from typing import Any
 
+from listeners import open_network
+
 from outlast.engine.interfaces import Coordinator, Workers
 from outlast.replication.connection import Connection
 from outlast.replication.coordinator import ReplicatedCoordinator
@@ -24,8 +26,6 @@ from outlast.replication.recovery import Recovery
 from outlast.replication.share_splitting import ShareSplitting
 from outlast.replication.transfer.server import PayloadServer
 
-TOKEN = "the job's token"
-
 
 def unlimited(*args: Any, **kwargs: Any) -> Any:
     return nullcontext()
@@ -38,7 +38,7 @@ class LoneGroup(ReplicatedCoordinator):
 
     @cached_property
     def server(self) -> PayloadServer:
-        return PayloadServer("127.0.0.1", TOKEN, 60.0)
+        return PayloadServer(open_network(self.name), 60.0)
 
     @cached_property
     def recovery(self) -> Recovery:
@@ -58,7 +58,7 @@ class LoneGroup(ReplicatedCoordinator):
             link_rate=lambda: math.inf,
         )
         items = SimpleNamespace(forget=lambda *_: None)
-        links = SimpleNamespace(collectives=collectives, recovery=self.recovery, items=items)
+        links = SimpleNamespace(collectives=collectives, recovery=self.recovery, items=items, transport=None)
         rules = ProtocolRules(self.name, spec.microbatches, engine.total_steps, 1, 1, True, {})
         replica = self.build_member(StepStateMachine(rules, custom_loop=spec.is_user_program))
         warnings = QuorumWarnings(self.name, engine.log)

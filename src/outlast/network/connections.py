@@ -6,6 +6,7 @@
 4. If the answer says that the data needn't be encrypted, both sides end the TLS session and keep the TCP connection.
 """
 
+import errno
 import ipaddress
 import json
 import os
@@ -16,7 +17,7 @@ import weakref
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import lru_cache
 from typing import Any, TypeVar
 
 from outlast.config import host_port
@@ -108,10 +109,6 @@ class Dialer:
     public_host: str = ""
     encrypts: bool = True
 
-    @cached_property
-    def _context(self) -> ssl.SSLContext:
-        return self.key.client_context()
-
     def connect(self, endpoint: Endpoint, name: str, service: str, timeout_s: float, **arguments: Any) -> socket.socket:
         """Return an authenticated connection to a service of the listener with the given name.
 
@@ -132,7 +129,7 @@ class Dialer:
         def connect_to(address: Address, limit_s: float) -> socket.socket:
             sock = _connect_tcp(address, limit_s)
             sock.settimeout(timeout_s)
-            return self._greet(sock, address, Greeting(name, service, self.encrypts, _is_local(sock), arguments))
+            return self._greet(sock, address, Greeting(name, service, self.encrypts, is_local(sock), arguments))
 
         for address in nearby:
             with suppress(UnreachableError):
@@ -141,7 +138,9 @@ class Dialer:
 
     def _greet(self, sock: socket.socket, address: Address, greeting: Greeting) -> socket.socket:
         try:
-            sock = self._context.wrap_socket(sock, server_hostname=SERVER_NAME, do_handshake_on_connect=False)
+            sock = _client_context(self.key).wrap_socket(
+                sock, server_hostname=SERVER_NAME, do_handshake_on_connect=False
+            )
             close_in_children(sock).do_handshake()
             greeting.send(sock)
             answer = Greeting.receive(sock)
@@ -154,6 +153,9 @@ class Dialer:
         except OSError as e:
             sock.close()
             raise UnreachableError(address, _describe(e), is_absent=True) from None
+
+
+_client_context = lru_cache(JobKey.client_context)
 
 
 def _connect_tcp(address: Address, timeout_s: float) -> socket.socket:
@@ -180,7 +182,7 @@ def _describe(error: OSError) -> str:
     return error.strerror or str(error)
 
 
-def _is_local(sock: socket.socket) -> bool:
+def is_local(sock: socket.socket) -> bool:
     """Return whether a connection runs over the loopback interface, as one to any address of this host does."""
     with suppress(OSError):  # it has been reset already
         peer = sock.getpeername()[0]
@@ -214,7 +216,7 @@ def receive_into(sock: socket.socket, buffer: memoryview) -> None:
     while length := len(buffer):
         count = sock.recv_into(buffer, min(length, 1 << 30), 0 if is_encrypted else socket.MSG_WAITALL)
         if not count:
-            raise ConnectionError("the connection was closed")
+            raise ConnectionError(errno.ECONNRESET, "the connection was closed")
         buffer = buffer[count:]
 
 

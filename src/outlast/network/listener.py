@@ -79,7 +79,7 @@ class Listener:
         """By descriptor, the oldest first."""
         self._selector = selectors.DefaultSelector()
         self._workers = DaemonThreadPool(f"connection to {name}")
-        self._is_closed = False
+        self._closed = threading.Event()
 
         sock.listen(socket.SOMAXCONN)
         sock.setblocking(False)
@@ -89,12 +89,12 @@ class Listener:
 
     def close(self) -> None:
         """Free the port. The connections that services own stay open."""
-        self._is_closed = True
+        self._closed.set()
         shut_down(self._sock)  # which wakes the thread
         self._thread.join(HANDSHAKE_S)
 
     def _run(self) -> None:
-        while not self._is_closed:
+        while not self._closed.is_set():
             for selected, _ in self._selector.select(_POLL_S):
                 if selected.fileobj is self._sock:
                     self._accept()
@@ -110,7 +110,7 @@ class Listener:
         try:
             sock, (source, *_) = self._sock.accept()
         except OSError:
-            time.sleep(0.001)  # the process may be out of descriptors, which a busy loop wouldn't help
+            self._closed.wait(0.01)  # the process may be out of descriptors, which a busy loop wouldn't help
             return
         close_in_children(sock).setblocking(False)
         if len(self._handshakes) >= self._max_handshakes:

@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -24,7 +24,8 @@ from outlast.replication.lighthouse.membership import MembershipWatcher
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.decisions import Attempt
 from outlast.replication.protocol.effects import Failed
-from outlast.replication.transport.cross_group import CrossGroupTransport, TimedExchange, TransportError
+from outlast.replication.transport.cross_group import CrossGroupTransport, TimedExchange
+from outlast.replication.transport.errors import TransportError
 
 if TYPE_CHECKING:
     from outlast.replication.transport.bucket import BucketExchange, BucketTransport
@@ -41,7 +42,6 @@ class PeerCollectives:
         membership: Knows which peers are gone.
         heartbeat: Its watchdog is told how long each operation may take.
         timeouts: The job's timeouts.
-        other_ports: This process's ports that don't belong to the transport.
     """
 
     def __init__(
@@ -51,10 +51,9 @@ class PeerCollectives:
         membership: MembershipWatcher,
         heartbeat: Heartbeat,
         timeouts: Timeouts,
-        other_ports: set[int],
     ) -> None:
         self._engine, self._ranks, self._transport, self._membership = engine, engine.ranks, transport, membership
-        self._heartbeat, self._timeouts, self._other_ports = heartbeat, timeouts, other_ports
+        self._heartbeat, self._timeouts = heartbeat, timeouts
         self.deadlines = Deadlines(timeouts, engine.schedule)
         self.round_began_at = 0.0
         self._is_single_threaded = transport.uses_nccl and self._ranks.size > 1
@@ -80,18 +79,25 @@ class PeerCollectives:
     @timed_as("exchanging")
     def connect(self, request: effects.Connect, plan: Attempt) -> Failed | None:
         """Form a new process group with the replica groups in the request. Return `Failed` if that fails."""
-        error, unanswered = "", 0
+        error = ""
+        unreachable: Mapping[str, str] = {}
+        names = request.active if self._size_for_rank(request.active, plan) > 1 else [request.active[request.rank]]
+        members = {name: request.addresses[name] for name in names}
+        missing = partial(self._membership.missing, request.active)
         with self._heartbeat.phase(self._timeouts.connect + self._timeouts.phase):
             try:
-                prefix, size = f"{request.key}/r{self._ranks.rank}", self._size_for_rank(request.active, plan)
-                missing = partial(self._membership.missing, request.active)
-                self._transport.connect(request.store, prefix, request.rank, size, self._other_ports, missing)
+                attempt = f"{request.key}/r{self._ranks.rank}"
+                self._transport.connect(attempt, request.rank, members, request.store, missing)
             except TransportError as e:
                 self.disconnect()
-                error, unanswered = self._membership.missing(request.active) or str(e), e.unanswered
+                error = missing() or str(e)
+                unreachable = e.unreachable
             error = self._ranks.error(error)
         discard_exchange_time()
-        return Failed(error, unanswered=max(self._ranks.all(unanswered))) if error else None
+        if not error:
+            return None
+        unreachable = {name: where for found in self._ranks.all(unreachable) for name, where in found.items()}
+        return Failed(error, unanswered=len(unreachable), unreachable=unreachable)
 
     @timed_as("exchanging")
     def reduce(self, request: effects.AllReduce, plan: Attempt, overlaps: bool) -> Totals | Failed:

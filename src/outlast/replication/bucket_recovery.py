@@ -26,7 +26,7 @@ from outlast.replication.transfer.server import Payload, pack
 from outlast.replication.transfer.snapshot_cache import groups_of
 from outlast.replication.transport.bucket import BucketTransport, directory_of, in_parallel
 from outlast.replication.transport.bucket_store import PART_BYTES, Check, Part, part_in, pause
-from outlast.replication.transport.cross_group import TransportError
+from outlast.replication.transport.errors import TransportError
 from outlast.semisync.fragment_sync import FragmentMean
 from outlast.state.checkpoint.host_buffer import allocate_buffer, shard_bytes
 

@@ -40,7 +40,7 @@ class Connection:
         timeouts: The job's timeouts.
         heartbeat: Tells the lighthouse that this group is alive, as long as each phase meets its deadline.
         lighthouse: The connection to the lighthouse.
-        links: The servers and transports between groups. They stop with their last reference.
+        links: The listener and the transports between groups.
         quorums: Requests quorums for all ranks.
         replica: The protocol, which decides what this group does next.
         splitting: Finds out whether this group can compute pieces of shares.

@@ -125,6 +125,7 @@ class ReplicatedCoordinator(Coordinator):
             self.connection.links.membership.close()
             timeout_s = min(self.timeouts.phase, self.engine.stop.deadline - time.monotonic())
             self.connection.recovery.close(timeout_s)
+        self.connection.links.close()
 
     def join(self) -> Connection:
         """Start this group's servers, and set up the protocol."""

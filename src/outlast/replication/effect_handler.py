@@ -245,7 +245,8 @@ class EffectHandler:
         engine, connection, plan = self._engine, self._connection, self._connection.plan
         connection.splitting.on_plan(plan)
         connection.warnings.inspect(plan.active, engine.step)
-        connection.warnings.inspect_exchange(plan, engine.config.fault_tolerance, engine.ranks.device.type == "cuda")
+        is_on_gpu = engine.ranks.device.type == "cuda"
+        connection.warnings.inspect_exchange(plan, engine.config.fault_tolerance, is_on_gpu, connection.links.transport)
         if engine.sync.is_synchronous and plan.exchange:
             longest = max(
                 sum(not engine.schedule.is_validation(i) for i in indices) for indices in plan.assignment.values()

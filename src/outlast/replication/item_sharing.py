@@ -1,16 +1,15 @@
-"""The threads and HTTP requests with which groups divide items. `protocol/items.py` makes the decisions."""
+"""The threads and requests with which groups divide items. `protocol/items.py` makes the decisions."""
 
-import http.client
 import threading
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 from outlast.config.timeouts import Timeouts
 from outlast.gradients import side_values
 from outlast.replication.protocol.items import ItemClient, ItemQueue, ItemReply, ItemRequest
-from outlast.replication.transfer.client import Donor, TransferError, call
+from outlast.replication.transfer.requests import PeerRequests
+from outlast.replication.transport.rank_network import RankNetwork
 
 MAX_EARLIER_BYTES = 1 << 30
 """The size of the results that are kept for peers which are behind."""
@@ -40,10 +39,16 @@ class ItemSharing:
         timeouts: The job's timeouts.
         committed_step: Returns the number of committed steps.
         has_left: Returns whether the lighthouse has reported a member as absent.
+        network: This rank's listener. None if the groups have no connections, and so divide nothing.
     """
 
     def __init__(
-        self, name: str, timeouts: Timeouts, committed_step: Callable[[], int], has_left: Callable[[str], bool]
+        self,
+        name: str,
+        timeouts: Timeouts,
+        committed_step: Callable[[], int],
+        has_left: Callable[[str], bool],
+        network: RankNetwork | None = None,
     ) -> None:
         self._name, self._timeouts, self._committed_step, self._has_left = name, timeouts, committed_step, has_left
         self._queues: dict[Key, ItemQueue] = {}
@@ -51,6 +56,12 @@ class ItemSharing:
         self._current: Key | None = None
         self._changed = threading.Condition()
         """Guards the queues and the client."""
+        self._requests = PeerRequests(network, "items", self.serve, timeouts) if network else None
+
+    def close(self) -> None:
+        """Close the connections to peers."""
+        if self._requests:
+            self._requests.close()
 
     def forget(self, step: int, first_kept_step: int | None) -> None:
         """Drop the results from before a committed step, unless a peer may replay their update and they are small."""
@@ -111,12 +122,10 @@ class ItemSharing:
 
     def _ask(self, key: Key, host: str, address: str, request: ItemRequest) -> ItemReply | None:
         """Send a request to a peer, and return its answer, or None if there is none."""
-        timeouts, message = self._timeouts, _encode({**vars(request), "key": [*key]})
-        with suppress(TransferError, OSError, http.client.HTTPException):
-            peer = Donor.parse(host, address, rank=0)
-            answer = call(peer, message, timeouts.exchange, timeouts.heartbeat, lambda: self._has_left(host))
-            return ItemReply(**_decode(answer))
-        return None
+        assert self._requests is not None
+        message = _encode({**vars(request), "key": [*key]})
+        answer = self._requests.send(host, address, message, lambda: self._has_left(host))
+        return ItemReply(**_decode(answer)) if answer else None
 
     # As the host -----------------------------------------------------------------------------------
 

@@ -28,8 +28,8 @@ def make_rules(
         context: The run, after it has resumed.
         run_fingerprint: The settings, data hashes and versions that determine the weights.
         name: This incarnation's member name.
-        address: Where peers fetch its state.
-        store: Where this rank's rendezvous store listens.
+        address: Where peers connect to its ranks.
+        store: Where this rank's rendezvous store for NCCL listens, if it has one.
     """
     config, ft, ranks, workload = context.config, context.config.fault_tolerance, context.ranks, context.workload
     spec, work, device = workload.spec, context.sync.work, context.ranks.device

@@ -1,8 +1,5 @@
 """Sets up how a group reaches its peers: over direct connections, or through a bucket, whose code loads on use."""
 
-import json
-import os
-import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -12,6 +9,8 @@ from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
 from outlast.errors import ConfigError
 from outlast.events import describe_outage
+from outlast.network.addresses import open_rank_port
+from outlast.network.keys import JobKey
 from outlast.replication.all_reduce import PeerCollectives
 from outlast.replication.item_sharing import ItemSharing
 from outlast.replication.lighthouse.client import LighthouseClient
@@ -20,7 +19,8 @@ from outlast.replication.lighthouse.membership import MembershipWatcher
 from outlast.replication.recovery import Recovery
 from outlast.replication.transfer.server import PayloadServer
 from outlast.replication.transport.cross_group import CrossGroupTransport
-from outlast.utils.sockets import address_of, is_loopback, listen, serve_store
+from outlast.replication.transport.rank_network import RankNetwork
+from outlast.utils.sockets import is_loopback, listen, serve_store
 
 if TYPE_CHECKING:
     from outlast.replication.bucket_recovery import BucketRecovery
@@ -36,9 +36,10 @@ class PeerLinks:
         collectives: Exchanges gradients or rounds.
         recovery: Serves and fetches state.
         items: Divides the items of `step.map` and of evaluations.
-        address: Where peers fetch this group's state. Empty with a bucket.
-        store_address: Where its rendezvous store listens. Empty with a bucket.
+        address: Where peers connect to this group's ranks. Empty with a bucket.
+        store_address: Where its rendezvous store for NCCL listens, if it has one.
         store: That store, which stops with its last reference.
+        network: This rank's listener. None with a bucket.
         transport: The process group between replicas. None with a bucket.
     """
 
@@ -49,33 +50,43 @@ class PeerLinks:
     address: str = ""
     store_address: str = ""
     store: object = None
+    network: RankNetwork | None = None
     transport: CrossGroupTransport | None = None
+
+    def close(self) -> None:
+        """Close the connections to peers, and free this rank's port, which the program's next training may need."""
+        for each in (self.network, self.transport, self.items):
+            if each is not None:
+                each.close()
 
 
 def direct_links(
     engine: Engine, name: str, heartbeat: Heartbeat, timeouts: Timeouts, client: LighthouseClient
 ) -> PeerLinks:
-    """Start the servers through which peers connect to this group. All ranks call this together."""
+    """Start the listener through which peers connect to this group. All ranks call this together."""
     ft, ranks = engine.config.fault_tolerance, engine.ranks
-    # Without a job token, anyone who can read the lighthouse's answers can also read the state.
-    generated_token = "" if job_token() else ranks.first(secrets.token_hex(16))
-    interface = os.environ.get("GLOO_SOCKET_IFNAME", "")  # this rank's, which `configure_network` has chosen
-    host = address_of(interface) if interface and interface in ft.interface.split(",") else ft.host
-    server = PayloadServer(host, job_token() or generated_token, timeouts.exchange, ft.ports)
-    store = serve_store(listen(ft.host, ft.ports))
-    store_address = host_port(ft.host, store.port)
-    transport = CrossGroupTransport(name, timeouts, ft.process_group, ranks.device, ft.host)
+    network = _open_network(engine, name)
+    address = network.group_address(ranks.all(str(network.endpoint)))
+    transport = CrossGroupTransport(network, timeouts, ft.process_group, ranks.device)
+    store = serve_store(listen(ft.host, ft.ports)) if transport.uses_nccl and ranks.rank == 0 else None
+    store_address = "" if store is None else host_port(ft.host, store.port)
     membership = MembershipWatcher(
-        client, name, store_address, timeouts.heartbeat_interval, transport.interrupt, transport.sending
+        client, name, str(network.endpoint), timeouts.heartbeat_interval, transport.interrupt, transport.sending
     )
-    recovery = Recovery(engine, heartbeat, timeouts, server, membership.has_left)
-    ports = {server.port, store.port, host_and_port(lighthouse_address(ft))[1]}
-    collectives = PeerCollectives(engine, transport, membership, heartbeat, timeouts, ports)
-    address = json.dumps({"ranks": ranks.all(server.address), "token": generated_token})
+    collectives = PeerCollectives(engine, transport, membership, heartbeat, timeouts)
+    recovery = Recovery(engine, heartbeat, timeouts, PayloadServer(network, timeouts.exchange), membership.has_left)
     member = f"{name}/{ranks.rank}" if ranks.rank else name
-    items = ItemSharing(member, timeouts, lambda: engine.step, membership.has_left)
-    server.answer = items.serve
-    return PeerLinks(membership, collectives, recovery, items, address, store_address, store, transport)
+    items = ItemSharing(member, timeouts, lambda: engine.step, membership.has_left, network)
+    return PeerLinks(membership, collectives, recovery, items, address, store_address, store, network, transport)
+
+
+def _open_network(engine: Engine, name: str) -> RankNetwork:
+    ft, ranks = engine.config.fault_tolerance, engine.ranks
+    sock, endpoint = open_rank_port(ft, ft.host)
+    if token := job_token():
+        return RankNetwork(sock, endpoint, name, ranks.rank, JobKey.from_token(token), ft.encrypt)
+    key = JobKey(bytes.fromhex(ranks.first(JobKey.generate().secret.hex())))
+    return RankNetwork(sock, endpoint, name, ranks.rank, key, encrypts=False, publishes_key=True)
 
 
 def open_bucket(engine: Engine, name: str, timeouts: Timeouts) -> "BucketStore":
@@ -120,5 +131,5 @@ def bucket_links(
     membership = MembershipWatcher(client, name, "", timeouts.heartbeat_interval, lambda _: None)
     transport = BucketTransport(store, timeouts, step, engine.stop.must_abandon_step)
     recovery = BucketRecovery(engine, heartbeat, timeouts, transport, name, membership.missing)
-    collectives = PeerCollectives(engine, transport, membership, heartbeat, timeouts, set())
+    collectives = PeerCollectives(engine, transport, membership, heartbeat, timeouts)
     return PeerLinks(membership, collectives, recovery, ItemSharing(name, timeouts, step, membership.has_left))

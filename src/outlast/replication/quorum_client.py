@@ -24,6 +24,7 @@ from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.peer_links import PeerLinks
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed, Participant, QuorumResult
+from outlast.replication.quorum_warnings import unreachable_warning
 from outlast.utils.log import logger
 from outlast.utils.sockets import wait_for_listener
 
@@ -125,6 +126,7 @@ class QuorumClient:
         self._lighthouse, self._membership = lighthouse, links.membership
         self._heartbeat, self._timeouts, self._transport = heartbeat, timeouts, links.transport
         self._logged_step = -1
+        self._warned_of_address = False
         self._logged_hosts: dict[str, str] = {}
         self.requested_at = time.perf_counter()
 
@@ -136,7 +138,9 @@ class QuorumClient:
         if effect.local_key:
             return QuorumResult(effect.local_key, [Participant(**self._ranks.first(vars(effect.request)))])
         own, workload = effect.request, self._context.workload
-        data = {**own.data, "rate": self._transport.measure_rate() if self._transport else 0}
+        data = dict(own.data)
+        if self._transport:
+            self._transport.measure_rate()
         if gpu := describe_gpu(self._ranks.device):
             data["gpu"] = gpu
         if (summary := workload.tracked_summary()) is not None:
@@ -156,10 +160,11 @@ class QuorumClient:
             workload.compare_tracked(
                 [p.data["tracked"] for p in answer.participants if p.step == own.step and "tracked" in p.data]
             )
-        if self._transport:
-            self._transport.adapt_to(rate for p in answer.participants if type(rate := p.data.get("rate")) is int)
-        peers = {p.name: p.store for p in answer.participants if p.name != self._name}
-        self._membership.on_quorum(reply["created_ns"], peers)
+        peers = [p for p in answer.participants if p.name != self._name]
+        self._membership.on_quorum(reply["created_ns"], [p.name for p in peers])
+        if not self._warned_of_address and (warning := unreachable_warning(self._name, peers)):
+            self._warned_of_address = True
+            self._context.log(warning)
         members = {p.name: [p.step, str(p.data.get("held", ""))] for p in answer.participants}
         fields = {"key": answer.key, "members": members, "seconds": seconds_since(self.requested_at)}
         hosts = {p.name: str(p.data.get("host", "")) for p in answer.participants}

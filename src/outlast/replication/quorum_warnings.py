@@ -1,4 +1,4 @@
-"""Warnings about what a quorum reveals: a duplicate replica id, steps that are computed again, and slow steps."""
+"""Warnings about what a quorum reveals: a closed port, a duplicate replica id, repeated steps, and slow steps."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -6,6 +6,8 @@ from statistics import median_low
 
 from outlast.config import FaultToleranceSettings
 from outlast.replication.protocol.decisions import Attempt
+from outlast.replication.protocol.effects import Participant
+from outlast.replication.transport.cross_group import CrossGroupTransport
 from outlast.utils.sockets import interfaces, is_loopback
 
 TIMED_STEPS = 20
@@ -15,7 +17,25 @@ MISSING_S = 30.0
 """For how much training time groups must be missing before a notice. A restart takes less."""
 
 
-def slow_exchange_notice(exchange_us: int, step_us: int, ft: FaultToleranceSettings, has_gpus: bool, links: int) -> str:
+def unreachable_warning(name: str, peers: Sequence[Participant]) -> str:
+    """Return a warning if a peer reports that it couldn't connect to the member with this name, or else ""."""
+    for peer in peers:
+        if isinstance(unreachable := peer.data.get("unreachable"), dict) and name in unreachable:
+            return (
+                f"warning: {peer.name.partition(':')[0]} can't connect to this group at {unreachable[name]}: open that "
+                "TCP port in the firewall, or map it to this host; see `outlast docs machines`"
+            )
+    return ""
+
+
+def slow_exchange_notice(
+    exchange_us: int,
+    step_us: int,
+    ft: FaultToleranceSettings,
+    has_gpus: bool,
+    links: int,
+    is_limited_by_encryption: bool = False,
+) -> str:
     """Return a notice if exchanging gradients takes over a tenth of a step and a setting may help, or else "".
 
     `has_gpus` is whether each group has its own, and `links` counts this host's network interfaces, 0 on loopback.
@@ -23,6 +43,7 @@ def slow_exchange_notice(exchange_us: int, step_us: int, ft: FaultToleranceSetti
     if exchange_us <= max(step_us / 10, MIN_SLOW_EXCHANGE_US) or not (has_gpus or links):
         return ""
     remedies = {
+        "--fault_tolerance.encrypt=false on all hosts if their network is private": is_limited_by_encryption,
         "--fault_tolerance.process_group=nccl": has_gpus and ft.process_group == "gloo",
         "NCCL_DEBUG=INFO to see which network NCCL uses": ft.process_group == "nccl",
         "a list in --fault_tolerance.interface if a host has several ranks": (
@@ -86,7 +107,9 @@ class QuorumWarnings:
             if plan.active[0] == self._name:
                 self._log(text)
 
-    def inspect_exchange(self, plan: Attempt, ft: FaultToleranceSettings, is_on_gpu: bool) -> None:
+    def inspect_exchange(
+        self, plan: Attempt, ft: FaultToleranceSettings, is_on_gpu: bool, transport: CrossGroupTransport | None = None
+    ) -> None:
         """Record the time of the last exchange, and log a notice on the first group if several were long."""
         if plan.connect:  # so that all members have the same times
             self._exchanges_us.clear()
@@ -96,7 +119,8 @@ class QuorumWarnings:
             exchange_us, self._exchanges_us = median_low(self._exchanges_us), []
             has_gpus = is_on_gpu and len({*plan.machines.values()}) == len(plan.machines)
             links = 0 if is_loopback(ft.host) else len(interfaces().keys() - {"lo"})
-            if text := slow_exchange_notice(exchange_us, plan.step_us, ft, has_gpus, links):
+            is_limited_by_encryption = transport is not None and transport.is_limited_by_encryption()
+            if text := slow_exchange_notice(exchange_us, plan.step_us, ft, has_gpus, links, is_limited_by_encryption):
                 self.warned_of_exchange = True
                 if plan.active[0] == self._name:
                     self._log(text)

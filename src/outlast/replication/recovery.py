@@ -18,7 +18,7 @@ from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed
 from outlast.replication.state_loader import StateLoader, has_custom_update
-from outlast.replication.transfer.client import Donor, FetchedPayload, TransferError, fetch
+from outlast.replication.transfer.client import FetchedPayload, TransferError, fetch
 from outlast.replication.transfer.server import PayloadServer
 from outlast.replication.transfer.snapshot_cache import SnapshotCache, state_name, update_name
 from outlast.state.checkpoint.host_buffer import HostBuffer, allocate_buffer, shard_bytes
@@ -217,8 +217,13 @@ class Recovery(StateLoader):
                 raise TransferError("this group was asked to stop")
 
         def download() -> FetchedPayload:
+            network = self._server.network
+            try:
+                peers = [network.find_peer(donor, address, self._ranks.rank) for donor, address in donors.items()]
+            except ConnectionError as e:
+                raise TransferError(str(e)) from None
             return fetch(
-                [Donor.parse(donor, address, self._ranks.rank) for donor, address in donors.items()],
+                peers,
                 name,
                 io_s=timeouts.exchange,
                 stall_s=timeouts.phase,

@@ -81,10 +81,10 @@ class ReplicaIO(SimProcess):
         if size == 1:
             return None
         yield w.delay()
-        owner = w.by_address(effect.store)
-        if owner.dead or w.is_cut(self, owner):
+        peers = {name: w.by_address(effect.addresses[name]) for name in effect.active if name != self.name}
+        if unreachable := {name: "timed out" for name, peer in peers.items() if peer.dead or w.is_cut(self, peer)}:
             yield w.between(0.0, w.times.connect)
-            return Failed("the store can't be reached", unanswered=1)
+            return Failed("a peer can't be reached", unanswered=len(unreachable), unreachable=unreachable)
         rendezvous = w.rendezvous_points.setdefault((effect.store, effect.key), Rendezvous(w))
         slot = Slot(self, self.ticket, self.quorum_number)
         rendezvous.arrive(effect.rank, size, slot)

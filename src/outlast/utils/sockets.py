@@ -1,4 +1,4 @@
-"""Socket utilities: local addresses, listening sockets, and inspecting or shutting down open connections.
+"""Socket utilities: local addresses, listening sockets, and open descriptors.
 
 Only `serve_store` imports torch.
 """
@@ -11,7 +11,7 @@ import random
 import socket
 import struct
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from torch.distributed import TCPStore  # pyright: ignore[reportPrivateImportUsage]
 
 _SIOCGIFADDR = 0x8915
-_MIN_MEASURED_BYTES = 1 << 16
 _OTHER_FILES = 100
 """The open files that a process needs besides its connections."""
 
@@ -239,18 +238,6 @@ def select_interface(host: str) -> None:
                 os.environ.setdefault("NCCL_SOCKET_FAMILY", "AF_INET6" if ":" in host else "AF_INET")
 
 
-def gloo_address(host: str) -> str:
-    """Return the address to pass to Gloo for a host, or "" to let GLOO_SOCKET_IFNAME decide.
-
-    On its own, Gloo takes the first address of the interface that the variable names. That is left alone if it is the
-    right address already, or if the variable names a different interface.
-    """
-    address, addresses_by_interface = resolve(host), interfaces()
-    matching = [name for name, addresses in addresses_by_interface.items() if address in addresses]
-    named = os.environ.get("GLOO_SOCKET_IFNAME")
-    return "" if named and (named not in matching or addresses_by_interface[named][0] == address) else address
-
-
 def open_descriptors() -> dict[int, str]:
     """Return this process's open descriptors, each with the path or identity of what it refers to."""
     out: dict[int, str] = {}
@@ -258,127 +245,3 @@ def open_descriptors() -> dict[int, str]:
         with contextlib.suppress(OSError):  # closed meanwhile, as the one that listed the directory is
             out[int(name)] = os.readlink(f"/proc/self/fd/{name}")
     return out
-
-
-def open_sockets() -> dict[int, str]:
-    """Return this process's open sockets, as a map from descriptor to identity (`socket:[INODE]`)."""
-    return {fd: link for fd, link in open_descriptors().items() if link.startswith("socket:")}
-
-
-@contextlib.contextmanager
-def _as_socket(fd: int) -> Iterator[socket.socket]:
-    """Wrap a descriptor that stays open afterward. Raises `OSError` if it was closed, or reused for a file.
-
-    It isn't duplicated: a file's duplicate would hold its `flock`, and release its POSIX locks when closed.
-    """
-    wrapper = socket.socket(fileno=fd)
-    try:
-        yield wrapper
-    finally:
-        wrapper.detach()
-
-
-def has_peer(fd: int, others: set[int]) -> bool:
-    """Return whether a socket is connected, and neither its local nor its remote port is in `others`."""
-    try:
-        with _as_socket(fd) as s:
-            return not {s.getpeername()[1], s.getsockname()[1]} & others
-    except (OSError, IndexError):
-        return False
-
-
-def shut_down(sockets: dict[int, str]) -> None:
-    """Shut down the given sockets if they are still open, so that calls blocked on them fail immediately."""
-    for fd, link in sockets.items():
-        with contextlib.suppress(OSError), _as_socket(fd):  # raises for a file, which mustn't be duplicated
-            copy = os.dup(fd)  # unlike `fd`, it can't be reused between the check and the shutdown
-            try:
-                if all_open({copy: link}):
-                    with _as_socket(copy) as s:
-                        s.shutdown(socket.SHUT_RDWR)
-            finally:
-                os.close(copy)
-
-
-def hosts_sending_data(sockets: dict[int, str], within_s: float, per_peer: int = 1) -> set[str]:
-    """Return the remote hosts from which data has arrived within the last `within_s` seconds.
-
-    Each peer has `per_peer` connections. A host with fewer active ones than peers is excluded: one may be stopped.
-    """
-    surplus = dict[str, int]()
-    for fd in [*sockets]:
-        with contextlib.suppress(OSError, struct.error), _as_socket(fd) as s:
-            host = str(s.getpeername()[0])
-            # `tcpi_last_data_recv` of `struct tcp_info` (linux/tcp.h), in ms
-            (last,) = struct.unpack_from("<L", s.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 56), 52)
-            credit = per_peer if last < 1000 * within_s else 0
-            surplus[host] = surplus.get(host, 0) + credit - 1
-    return {host for host, count in surplus.items() if count >= 0 and not is_loopback(host)}
-
-
-def all_open(sockets: dict[int, str]) -> bool:
-    """Return whether all sockets in a snapshot from `open_sockets` are still open."""
-    try:
-        return all(os.readlink(f"/proc/self/fd/{fd}") == link for fd, link in sockets.items())
-    except OSError:
-        return False
-
-
-def any_open(sockets: dict[int, str]) -> bool:
-    """Return whether any socket in a snapshot from `open_sockets` is still open."""
-    return any(all_open({fd: link}) for fd, link in sockets.items())
-
-
-def count_unanswered(sockets: dict[int, str], silent_s: float) -> int:
-    """Count the TCP connections whose peer hasn't acknowledged data for about `silent_s`, despite three retries.
-
-    The kernel doubles its retransmission timeout each time, starting from the measured round-trip time, so three
-    retransmissions take 1.4 s on a local network.
-    """
-    found = (_tcp_info(fd, "<2xB5xI", 0) for fd in sockets)
-    return sum(retransmits >= 3 and rto_us >= 1e6 * silent_s for retransmits, rto_us in found)
-
-
-def delivery_rate(sockets: dict[int, str]) -> int:
-    """Return the sum of the sockets' latest throughputs in bytes per second, as the kernel has measured them.
-
-    A socket that had too little data to fill its link keeps its earlier, higher measurement. One that has hardly been
-    used is left out, because it has measured only its handshake.
-    """
-    found = (_tcp_info(fd, "<Q32xQ", 120) for fd in [*sockets])
-    return sum(rate for num_acknowledged, rate in found if num_acknowledged >= _MIN_MEASURED_BYTES)
-
-
-class TrafficCounter:
-    """Counts this process's TCP traffic, using the kernel's per-socket statistics.
-
-    Connections that predate this object are excluded, as are the bytes between the last call of `total` and the closing
-    of a connection.
-    """
-
-    def __init__(self) -> None:
-        self._preexisting = set(open_sockets().values())
-        self._open: dict[str, tuple[int, int]] = {}
-        """The bytes sent and received on each connection that was open at the last call."""
-        self._sent = self._received = 0
-
-    def total(self) -> tuple[int, int]:
-        """Return the TCP bytes that this process has sent and received since the counter was created."""
-        previous, self._open = self._open, {}
-        for link, fd in {link: fd for fd, link in open_sockets().items() if link not in self._preexisting}.items():
-            before = previous.get(link, (0, 0))
-            # `tcpi_bytes_acked` and `tcpi_bytes_received`, which the kernel resets when a connection is aborted
-            sent, received = map(max, before, _tcp_info(fd, "<QQ", 120))
-            self._open[link] = sent, received
-            self._sent += sent - before[0]
-            self._received += received - before[1]
-        return self._sent, self._received
-
-
-def _tcp_info(fd: int, form: str, offset: int) -> tuple[int, ...]:
-    """Return fields of `struct tcp_info` (linux/tcp.h), or zeros if the socket is not TCP."""
-    try:
-        with _as_socket(fd) as s:
-            return struct.unpack_from(form, s.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 168), offset)
-    except (OSError, struct.error):
-        return struct.unpack(form, bytes(struct.calcsize(form)))

@@ -5,17 +5,16 @@
 
 import dataclasses
 import pickle
-import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
 import pytest
+from listeners import peer_at
 
 from outlast.replication.transfer.client import TransferError
 from outlast.replication.transfer.server import CHUNK, Payload
 from tests.system.replication.test_transfer import relay
-from tests.unit.replication.test_transfer import NAME, TOKEN, donor, fetch_from, is_state, proof, with_body
+from tests.unit.replication.test_transfer import NAME, donor, fetch_from, is_state, port_of, with_body
 
 
 class Bomb:
@@ -46,42 +45,17 @@ def test_a_malicious_payload_is_neither_executed_nor_accepted(tmp_path: Path) ->
     with donor() as server:
         genuine = server.payloads[NAME]
 
-        class Impostor(BaseHTTPRequestHandler):
-            """Speaks the protocol, has seen a genuine manifest and its proof, and doesn't know the token."""
-
-            protocol_version = "HTTP/1.1"
-
-            def log_message(self, format: str, *args: Any) -> None: ...
-
-            def do_GET(self) -> None:
-                body = trap if not self.path.endswith("manifest") else manifest
-                self.send_response(200)
-                self.send_header("Content-Length", str(len(body)))
-                self.send_header("X-Proof", proof(TOKEN, "another nonce", genuine.manifest.decode())["X-Proof"])
-                self.end_headers()
-                self.wfile.write(body)
-
-        impostor = ThreadingHTTPServer(("127.0.0.1", 0), Impostor)
-        threading.Thread(target=impostor.serve_forever, args=(0.05,), daemon=True).start()
-        try:
-            for manifest in (genuine.manifest, trap, b"", b"{}"):  # noqa: B007
-                with pytest.raises(TransferError, match="the peer doesn't know the job's token"):
-                    fetch_from(f"127.0.0.1:{impostor.server_port}")
-        finally:
-            impostor.shutdown()
-            impostor.server_close()
-
         # A donor that knows the token, but whose chunk doesn't match its manifest.
         for at in (0, CHUNK, len(genuine.body) - len(trap)):
             server.payloads[NAME] = corrupted(genuine, at, trap)
             with pytest.raises(TransferError, match=f"chunk {at // CHUNK} of the peer's state is corrupt"):
-                fetch_from(server.address)
+                fetch_from(server)
         server.payloads[NAME] = corrupted(genuine, len(genuine.body) - 1, bytes([genuine.body[-1] ^ 1]))  # one bit
         with pytest.raises(TransferError, match="chunk 3 of the peer's state is corrupt"):
-            fetch_from(server.address)
+            fetch_from(server)
         server.payloads[NAME] = with_body(genuine, genuine.body[:-1])
         with pytest.raises(TransferError, match=r"chunk 3 of the peer's state has \d+ bytes: expected"):
-            fetch_from(server.address)
+            fetch_from(server)
 
         # A donor whose manifest is a pickle, or belongs to another model or commit.
         older = genuine.manifest.replace(b"state/7", b"state/6")
@@ -90,7 +64,7 @@ def test_a_malicious_payload_is_neither_executed_nor_accepted(tmp_path: Path) ->
         for manifest in (trap, b"", b"[]", b"{}", b'{"tensors": [], "hashes": []}', genuine.manifest[:-1], older):
             server.payloads[NAME] = Forged(**parts, forged=manifest)
             with pytest.raises(TransferError):
-                fetch_from(server.address)
+                fetch_from(server)
         huge = {"name": "w", "dtype": "torch.uint8", "shape": [2**60], "bytes": 2**60}
         for tensor, expected in (
             (huge, "this machine has"),
@@ -100,11 +74,9 @@ def test_a_malicious_payload_is_neither_executed_nor_accepted(tmp_path: Path) ->
         ):
             server.payloads[NAME] = dataclasses.replace(genuine, tensors=[tensor])
             with pytest.raises(TransferError, match=expected):
-                fetch_from(server.address)
+                fetch_from(server)
         server.payloads[NAME] = genuine
-        with pytest.raises(TransferError, match="403"):
-            fetch_from(server.address, token="another token")
-        assert is_state(fetch_from(server.address)), "the next donor's state is taken"
+        assert is_state(fetch_from(server)), "the next donor's state is taken"
     assert not mark.exists()
 
 
@@ -116,13 +88,14 @@ def corrupted(genuine: Payload, at: int, by: bytes) -> Payload:
 
 
 def test_other_donors_take_over_from_a_corrupt_or_slow_one() -> None:
-    with donor() as honest, donor() as liar, donor(seed=3) as elsewhere:
+    with donor() as honest, donor("b") as liar, donor("c", seed=3) as elsewhere:
         genuine = liar.payloads[NAME]
         for at in (0, CHUNK, len(genuine.body) - 1):
             liar.payloads[NAME] = corrupted(genuine, at, bytes([genuine.body[at] ^ 1]))
-            assert is_state(fetch_from(liar.address, honest.address))
-        with relay(honest.port, 100_000, hang=True, hang_s=0.4) as port:  # silent, but within the timeout
-            assert is_state(fetch_from(f"127.0.0.1:{port}", honest.address))
+            assert is_state(fetch_from(liar, honest))
+        liar.payloads[NAME] = genuine
+        with relay(port_of(liar), 100_000, hang=True, hang_s=0.4) as port:  # silent, but within the timeout
+            assert is_state(fetch_from(peer_at(port, "b"), honest))
         # Two different states are never mixed, whichever comes first. Identical chunks may come from either.
-        fetched = fetch_from(honest.address, elsewhere.address)
+        fetched = fetch_from(honest, elsewhere)
         assert is_state(fetched, 1) or is_state(fetched, 3)

@@ -4,7 +4,6 @@ The protocol, the snapshots, the transfer over a loopback socket and the replay 
 Only the lighthouse and the all-reduce are replaced: each group is alone in its quorums.
 """
 
-import json
 import math
 import sys
 from collections.abc import Iterator
@@ -12,7 +11,8 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 from unittest import mock
 
-from lone_group import TOKEN, LoneGroup
+from listeners import address_of
+from lone_group import LoneGroup
 
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.decisions import Heal, Replay
@@ -67,7 +67,7 @@ class InProcessHeal:
     def joining(self, replays: bool) -> Iterator[None]:
         """Context manager for the joining run. It loads the state, and may replay the donor's later updates."""
         donor = self.groups[0]
-        address = {donor.name: json.dumps({"ranks": [donor.server.address], "token": TOKEN})}
+        address = {donor.name: address_of(donor.server.network)}
         common = {"away": False, "reason": "", "units": frozenset(), "worthwhile_s": 0.0}
         actions = [Heal(address, self.step, self._lineage, **common)]
         if replays and (donor.recovery.first_kept_step or math.inf) <= self.step + 1:
@@ -96,7 +96,7 @@ class InProcessHeal:
     def close(self) -> None:
         for group in self.groups:
             if group.driver:
-                group.server.close(0.0, 0.0)
+                group.server.network.close()
 
     @contextmanager
     def _coordinator(self, cls: type[SolitaryGroup]) -> Iterator[None]:

@@ -1,21 +1,22 @@
 """Failure detection: silent, hung and dead groups are detected, and slow ones aren't mistaken for them."""
 
 import math
-import os
 import re
 import signal
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
-from forked import Forked, start_function
+from forked import Forked
+from listeners import TIMEOUTS, address_at, address_of, connected, open_network, peer_process
 from runs import BaseLaunch, Launch, eventually, groups_of
 from torch import Tensor
-from torch._C._distributed_c10d import TCPStore
 
 from outlast.config.timeouts import Timeouts
 from outlast.gradients.accumulator import Wait
@@ -23,9 +24,7 @@ from outlast.replication.lighthouse.heartbeat import LATE, STOPPED, watchdog_act
 from outlast.replication.transport.cross_group import CrossGroupTransport, TransportError
 from outlast.replication.transport.process_groups import Nccl
 from outlast.trainer.config import FaultTolerance
-from outlast.utils.sockets import TrafficCounter, listen, serve_store
-
-TIMEOUTS = Timeouts.from_config(FaultTolerance(detection=5))
+from outlast.utils.sockets import listen, serve_store
 
 
 @pytest.mark.parametrize(
@@ -48,10 +47,11 @@ def test_watchdog_action(state: str, late_s: float, stuck_s: float, away: str, a
 
 
 def test_a_death_during_the_rendezvous_does_not_block_the_others() -> None:
-    """Gloo keeps waiting for the dead member to connect, so the notification of its death must interrupt the wait."""
-    store, finished = serve_store(listen("127.0.0.1")), threading.Event()
+    """The dead member's host is silent, so the notification of its death must interrupt the wait."""
+    network, silent, finished = open_network(), listen("127.0.0.1"), threading.Event()
+    members = {"g0:a": address_of(network), "g1:b": address_at(silent)}
     # Without the interrupt, these timeouts would make it wait for 20 minutes.
-    transport = CrossGroupTransport("g0:a", Timeouts.from_config(FaultTolerance(detection=300)))
+    transport = CrossGroupTransport(network, Timeouts.from_config(FaultTolerance(detection=300)))
 
     def notify() -> None:
         while not finished.wait(0.05):
@@ -60,30 +60,13 @@ def test_a_death_during_the_rendezvous_does_not_block_the_others() -> None:
     notifier = threading.Thread(target=notify)
     notifier.start()
     with pytest.raises(TransportError, match="left during the rendezvous"):
-        transport.connect(f"127.0.0.1:{store.port}", "first", 0, 2, set())
+        transport.connect("first", 0, members)
     finished.set()
     notifier.join()
     with pytest.raises(TransportError, match="g1: killed"):  # it died before the rendezvous
-        transport.connect(f"127.0.0.1:{store.port}", "second", 0, 2, set(), lambda: "g1: killed")
-    transport.cancel()
-
-
-def test_a_death_in_the_middle_of_a_message_does_not_block_the_others() -> None:
-    """Gloo doesn't notify a member that has sent part of a message."""
-    store = serve_store(listen("127.0.0.1"))
-    address = f"127.0.0.1:{store.port}"
-    peer = start_function(stop_during_swap, address)
-    transport, traffic = CrossGroupTransport("g0:a", TIMEOUTS), TrafficCounter()
-    eventually(lambda: store.check(["here"]), "the peer is ready")
-    transport.connect(address, "first", 0, 2, set())
-    before = traffic.total()[0]
-    wait, stat = begin_swap(transport), Path(f"/proc/{peer.pid}/stat")
-    eventually(lambda: stat.read_text().rpartition(")")[2].split()[0] == "T", "the peer has started its swap")
-    eventually(lambda: traffic.total()[0] - before > 1 << 14, "part of the message is sent")
-    peer.kill()
-    with pytest.raises(TransportError, match="was closed"):
-        wait()
-    transport.cancel()
+        transport.connect("second", 0, members, missing=lambda: "g1: killed")
+    silent.close()
+    network.close()
 
 
 class StuckNccl(Nccl):
@@ -97,18 +80,19 @@ class StuckNccl(Nccl):
         )
 
 
-def nccl_transport_and_peer() -> tuple[CrossGroupTransport, TCPStore, Forked]:
-    """Return an unconnected NCCL transport, the store, and a peer process that waits for the rendezvous."""
+@pytest.fixture
+def nccl(tmp_path: Path) -> Iterator[tuple[CrossGroupTransport, Callable[[], None], Forked]]:
+    """An NCCL transport, the function that connects it, and a peer process that waits for the rendezvous."""
     store = serve_store(listen("127.0.0.1"))
-    address = f"127.0.0.1:{store.port}"
-    peer = start_function(connect_and_block, address)
-    eventually(lambda: store.check(["here"]), "the peer is ready")
-    return CrossGroupTransport("g0:a", TIMEOUTS, "nccl"), store, peer
+    with closing(open_network()) as network:
+        transport = CrossGroupTransport(network, TIMEOUTS, "nccl")
+        with peer_process(network, block, tmp_path) as (peer, members):
+            yield transport, partial(transport.connect, "first", 0, members, f"127.0.0.1:{store.port}"), peer
 
 
-def test_a_death_while_nccl_connects_does_not_block_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_death_while_nccl_connects_does_not_block_the_others(nccl: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """NCCL connects in its first collective. Until it has connected, neither that call nor an abort returns."""
-    transport, store, peer = nccl_transport_and_peer()
+    transport, connect, peer = nccl
     given_up, aborted = threading.Event(), threading.Event()
 
     def send(*_: object) -> None:
@@ -123,17 +107,17 @@ def test_a_death_while_nccl_connects_does_not_block_the_others(monkeypatch: pyte
     backend = SimpleNamespace(eager_connect_single_device=lambda device: None, alltoall_base=send, abort=abort)
     monkeypatch.setattr(Nccl, "_make", lambda *_: backend)
     with pytest.raises(TransportError, match="was closed"):
-        transport.connect(f"127.0.0.1:{store.port}", "first", 0, 2, set())
+        connect()
     transport.cancel()
     given_up.set()
     eventually(aborted.is_set, "the abandoned communicator is aborted")
 
 
-def test_a_death_during_an_nccl_collective_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    """NCCL alone would wait forever; the Gloo connections reveal the death."""
+def test_a_death_during_an_nccl_collective_is_detected(nccl: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """NCCL alone would wait forever; the TCP connections reveal the death."""
     monkeypatch.setattr("outlast.replication.transport.cross_group.Nccl", StuckNccl)
-    transport, store, peer = nccl_transport_and_peer()
-    transport.connect(f"127.0.0.1:{store.port}", "first", 0, 2, set())
+    transport, connect, peer = nccl
+    connect()
     wait = begin_swap(transport)
     peer.kill()
     with pytest.raises(TransportError, match="was closed"):
@@ -143,12 +127,7 @@ def test_a_death_during_an_nccl_collective_is_detected(monkeypatch: pytest.Monke
         begin_swap(transport)
 
 
-def connect_and_block(address: str) -> None:
-    """Connect as the peer, then block."""
-    host, _, port = address.partition(":")
-    TCPStore(host, int(port)).set("here", "")
-    transport = CrossGroupTransport("g1:b", TIMEOUTS)
-    transport.connect(address, "first", 1, 2, set())
+def block(transport: CrossGroupTransport) -> None:
     threading.Event().wait()
 
 
@@ -169,34 +148,14 @@ class LateCopies:
 
 
 def test_nothing_is_sent_before_its_copy_finishes() -> None:
-    store = serve_store(listen("127.0.0.1"))
-    transports = [CrossGroupTransport(f"g{rank}:a", TIMEOUTS) for rank in range(2)]
-    received = [[torch.zeros(3), torch.zeros(3)] for _ in transports]
-
-    def connect_and_swap(rank: int) -> None:
-        transport = transports[rank]
-        transport._copies = LateCopies()  # pyright: ignore
-        transport.connect(f"127.0.0.1:{store.port}", "first", rank, 2, set())
-        transport.swap([torch.full((3,), 1.0 + rank)] * 2, received[rank], 20.0)()
-
-    threads = [threading.Thread(target=connect_and_swap, args=(rank,)) for rank in range(2)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    received, waits = torch.zeros(2, 2, 3), []
+    with connected(2) as transports:
+        for rank, transport in enumerate(transports):
+            transport._copies = LateCopies()  # pyright: ignore
+            waits.append(transport.swap([torch.full((3,), 1.0 + rank)] * 2, list(received[rank]), 20.0))
+        for wait in waits:
+            wait()
     assert received[0][1].eq(2).all() and received[1][0].eq(1).all()
-    for transport in transports:
-        transport.cancel()
-
-
-def stop_during_swap(address: str) -> None:
-    """Connect as the peer, start a swap, and stop this process."""
-    host, _, port = address.partition(":")
-    TCPStore(host, int(port)).set("here", "")
-    transport = CrossGroupTransport("g1:b", TIMEOUTS)
-    transport.connect(address, "first", 1, 2, set())
-    begin_swap(transport)
-    os.kill(os.getpid(), signal.SIGSTOP)
 
 
 def begin_swap(transport: CrossGroupTransport) -> Wait:

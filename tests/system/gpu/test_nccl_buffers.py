@@ -1,6 +1,5 @@
 """NCCL between groups uses no memory that torch's allocator could already have given to another tensor."""
 
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
@@ -8,6 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from listeners import connect_all, open_network
 from simgpu.runner import Runner
 from torch.multiprocessing.reductions import StorageWeakRef
 
@@ -15,7 +15,6 @@ from outlast.config.fault_tolerance import FaultTolerance
 from outlast.config.timeouts import Timeouts
 from outlast.gradients.accumulator import Wait
 from outlast.replication.transport.cross_group import CrossGroupTransport, TransportError
-from outlast.utils.sockets import listen, serve_store
 
 TIMEOUT_S = 60.0
 
@@ -41,15 +40,13 @@ def test_the_simulator_reports_an_input_that_is_freed_on_another_stream(
 
 def connected_transports(backend: str = "nccl") -> list[CrossGroupTransport]:
     """Return the transports of two groups, each on its own GPU."""
-    store, timeouts = serve_store(listen("127.0.0.1")), Timeouts.from_config(FaultTolerance(detection=TIMEOUT_S))
-
-    def connect(rank: int) -> CrossGroupTransport:
-        transport = CrossGroupTransport(f"g{rank}:a", timeouts, backend, torch.device("cuda", rank), "127.0.0.1")
-        transport.connect(f"127.0.0.1:{store.port}", "first", rank, 2, set())
-        return transport
-
-    with ThreadPoolExecutor(2) as threads:
-        return list(threads.map(connect, range(2)))
+    timeouts = Timeouts.from_config(FaultTolerance(detection=TIMEOUT_S))
+    transports = [
+        CrossGroupTransport(open_network(f"g{rank}:a"), timeouts, backend, torch.device("cuda", rank))
+        for rank in range(2)
+    ]
+    connect_all(transports)
+    return transports
 
 
 def watch_buffers() -> list[StorageWeakRef]:

@@ -4,6 +4,7 @@ from datetime import timedelta
 from pathlib import Path
 
 import torch
+from listeners import open_network
 from simgpu.runner import Runner
 
 from outlast.replication.transfer.server import PayloadServer
@@ -15,7 +16,7 @@ from outlast.state.checkpoint.host_buffer import HostBuffer
 def streams_taken() -> list[int]:
     """Return how many streams each of three reconnections and heals takes."""
     device, taken = torch.device("cuda", 0), list[int]()
-    cache = SnapshotCache(PayloadServer("127.0.0.1", "token", 5.0), HostBuffer(device), 5.0, None, False)
+    cache = SnapshotCache(PayloadServer(open_network(), 5.0), HostBuffer(device), 5.0, None, False)
     for step in range(3):
         before, state = torch.cuda.Stream().stream_id, torch.ones(4, device=device)
         Nccl(timedelta(seconds=5), device)

@@ -12,10 +12,11 @@ from collections.abc import Iterator
 from concurrent.futures import Future
 
 import pytest
+from listeners import peer_at, treat_loopback_as_a_network
 
-from outlast.replication.transfer.client import Donor, TransferError, fetch
+from outlast.replication.transfer.client import TransferError, fetch
 from outlast.replication.transfer.server import CHUNK
-from tests.unit.replication.test_transfer import NAME, TOKEN, donor, fetch_from, is_state, proof, status
+from tests.unit.replication.test_transfer import NAME, donor, fetch_from, is_state, peer_of, port_of, status
 
 
 def test_a_client_outlasts_its_timeout_while_the_donor_hashes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -27,27 +28,30 @@ def test_a_client_outlasts_its_timeout_while_the_donor_hashes(monkeypatch: pytes
         hashes, slow = payload.hashes.result(), Future[list[str]]()
         vars(payload)["hashes"] = slow
         threading.Timer(1.5, slow.set_result, [hashes]).start()
-        assert is_state(fetch([Donor("g0", server.address, TOKEN)], NAME, io_s=1.0, stall_s=60.0))
+        assert is_state(fetch([peer_of(server)], NAME, io_s=1.0, stall_s=60.0))
 
 
 def test_a_download_ends_when_its_silent_donor_has_left(monkeypatch: pytest.MonkeyPatch) -> None:
     """The kernel of a frozen host still accepts connections."""
     monkeypatch.setattr("outlast.replication.transfer.client._DONORS_GONE_WAIT_S", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as frozen, pytest.raises(TransferError, match="no data received"):
-        donors = [Donor("g0", f"127.0.0.1:{frozen.getsockname()[1]}", TOKEN)]
+        donors = [peer_at(frozen.getsockname()[1], "g0")]
         fetch(donors, NAME, io_s=1000.0, stall_s=1000.0, has_left=lambda name: name == "g0")
 
 
-def test_a_donor_that_dies_midway_leaves_nothing_behind() -> None:
-    with donor() as server, donor() as other:
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_a_donor_that_dies_midway_leaves_nothing_behind(is_encrypted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if is_encrypted:
+        treat_loopback_as_a_network(monkeypatch)
+    with donor() as server, donor("b") as other:
         size = len(server.payloads[NAME].body)
         for cut_after in (0, 10, 300, 2000, size // 2, size - 1):
-            with relay(server.port, cut_after) as port, pytest.raises(TransferError):
-                fetch_from(f"127.0.0.1:{port}")
-        with relay(server.port, size // 2, hang=True) as port, pytest.raises(TransferError, match="timed out"):
-            fetch_from(f"127.0.0.1:{port}", io_s=0.5)
-        with relay(server.port, size // 2) as port:
-            fetched = fetch_from(f"127.0.0.1:{port}", other.address)
+            with relay(port_of(server), cut_after) as port, pytest.raises(TransferError):
+                fetch_from(peer_at(port, "a"))
+        with relay(port_of(server), size // 2, hang=True) as port, pytest.raises(TransferError, match="timed out"):
+            fetch_from(peer_at(port, "a"), io_s=0.5)
+        with relay(port_of(server), size // 2) as port:
+            fetched = fetch_from(peer_at(port, "a"), other)
         assert is_state(fetched) and fetched.donors["b"] >= size // 2 - CHUNK, "another sends the rest"
 
 
@@ -55,16 +59,15 @@ def test_a_donor_that_stops_lets_readers_finish() -> None:
     """The donor must outlast the pauses between a client's chunk requests."""
     with donor() as server:
         path, stop = f"/{NAME}/0", threading.Thread(target=server.close, args=(60.0, 30.0))
-        assert status(server.port, path, proof(TOKEN, "n", path)) == 200
+        assert status(server, path) == 200
         stop.start()
         for _ in range(3):
             time.sleep(0.1)
-            assert status(server.port, path, proof(TOKEN, "n", path)) == 200
+            assert status(server, path) == 200
+        assert stop.is_alive()
         while stop.is_alive():
             server.last_request_at = -math.inf  # the pause is over
             stop.join(0.1)
-        with pytest.raises(OSError, match="refused"):
-            status(server.port, path, {})
 
 
 @contextlib.contextmanager

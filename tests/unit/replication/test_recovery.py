@@ -1,6 +1,5 @@
 """Recovery effects performed for real: transfers of states and missed updates, without a lighthouse."""
 
-import json
 import math
 import threading
 import time
@@ -11,7 +10,8 @@ from typing import Any
 import pytest
 import torch
 from cases import in_release
-from lone_group import TOKEN, LoneGroup
+from listeners import address_of, open_network
+from lone_group import LoneGroup
 from tiny_runs import digests_of, tiny_config
 from torch import Tensor
 
@@ -75,7 +75,7 @@ def started_trainer(run_dir: Path, **overrides: Any) -> SkippingTrainer:
 
 
 def donor(source: SkippingTrainer) -> dict[str, str]:
-    return {"g0:a": json.dumps({"ranks": [source.coordinator.server.address], "token": TOKEN})}
+    return {source.coordinator.name: address_of(source.coordinator.server.network)}
 
 
 def test_the_snapshot_cache_is_bounded_and_released(tmp_path: Path) -> None:
@@ -118,7 +118,7 @@ def test_a_snapshot_is_dropped_once_its_groups_have_moved_on(tmp_path: Path) -> 
 
 
 def test_a_scripts_last_update_reuses_its_memory_unless_a_peer_needs_it() -> None:
-    server, cpu = PayloadServer("127.0.0.1", TOKEN, 30.0), torch.device("cpu")
+    server, cpu = PayloadServer(open_network(), 30.0), torch.device("cpu")
     cache = snapshot_cache.SnapshotCache(server, host_buffer.HostBuffer(cpu), 60.0, host_buffer.HostBuffer(cpu))
 
     def gradients() -> list[Tensor]:
@@ -137,7 +137,7 @@ def test_a_scripts_last_update_reuses_its_memory_unless_a_peer_needs_it() -> Non
     cache.prune(["g0:a"], replaying=["g1:a"])
     cache.stage({"gradient": torch.zeros(4)})
     assert [g[0] for g in gradients()] == [4], "it stays available until the next update has been applied"
-    server.close(0.0)
+    server.network.close()
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,6 @@
 
 import contextlib
 import dataclasses
-import hashlib
-import hmac
 import http.client
 import itertools
 import socket
@@ -17,13 +15,22 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from listeners import open_network, peer_at
 from torch import Tensor
 
-from outlast.replication.transfer.client import ChunkScheduler, Donor, FetchedPayload, TransferError, _Download, fetch
+from outlast.network.keys import JobKey
+from outlast.replication.transfer.client import (
+    ChunkScheduler,
+    DonorConnection,
+    FetchedPayload,
+    TransferError,
+    _Download,
+    fetch,
+)
 from outlast.replication.transfer.server import CHUNK, Payload, PayloadServer, pack
 from outlast.replication.transfer.snapshot_cache import state_name
+from outlast.replication.transport.rank_network import Peer
 
-TOKEN = "the job's token"
 NAME = state_name(7, "0123456789abcdef")
 
 
@@ -38,19 +45,26 @@ def make_state(seed: int) -> dict[str, Tensor]:
 
 
 @contextlib.contextmanager
-def donor(token: str = TOKEN, seed: int = 1) -> Iterator[PayloadServer]:
+def donor(name: str = "a", seed: int = 1) -> Iterator[PayloadServer]:
     """Serve a state."""
-    server = PayloadServer("127.0.0.1", token, 30.0)
+    server = PayloadServer(open_network(name), 30.0)
     server.payloads[NAME] = pack(NAME, make_state(seed), {"step": 7})
     try:
         yield server
     finally:
-        server.close(1.0)
+        server.network.close()
 
 
-def fetch_from(*addresses: str, token: str = TOKEN, io_s: float = 30.0) -> FetchedPayload:
-    """Fetch the state from donors at these addresses, which are named a, b and so on."""
-    donors = [Donor(name, address, token) for name, address in zip("abcd", addresses, strict=False)]
+def port_of(server: PayloadServer) -> int:
+    return server.network.endpoint.private[1]
+
+
+def peer_of(server: PayloadServer) -> Peer:
+    return peer_at(port_of(server), server.network.name)
+
+
+def fetch_from(*sources: PayloadServer | Peer, io_s: float = 30.0) -> FetchedPayload:
+    donors = [source if isinstance(source, Peer) else peer_of(source) for source in sources]
     return fetch(donors, NAME, io_s=io_s, stall_s=60.0)
 
 
@@ -62,43 +76,28 @@ def is_state(fetched: FetchedPayload, seed: int = 1) -> bool:
     )
 
 
-def status(port: int, path: str, headers: dict[str, str]) -> int:
+def status(server: PayloadServer, path: str) -> int:
     """Return the HTTP status of a GET to the payload server."""
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
-    try:
-        connection.request("GET", path, headers=headers)
+    with contextlib.closing(DonorConnection(peer_of(server), 60.0)) as connection:
+        connection.request("GET", path)
         answer = connection.getresponse()
-        body = answer.read()
-        assert answer.status != 403 or len(body) < 1000
+        answer.read()
         return answer.status
-    finally:
-        connection.close()
 
 
-def proof(token: str, nonce: str, path: str) -> dict[str, str]:
-    """Return the headers with which a client proves that it knows the token."""
-    digest = hmac.new(token.encode(), f"{nonce}\n{path}".encode(), hashlib.sha256).hexdigest()
-    return {"X-Nonce": nonce, "X-Proof": digest}
-
-
-def test_the_payload_server_requires_the_token() -> None:
+def test_the_payload_server_requires_the_key_and_the_right_rank() -> None:
     with donor() as server:
         for what in ("manifest", "0", "3", "4", "x", ""):
-            path = f"/{NAME}/{what}"
-            knows = proof(TOKEN, "n", path)
-            for wrong in (
-                {},
-                proof("", "n", path),
-                proof("another token", "n", path),
-                proof(TOKEN, "n", path + "/"),  # a proof of another request
-                {**knows, "X-Nonce": "m"},
-                {"X-Nonce": "n", "X-Proof": ""},
-                {"X-Nonce": "n", "X-Proof": "\xff" * 64},
-            ):
-                assert status(server.port, path, wrong) == 403
-            assert status(server.port, path, knows) == (200 if what in ("manifest", "0", "3") else 404)
-        assert status(server.port, "/", {}) == status(server.port, "/state/8/x/manifest", {}) == 403
-        fetched = fetch_from(server.address)
+            assert status(server, f"/{NAME}/{what}") == (200 if what in ("manifest", "0", "3") else 404)
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port_of(server), timeout=60)) as plain:
+            plain.request("GET", f"/{NAME}/0")
+            with pytest.raises((ConnectionError, http.client.BadStatusLine)):
+                plain.getresponse()
+        with pytest.raises(TransferError, match="another OUTLAST_TOKEN"):
+            fetch_from(peer_at(port_of(server), "a", JobKey(b"other")))
+        with pytest.raises(TransferError):
+            fetch_from(dataclasses.replace(peer_of(server), rank=1))
+        fetched = fetch_from(server)
         assert fetched.metadata == {"step": 7} and is_state(fetched)
 
 
@@ -110,8 +109,8 @@ def test_a_stop_at_the_last_chunk_ends_the_download_at_once() -> None:
         if next(received) == 4:
             raise TransferError("this group was asked to stop")
 
-    with donor() as first, donor() as second:
-        donors = [Donor("a", first.address, TOKEN), Donor("b", second.address, TOKEN)]
+    with donor() as first, donor("b") as second:
+        donors = [peer_of(first), peer_of(second)]
         with pytest.raises(TransferError, match=r"^this group was asked to stop$"):
             fetch(donors, NAME, io_s=30.0, stall_s=60.0, progress=stop_at_the_last_chunk)
 
@@ -124,12 +123,12 @@ def with_body(genuine: Payload, body: memoryview) -> Payload:
 
 
 def test_large_metadata_arrives_in_verified_chunks_with_its_own_donors_tensors() -> None:
-    with donor() as one, donor(seed=3) as other:
+    with donor() as one, donor("b", seed=3) as other:
         logs = {seed: {"log": str(seed) * (CHUNK + seed), "seed": seed} for seed in (1, 3)}
         for server, seed in ((one, 1), (other, 3)):
             server.payloads[NAME] = dataclasses.replace(server.payloads[NAME], metadata=logs[seed])
             assert len(server.payloads[NAME].manifest) < 1000
-        fetched = fetch_from(one.address, other.address)
+        fetched = fetch_from(one, other)
         assert fetched.metadata in logs.values() and is_state(fetched, fetched.metadata["seed"])
         assert sum(fetched.donors.values()) >= fetched.num_bytes > 4 * CHUNK
 
@@ -138,21 +137,20 @@ def test_large_metadata_arrives_in_verified_chunks_with_its_own_donors_tensors()
         assert large
         vars(payload)["large_metadata"] = with_body(large, memoryview(bytes(len(large.body))))
         with pytest.raises(TransferError, match="is corrupt"):
-            fetch_from(one.address)
+            fetch_from(one)
         for text in (b"[]", b"{", b"\xff", b"[" * 100_000):
             vars(payload)["large_metadata"] = pack(large.name, {"json": torch.tensor([*text], dtype=torch.uint8)}, {})
             with pytest.raises(TransferError, match="malformed metadata"):
-                fetch_from(one.address)
+                fetch_from(one)
 
 
 def test_a_complete_download_stays_complete() -> None:
     """Even if a connection to its donor then fails, and another donor offers a different state."""
     download = _Download(NAME, 30.0, 30.0, 60.0, lambda: None)
-    with donor() as one, donor(seed=3) as other, socket.socket() as refusing:
+    with donor() as one, donor("b", seed=3) as other, socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))  # bound but not listening, so connections are refused
-        unreachable = f"127.0.0.1:{refusing.getsockname()[1]}"
-        for name, address in (("a", one.address), ("a", unreachable), ("b", other.address)):
-            download.read(Donor(name, address, TOKEN))
+        for peer in (peer_of(one), peer_at(refusing.getsockname()[1], "a"), peer_of(other)):
+            download.read(peer)
         assert is_state(download.run([], lambda _: False))
 
 
@@ -236,13 +234,14 @@ def test_one_good_donor_suffices_and_bad_ones_barely_delay_it(donors_by_name: di
 
 def test_a_closing_donor_and_a_client_waiting_for_a_missing_state_do_not_deadlock() -> None:
     """The donor finished before it learned of the client, whose retries must not keep it open."""
-    server = PayloadServer("127.0.0.1", TOKEN, 1000.0)
+    server = PayloadServer(open_network(), 1000.0)
     closing = threading.Thread(target=server.close, args=(1000.0, 0.2))
     closing.start()
     with pytest.raises(TransferError, match="has finished"):
-        fetch([Donor("g0:a", server.address, TOKEN)], NAME, io_s=1000.0, stall_s=1000.0)
+        fetch([peer_of(server)], NAME, io_s=1000.0, stall_s=1000.0)
     closing.join(60.0)
     assert not closing.is_alive()
+    server.network.close()
 
 
 def test_equal_donors_share_the_work() -> None:

@@ -1,12 +1,9 @@
 """A watcher that aborts an all-reduce when a peer leaves, and reports peers that send data as alive."""
 
 import threading
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 
-from outlast.config import host_and_port
-from outlast.errors import ConfigError
 from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
-from outlast.utils.sockets import resolve
 
 
 class MembershipWatcher:
@@ -18,11 +15,11 @@ class MembershipWatcher:
         client: The connection to the lighthouse, which `close` closes. Quorum requests should share it: gRPC starts a
             thread for each of them unless a stream keeps one running.
         name: This member's name.
-        probe: A host:port on which this process listens until it exits.
+        probe: The `Endpoint` at which this process listens until it exits.
         pause_s: The delay between connection attempts.
         interrupt: Called from the thread when a watched member leaves, with whether it left permanently. Aborts the
             running all-reduce unless that ends by itself.
-        sending: Returns the hosts that sent data within the given number of seconds.
+        sending: Returns the members that sent data within the given number of seconds.
     """
 
     def __init__(
@@ -40,7 +37,8 @@ class MembershipWatcher:
         self._departed: dict[str, tuple[str, int]] = {}
         self._created = 0
         self._watched: Collection[str] = ()
-        self._sending, self._stores = sending, dict[str, str]()
+        self._sending = sending
+        self._peers: Collection[str] = ()
         self._closed = threading.Event()
         threading.Thread(target=self._run, name="attendance", daemon=True).start()
         threading.Thread(target=self._vouch, name="vouching", daemon=True).start()
@@ -50,14 +48,14 @@ class MembershipWatcher:
         with self._changed:
             self._departed, self._watched = {}, ()
 
-    def on_quorum(self, created_ns: int, stores: Mapping[str, str]) -> None:
+    def on_quorum(self, created_ns: int, peers: Collection[str]) -> None:
         """Record a new quorum and ignore departures that precede it, which a paused process may receive late.
 
         Args:
             created_ns: The Unix time at which the quorum was created.
-            stores: Peer -> host:port of its rendezvous store, which identifies its host.
+            peers: The names of its other members.
         """
-        self._stores = dict(stores)
+        self._peers = list(peers)
         with self._changed:
             self._created = created_ns
             self._departed = {
@@ -100,8 +98,7 @@ class MembershipWatcher:
         A slow link delays their heartbeats.
         """
         while not self._closed.wait(2 * self._pause_s):
-            sending = self._sending(2 * self._pause_s)
-            if members := [name for name, store in self._stores.items() if sending and _address(store) in sending]:
+            if members := self._sending(2 * self._pause_s):
                 try:
                     self._client.vouch(self._name, members, 5 * self._pause_s)
                 except UnknownCallError:
@@ -112,7 +109,7 @@ class MembershipWatcher:
     def _run(self) -> None:
         while not self._closed.is_set():
             try:
-                for name, reason, gone, after in self._client.attend(self._name, self._probe, list(self._stores)):
+                for name, reason, gone, after in self._client.attend(self._name, self._probe, self._peers):
                     with self._changed:
                         if 0 < after < self._created:  # 0 comes from a lighthouse that has just started
                             continue
@@ -125,11 +122,3 @@ class MembershipWatcher:
                 return  # torchft's lighthouse; all-reduces rely on their timeouts
             except (LighthouseError, ValueError):  # a closed channel raises ValueError
                 self._closed.wait(self._pause_s)
-
-
-def _address(store: str) -> str:
-    """Return the IP address for the `host:port` of a peer's rendezvous store, or "" if it can't be resolved."""
-    try:
-        return resolve(host_and_port(f"http://{store}")[0])
-    except (OSError, ConfigError):
-        return ""

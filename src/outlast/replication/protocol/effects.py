@@ -22,12 +22,14 @@ class Failed:
     Attributes:
         reason: A human-readable description.
         permanent: Whether retrying soon is pointless.
-        unanswered: The number of connections to other groups that stopped responding.
+        unanswered: The number of other groups that stopped responding, or that this one couldn't connect to.
+        unreachable: The name of each of the latter -> its address, and what has happened there.
     """
 
     reason: str
     permanent: bool = False
     unanswered: int = 0
+    unreachable: Mapping[str, str] = field(default_factory=dict)
 
 
 # Local environment ----------------------------------------------------------------------------------
@@ -180,6 +182,7 @@ class Connect:
     store: str
     rank: int
     active: tuple[str, ...]
+    addresses: Mapping[str, str]
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from outlast.replication.protocol.effects import Participant
 from outlast.replication.protocol.pace import SizeModel
 from outlast.replication.protocol.splitting import SplitInfo
 
-PROTOCOL_VERSION = 17  # raise when old and new code would plan differently; versions then reject each other
+PROTOCOL_VERSION = 18  # raise when old and new code would plan differently; versions then reject each other
 LINEAGE_WINDOW = 8  # number of recent commits whose lineage a member reports
 
 
@@ -95,7 +95,8 @@ class MemberInfo:
         pace: Its microseconds per microbatch, or 0 if unknown.
         cached_from: The first step whose update it has cached, if any.
         catch_ups: Its heals and replays since its last commit.
-        unresponsive: The ID of its last attempt -> the number of connections that stopped responding.
+        unresponsive: The ID of its last attempt -> the number of members that stopped responding.
+        unreachable: The members that it couldn't connect to in that attempt -> what has happened at which address.
         first_update: Whether its last update was a custom loop's first since a start or a heal.
         values: Values after that loop's last update, such as the learning rate.
         untried: Whether its custom loop has yet to make an update after a start or a heal.
@@ -144,6 +145,7 @@ class MemberInfo:
     cached_from: Annotated[int | None, wire.optional(wire.INT)]
     catch_ups: Annotated[int, wire.INT]
     unresponsive: Annotated[Mapping[str, int], wire.mapping(str, wire.INT)] = field(default_factory=dict)
+    unreachable: Annotated[Mapping[str, str], wire.mapping(str, wire.STR)] = field(default_factory=dict)
     first_update: Annotated[bool, wire.BOOL] = False
     values: Annotated[Mapping[str, str], wire.mapping(str, wire.STR)] = field(default_factory=dict)
     untried: Annotated[bool, wire.BOOL] = False

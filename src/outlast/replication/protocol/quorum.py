@@ -344,14 +344,17 @@ def _member_to_exclude(active: Sequence[MemberInfo], min_groups: int) -> MemberI
 
     This handles groups that reach the lighthouse but not each other.
 
-    If the same members have just failed with unresponsive connections, the member that reported the most is excluded.
+    If the same members have just failed with unresponsive connections, the member that has most of them is excluded. A
+    connection that couldn't be opened counts for both ends, and a tie goes against the member that was called.
     Otherwise, after several joint failures, each member is excluded in turn, starting with the least successful.
     """
     if len(active) <= max(1, min_groups):
         return None
     attempt_id = process_group_id("", [m.name for m in active])
-    order = sorted(active, key=lambda m: (-m.unresponsive.get(attempt_id, 0), -m.exclusions, -m.failures, m.name))
-    if order[0].unresponsive.get(attempt_id):
+    missed_calls = Counter(name for m in active if attempt_id in m.unresponsive for name in m.unreachable)
+    broken = {m.name: m.unresponsive.get(attempt_id, 0) + missed_calls[m.name] for m in active}
+    order = sorted(active, key=lambda m: (-broken[m.name], -missed_calls[m.name], -m.exclusions, -m.failures, m.name))
+    if broken[order[0].name]:
         return order[0]
     allowed_failures = 1 if any(m.exclusions for m in active) else FAILURES_BEFORE_EXCLUSION
     excess_failures = min(m.failures for m in active) - allowed_failures

@@ -479,7 +479,7 @@ class Replica:
             status = yield effects.PollStatus()
             if status.stopping:
                 yield from self._drop()
-        return self.protocol.on_failure(failed.reason, failed.unanswered)
+        return self.protocol.on_failure(failed.reason, failed.unanswered, failed.unreachable)
 
     def _roll_back(self, action: RollBack) -> EffectGenerator:
         """Exit together with all other groups, to resume from a verified checkpoint."""

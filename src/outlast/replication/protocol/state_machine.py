@@ -109,6 +109,7 @@ class StepStateMachine:
     pace: int = 0
     cached_from: int | None = None
     unresponsive: dict[str, int] = field(default_factory=dict)
+    unreachable: dict[str, str] = field(default_factory=dict)
     first_update: bool = False
     values: Mapping[str, str] = field(default_factory=dict)
     tensor_hashes: Mapping[str, str] = field(default_factory=dict)  # name -> short hash; only the hashes are sent
@@ -222,13 +223,14 @@ class StepStateMachine:
             return []
         return retained_ranges(self.rollback_targets, self.step, self.step_us, self.rules.max_rollback_s)
 
-    def on_failure(self, reason: str, unanswered: int = 0) -> Action:
+    def on_failure(self, reason: str, unanswered: int = 0, unreachable: Mapping[str, str] = {}) -> Action:
         """Return the action after a failed attempt at a step: retry with the gradients so far, or eventually exit.
 
-        `unanswered` is the number of connections to other members that stopped responding.
+        The arguments are the fields of `effects.Failed`.
         """
         self.failures += 1
         self.unresponsive = {process_group_id("", self.plan.active): unanswered} if self.plan and unanswered else {}
+        self.unreachable = dict(sorted(unreachable.items())[:MAX_DETAILED])
         if self.failures > MAX_FAILURES:
             return Leave(
                 f"{MAX_FAILURES} attempts in a row failed to complete a step; last error: {reason}", retryable=True
@@ -248,7 +250,8 @@ class StepStateMachine:
             return Leave(f"rejected by the run: {problem}", retryable=False)
 
         self.num_quorums += 1
-        self.unresponsive, self.exchange_us = {}, 0  # reported only once, because the next attempt may succeed
+        self.unresponsive, self.unreachable = {}, {}  # reported only once, because the next attempt may succeed
+        self.exchange_us = 0
         self.key, self.is_retry = quorum.key, any(m.failures for m in members)
         if reason := max(m.nondeterminism for m in members if m.fingerprint == me.fingerprint):
             self.rules, self.gradient_hashes, self.summaries = self.rules.with_nondeterminism(reason), {}, {}
@@ -312,7 +315,7 @@ class StepStateMachine:
         for machine in plan.machines.values():
             self.verified_steps.setdefault(machine, self.step)  # it hasn't contributed to the current state
         if plan.connect and plan.exchange:
-            return effects.Connect(self.key, plan.store, plan.active.index(self.rules.name), plan.active)
+            return effects.Connect(self.key, plan.store, plan.active.index(self.rules.name), plan.active, self.peers)
         return self._compute()
 
     def on_quorum_failure(self, reason: str) -> Action:

@@ -1,18 +1,13 @@
 """Parallel download of training state (a *payload*) from the memory of several peers (*donors*). See `server.py`.
 
-Each donor sends chunks as fast as it can, and the others take over from one that is dead, slow or corrupt. Nothing is
-trusted: a manifest's sender must prove that it knows the job's token, the tensors must fit in memory, and every chunk
-is hashed. A download either completes or has no effect.
+Each donor sends chunks as fast as it can, and the others take over from one that is dead, slow or corrupt. A donor
+must have the job's key, the tensors must fit in memory, and every chunk is hashed. A download either completes or has
+no effect.
 """
 
-import hmac
 import http.client
 import json
 import math
-import os
-import secrets
-import select
-import socket
 import threading
 import time
 from collections import Counter
@@ -25,10 +20,12 @@ import torch
 import xxhash
 from torch import Tensor
 
-from outlast.config import job_token
 from outlast.gradients.numerics.tensor_hash import dtype_named
-from outlast.replication.transfer.server import CHUNK, token_proof
+from outlast.network.connections import UnreachableError, shut_down
+from outlast.replication.transfer.server import CHUNK, SERVICE
+from outlast.replication.transport.rank_network import Peer
 from outlast.state.checkpoint.host_buffer import allocate_buffer
+from outlast.utils.memory import physical_memory
 
 _MAX_MANIFEST = 64 << 20
 """Enough to list about 500,000 tensors. Large metadata doesn't count, because it is downloaded in chunks."""
@@ -46,34 +43,6 @@ _DONOR_ERRORS = (OSError, http.client.HTTPException, ValueError, KeyError, TypeE
 
 class TransferError(Exception):
     """The training state couldn't be downloaded from any peer. No local state has changed."""
-
-
-@dataclass(frozen=True)
-class Donor:
-    """A peer from which training state may be downloaded.
-
-    Attributes:
-        name: The member's name.
-        address: The host:port of its payload server.
-        token: The secret shared by donor and client.
-    """
-
-    name: str
-    address: str
-    token: str
-
-    @classmethod
-    def parse(cls, name: str, address: str, rank: int) -> "Donor":
-        """Return the server of one rank of a member, given the address that the member has in a quorum.
-
-        Raises:
-            TransferError: The address is malformed.
-        """
-        try:
-            parsed = json.loads(address)
-            return cls(name, parsed["ranks"][rank], job_token() or parsed["token"])
-        except (ValueError, LookupError, TypeError) as e:
-            raise TransferError(str(e) or type(e).__name__) from None
 
 
 @dataclass(frozen=True)
@@ -165,7 +134,7 @@ class ChunkScheduler:
 
 
 def fetch(
-    donors: Sequence[Donor],
+    donors: Sequence[Peer],
     name: str,
     *,
     io_s: float,
@@ -188,7 +157,7 @@ def fetch(
         allocate_body: Returns the given number of bytes, which the returned tensors then occupy.
 
     Raises:
-        TransferError: No donor that knows the token delivered the complete payload.
+        TransferError: No donor delivered the complete payload.
     """
     download = _Download(name, io_s, io_s if waits else 0.0, stall_s, progress, allocate_body)
     fetched = download.run(donors, has_left)
@@ -198,35 +167,6 @@ def fetch(
     text = _Download(download.metadata_name, io_s, 0.0, stall_s, progress).run(donors, has_left)
     bytes_by_donor = Counter(fetched.donors) + Counter(text.donors)
     return FetchedPayload(_parse_metadata(text), fetched.tensors, fetched.num_bytes + text.num_bytes, bytes_by_donor)
-
-
-def call(peer: Donor, message: bytes, io_s: float, pause_s: float, has_left: Callable[[], bool]) -> bytes:
-    """Send a message to a peer, and return its authenticated reply.
-
-    Args:
-        peer: The receiver.
-        message: The argument of its `PayloadServer.answer`.
-        io_s: Time limit for a silent peer.
-        pause_s: How often to consult `has_left` while the peer is silent.
-        has_left: Returns whether to give up early.
-
-    Raises:
-        TransferError: The peer has rejected the message, is silent, or doesn't know the token.
-        OSError: The connection broke. `http.client` raises its own errors too.
-    """
-    with closing(http.client.HTTPConnection(peer.address, timeout=io_s)) as connection:
-        nonce = _send(connection, peer.token, f"/{xxhash.xxh3_128_hexdigest(message)}", message)
-        until, poller = time.monotonic() + io_s, select.poll()
-        poller.register(connection.sock, select.POLLIN)
-        while not poller.poll(1000 * pause_s):
-            if has_left() or time.monotonic() > until:
-                raise TransferError("the peer doesn't answer")
-        response = connection.getresponse()
-        reply = response.read()
-    proof = token_proof(peer.token, nonce.encode(), xxhash.xxh3_128_digest(reply))
-    if not hmac.compare_digest(response.headers.get("X-Proof", "").encode(), proof.encode()):
-        raise TransferError(f"the peer answered with HTTP {response.status}, and without proof of the job's token")
-    return reply
 
 
 def _parse_metadata(text: FetchedPayload) -> dict[str, Any]:
@@ -239,6 +179,21 @@ def _parse_metadata(text: FetchedPayload) -> dict[str, Any]:
         if isinstance(metadata := json.loads(str(text.tensors["json"].numpy().data, "utf-8")), dict):
             return metadata
     raise TransferError("the peer sent malformed metadata with its state: expected a JSON object")
+
+
+class DonorConnection(http.client.HTTPConnection):
+    """HTTP on an authenticated connection to a peer's `PayloadServer`."""
+
+    def __init__(self, donor: Peer, timeout_s: float) -> None:
+        super().__init__("donor")
+        self._donor = donor
+        self._timeout_s = timeout_s
+
+    def connect(self) -> None:
+        try:
+            self.sock = self._donor.connect(SERVICE, self._timeout_s)
+        except UnreachableError as e:
+            raise TransferError(f"can't connect to {e}; if that group is running, open or map its port") from None
 
 
 class _Download:
@@ -275,13 +230,13 @@ class _Download:
         assert self._manifest is not None
         return self._manifest.get("metadata")
 
-    def donors_of_metadata(self, donors: Sequence[Donor]) -> list[Donor]:
+    def donors_of_metadata(self, donors: Sequence[Peer]) -> list[Peer]:
         """Return the donors that haven't failed, and whose manifest, if it has arrived, names the same metadata."""
         with self._changed:
             others = {name for name, each in self._manifests.items() if each.get("metadata") != self.metadata_name}
             return [donor for donor in donors if donor.name not in others and donor.name not in self._errors]
 
-    def run(self, donors: Sequence[Donor], has_left: Callable[[str], bool]) -> FetchedPayload:
+    def run(self, donors: Sequence[Peer], has_left: Callable[[str], bool]) -> FetchedPayload:
         """Download from the donors, in threads, until all chunks have arrived or every donor has failed."""
         threads = [
             threading.Thread(target=self.read, args=(donor,), name=f"fetch from {donor.name}", daemon=True)
@@ -331,17 +286,16 @@ class _Download:
         self._done = True
         while True:
             for connection in self._connections:
-                if connection.sock:
-                    with suppress(OSError):
-                        connection.sock.shutdown(socket.SHUT_RDWR)
+                if sock := connection.sock:
+                    shut_down(sock)
             if not self._writing:
                 return
             self._changed.wait(0.05)
 
-    def read(self, donor: Donor) -> None:
+    def read(self, donor: Peer) -> None:
         """Download chunks over one connection until none is left to request from this peer. Runs in a thread."""
         try:
-            with closing(http.client.HTTPConnection(donor.address, timeout=self._io_s)) as connection:
+            with closing(DonorConnection(donor, self._io_s)) as connection:
                 with self._changed:
                     self._connections.append(connection)
                 self._read(connection, donor)
@@ -355,7 +309,7 @@ class _Download:
             with self._changed:
                 self._changed.notify_all()
 
-    def _read(self, connection: http.client.HTTPConnection, donor: Donor) -> None:
+    def _read(self, connection: http.client.HTTPConnection, donor: Peer) -> None:
         hashes = self._register(connection, donor)
         while True:
             with self._changed:
@@ -370,7 +324,7 @@ class _Download:
                     self._writing.add(chunk)
                     self._scheduler.received.pop(chunk, None)
             try:
-                self._get_into(connection, donor.token, chunk, buffer)
+                self._get_into(connection, chunk, buffer)
                 if xxhash.xxh3_128_hexdigest(buffer) != hashes[chunk]:
                     raise TransferError(
                         f"chunk {chunk} of the peer's state is corrupt: its hash doesn't match the peer's manifest"
@@ -390,9 +344,9 @@ class _Download:
                         self._writing.discard(chunk)
                     self._changed.notify_all()
 
-    def _register(self, connection: http.client.HTTPConnection, donor: Donor) -> Sequence[str]:
+    def _register(self, connection: http.client.HTTPConnection, donor: Peer) -> Sequence[str]:
         """Read and validate a peer's list of tensors and chunk hashes (manifest), and return the hashes."""
-        manifest = json.loads(self._get_manifest(connection, donor.token))
+        manifest = json.loads(self._get_manifest(connection))
         if manifest["name"] != self._name:
             raise TransferError(
                 f"the peer sent the state {manifest['name']!r:.80} instead of the requested {self._name!r}"
@@ -416,14 +370,14 @@ class _Download:
                 self._check_complete()
         return hashes
 
-    def _get_manifest(self, connection: http.client.HTTPConnection, token: str) -> bytes:
-        """Download and authenticate a peer's list of tensors and chunk hashes, retrying while the peer prepares it.
+    def _get_manifest(self, connection: http.client.HTTPConnection) -> bytes:
+        """Download a peer's list of tensors and chunk hashes, retrying while the peer prepares it.
 
         The donor learns of this client from the same quorum, so it may not know of the payload yet.
         """
         until = time.monotonic() + self._missing_s
         while True:
-            nonce, response = _get(connection, token, f"/{self._name}/manifest")
+            response = _get(connection, f"/{self._name}/manifest")
             body = response.read(_MAX_MANIFEST + 1)
             if response.status == 200:
                 break
@@ -435,17 +389,12 @@ class _Download:
                 f"the peer's state manifest is too large: the limit is {_MAX_MANIFEST >> 20} MiB, or about 500,000 "
                 "tensors; combine small tensors into fewer large ones"
             )
-        proof = response.headers.get("X-Proof", "").encode()
-        if not hmac.compare_digest(proof, token_proof(token, nonce.encode(), body).encode()):
-            raise TransferError(
-                "the peer doesn't know the job's token; set OUTLAST_TOKEN to the same value on all groups"
-            )
         return body
 
-    def _get_into(self, connection: http.client.HTTPConnection, token: str, chunk: int, buffer: memoryview) -> None:
+    def _get_into(self, connection: http.client.HTTPConnection, chunk: int, buffer: memoryview) -> None:
         """Download a chunk directly into `buffer`, retrying while the peer is busy."""
-        while (response := _get(connection, token, f"/{self._name}/{chunk}")[1]).status == 503 and not self._done:
-            response.read()
+        while (response := _get(connection, f"/{self._name}/{chunk}")).status == 503 and not self._done:
+            response.close()
             time.sleep(_PAUSE_S)
         if response.status != 200:
             raise TransferError("the peer no longer has the requested state")
@@ -475,7 +424,7 @@ def _checked_size(tensors: Sequence[Mapping[str, Any]]) -> int:
         size = math.prod(t["shape"]) * dtype_named(str(t["dtype"])).itemsize if is_shape else None
         if not isinstance(t["name"], str) or type(t["bytes"]) is not int or t["bytes"] != size:
             raise TransferError("the peer's state manifest lists a tensor whose shape, dtype and size don't agree")
-    size, memory = sum(t["bytes"] for t in tensors), os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    size, memory = sum(t["bytes"] for t in tensors), physical_memory()
     if size > memory:
         raise TransferError(
             f"the peer's state takes {size / 1e9:.3g} GB, but this machine has only {memory / 1e9:.3g} GB of memory"
@@ -483,23 +432,16 @@ def _checked_size(tensors: Sequence[Mapping[str, Any]]) -> int:
     return size
 
 
-def _send(connection: http.client.HTTPConnection, token: str, path: str, body: bytes | None = None) -> str:
-    """Send an authenticated GET, or with a body a POST, and return its nonce."""
-    nonce = secrets.token_hex(16)
-    headers = {"X-Nonce": nonce, "X-Proof": token_proof(token, nonce.encode(), path.encode())}
-    connection.request("GET" if body is None else "POST", path, body, headers)
-    return nonce
-
-
-def _get(connection: http.client.HTTPConnection, token: str, path: str) -> tuple[str, http.client.HTTPResponse]:
-    """Send an authenticated GET, and return its nonce and the response.
+def _get(connection: http.client.HTTPConnection, path: str) -> http.client.HTTPResponse:
+    """Send a GET, and return the response.
 
     Raises:
         TransferError: The request was rejected.
     """
-    nonce, response = _send(connection, token, path), connection.getresponse()
+    connection.request("GET", path)
+    response = connection.getresponse()
     if response.status not in (200, 404, 503):
         raise TransferError(
             f"the peer answered the request for its state with HTTP {response.status} {response.reason}"
         )
-    return nonce, response
+    return response

@@ -1,15 +1,11 @@
-"""An HTTP server from which peers download *payloads*: the complete training state after a step, or one update.
+"""An HTTP service from which peers download *payloads*: the complete training state after a step, or one update.
 
-A payload consists of a manifest and numbered chunks. Client and donor prove to each other that they know the job's
-token without sending it. Nothing is unpickled, and the manifest has the hash of every chunk. `client.py` is the other
-side.
+A payload consists of a manifest and numbered chunks. The requests arrive on connections that the rank's listener has
+authenticated. Nothing is unpickled, and the manifest has the hash of every chunk. `client.py` is the other side.
 
 Metadata that is larger than a chunk is served as a payload of its own, whose name is in the manifest.
-A POST request carries a message for `PayloadServer.answer`; its path is the message's hash.
 """
 
-import hashlib
-import hmac
 import json
 import socket
 import threading
@@ -18,17 +14,17 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from functools import cached_property
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any
+from http.server import BaseHTTPRequestHandler
+from typing import Any, cast
 
 import xxhash
 from torch import Tensor
 
-from outlast.config import host_port
 from outlast.parallel.shards import local
+from outlast.replication.transport.rank_network import RankNetwork
 from outlast.state.checkpoint.host_buffer import allocate_buffer, copy_to_host
-from outlast.utils.sockets import listen
 
+SERVICE = "payloads"
 CHUNK = 8 << 20
 _METADATA = "/metadata/"
 """Separates a payload's name from a hash in the name of its large metadata."""
@@ -116,24 +112,16 @@ def layout(tensors: Mapping[str, Tensor]) -> list[dict[str, Any]]:
     return [{"name": n, "dtype": str(t.dtype), "shape": list(t.shape), "bytes": t.nbytes} for n, t in parts.items()]
 
 
-def token_proof(token: str, *parts: bytes) -> str:
-    """Return an HMAC of `parts`, which proves knowledge of the token."""
-    return hmac.new(token.encode(), b"\n".join(parts), hashlib.sha256).hexdigest()
-
-
 class PayloadServer:
-    """An HTTP server that sends training state to peers that know the job's token.
+    """Sends training state to peers.
 
     Args:
-        host: The address to listen on.
-        token: The job's token.
+        network: The listener through which they connect.
         timeout_s: A client that is silent for this long is dropped.
-        ports: The ports to choose from. Default: any.
     """
 
-    def __init__(self, host: str, token: str, timeout_s: float, ports: Sequence[int] = ()) -> None:
-        outer = self
-        self.token = token
+    def __init__(self, network: RankNetwork, timeout_s: float) -> None:
+        self.network = network
         self.payloads: dict[str, Payload] = {}
         """The available payloads, by name."""
         self.preparing = ""
@@ -141,80 +129,39 @@ class PayloadServer:
         self.announced = ""
         """The name of a payload whose state is being exported, before it is prepared. Requests for it get a 503 too."""
         self.last_request_at = time.monotonic()
-        """When an authenticated request last started or finished."""
-        self.answer: Callable[[bytes], bytes | None] = lambda _: None
-        """Returns the reply to a peer's message, or None to reject it."""
+        """When a request last started or finished."""
+        self._timeout_s = timeout_s
         self._busy = threading.BoundedSemaphore(_MAX_CLIENTS)
         self._downloads = 0
         self._closing = False
         self._counting = threading.Lock()
-
-        class Handler(BaseHTTPRequestHandler):
-            protocol_version = "HTTP/1.1"
-            timeout = timeout_s
-            disable_nagle_algorithm = True
-
-            def log_message(self, format: str, *args: Any) -> None:
-                """Log nothing, so that arbitrary clients can't fill the log."""
-
-            def do_GET(self) -> None:
-                outer.handle(self)
-
-            do_POST = do_GET
-
-        class Server(ThreadingHTTPServer):
-            daemon_threads = True
-            request_queue_size = socket.SOMAXCONN
-
-            def server_bind(self) -> None:
-                self.socket.close()
-                self.socket = listen(host, ports)
-
-            def handle_error(self, request: Any, client_address: Any) -> None:
-                """Ignore errors, which come from clients that disconnected or died."""
-
-        self._server = Server((host, 0), Handler)
-        self.port = self._server.socket.getsockname()[1]
-        self.address = host_port(host, self.port)
-        threading.Thread(target=self._server.serve_forever, args=(0.1,), name="snapshots", daemon=True).start()
+        network.offer(SERVICE, self._serve)
 
     @property
     def idle_s(self) -> float:
         """The seconds for which no request has been in progress."""
         return 0.0 if self._downloads else time.monotonic() - self.last_request_at
 
-    def handle(self, request: BaseHTTPRequestHandler) -> None:
-        """Handle a request for `/NAME/manifest` or `/NAME/NUMBER`, or a message."""
-        nonce = request.headers.get("X-Nonce", "")
-        proof = request.headers.get("X-Proof", "")
-        path = request.path
-        if not hmac.compare_digest(proof.encode(), token_proof(self.token, nonce.encode(), path.encode()).encode()):
-            request.close_connection = True
-            request.send_error(403, "the job's token is required")
-            return
-        if request.command == "POST":
-            self._reply(request, nonce, path)
-            return
+    def _serve(self, connection: socket.socket, _: Mapping[str, Any]) -> None:
+        with connection:
+            connection.settimeout(self._timeout_s)
+            _Request(connection, connection.getpeername(), cast(Any, self))
+
+    def handle(self, request: "_Request") -> None:
+        """Handle a request for `/NAME/manifest` or `/NAME/NUMBER`."""
         self.last_request_at = time.monotonic()
         if not self._busy.acquire(blocking=False):
-            request.send_error(503, "busy")
+            request.respond(503, "busy")
             return
         try:
             with self._counting:
                 self._downloads += 1
-            self._send(request, nonce, path)
+            self._send(request)
         finally:
             self._busy.release()
             self.last_request_at = time.monotonic()
             with self._counting:
                 self._downloads -= 1
-
-    def _reply(self, request: BaseHTTPRequestHandler, nonce: str, path: str) -> None:
-        message = request.rfile.read(int(request.headers["Content-Length"]))
-        if path[1:] != xxhash.xxh3_128_hexdigest(message) or (reply := self.answer(message)) is None:
-            request.send_error(404, "no answer to this message")
-        else:
-            _respond(request, reply, token_proof(self.token, nonce.encode(), xxhash.xxh3_128_digest(reply)))
 
     def _find(self, name: str) -> Payload | None:
         owner, is_metadata, _ = name.partition(_METADATA)
@@ -223,34 +170,32 @@ class PayloadServer:
             return large if (large := payload.large_metadata) and large.name == name else None
         return payload
 
-    def _send(self, request: BaseHTTPRequestHandler, nonce: str, path: str) -> None:
-        name, _, part = path[1:].rpartition("/")
+    def _send(self, request: "_Request") -> None:
+        name, _, part = request.path[1:].rpartition("/")
         payload = self._find(name)  # the reference stays valid if the payload is dropped meanwhile
         if payload is None:
             if name in (self.preparing, self.announced):
-                request.send_error(503, "the payload is being prepared")
+                request.respond(503, "the payload is being prepared")
             elif self._closing:  # otherwise the client's retries would keep this server open
-                request.send_error(410, "this group has finished and serves no new payloads")
+                request.respond(410, "this group has finished and serves no new payloads")
             else:
-                request.send_error(404, "no such payload")
+                request.respond(404, "no such payload")
             return
         body: bytes | memoryview
-        proof = ""
-        if part == "manifest":  # its hashes authenticate the chunks
+        if part == "manifest":
             if not wait([payload.hashes], _HASH_WAIT_S).done:
-                request.send_error(503, "the payload is being hashed")
+                request.respond(503, "the payload is being hashed")
                 return
             body = payload.manifest
-            proof = token_proof(self.token, nonce.encode(), body)
         elif part.isascii() and part.isdigit() and int(part) * CHUNK < len(payload.body):
             body = payload.body[int(part) * CHUNK :][:CHUNK]
         else:
-            request.send_error(404, "no such chunk")
+            request.respond(404, "no such chunk")
             return
-        _respond(request, body, proof)
+        request.respond(200, "OK", body)
 
     def close(self, grace_s: float, pause_s: float = 0.0) -> None:
-        """Stop the server once no client is downloading, or after the grace period.
+        """Wait until no client is downloading, or for the grace period. The listener may be closed then.
 
         Args:
             grace_s: The maximum wait.
@@ -260,18 +205,23 @@ class PayloadServer:
         until = time.monotonic() + grace_s
         while (now := time.monotonic()) < until and (self._downloads or now < self.last_request_at + pause_s):
             time.sleep(0.01)
-        self._server.shutdown()
-        self._server.server_close()
 
 
-def _respond(request: BaseHTTPRequestHandler, body: bytes | memoryview, proof: str) -> None:
-    request.send_response(200)
-    request.send_header("Content-Length", str(len(body)))
-    if proof:
-        request.send_header("X-Proof", proof)
-    request.end_headers()
-    try:
+class _Request(BaseHTTPRequestHandler):
+    """Reads the requests of one connection, and passes them to its `PayloadServer`."""
+
+    protocol_version = "HTTP/1.1"
+
+    def log_message(self, format: str, *args: Any) -> None:
+        """Log nothing: a heal has its own events."""
+
+    def do_GET(self) -> None:
+        cast(PayloadServer, self.server).handle(self)
+
+    def respond(self, status: int, reason: str, body: bytes | memoryview = b"") -> None:
+        """Send a response. Unlike `send_error`, this keeps the connection, because a new one takes a handshake."""
+        self.send_response_only(status, reason)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
         for offset in range(0, len(body), _WRITE):  # the timeout applies per write, so slow links survive
-            request.wfile.write(body[offset : offset + _WRITE])
-    except OSError:
-        request.close_connection = True  # the reader went away
+            self.wfile.write(body[offset : offset + _WRITE])

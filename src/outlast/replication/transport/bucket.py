@@ -11,7 +11,7 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -26,7 +26,7 @@ from outlast.config.timeouts import Timeouts
 from outlast.gradients.exchange import Exchange, Wait
 from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.transport.bucket_store import BucketStore, Part, RejectedObjectError, pause
-from outlast.replication.transport.cross_group import TransportError
+from outlast.replication.transport.errors import TransportError
 from outlast.utils.background import run_into_future
 
 PARALLEL_REQUESTS = 4
@@ -93,12 +93,13 @@ class BucketTransport:
         self.rank, self.size = 0, 1
 
     def connect(
-        self, store: str, prefix: str, rank: int, size: int, others: set[int], missing: Callable[[], str] = str
+        self, attempt: str, rank: int, members: Mapping[str, str], store: str = "", missing: Callable[[], str] = str
     ) -> None:
         """Begin a session with the other groups of a quorum, without any I/O. See `CrossGroupTransport.connect`."""
         if self.session:
             self.session.is_cancelled = True
-        self.session, self.rank, self.size = _Session(prefix, rank, size, missing), rank, size
+        self.session = _Session(attempt, rank, len(members), missing)
+        self.rank, self.size = rank, len(members)
 
     def cancel(self) -> None:
         """Abandon the session. Pending operations fail here, and those of the peers soon after."""

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
 from outlast.errors import ConfigError
-from outlast.replication.transport.cross_group import TransportError
+from outlast.replication.transport.errors import TransportError
 from outlast.state.storage.remote_fs import RemoteFS, describe_error, is_permanent, rejects_credentials
 from outlast.state.storage.signed_json import SignatureError, sign, verify
 from outlast.utils.background import run_cancellable

@@ -1,88 +1,23 @@
-"""Wrappers for torch's backends: Gloo bound to one address, and NCCL that can be aborted."""
+"""What a transport needs for tensors on a GPU: NCCL that can be aborted, and copies to host memory for TCP."""
 
 # pyright: reportPrivateImportUsage=false
 
 import os
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from datetime import timedelta
-from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import torch
-import torch.distributed as dist
-from torch.distributed import AllToAllOptions, PrefixStore, Store, TCPStore, Work
+from torch.distributed import AllToAllOptions, PrefixStore, Store, TCPStore
 
 from outlast.parallel.devices import set_thread_device, side_stream
-from outlast.utils.background import DaemonThreadPool
-from outlast.utils.cpu_cores import usable_cores
-from outlast.utils.sockets import gloo_address
-
-MIN_PIECE_BYTES = 1 << 18
-_ALL_GATHER_TAGS = 1023 << 21
-"""The first tag of `Gloo.all_gather`. Those of `Gloo.swap` are lower."""
-Messages = Iterable[tuple[int, torch.Tensor]]
 
 
 def connect_store(address: tuple[str, int], prefix: str, timeout: timedelta) -> Store:
     """Connect to a TCPStore and return a view of the keys under `prefix`."""
     return PrefixStore(prefix, TCPStore(*address, is_master=False, wait_for_workers=False, timeout=timeout))
-
-
-class Gloo:
-    """A Gloo process group that is independent of torch.distributed's default group.
-
-    Args:
-        timeout: Time limit for the rendezvous.
-        threads: Where the connections are made.
-        host: Local address to bind. If empty, torch chooses one, honoring `GLOO_SOCKET_IFNAME`.
-        connections: The number of TCP connections to each peer.
-    """
-
-    def __init__(self, timeout: timedelta, threads: DaemonThreadPool, host: str = "", connections: int = 1) -> None:
-        self.timeout, self._threads, self._connections = timeout, threads, connections
-        self._address = gloo_address(host) if host else ""
-        self._num_gathers = 0
-        self.backends: list[Any] = []
-        """One of torch's process groups for each connection, once `connect` has created them."""
-
-    def connect(self, store: Store, rank: int, size: int) -> None:
-        """Rendezvous at `store` and connect to every peer. One backend with several devices would take them in turn."""
-        gloo: Any = dist.ProcessGroupGloo
-        create = partial(gloo.create_device, lazy_init=False)  # backends can't share a lazy device
-        names = [] if self._address else os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")
-        default = partial(create, self._address) if self._address else partial(gloo.create_default_device, False)
-        # A device's thread can fill two connections, but it polls 100 times per second, and takes 10 ms to stop.
-        num_threads = max(1, min(self._connections // 2, usable_cores() // 4))
-        devices = [[create(interface=name) for name in names if name] or [default()] for _ in range(num_threads)]
-
-        def connect(index: int) -> Any:
-            options = gloo._Options()
-            options._devices, options._timeout = devices[index % num_threads], self.timeout
-            return gloo(PrefixStore(str(index), cast(Any, store).clone() if index else store), rank, size, options)
-
-        started = [self._threads.submit(partial(connect, index)) for index in range(self._connections)]
-        self.backends = [future.result() for future in started]
-
-    def swap(self, sent: Messages, received: Messages, number: int, splits: bool) -> Iterator[Work]:
-        """Start sending and receiving (peer, 1-D tensor) pairs. If `splits` is set, large ones use all connections."""
-        for operation, messages in (("recv", received), ("send", sent)):  # receive first, so that data lands in place
-            for peer, tensor in messages:
-                count = min(len(self.backends), tensor.nbytes // MIN_PIECE_BYTES) if splits else 1
-                # The tag covers the size, so that pieces with other bounds than their buffers' are never delivered.
-                pieces, size = (tensor.tensor_split(count), 1 + tensor.nbytes % 1021) if count > 1 else ([tensor], 0)
-                for backend, piece in zip(self.backends, pieces, strict=False):
-                    yield getattr(backend, operation)([piece], peer, (size << 21) + number % (1 << 21))
-
-    def all_gather(self, own: torch.Tensor, received: Mapping[int, torch.Tensor]) -> Iterator[Work]:
-        """Start sending a small tensor to each peer in `received`, and receiving theirs."""
-        self._num_gathers += 1
-        backend, tag = self.backends[0], _ALL_GATHER_TAGS + self._num_gathers % (1 << 21)
-        for peer, buffer in received.items():
-            yield backend.recv([buffer], peer, tag)
-        for peer in received:
-            yield backend.send([own], peer, tag)
 
 
 class Nccl:

@@ -9,7 +9,7 @@ from remote_stores import address, bucket, server  # noqa: F401
 from runs import eventually
 
 from outlast.replication.transport.bucket_store import ROOT, BucketStore, RejectedObjectError
-from outlast.replication.transport.cross_group import TransportError
+from outlast.replication.transport.errors import TransportError
 from outlast.state.storage.remote_fs import RemoteFS
 from tests.unit.replication.transport.test_bucket import never, open_store
 

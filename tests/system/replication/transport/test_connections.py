@@ -1,45 +1,64 @@
-"""On a fast link, a swap delivers its messages intact over several connections, and fails if any of them does."""
+"""A swap with another process fails at once if that process, or any connection to it, is lost in mid-message."""
 
-import socket
+import os
+import signal
+import threading
+from contextlib import closing
+from pathlib import Path
 
 import pytest
-import torch
+from listeners import TIMEOUTS, connect_all, connected, open_network, peer_process, treat_loopback_as_a_network
 from runs import eventually
 
-from outlast.replication.transport.cross_group import TransportError
-from outlast.replication.transport.process_groups import MIN_PIECE_BYTES as PIECE
-from outlast.utils import sockets
-from outlast.utils.sockets import listen
-from tests.unit.replication.transport.test_connections import FAST, NEVER_S, SLOW, connected, noise
-from tests.unit.replication.transport.test_connections import on_loopback as on_loopback
+from outlast.network import tcp_info
+from outlast.network.connections import shut_down
+from outlast.replication.transport.cross_group import CrossGroupTransport
+from outlast.replication.transport.errors import TransportError
+from outlast.utils.process_state import is_stopped
+from tests.unit.replication.transport.test_connections import STRIPE, begin_swap, outgoing
 
 
-@pytest.mark.parametrize(("receiver_rate", "room"), [(SLOW, 4 * PIECE), (FAST, 4 * PIECE + 64)])
-def test_pieces_never_land_in_a_buffer_that_is_split_differently(receiver_rate: int, room: int) -> None:
-    with connected(2) as (sender, receiver):
-        sender.adapt_to([FAST])
-        receiver.adapt_to([receiver_rate])
-        nothing, buffer = torch.zeros(0, dtype=torch.uint8), torch.zeros(room, dtype=torch.uint8)
-        sender.swap([noise(4 * PIECE, 0)] * 2, [nothing] * 2, NEVER_S)
-        with pytest.raises(TransportError):
-            receiver.swap([nothing] * 2, [buffer] * 2, 0.3)()
-        assert not buffer.any()
+def stop_during_swap(transport: CrossGroupTransport) -> None:
+    begin_swap(transport, 8 * STRIPE)()
+    begin_swap(transport, 1 << 27)
+    os.kill(os.getpid(), signal.SIGSTOP)
 
 
-def test_a_peer_is_sending_if_any_of_its_connections_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Four connections lead to one host, and one has recent data."""
-    monkeypatch.setattr(sockets, "is_loopback", lambda host: False)
-    with listen("127.0.0.1") as server:
-        pairs = [(socket.create_connection(server.getsockname()), server.accept()[0]) for _ in range(4)]
-    own = {near.fileno(): "" for near, _ in pairs}
-    eventually(lambda: not sockets.hosts_sending_data(own, 0.3, per_peer=4), "all are silent")
+@pytest.mark.parametrize(("fault", "is_remote"), [("cut", True), ("kill", True), ("interrupt", True), ("kill", False)])
+def test_a_swap_fails_with_any_of_its_connections(
+    fault: str, is_remote: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if is_remote:
+        treat_loopback_as_a_network(monkeypatch)
+    with closing(open_network()) as network, closing(CrossGroupTransport(network, TIMEOUTS)) as transport:
+        with peer_process(network, stop_during_swap, tmp_path, is_remote) as (peer, members):
+            transport.connect("first", 0, members)
+            begin_swap(transport, 8 * STRIPE)()
+            connections = outgoing(transport)
+            assert len(connections) == (8 if is_remote else 1)
+            eventually(lambda: is_stopped(peer.pid), "the peer has started its swap")
+            wait = begin_swap(transport, 1 << 27)
+            eventually(lambda: all(tcp_info._read(each, "<I", 144)[0] for each in connections), "all have unsent data")
+            {"cut": lambda: shut_down(connections[-1]), "kill": peer.kill, "interrupt": transport.interrupt}[fault]()
+            with pytest.raises(TransportError, match="was aborted" if fault == "interrupt" else "was closed"):
+                wait()
+            eventually(lambda: all(each.fileno() == -1 for each in connections), "all are closed")
 
-    def is_sending(per_peer: int) -> bool:
-        pairs[0][1].send(b"x")
-        return bool(sockets.hosts_sending_data(own, 0.3, per_peer))
 
-    eventually(lambda: is_sending(4), "the only peer is sending")
-    assert not is_sending(2), "one of two peers is silent"
-    for pair in pairs:
-        for end in pair:
-            end.close()
+def test_threads_and_connections_end_with_their_process_group() -> None:
+    before = set(threading.enumerate())
+    with connected(3) as transports:
+        first = [each for transport in transports for each in outgoing(transport)]
+        for attempt in range(3):
+            connect_all(transports, str(attempt))
+            for wait in [begin_swap(transport, 8) for transport in transports]:
+                wait()
+        eventually(lambda: all(each.fileno() == -1 for each in first), "the first connections are closed")
+    eventually(lambda: set(threading.enumerate()) <= before, "all threads have ended")
+
+
+def test_peers_that_are_sending_are_known_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both have the same address, as they would behind NAT."""
+    treat_loopback_as_a_network(monkeypatch)
+    with connected(3) as (own, sender, _):
+        eventually(lambda: begin_swap(sender, 8) and own.sending(0.3) == ["g1:a"], "only one peer is sending")

@@ -7,11 +7,10 @@ from forked import Forked
 PROGRAM = """
 import gc, os, signal
 import torch.distributed as dist
-from outlast.trainer.config import FaultTolerance
-from outlast.config.timeouts import Timeouts
+from listeners import TIMEOUTS, open_network
 from outlast.replication.transport.cross_group import CrossGroupTransport
 
-CrossGroupTransport("g0", Timeouts.from_config(FaultTolerance()))
+CrossGroupTransport(open_network(), TIMEOUTS)
 gc.disable()
 garbage = [dist.ProcessGroupGloo(dist.HashStore(), 0, 1)]
 garbage.append(garbage)

@@ -16,7 +16,7 @@ from outlast.replication import round_log
 from outlast.replication.round_log import Commit
 from outlast.replication.transport.bucket import BucketExchange, BucketTransport
 from outlast.replication.transport.bucket_store import BucketStore
-from outlast.replication.transport.cross_group import TransportError
+from outlast.replication.transport.errors import TransportError
 from outlast.semisync import average
 from outlast.semisync.codec import CODECS
 from outlast.semisync.outliers import UpdateSize, exclude_outliers
@@ -35,7 +35,7 @@ def open_store(location: str | Path, token: str = "secret", lines: list[str] | N
 
 def join(store: BucketStore, rank: int, size: int, missing: Callable[[], str] = str) -> BucketTransport:
     transport = BucketTransport(store, TIMEOUTS, lambda: 3, lambda: False)
-    transport.connect("", "1.2.3/r0", rank, size, set(), missing)
+    transport.connect("1.2.3/r0", rank, {f"g{i}": "" for i in range(size)}, missing=missing)
     return transport
 
 

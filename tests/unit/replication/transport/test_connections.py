@@ -1,66 +1,71 @@
-"""On a fast link, a swap delivers its messages intact over several connections, and fails if any of them does."""
+"""A swap delivers its messages intact, with and without encryption, and over several connections on a fast link."""
 
-import math
-import threading
-from collections.abc import Iterator
+import socket
+import weakref
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing
 
+import numpy as np
 import pytest
 import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from listeners import (
+    TIMEOUTS,
+    address_at,
+    address_of,
+    connected,
+    open_network,
+    treat_loopback_as_a_network,
+)
 from torch import Tensor
 
-from outlast.config.fault_tolerance import FaultToleranceSettings
-from outlast.config.timeouts import Timeouts
 from outlast.gradients.exchange import Wait
+from outlast.network import tcp_info
 from outlast.replication.transport.cross_group import FAST_RATE, MAX_DIRECT_BYTES, CrossGroupTransport
-from outlast.replication.transport.process_groups import MIN_PIECE_BYTES as PIECE
-from outlast.utils.sockets import _tcp_info, listen, serve_store
+from outlast.replication.transport.errors import TransportError
+from outlast.replication.transport.streams import HEADER, Stream
+from outlast.replication.transport.streams import MIN_STRIPE_BYTES as STRIPE
+from outlast.utils.background import DaemonThreadPool
 
 FAST, SLOW = int(FAST_RATE), int(FAST_RATE) - 1
-TIMEOUTS = Timeouts.from_config(FaultToleranceSettings(detection=5))
 NEVER_S = 3600.0
 """Longer than a test may take, so that no test passes by a timeout."""
-
-
-@pytest.fixture(autouse=True)
-def on_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep a transport on loopback without a `host`, which would tell it that one connection is enough."""
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-
-
-@contextmanager
-def connected(size: int, host: str = "") -> Iterator[list[CrossGroupTransport]]:
-    store = serve_store(listen("127.0.0.1"))
-    transports = [CrossGroupTransport(f"g{rank}:a", TIMEOUTS, host=host) for rank in range(size)]
-    with ThreadPoolExecutor(size) as pool:
-        [*pool.map(lambda r: transports[r].connect(f"127.0.0.1:{store.port}", "first", r, size, set()), range(size))]
-    try:
-        yield transports
-    finally:
-        for transport in transports:
-            transport.cancel()
 
 
 def noise(num_bytes: int, seed: int) -> Tensor:
     return torch.randint(1, 256, (num_bytes,), dtype=torch.uint8, generator=torch.Generator().manual_seed(seed))
 
 
-@pytest.mark.parametrize(("size", "rates"), [(2, [FAST, FAST]), (3, [FAST, 0, FAST]), (2, [FAST, SLOW]), (2, [0, 0])])
-def test_messages_arrive_intact_and_may_be_short_unless_the_link_is_fast(size: int, rates: list[int]) -> None:
-    """All swaps are in flight at once, and the groups start them at different times. A rate of 0 is unknown."""
-    lengths = [0, 8, 2 * PIECE - 8, 2 * PIECE, 3 * PIECE + 8, 11 * PIECE + 8]
-    is_fast = FAST in rates and SLOW not in rates
-    cases = [(n, room) for n in lengths for room in lengths if n == room or (n < room and not is_fast)]
-    dtypes, source, ranks = [torch.uint8, torch.bfloat16, torch.int64], noise(12 * PIECE, 0), range(size)
+def outgoing(transport: CrossGroupTransport) -> list[socket.socket]:
+    return [connection for stream in transport._group.outgoing.values() for connection in stream.connections]
+
+
+def begin_swap(transport: CrossGroupTransport, num_bytes: int, timeout_s: float = NEVER_S) -> Wait:
+    transport._rates.append(FAST)
+    give, take = torch.zeros(2, num_bytes, dtype=torch.uint8)
+    return transport.swap([give] * transport.size, [take] * transport.size, timeout_s)
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+@pytest.mark.parametrize("rates", [[FAST, FAST], [FAST, SLOW, FAST]])
+def test_messages_arrive_intact_and_may_be_short(
+    rates: list[int], is_remote: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """All swaps are in flight at once, and the groups start them at different times."""
+    if is_remote:
+        treat_loopback_as_a_network(monkeypatch)
+    lengths = [0, 8, 2 * STRIPE - 8, 2 * STRIPE, 3 * STRIPE + 8, 11 * STRIPE + 8]
+    cases = [(n, room) for n in lengths for room in lengths if n <= room]
+    dtypes, source, ranks = [torch.uint8, torch.bfloat16, torch.int64], noise(12 * STRIPE, 0), range(len(rates))
 
     def message(case: int, sender: int, receiver: int) -> Tensor:
         return source[8 * (9 * case + 3 * sender + receiver) :][: cases[case][0]]
 
-    with connected(size) as transports:
+    with connected(len(rates)) as transports:
         waits, buffers = list[Wait](), dict[tuple[int, int], list[Tensor]]()
         for me, transport in enumerate(transports):
-            transport.adapt_to(rates)
+            transport._rates.append(rates[me])
             for case, (_, room) in enumerate(cases):
                 take = buffers[case, me] = [torch.zeros(room * (r != me), dtype=torch.uint8) for r in ranks]
                 give, dtype = [message(case, me, r) for r in ranks], dtypes[case % 3]
@@ -68,27 +73,25 @@ def test_messages_arrive_intact_and_may_be_short_unless_the_link_is_fast(size: i
                 waits.append(transport.swap(*views, NEVER_S))
         for wait in waits:
             wait()
-        for transport in transports:
-            assert transport.measure_rate() and math.isinf(transport.rate()) == is_fast
-        ends = {fd for transport in transports for fd in transport._sockets}
-        used = [fd for fd in ends if _tcp_info(fd, "<Q", 128)[0] > PIECE]  # tcpi_bytes_received
-        assert len(used) == size * (8 if is_fast else 1)
+        for transport, rate in zip(transports, rates, strict=True):
+            used = [each for each in outgoing(transport) if tcp_info.delivery_rate(each)]
+            assert len(used) == (8 if is_remote and rate == FAST else len(rates) - 1)
+            assert all(stream.is_encrypted == is_remote for stream in transport._group.incoming.values())
+            assert transport.traffic() == ((len(rates) - 1) * sum(HEADER.size + n for n, _ in cases),) * 2
     for (case, me), take in buffers.items():
         for peer in set(ranks) - {me}:
             length = cases[case][0]
             assert torch.equal(take[peer][:length], message(case, peer, me)) and not take[peer][length:].any()
 
 
-@pytest.mark.parametrize(("size", "host", "expected"), [(2, "", 8), (3, "", 4), (6, "", 1), (2, "127.0.0.1", 1)])
-def test_only_a_few_peers_on_a_network_get_several_connections(size: int, host: str, expected: int) -> None:
-    with connected(size, host) as transports:
-        assert [len(t._group.backends) for t in transports if t._group] == [expected] * size
-
-
-def begin_swap(transport: CrossGroupTransport, num_bytes: int) -> Wait:
-    transport.adapt_to([FAST])
-    give, take = torch.zeros(2, num_bytes, dtype=torch.uint8)
-    return transport.swap([give] * 2, [take] * 2, NEVER_S)
+@pytest.mark.parametrize(("size", "is_remote", "expected"), [(2, True, 8), (3, True, 4), (6, True, 1), (2, False, 1)])
+def test_only_a_few_peers_on_a_network_get_several_connections(
+    size: int, is_remote: bool, expected: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if is_remote:
+        treat_loopback_as_a_network(monkeypatch)
+    with connected(size) as transports:
+        assert [len(outgoing(each)) for each in transports] == [expected * (size - 1)] * size
 
 
 @pytest.mark.parametrize("size", [2, 3])
@@ -97,35 +100,70 @@ def test_sums_of_any_length_may_be_in_flight_together_with_swaps(size: int) -> N
     lengths = [8, 8, longest_direct, longest_direct + 8]
     by_rank = [[noise(n, 9 * rank + i).view(torch.int64) for i, n in enumerate(lengths)] for rank in range(size)]
     expected = [torch.stack(summands).sum(0) for summands in zip(*by_rank, strict=True)]
-    with connected(size, "127.0.0.1") as transports:
-        waits = list[Wait]()
-        for transport, tensors in zip(transports, by_rank, strict=True):
-            give, take = torch.zeros(2, size, 1, dtype=torch.int64)
-            waits.append(transport.swap(list(give), list(take), NEVER_S))
-            waits += [transport.start_add(tensor, NEVER_S) for tensor in tensors]
-        for wait in waits:
+
+    def add_all(transport: CrossGroupTransport) -> None:
+        for wait in [begin_swap(transport, 8), *(transport.start_add(t, NEVER_S) for t in by_rank[transport.rank])]:
             wait()
+
+    with connected(size) as transports, ThreadPoolExecutor(size) as threads:
+        [*threads.map(add_all, transports)]
     torch.testing.assert_close(by_rank, [expected] * size)
 
 
 def test_a_small_sum_takes_one_message_to_each_peer() -> None:
-    """A message is at most three TCP segments: both ends announce it, and then the data follows."""
-    with connected(4, "127.0.0.1") as transports:
-        ends = {fd for transport in transports for fd in transport._sockets}
-
-        def count_segments() -> int:
-            return sum(_tcp_info(fd, "<I", 156)[0] for fd in ends)  # tcpi_data_segs_out
-
-        before = count_segments()
+    with connected(4) as transports:
         for wait in [transport.start_add(torch.ones(64, dtype=torch.int64), NEVER_S) for transport in transports]:
             wait()
-        assert count_segments() - before < 2 * 3 * (4 * 3), "even if some are retransmitted; a ring takes 144"
+        assert {transport.traffic()[0] for transport in transports} == {3 * (HEADER.size + 8 * 64)}
 
 
-def test_swaps_reuse_their_threads() -> None:
-    with connected(2) as transports:
-        before = set(threading.enumerate())
-        for _ in range(50):
-            for wait in [begin_swap(transport, 8) for transport in transports]:
-                wait()
-        assert len(set(threading.enumerate()) - before) < 20
+def test_a_swap_that_has_ended_refers_to_no_buffer() -> None:
+    """A `HostBuffer` is reused only then."""
+    with connected(2) as (own, peer):
+        memory = np.zeros(4 * STRIPE, np.uint8)
+        reference, (give, take) = weakref.ref(memory), torch.from_numpy(memory).chunk(2)
+        wait = own.swap([give] * 2, [take] * 2, NEVER_S)
+        del memory, give, take
+        begin_swap(peer, 2 * STRIPE)()
+        wait()
+        assert reference() is None
+
+
+def test_a_message_that_is_too_long_is_not_read_and_ends_the_process_group() -> None:
+    with connected(2) as (sender, receiver):
+        buffer = torch.zeros(8, dtype=torch.uint8)
+        sender.swap([noise(9, 0)] * 2, [buffer.clone()] * 2, NEVER_S)
+        with pytest.raises(TransportError, match=r"9 bytes.*at most 8 bytes"):
+            receiver.swap([buffer[:0]] * 2, [buffer] * 2, NEVER_S)()
+        assert not buffer.any()
+        with pytest.raises(TransportError, match="was closed"):
+            begin_swap(sender, 8)()
+
+
+@given(st.integers(0, 2), st.integers(0, 40) | st.integers(0, 2**64 - 1), st.integers(0, 2), st.binary(max_size=40))
+def test_any_header_is_rejected_unless_it_is_the_expected_one(number: int, length: int, stripes: int, body: bytes):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        with socket.create_connection(server.getsockname()) as sender:
+            sender.sendall(HEADER.pack(number, length, stripes) + body)
+        with server.accept()[0] as receiver:
+            stream, buffer = Stream([receiver], DaemonThreadPool("stripes")), memoryview(bytearray(20))
+            if number == stripes == 1 and length <= min(len(buffer), len(body)):
+                stream.receive(1, buffer)
+                assert buffer == body[:length].ljust(20, b"\0")
+            else:
+                with pytest.raises(ConnectionError):
+                    stream.receive(1, buffer)
+
+
+def test_a_swap_with_a_late_peer_times_out() -> None:
+    with connected(2) as (own, _), pytest.raises(TransportError, match="timed out"):
+        begin_swap(own, 8, timeout_s=0.01)()
+
+
+def test_a_failed_rendezvous_names_who_is_unreachable_and_where() -> None:
+    with closing(open_network()) as network, socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        members = {"g0:a": address_of(network), "g1:b": address_at(refusing)}
+        with pytest.raises(TransportError, match="can't connect to g1") as raised:
+            CrossGroupTransport(network, TIMEOUTS).connect("first", 0, members)
+        assert raised.value.unreachable == {"g1:b": f"127.0.0.1:{refusing.getsockname()[1]} (Connection refused)"}

@@ -1,0 +1,174 @@
+"""A process group over TCP connections, whose operations run in the background and can be aborted at any moment.
+
+Its only operation is the *swap*, in which each member sends one message to each other member. All members start their
+swaps in the same order. One thread sends to each peer, and one receives from it.
+"""
+
+import threading
+from collections.abc import Callable, Mapping
+from functools import partial
+from queue import SimpleQueue
+
+from outlast.network import tcp_info
+from outlast.replication.transport.rendezvous import Connections
+from outlast.replication.transport.streams import Stream
+from outlast.utils.background import DaemonThreadPool
+
+ABORTED = "the process group was aborted"
+CLOSED = "a connection between groups was closed"
+
+
+class Swap:
+    """A swap in flight. Once it has ended, with or without an `error`, no thread uses its buffers."""
+
+    def __init__(self, num_transfers: int) -> None:
+        self.error = ""
+        self._remaining = num_transfers
+        self._counting = threading.Lock()
+        self._running = threading.Lock()  # which is much cheaper than an `Event`
+        self._running.acquire()
+
+    def end_transfer(self, error: str) -> None:
+        """Record that one message has been sent or received, or why it hasn't."""
+        with self._counting:
+            self.error = self.error or error
+            self._remaining -= 1
+            if not self._remaining:
+                self._running.release()
+
+    def wait(self, timeout_s: float) -> bool:
+        """Wait until the swap has ended, and return whether it has."""
+        return not self._remaining or self._running.acquire(timeout=timeout_s)
+
+
+_Queue = SimpleQueue[tuple[Swap, Callable[[], None]] | None]
+
+
+class TcpGroup:
+    """The connections of one member to all others. The first error ends all of them, so the peers fail too.
+
+    Args:
+        outgoing: The connections on which this member sends.
+        incoming: The connections on which it receives.
+        threads: Run the stripes of large messages.
+    """
+
+    def __init__(self, outgoing: Connections, incoming: Connections, threads: DaemonThreadPool) -> None:
+        self.outgoing = {peer: Stream(connections, threads) for peer, connections in outgoing.items()}
+        self.incoming = {peer: Stream(connections, threads) for peer, connections in incoming.items()}
+        self._num_swaps = 0
+        self._error = ""
+        self._lock = threading.RLock()
+        """Keeps an abort from overlapping with the start of a swap, or with the closing of a descriptor."""
+        self._queues = {stream: _Queue() for stream in (*self.outgoing.values(), *self.incoming.values())}
+        self._threads = {
+            stream: threading.Thread(target=self._work, args=(stream,), name="gradients", daemon=True)
+            for stream in self._queues
+        }
+        for thread in self._threads.values():
+            thread.start()
+
+    def swap(
+        self,
+        messages: Mapping[int, memoryview],
+        buffers: Mapping[int, memoryview],
+        is_fast: bool = False,
+        ready: Callable[[], None] | None = None,
+    ) -> Swap:
+        """Start sending a message to each peer, and receiving one from each.
+
+        Args:
+            messages: What to send, by peer.
+            buffers: Where to receive, by peer. A message may be shorter than its buffer.
+            is_fast: Whether to spread large messages over all connections.
+            ready: Blocks until the messages may be read.
+        """
+
+        def send(stream: Stream, number: int, message: memoryview) -> None:
+            if ready:
+                ready()
+            stream.send(number, message, is_fast)
+
+        swap = Swap(len(messages) + len(buffers))
+        with self._lock:
+            self._num_swaps += 1
+            for peer, message in messages.items():
+                stream = self.outgoing[peer]
+                self._enqueue(stream, swap, partial(send, stream, self._num_swaps, message))
+            for peer, buffer in buffers.items():
+                stream = self.incoming[peer]
+                self._enqueue(stream, swap, partial(stream.receive, self._num_swaps, buffer))
+        return swap
+
+    def abort(self, reason: str = ABORTED) -> None:
+        """Make all pending and later swaps fail, and let the threads end. Thread-safe."""
+        with self._lock:
+            if self._error:
+                return
+            self._error = reason
+            for stream, queue in self._queues.items():
+                stream.shut_down()
+                queue.put(None)
+
+    def close(self) -> None:
+        """Abort, and wait until nothing is written to any buffer, which a socket that is shut down doesn't delay."""
+        self.abort()
+        for stream in self.incoming.values():
+            self._threads[stream].join()
+
+    def _enqueue(self, stream: Stream, swap: Swap, transfer: Callable[[], None]) -> None:
+        if self._error:
+            swap.end_transfer(self._error)
+        else:
+            self._queues[stream].put((swap, transfer))
+
+    def _work(self, stream: Stream) -> None:
+        while task := self._queues[stream].get():
+            swap = task[0]
+            error = self._error or self._run(task[1])
+            del task  # first, because a buffer is reused only when nothing refers to it
+            swap.end_transfer(error)
+        with self._lock:
+            for connection in stream.connections:
+                connection.close()
+
+    def _run(self, transfer: Callable[[], None]) -> str:
+        """Run a transfer, and return why it has failed, or "". An exception would keep its buffer alive."""
+        try:
+            transfer()
+        except OSError as e:
+            self.abort(CLOSED if e.errno else str(e))
+        except Exception as e:  # such as a GPU's, which must reach the waiting thread too
+            self.abort(f"{type(e).__name__}: {e}")
+        else:
+            return ""
+        return self._error
+
+    # What the kernel and the clocks show -----------------------------------------------------------
+
+    def has_lost_peer(self) -> bool:
+        """Return whether a peer has left, or this member has aborted, even if no swap is in flight."""
+        return any(tcp_info.has_ended(stream.connections[0]) for stream in self.incoming.values())
+
+    def count_unanswered(self, silent_s: float) -> int:
+        """Count the peers whose hosts haven't acknowledged data for about `silent_s`."""
+        streams = self.outgoing.values()
+        return sum(any(tcp_info.is_unanswered(each, silent_s) for each in stream.connections) for stream in streams)
+
+    def sending(self, within_s: float) -> list[int]:
+        """Return the peers on other hosts from which data has arrived within the last `within_s` seconds."""
+        return [
+            peer
+            for peer, stream in self.incoming.items()
+            if not self.outgoing[peer].is_local
+            and any(tcp_info.has_received(each, within_s) for each in stream.connections)
+        ]
+
+    def delivery_rate(self) -> int:
+        """Return the bytes per second that have last reached all peers together, or 0 if that is unknown."""
+        return sum(tcp_info.delivery_rate(each) for stream in self.outgoing.values() for each in stream.connections)
+
+    def is_limited_by_encryption(self) -> bool:
+        """Return whether encrypted messages have kept a core busy for most of the time in which they arrived."""
+        cpu_s = sum(stream.cpu_s for stream in self._queues if stream.is_encrypted)
+        return cpu_s > max(stream.busy_s for stream in self.incoming.values()) / 2
