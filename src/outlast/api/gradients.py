@@ -75,6 +75,7 @@ class GradientManager:
         self._untrained: dict[str, Tensor] = {}
         self._flat_buffers: list[tuple[Tensor, Tensor]] = []
         self._aliases, self._uses_nccl = set[int](), context.config.fault_tolerance.process_group == "nccl"
+        self._codec = context.config.gradient_codec
         if self._ranks.size > 1 and not self._ranks.layout:
             from outlast.gradients.rank_accumulator import check_layout
 
@@ -124,12 +125,14 @@ class GradientManager:
 
         ranks, modules, sizes = self._ranks, self._objects.modules(), (self._num_microbatches, NOMINAL_TARGETS)
         if mesh := self.mesh:
-            accumulator = ShareAccumulator(list(mesh.slots.values()), *sizes, ranks, ranges=ranges)
+            accumulator = ShareAccumulator(list(mesh.slots.values()), *sizes, ranks, ranges=ranges, codec=self._codec)
             accumulator.complete = None if mesh.is_complete_in_backward else mesh.complete
         elif ranks.size > 1 and any(map(is_sharded, modules)):
-            accumulator = ShardedShareAccumulator(self.params, modules, ranks, *sizes, ranges=ranges)
+            accumulator = ShardedShareAccumulator(self.params, modules, ranks, *sizes, ranges=ranges, codec=self._codec)
         else:
-            accumulator = ShareAccumulator(self.params, *sizes, ranks, ranges=ranges, divides=ranks.size > 1)
+            accumulator = ShareAccumulator(
+                self.params, *sizes, ranks, ranges=ranges, divides=ranks.size > 1, codec=self._codec
+            )
         accumulator.reduction.on_device = self._uses_nccl
         return accumulator
 

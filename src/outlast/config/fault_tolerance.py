@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass
 from typing import Literal
 
-from outlast.config.field_metadata import if_changed, semi_sync, sparseloco
+from outlast.config.field_metadata import if_changed, semi_sync, sparseloco, trajectory
 
 METHODS = {
     "diloco": "outlast.semisync.diloco:DiLoCo",
@@ -91,6 +91,12 @@ class FaultToleranceSettings:
     """Seconds of training that may be repeated to remove all unchecked work of a host that proves faulty. If that would
     take longer, only its work since its last passed recheck is repeated, and the rest is reported as suspect steps.
     """
+    codec: Literal["", "fp32", "bf16", "int8", "int4", "e3m0"] = trajectory("")
+    """Number format in which groups send their gradients or updates, for a slow link. Synchronous training rounds its
+    gradients with "bf16" or "int8", which need float accumulation; see `outlast docs costs`. In semi-synchronous
+    training, empty means fp32, or int8 with `should_quantize`. SparseLoCo uses it only for vectors, and defaults to
+    int8.
+    """
 
     # The remaining fields, and [outer_optimizer], apply only to semi-synchronous training.
     semi_sync_method: str = semi_sync("")
@@ -117,10 +123,6 @@ class FaultToleranceSettings:
     fragment_update_alpha: float = semi_sync(0.0)
     """Weight of a group's local parameters when they are mixed with a synchronized fragment (α in Streaming DiLoCo). 0:
     replace the local parameters, which discards their updates during `fragment_sync_delay`.
-    """
-    codec: Literal["", "fp32", "bf16", "int8", "int4", "e3m0"] = semi_sync("")
-    """Number format in which groups send their updates. Empty: fp32, or int8 with `should_quantize`. SparseLoCo
-    uses it only for vectors, and defaults to int8.
     """
     should_quantize: bool = semi_sync(False)
     """Quantize the updates that groups send; `codec` selects the format."""

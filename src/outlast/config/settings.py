@@ -153,6 +153,12 @@ class Settings:
     alerts: Alerts = field(default_factory=Alerts)
 
     @property
+    def gradient_codec(self) -> str:
+        """The codec that rounds the gradients of synchronous training. Empty if they aren't rounded."""
+        ft = self.fault_tolerance
+        return "" if ft.semi_sync_method or ft.codec == "fp32" else ft.codec
+
+    @property
     def total_steps(self) -> int:
         """`training.steps`, for code that runs after the program has set it."""
         assert self.training.steps is not None
@@ -236,6 +242,7 @@ def marked_values(c: Settings) -> Iterator[tuple[str, Any, Mapping[str, Any]]]:
         is_unused = (
             (f.metadata.get("semi_sync") and not ft.semi_sync_method)
             or (f.metadata.get("sparseloco") and not ft.is_sparse)
+            or (name == "fault_tolerance.codec" and not (ft.semi_sync_method or c.gradient_codec))
             or (f.metadata.get("if_changed") and value == f.default)
         )
         if not is_unused:

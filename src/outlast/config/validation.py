@@ -140,6 +140,11 @@ def _check_synchronous(f: FaultToleranceSettings, o: OuterOptimizer) -> None:
         for field, value in changed_fields(section):
             if field.metadata.get("semi_sync"):
                 raise ConfigError(f"{name}.{field.name} = {value!r} needs fault_tolerance.semi_sync_method")
+    if f.codec not in ("", "fp32", "bf16", "int8"):
+        raise ConfigError(
+            f"fault_tolerance.codec = {f.codec!r} needs fault_tolerance.semi_sync_method; in synchronous training, "
+            'use "bf16" or "int8"'
+        )
     if f.bucket:
         raise ConfigError(
             "fault_tolerance.bucket needs fault_tolerance.semi_sync_method, such as diloco: a bucket is too slow "

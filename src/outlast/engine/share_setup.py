@@ -8,6 +8,7 @@ from outlast.config.launch_context import launch_context
 from outlast.engine.workload import Workload
 from outlast.errors import ConfigError
 from outlast.events import EventLog
+from outlast.gradients.interface import Accumulator
 from outlast.gradients.shares import Shares, divide
 from outlast.parallel import Ranks
 from outlast.utils.batch_multiplier import data_parallel
@@ -31,6 +32,7 @@ class ShareSetup:
         self, config: Settings, workload: Workload, ranks: Ranks, events: EventLog, log: Callable[[str], None]
     ) -> None:
         ft, accumulator = config.fault_tolerance, workload.accumulator
+        _check_codec(config, accumulator)
         self._workload, self._event_log, self._log, self._has_peers = workload, events, log, ft.enable
         self._is_used = config.training.accumulation == "float" and not ft.semi_sync_method
         self._per_term = ranks.size if accumulator.divides_microbatches else 1
@@ -114,6 +116,22 @@ class ShareSetup:
         if self._has_started and self.counts != before:
             self._event_log.emit("shares", **(self.event_fields() or {"shares": None}))
             self.on_start()
+
+
+def _check_codec(config: Settings, accumulator: Accumulator) -> None:
+    """Reject a codec that the accumulator doesn't apply. The launcher can't, because a script may pass `exact=`."""
+    codec = config.gradient_codec
+    if not codec or codec == accumulator.codec:
+        return
+    if config.training.accumulation == "exact":
+        raise ConfigError(
+            f"fault_tolerance.codec = {codec!r} with exact accumulation: expected float accumulation; launch with "
+            "--training.accumulation=float, or remove the codec"
+        )
+    raise ConfigError(
+        f"fault_tolerance.codec = {codec!r}, but the trainer's own accumulator doesn't use it; call "
+        "super().make_sums, or remove the codec"
+    )
 
 
 def _describe(counts: list[int]) -> str:

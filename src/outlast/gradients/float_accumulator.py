@@ -1,6 +1,7 @@
 """Float accumulation for the built-in trainer, whose update takes the mean gradient as one flat buffer."""
 
 from collections.abc import Sequence
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -30,8 +31,9 @@ class FloatAccumulator(ShareAccumulator):
         validation_units: int = 0,
         ranges: GradientRanges | None = None,
         in_place: bool = False,
+        codec: str = "",
     ) -> None:
-        super().__init__(params, units, unit_tokens, ranks, validation_units, ranges)
+        super().__init__(params, units, unit_tokens, ranks, validation_units, ranges, codec=codec)
         self.in_place, self._sizes = in_place, [flat_size(p) for p in self.params]
         self.size = sum(self._sizes)
 
@@ -78,8 +80,9 @@ def make_accumulator(
     validation_units: int = 0,
     ranges: GradientRanges | None = None,
     in_place: bool = False,
+    codec: str = "",
 ) -> ExactAccumulator | FloatAccumulator:
     """Create the accumulator that `training.accumulation` names: `kind` is "exact" or "float"."""
-    return {"exact": ExactAccumulator, "float": FloatAccumulator}[kind](
+    return {"exact": ExactAccumulator, "float": partial(FloatAccumulator, codec=codec)}[kind](
         params, units, unit_tokens, ranks, validation_units, ranges, in_place
     )

@@ -53,6 +53,7 @@ class ShareAccumulator(Accumulator):
         validation_units: Number of validation microbatches, numbered from M, that some steps have in addition.
         ranges: Names the parameters.
         divides: Whether each rank computes other microbatches.
+        codec: See `Accumulator.codec`.
 
     Attributes:
         complete: If set, it finishes the reduction of each `p.grad` among the ranks of a mesh, at the end of a term.
@@ -73,13 +74,15 @@ class ShareAccumulator(Accumulator):
         validation_units: int = 0,
         ranges: GradientRanges | None = None,
         divides: bool = False,
+        codec: str = "",
     ) -> None:
         params, ranks = list(params), ranks or Ranks()
         ranges = ranges or GradientRanges({str(i): p for i, p in enumerate(params)}, units, "shared")
         self.divides_microbatches, device = divides, params[0].device if params else ranks.device
         self._replicated = {i for i, p in enumerate(params) if divides and not isinstance(p, DTensor)}
         self._weighted = [i for i in range(len(params)) if i in self._replicated or not divides]
-        self._layout = layout = ChunkLayout(params, device, self._replicated, ranks.rank, ranks.size)
+        self.codec = codec
+        self._layout = layout = ChunkLayout(params, device, self._replicated, ranks.rank, ranks.size, codec)
         reduction = TermReduction(layout, ranges, units, units + validation_units, unit_tokens)
         # A single chunk is complete only when the backward pass is. Ranks would have to agree on their numbers.
         reduction.can_overlap = layout.num_chunks > 1 or ranks.size > 1

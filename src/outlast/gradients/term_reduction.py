@@ -51,7 +51,7 @@ class TermReduction(Reduction):
         terms: This group's terms and pieces, in order. At most one is on the device.
         running: The term whose last backward pass is running, while the all-reduce overlaps with it.
         is_stale: Whether a gradient of that term has changed after it was released to the all-reduce.
-        means: The bytes of this rank's mean gradient. None if the step has one term, which is here.
+        means: The bytes of this rank's mean gradient. None if the step has one term, which is here and isn't rounded.
         on_device: Whether the means stay on the device, as in DDP, because the transport doesn't pass through the host.
     """
 
@@ -101,13 +101,18 @@ class TermReduction(Reduction):
                 break
             stored, factor = {} if first.stored is None else first.stored, first.factor or second.factor
             for chunk in self.layout.own:  # a chunk at a time, so that there is never a second sum in memory
-                parts = [self._read_to_host(term, chunk) for term in (first, second)]
+                parts = [self._rounded_on_host(term, chunk) for term in (first, second)]
                 stored[chunk] = add_in_order(parts, [first.factor, second.factor])
             terms[:2] = [Term(slots, factor, [], stored, is_sum=True)]
         for i, term in enumerate(terms):
             if term.stored is None:
                 stored = {chunk: self._read_to_host(term, chunk) for chunk in self.layout.own}
                 terms[i] = replace(term, grads=[], stored=stored)
+
+    def _rounded_on_host(self, term: Term, chunk: Chunk) -> Tensor:
+        if term.is_sum or not chunk.is_rounded:
+            return self._read_to_host(term, chunk)
+        return chunk.format.round(term.read(chunk, self.layout.device)).cpu()
 
     def _read_to_host(self, term: Term, chunk: Chunk) -> Tensor:
         if term.stored is not None:
@@ -130,7 +135,8 @@ class TermReduction(Reduction):
     def finish(self, exchange: Exchange, seal: int, num_microbatches: int) -> tuple[Gathered, Exponents]:
         if not self.overlap:
             self.means, self._hashes, self._early_terms = None, None, self.terms
-            if exchange.size > 1 or len(self.terms) != 1 or self.terms[0].stored is not None:
+            has_only_term = exchange.size == 1 and len(self.terms) == 1 and self.terms[0].stored is None
+            if not has_only_term or any(chunk.is_rounded for chunk in self.layout.all):
                 self._allocate_means()
         gathered, was_sent = self._close(exchange, seal, num_microbatches)
         found, self._early_terms = gathered.rows.max(0), []

@@ -6,11 +6,14 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 
 import torch
 from torch import Tensor
+from torch.nn.functional import pad
 
 from outlast.gradients.numerics.flat_gradients import flat_size, flatten_gradient
+from outlast.gradients.numerics.number_formats import NumberFormat, term_format
 from outlast.gradients.pieces import Piece
 from outlast.gradients.sum_buffer import chunk_size
 
@@ -23,21 +26,35 @@ class Chunk:
 
     Attributes:
         dtype: That of the parameters' gradients.
+        format: That to which its complete terms and its means are rounded, and in which they travel.
         owner: If all ranks of a group hold these parameters, the rank that exchanges the chunk.
         capacity: The most elements that a chunk of this dtype has.
-        spans: The index of each parameter, with the start and the end of its flat gradient's elements.
+        spans: The index of each parameter, with the start and the end of its flat gradient's elements. A gradient
+            is padded with zeros to complete blocks of the format, so that no block spans two parameters.
         starts: Where each span begins in the chunk.
         size: The number of elements.
         offset: Where the chunk begins in the bytes of this rank's mean gradient.
     """
 
     dtype: torch.dtype
+    format: NumberFormat
     owner: int | None
     capacity: int
     spans: list[tuple[int, int, int]] = field(default_factory=list)
     starts: list[int] = field(default_factory=list)
     size: int = 0
     offset: int = 0
+
+    @property
+    def is_rounded(self) -> bool:
+        """Whether the format differs from the gradients' own."""
+        return self.format.dtype is not self.dtype
+
+    def divide(self, elements: range, count: int) -> list[range]:
+        """Divide some of the chunk's blocks into consecutive ranges of nearly equal lengths."""
+        block = self.format.block
+        bounds = [len(elements) // block * i // count * block for i in range(count + 1)]
+        return [elements[start:stop] for start, stop in pairwise(bounds)]
 
     def spans_in(self, elements: range) -> list[tuple[int, int, int]]:
         """Return the `spans` of some of the chunk's elements. An empty range has one empty span."""
@@ -59,7 +76,8 @@ class Chunk:
         is_plain = type(grad) is Tensor and grad.layout is torch.strided and not grad.requires_grad
         if is_plain and (grad.dtype, grad.device, grad.numel()) == (self.dtype, device, hi - lo):
             return grad.flatten()  # one operator instead of four, for each of an adapter's hundreds of gradients
-        return flatten_gradient(grad)[lo:hi].to(device, self.dtype)
+        values = flatten_gradient(grad)[lo:hi].to(device, self.dtype)
+        return values if values.numel() == hi - lo else pad(values, (0, hi - lo - values.numel()))
 
     def read(self, grads: Sequence[Tensor | None], device: torch.device) -> Tensor:
         """Return all of the chunk's `views` as one tensor, which may be a view too."""
@@ -68,7 +86,9 @@ class Chunk:
     def write(self, grads: Sequence[Tensor], values: Tensor) -> None:
         """Copy the chunk's elements into contiguous real gradients, one for each parameter."""
         targets = [_sliced(grads[i].view(-1), lo, hi) for i, lo, hi in self.spans]
-        torch._foreach_copy_(targets, values.split([hi - lo for _, lo, hi in self.spans]))
+        padded = values.split([hi - lo for _, lo, hi in self.spans])
+        sources = [_sliced(source, 0, target.numel()) for source, target in zip(padded, targets, strict=True)]
+        torch._foreach_copy_(targets, sources)
 
     def view(self, memory: Tensor) -> Tensor:
         """Return the chunk's part of the bytes of a mean gradient."""
@@ -76,7 +96,7 @@ class Chunk:
 
 
 class ChunkLayout:
-    """The division of a rank's gradients into chunks. It depends only on the parameters.
+    """The division of a rank's gradients into chunks. It depends only on the parameters and the codec.
 
     Args:
         params: The trainable parameters.
@@ -84,6 +104,7 @@ class ChunkLayout:
         replicated: The indices of those that all ranks of the group hold, if each rank has other microbatches.
         rank: This rank.
         num_ranks: The number of ranks in the group.
+        codec: The name of the codec that rounds terms and means, if any.
 
     Attributes:
         all: All chunks.
@@ -92,7 +113,13 @@ class ChunkLayout:
     """
 
     def __init__(
-        self, params: Sequence[Tensor], device: torch.device, replicated: Collection[int], rank: int, num_ranks: int
+        self,
+        params: Sequence[Tensor],
+        device: torch.device,
+        replicated: Collection[int],
+        rank: int,
+        num_ranks: int,
+        codec: str = "",
     ) -> None:
         self.device, self.buckets, self.all = device, range(len(params)), list[Chunk]()
         self.dtypes = [(getattr(p, "grad_dtype", None) or p.dtype).to_real() for p in params]
@@ -102,13 +129,15 @@ class ChunkLayout:
             by_kind[dtype, i in replicated].append(i)
         num_replicated = 0
         for (dtype, is_replicated), indices in by_kind.items():
-            limit, chunk = chunk_size(total, dtype.itemsize, device), None
+            number_format = term_format(codec, dtype)
+            limit = round_up(chunk_size(total, dtype.itemsize, device), number_format.block)
+            chunk = None
             for i in indices:
-                lo, size = 0, flat_size(params[i])
+                lo, size = 0, round_up(flat_size(params[i]), number_format.block)
                 while lo < size:
                     if chunk is None or chunk.size == limit:
                         owner = num_replicated % num_ranks if is_replicated else None
-                        self.all.append(chunk := Chunk(dtype, owner, limit))
+                        self.all.append(chunk := Chunk(dtype, number_format, owner, limit))
                         num_replicated += is_replicated
                     hi = min(size, lo + limit - chunk.size)
                     chunk.spans.append((i, lo, hi))
@@ -118,7 +147,7 @@ class ChunkLayout:
         self.num_chunks, self.num_bytes, self._chunks_of = len(self.own), 0, [range(0)] * len(params)
         for index, chunk in enumerate(self.own):
             chunk.offset = self.num_bytes
-            self.num_bytes += -(-chunk.size * chunk.dtype.itemsize // _ALIGNMENT) * _ALIGNMENT
+            self.num_bytes += round_up(chunk.size * chunk.dtype.itemsize, _ALIGNMENT)
             for i, _, _ in chunk.spans:
                 self._chunks_of[i] = range(self._chunks_of[i].start if self._chunks_of[i] else index, index + 1)
 
@@ -136,7 +165,8 @@ class Term:
         factor: The multiplier that turns it into the gradient of their summed, scaled losses. 0 if they have none.
         grads: The gradient of each parameter, as autograd has left it, unless the term is in `stored`.
         stored: Its chunks in host memory, once the device is needed for another term.
-        is_sum: Whether it is the sum of the step's first terms, in at least float32.
+        is_sum: Whether it is the sum of the step's first terms, in at least float32. Those were rounded to their
+            chunks' format, and their sum never is.
         piece: Set if it is only a part of a share; see `pieces.py`.
         skipped: The parameters for which only other pieces of that share have a gradient.
     """
@@ -176,6 +206,11 @@ class Term:
         spans = chunk.spans_in(elements)
         by_parameter = views if self.stored is None else views[0].split([hi - lo for _, lo, hi in spans])
         return [-view if i in self.skipped else view for (i, _, _), view in zip(spans, by_parameter, strict=True)]
+
+
+def round_up(number: int, multiple: int) -> int:
+    """Return the smallest multiple of `multiple` that is at least `number`."""
+    return -(-number // multiple) * multiple
 
 
 def _sliced(vector: Tensor, lo: int, hi: int) -> Tensor:

@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 
 from outlast.gradients.accumulator import Exchange, Wait
+from outlast.gradients.numerics.codec import Codec, Segments
 from outlast.replication.transport.bucket import BucketExchange, Contribution
 from outlast.replication.transport.bucket_store import PART_BYTES
-from outlast.semisync.codec import Codec, Segments
 from outlast.semisync.outliers import UpdateSize, Verdict
 
 CHUNK_NUMEL = 1 << 21

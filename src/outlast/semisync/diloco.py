@@ -6,8 +6,8 @@ import torch
 from torch import Tensor
 
 from outlast.config import Settings
+from outlast.gradients.numerics.codec import Codec
 from outlast.semisync.average import CHUNK_NUMEL
-from outlast.semisync.codec import Codec
 from outlast.semisync.method import Method
 from outlast.semisync.outer_schedule import FORMER_DEFAULT
 

@@ -17,11 +17,11 @@ from torch import Tensor
 
 from outlast.engine.run_context import RunContext
 from outlast.gradients.accumulator import Exchange, IncompleteStepError
+from outlast.gradients.numerics.codec import Segments
 from outlast.gradients.numerics.tensor_hash import byte_chunks
 from outlast.replication.transport.bucket import BucketExchange, Contribution
 from outlast.semisync import exact_values
 from outlast.semisync.average import EncodedChunk, average_, average_in_bucket_, part_sizes
-from outlast.semisync.codec import Segments
 from outlast.semisync.exact_values import Values
 from outlast.semisync.outer_state import OuterState
 from outlast.semisync.outliers import UpdateSize, Verdict, exclude_outliers

@@ -9,7 +9,7 @@ from typing import ClassVar
 from torch import Tensor
 
 from outlast.config import Settings
-from outlast.semisync.codec import Codec
+from outlast.gradients.numerics.codec import Codec
 
 
 class Method:

@@ -17,11 +17,11 @@ from torch import Tensor, nn
 from outlast.config import METHODS, FaultToleranceSettings, Settings
 from outlast.config.class_loader import load_class
 from outlast.errors import ConfigError, UserError
+from outlast.gradients.numerics.codec import CODECS, Segments
 from outlast.gradients.numerics.tensor_hash import byte_chunks, flat_bytes
 from outlast.parallel import Ranks
 from outlast.parallel.full_tensors import distribute_
 from outlast.parallel.shards import blocks, from_local_like, full_tensor, local, reshard
-from outlast.semisync.codec import CODECS, Segments
 from outlast.semisync.diloco import DiLoCo
 from outlast.semisync.exact_values import Values
 from outlast.semisync.fragments import split_into_fragments

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from outlast.semisync.codec import BF16_MAX, MIN_SCALE, Codec
+from outlast.gradients.numerics.codec import BF16_MAX, MIN_SCALE, Codec
 
 BLOCK = 4096
 _ROW = 64  # a block is 64 rows of 64 elements: a position's column is stored in binary, and its row in unary

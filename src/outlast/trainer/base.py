@@ -228,7 +228,15 @@ class Trainer(ReleasedTrainerApi):
         ranges = GradientRanges(params, units, "shared" if self._has_our_loss else "sticky")
         tokens, in_place = self.unit_size * training.seq_len, may_fold(self, Trainer)
         return make_accumulator(
-            training.accumulation, self.params, units, tokens, self.ranks, self.validation_units, ranges, in_place
+            training.accumulation,
+            self.params,
+            units,
+            tokens,
+            self.ranks,
+            self.validation_units,
+            ranges,
+            in_place,
+            self.config.gradient_codec,
         )
 
     def learning_rate(self, step: int) -> float:

@@ -17,8 +17,8 @@ from torch import Tensor
 from outlast.audit import audit
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
 from outlast.events import read_events
+from outlast.gradients.numerics.codec import CODECS, Codec
 from outlast.semisync import average
-from outlast.semisync.codec import CODECS, Codec
 from outlast.semisync.diloco import DiLoCo
 from outlast.semisync.sparse_codec import TopKCodec
 from outlast.trainer.config import Config

@@ -7,8 +7,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
+from outlast.gradients.numerics.codec import CODECS
 from outlast.semisync import average
-from outlast.semisync.codec import CODECS
 from outlast.trainer.testing import ThreadExchange, ThreadWorld
 
 

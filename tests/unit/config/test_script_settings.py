@@ -55,7 +55,9 @@ def test_a_script_has_or_ignores_each_of_the_trainers_settings() -> None:
 
 def test_the_core_knows_the_defaults_that_fingerprints_omit() -> None:
     omitted = {key: f.default for key, f, _ in leaf_fields(Config()) if f.metadata.get("if_changed")}
-    assert omitted | {"lora.rank": Config().lora.rank} == UNSAID
+    assert (
+        omitted | {"lora.rank": Config().lora.rank, "fault_tolerance.codec": Config().fault_tolerance.codec} == UNSAID
+    )
 
 
 def test_positional_arguments_keep_their_released_order() -> None:

@@ -75,9 +75,9 @@ class Group:
 
     is_watched = True
 
-    def __init__(self, terms, body=plain, dtype=torch.float32, weights=(1,) * MICROBATCHES, announces=True):
+    def __init__(self, terms, body=plain, dtype=torch.float32, weights=(1,) * MICROBATCHES, announces=True, codec=""):
         self.model, self.body, self.weights, self.announces = Model(dtype), body, weights, announces
-        self.sums = ShareAccumulator(list(self.model.parameters()), MICROBATCHES, 1)
+        self.sums = ShareAccumulator(list(self.model.parameters()), MICROBATCHES, 1, codec=codec)
         self.sums.shares = divide(MICROBATCHES, terms, 1)
         self.held, self.computed = list[int](), Counter[int]()
 
@@ -165,7 +165,7 @@ def alone(terms, **options):
     return totals, group.gradients(totals)
 
 
-def check_identity(seed):
+def check_identity(seed, codec=""):
     rng = random.Random(seed)
     terms = rng.choice([1, 2, 3, 4, 6, 12])
     options = {
@@ -173,6 +173,7 @@ def check_identity(seed):
         "dtype": rng.choice([torch.float32, torch.bfloat16, torch.float64]),
         "weights": rng.choice([[1] * MICROBATCHES, [rng.choice([0, 1, 3, 7]) for _ in range(MICROBATCHES)]]),
         "announces": rng.random() < 0.7,
+        "codec": codec,
     }
     expected, gradients = alone(terms, **options)
     groups, missing = [Group(terms, **options) for _ in range(rng.randint(1, 4))], list(range(terms))

@@ -14,8 +14,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from outlast.errors import UserError
 from outlast.gradients.exchange import LocalExchange
+from outlast.gradients.numerics.codec import CODECS
 from outlast.semisync import average, diloco
-from outlast.semisync.codec import CODECS
 from outlast.semisync.diloco import DiLoCo
 from outlast.semisync.update_replay import unpack_update
 from outlast.trainer import Trainer

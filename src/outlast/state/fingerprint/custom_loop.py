@@ -130,11 +130,11 @@ def experiment_fingerprint(
         )
     training = config.training
     sizes = {"steps": training.steps, "units": microbatches, "seed": seed, "accumulation": training.accumulation}
-    semi_sync = _semi_sync_settings(config)
+    exchange = _exchange_settings(config)
     readable = {key: value for key, value in entries.items() if not value.startswith("#") and key not in sizes}
     hashed = {key: value for key, value in entries.items() if value.startswith("#")}
     version = ScriptVersion(SCRIPT_NUMERICS, released, previous)
-    return {**sizes, **semi_sync, **readable, **hashed, **digests, NUMERICS_KEY: version}
+    return {**sizes, **exchange, **readable, **hashed, **digests, NUMERICS_KEY: version}
 
 
 def _previous_values(model: nn.Module, others: Sequence[Any], on_gpu: bool) -> dict[str, Any]:
@@ -168,8 +168,8 @@ def _object_entries(model: nn.Module, others: Sequence[Any], state: Mapping[str,
     }
 
 
-def _semi_sync_settings(config: Settings) -> dict[str, Any]:
-    """Return the settings of semi-synchronous training that determine the weights."""
+def _exchange_settings(config: Settings) -> dict[str, Any]:
+    """Return the settings of the exchange between groups that determine the weights."""
     sections = ("fault_tolerance.", "outer_optimizer.")
     return {
         key: value

@@ -25,6 +25,7 @@ ON_GPU = ".v2"
 FUSED_RANKS = "ranks a group, on which optimizers with fused=True depend"
 MIXED_HARDWARE = "fault_tolerance.mixed_hardware"
 SEMI_SYNC_METHOD = "fault_tolerance.semi_sync_method"
+CODEC = "fault_tolerance.codec"
 HARDWARE_ENTRIES = ("threads", FUSED_RANKS, INITIAL_STATE)
 """The entries that a run with mixed hardware omits. The same seed draws other numbers on another type of device."""
 BATCH_KEYS = ("data", "the first batch", "the last batch")
@@ -53,6 +54,7 @@ UNSAID: dict[str, Any] = {
     "model.block_attention": False,
     "data.skip_batches": "",
     MIXED_HARDWARE: False,
+    CODEC: "",
 }
 """Settings that are recorded in a run fingerprint only when used, with the value that absence implies."""
 _DISPLAY_NAMES = {
@@ -215,6 +217,8 @@ def _adjust_for_first_release(
 ) -> dict[str, list[Any]]:
     """Return the differences from a script's fingerprint of numerics 0.1.0, given those in the keys that both have."""
     out = dict(found)
+    if INITIAL_STATE not in old and not old[CODEC]:  # a semi-synchronous run, whose codec wasn't recorded
+        out.pop(CODEC, None)
     if any(key.startswith("Given.") for key in old):  # an integration: its digests covered a wrapper of the model
         out = {key: values for key, values in out.items() if key not in (INITIAL_STATE, FROZEN)}
     out |= {key: [old[key], None] for key in old if key not in new and (".param_groups." in key or key == FROZEN)}

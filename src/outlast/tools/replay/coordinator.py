@@ -22,7 +22,7 @@ from outlast.errors import EXIT_OK, UserError
 from outlast.gradients.interface import mean_gradient_hash
 from outlast.state.checkpoint.writer import write_checkpoint_files
 from outlast.state.storage import checkpoint_files
-from outlast.state.storage.run_identity import CODE
+from outlast.state.storage.run_identity import CODE, CODEC
 from outlast.tools.replay.inspection import StepInspector
 from outlast.tools.replay.request import DONE, READY, ReplayRequest
 
@@ -36,7 +36,7 @@ def on_this_host(config: S, request: ReplayRequest) -> S:
         job=replace(config.job, run_dir=str(request.scratch_run_dir)),
         training=replace(config.training, threads=request.threads or config.training.threads),
         checkpoint=replace(config.checkpoint, enable=True),
-        fault_tolerance=type(config.fault_tolerance)(),
+        fault_tolerance=type(config.fault_tolerance)(codec=request.trajectory.get(CODEC, "")),
     )
 
 

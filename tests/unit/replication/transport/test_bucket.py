@@ -12,13 +12,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from outlast.config.timeouts import Timeouts
+from outlast.gradients.numerics.codec import CODECS
 from outlast.replication import round_log
 from outlast.replication.round_log import Commit
 from outlast.replication.transport.bucket import BucketExchange, BucketTransport
 from outlast.replication.transport.bucket_store import BucketStore
 from outlast.replication.transport.errors import TransportError
 from outlast.semisync import average
-from outlast.semisync.codec import CODECS
 from outlast.semisync.outliers import UpdateSize, exclude_outliers
 from outlast.trainer.config import FaultTolerance
 

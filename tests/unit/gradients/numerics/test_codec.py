@@ -7,7 +7,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from outlast.semisync.codec import CODECS, Codec
+from outlast.gradients.numerics.codec import CODECS, Codec
 
 BLOCK = 64
 BF16_MAX = np.array(0x7F7F0000, np.uint32).view(np.float32)

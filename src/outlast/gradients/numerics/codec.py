@@ -1,4 +1,4 @@
-"""Wire formats for pseudo-gradients, with 4, 2, 1 or half a byte per element.
+"""Wire formats for gradients and pseudo-gradients, with 4, 2, 1 or half a byte per element.
 
 `docs/reference/rounds.md` specifies the formats. An encoding is the concatenation of its blocks' encodings, so
 splitting a tensor at multiples of `Codec.block` gives the same bytes. All devices produce the same bytes, because every
@@ -60,8 +60,8 @@ class Codec:
         """Encode fp32 elements.
 
         Args:
-            x: A 1-D tensor of finite values. This isn't checked, to avoid a device sync; one NaN can corrupt its
-                whole block, so replace non-finite values by zeros first.
+            x: A 1-D tensor. With a scaled codec, a non-finite element turns its whole block into NaN. The other lossy
+                codecs require finite values, which isn't checked, to avoid a device sync.
 
         Returns:
             A uint8 tensor of `num_bytes(len(x))` elements, on the same device. It may share memory with `x`.
@@ -120,7 +120,8 @@ class _ScaledInt(Codec):
     def _encode(self, x: Tensor) -> Tensor:
         rows = pad(x, (0, -len(x) % self.block)).unflatten(0, (-1, self.block))
         scale = rows.abs().amax(1, keepdim=True).mul_(1 / self.max_value)
-        scale = scale.clamp_(MIN_SCALE, BF16_MAX / self.max_value).bfloat16()
+        is_finite = scale.isfinite()
+        scale = scale.clamp_(MIN_SCALE, BF16_MAX / self.max_value).bfloat16().masked_fill_(~is_finite, torch.nan)
         codes = self._round(rows / scale.float())
         if self.bits == 4:  # view two neighbours as one int16, and shift the second nibble down next to the first
             pairs = codes.add_(8).view(torch.int16)
