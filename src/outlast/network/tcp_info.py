@@ -43,6 +43,15 @@ def delivery_rate(sock: socket.socket) -> int:
     return rate if num_acknowledged >= _MIN_MEASURED_BYTES else 0
 
 
+def sending_totals(sock: socket.socket) -> tuple[int, float]:
+    """Return the bytes that a connection has delivered, and the seconds for which they have waited for the network.
+
+    A wait for the receiver to read doesn't count. Both are 0 if the kernel doesn't measure them.
+    """
+    num_bytes, busy_us, receiver_us = _read(sock, "<Q40xQQ", 120) or (0, 0, 0)
+    return num_bytes, (busy_us - receiver_us) / 1e6
+
+
 def _read(sock: socket.socket, form: str, offset: int) -> tuple[int, ...]:
     """Return some fields, or none if the socket is closed or the kernel lacks them."""
     with suppress(OSError, struct.error):

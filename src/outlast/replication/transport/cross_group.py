@@ -19,12 +19,12 @@ from torch.distributed import AllToAllOptions
 from outlast.config import host_and_port
 from outlast.config.timeouts import Timeouts
 from outlast.gradients.accumulator import Wait
-from outlast.gradients.numerics.sum_codec import PACKING_RATE
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.parallel import first_line
 from outlast.parallel.devices import set_thread_device
 from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.transport.errors import TransportError
+from outlast.replication.transport.packing import Packer
 from outlast.replication.transport.process_groups import Nccl, PinnedCopies, connect_store
 from outlast.replication.transport.rank_network import RankNetwork
 from outlast.replication.transport.rendezvous import Rendezvous
@@ -34,7 +34,7 @@ from outlast.utils.sockets import is_loopback
 
 CONNECTIONS = 8
 """The TCP connections over which a rank spreads its data on a fast link. Clouds limit each to 5 or 10 Gbit/s."""
-FAST_RATE = PACKING_RATE
+FAST_RATE = 3e8
 """Bytes per second from which a link counts as fast. On a slower one, several connections would only compete."""
 MAX_DIRECT_BYTES = 1 << 17
 """The most that a rank sends in total to all-reduce integers in one swap, instead of two with fewer bytes."""
@@ -73,6 +73,7 @@ class CrossGroupTransport:
         self._copies = PinnedCopies(self._device) if self._device.type == "cuda" else None
         self._threads = DaemonThreadPool(f"exchange of {network.name}")
         self._rendezvous = Rendezvous(network, times.connect)
+        self._packer = Packer()
         self._names: dict[int, str] = {}
         self._group: TcpGroup | None = None
         self._nccl: Nccl | None = None
@@ -113,7 +114,7 @@ class CrossGroupTransport:
         per_peer = 1 if needs_one else max(1, CONNECTIONS // (self.size - 1))
         others = {r: peers[r] for r in self._peers()}
         outgoing, incoming = self._rendezvous.connect(attempt, rank, others, per_peer, missing)
-        self._group = group = TcpGroup(outgoing, incoming, self._threads)
+        self._group = group = TcpGroup(outgoing, incoming, self._threads, self._packer)
         if departure := missing():  # `interrupt` may have found neither the rendezvous nor the group
             raise TransportError(departure)
         if self.uses_nccl:
@@ -316,11 +317,14 @@ class CrossGroupTransport:
 
     def measure_rate(self) -> None:
         """Record the rate at which the last messages have reached the peers. Call it once in each step."""
-        if not self.uses_nccl and (group := self._group) and (measured := group.delivery_rate()):
+        if self.uses_nccl or (group := self._group) is None:
+            return
+        self._packer.measure_link(group.remote_connections())
+        if measured := group.delivery_rate():
             self._rates.append(measured)
 
     def rate(self) -> float:
-        """Return the median of the last few rates. It is infinite with NCCL, whose messages must fill their buffers."""
+        """Return the median of the last few rates, or infinity if there are none, as with NCCL."""
         return statistics.median_high(self._rates) if self._rates else math.inf
 
     def sending(self, within_s: float) -> list[str]:

@@ -2,27 +2,34 @@
 
 A message is a header and its bytes. The receiver reads it only once it has a buffer for it, straight into that buffer,
 and rejects one that doesn't fit. So no peer can make a rank allocate memory. On a fast link, the sender divides a large
-message into *stripes*, one for each connection.
+message into *stripes*, one for each connection. If it packs the message, a stripe is a series of blocks, each behind
+its length. A block that hasn't shrunk is sent as it is.
 """
 
 import socket
 import ssl
 import struct
+import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent import futures
-from itertools import pairwise
+from functools import partial
+from itertools import pairwise, starmap
 
 from outlast.network.connections import is_local, receive_exactly, receive_into, shut_down
+from outlast.replication.transport.packing import BLOCK_BYTES, PackedMessage, unpack_block
 from outlast.utils.background import DaemonThreadPool
 
-HEADER = struct.Struct("<QQH")
-"""A message's number, its length in bytes, and its number of stripes."""
+HEADER = struct.Struct("<QQH?")
+"""A message's number, its length in bytes, its number of stripes, and whether it is packed."""
 MIN_STRIPE_BYTES = 1 << 18
 SMALL_BYTES = 1 << 16
 """A message up to this size is copied behind its header, so that both take one system call."""
 
-_Transfer = Callable[[socket.socket, memoryview], None]
+_LENGTH_BYTES = 4
+
+_Transfer = Callable[[socket.socket, range], None]
+"""Sends or receives a part of a message."""
 
 
 class Stream:
@@ -35,7 +42,7 @@ class Stream:
     Attributes:
         num_bytes: The bytes that have passed.
         busy_s: The time in which a large message was on its way.
-        cpu_s: The CPU time that those messages have taken.
+        cpu_s: The CPU time of the calls that have sent or received such a message, which includes its encryption.
     """
 
     def __init__(self, connections: Sequence[socket.socket], threads: DaemonThreadPool) -> None:
@@ -46,64 +53,114 @@ class Stream:
         self.busy_s = 0.0
         self.cpu_s = 0.0
         self._threads = threads
+        self._counting = threading.Lock()
         for connection in connections:
             connection.settimeout(None)  # a call then needs the GIL once, and not whenever the kernel's buffer is full
 
-    def send(self, number: int, message: memoryview, is_fast: bool) -> None:
-        """Send a message, over several connections if the link `is_fast`."""
+    def send(self, number: int, message: memoryview, is_fast: bool, packed: PackedMessage | None = None) -> None:
+        """Send a message or its packed form, over several connections if the link `is_fast`."""
         num_stripes = max(1, min(len(self.connections), len(message) // MIN_STRIPE_BYTES)) if is_fast else 1
-        header = HEADER.pack(number, len(message), num_stripes)
-        if len(message) <= SMALL_BYTES:
+        header = HEADER.pack(number, len(message), num_stripes, packed is not None)
+        if len(message) <= SMALL_BYTES and not packed:
             self.connections[0].sendall(header + message)
-        else:
-            self.connections[0].sendall(header)
-            self._transfer_stripes(lambda connection, stripe: connection.sendall(stripe), message, num_stripes)
-        self.num_bytes += HEADER.size + len(message)
+            self.num_bytes += HEADER.size + len(message)
+            return
+
+        def send_stripe(connection: socket.socket, stripe: range) -> None:
+            if not packed:
+                self._write(connection, message[stripe.start : stripe.stop])
+                return
+            for span in _blocks(stripe):
+                block = packed.block(span)
+                self._write(connection, len(block).to_bytes(_LENGTH_BYTES) + block)
+
+        self._write(self.connections[0], header)
+        self._transfer_stripes(send_stripe, len(message), num_stripes)
 
     def receive(self, number: int, buffer: memoryview) -> None:
         """Receive the next message into the beginning of a buffer.
 
         Raises:
             OSError: A connection has failed, or the message has another number or doesn't fit.
+            ValueError: A packed block is malformed.
         """
-        found, length, num_stripes = HEADER.unpack(receive_exactly(self.connections[0], HEADER.size))
+        found, length, num_stripes, is_packed = HEADER.unpack(receive_exactly(self.connections[0], HEADER.size))
         if found != number or length > len(buffer) or not 1 <= num_stripes <= len(self.connections):
             raise ConnectionError(
                 f"received message {found} with {length} bytes in {num_stripes} stripes: expected message {number} "
                 f"with at most {len(buffer)} bytes"
             )
-        if length <= SMALL_BYTES:
+        self.num_bytes += HEADER.size
+        if length <= SMALL_BYTES and not is_packed:
             receive_into(self.connections[0], buffer[:length])
-        else:
-            self._transfer_stripes(receive_into, buffer[:length], num_stripes)
-        self.num_bytes += HEADER.size + length
+            self.num_bytes += length
+            return
+
+        def receive_stripe(connection: socket.socket, stripe: range) -> None:
+            if not is_packed:
+                self._read(connection, buffer[stripe.start : stripe.stop])
+                return
+            for span in _blocks(stripe):
+                self._receive_block(connection, buffer[span.start : span.stop])
+
+        self._transfer_stripes(receive_stripe, length, num_stripes)
 
     def shut_down(self) -> None:
         """Make the running call and all later ones fail. The peer's fail once it has read what was sent."""
         for connection in self.connections:
             shut_down(connection)
 
-    def _transfer_stripes(self, transfer: _Transfer, message: memoryview, num_stripes: int) -> None:
-        """Send or receive all stripes of a message at once. No thread uses the message once this has ended."""
+    def _transfer_stripes(self, transfer: _Transfer, length: int, num_stripes: int) -> None:
+        """Send or receive all stripes of a message at once. No thread refers to the message once this has ended."""
         began_at = time.perf_counter()
-        bounds = [len(message) * i // num_stripes for i in range(num_stripes + 1)]
-        stripes = [message[start:stop] for start, stop in pairwise(bounds)]
+        stripes = starmap(range, pairwise(length * i // num_stripes for i in range(num_stripes + 1)))
+        pending = {i: partial(transfer, self.connections[i], stripe) for i, stripe in enumerate(stripes)}
 
-        def run(index: int) -> float:
-            cpu_began_at = time.thread_time()
+        def run(index: int) -> None:
             try:
-                transfer(self.connections[index], stripes[index])
-            except OSError:
+                pending.pop(index)()
+            except Exception:
                 self.shut_down()  # the other stripes might wait forever
                 raise
-            return time.thread_time() - cpu_began_at
 
         others = [self._threads.submit(run, index) for index in range(1, num_stripes)]
         try:
-            self.cpu_s += run(0)
+            run(0)
         finally:
             if others:
                 futures.wait(others)
-            stripes.clear()
-        self.cpu_s += sum(other.result() for other in others)
+        while others:
+            others.pop().result()
         self.busy_s += time.perf_counter() - began_at
+
+    def _receive_block(self, connection: socket.socket, block: memoryview) -> None:
+        prefix = bytearray(_LENGTH_BYTES)
+        self._read(connection, memoryview(prefix))
+        length = int.from_bytes(prefix)
+        if length > len(block):
+            raise ValueError(f"a packed block has {length} bytes: expected at most {len(block)}")
+        if length == len(block):
+            self._read(connection, block)
+        else:
+            packed = bytearray(length)
+            self._read(connection, memoryview(packed))
+            unpack_block(packed, block)
+
+    def _write(self, connection: socket.socket, data: bytes | memoryview) -> None:
+        began_at = time.thread_time()
+        connection.sendall(data)
+        self._count(len(data), time.thread_time() - began_at)
+
+    def _read(self, connection: socket.socket, buffer: memoryview) -> None:
+        began_at = time.thread_time()
+        receive_into(connection, buffer)
+        self._count(len(buffer), time.thread_time() - began_at)
+
+    def _count(self, num_bytes: int, cpu_s: float) -> None:
+        with self._counting:
+            self.num_bytes += num_bytes
+            self.cpu_s += cpu_s
+
+
+def _blocks(stripe: range) -> list[range]:
+    return [stripe[start : start + BLOCK_BYTES] for start in range(0, len(stripe), BLOCK_BYTES)]

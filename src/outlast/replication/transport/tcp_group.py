@@ -4,12 +4,14 @@ Its only operation is the *swap*, in which each member sends one message to each
 swaps in the same order. One thread sends to each peer, and one receives from it.
 """
 
+import socket
 import threading
 from collections.abc import Callable, Mapping
 from functools import partial
 from queue import SimpleQueue
 
 from outlast.network import tcp_info
+from outlast.replication.transport.packing import Packer
 from outlast.replication.transport.rendezvous import Connections
 from outlast.replication.transport.streams import Stream
 from outlast.utils.background import DaemonThreadPool
@@ -51,11 +53,14 @@ class TcpGroup:
         outgoing: The connections on which this member sends.
         incoming: The connections on which it receives.
         threads: Run the stripes of large messages.
+        packer: Packs the messages to other hosts.
     """
 
-    def __init__(self, outgoing: Connections, incoming: Connections, threads: DaemonThreadPool) -> None:
+    def __init__(self, outgoing: Connections, incoming: Connections, threads: DaemonThreadPool, packer: Packer) -> None:
         self.outgoing = {peer: Stream(connections, threads) for peer, connections in outgoing.items()}
         self.incoming = {peer: Stream(connections, threads) for peer, connections in incoming.items()}
+        self._remote_peers = [peer for peer, stream in self.outgoing.items() if not stream.is_local]
+        self._packer = packer
         self._num_swaps = 0
         self._error = ""
         self._lock = threading.RLock()
@@ -83,11 +88,13 @@ class TcpGroup:
             is_fast: Whether to spread large messages over all connections.
             ready: Blocks until the messages may be read.
         """
+        remote = {id(messages[peer]): messages[peer] for peer in self._remote_peers}
+        packed = {key: self._packer.prepare(message) for key, message in remote.items()}
 
         def send(stream: Stream, number: int, message: memoryview) -> None:
             if ready:
                 ready()
-            stream.send(number, message, is_fast)
+            stream.send(number, message, is_fast, None if stream.is_local else packed[id(message)])
 
         swap = Swap(len(messages) + len(buffers))
         with self._lock:
@@ -159,10 +166,13 @@ class TcpGroup:
         """Return the peers on other hosts from which data has arrived within the last `within_s` seconds."""
         return [
             peer
-            for peer, stream in self.incoming.items()
-            if not self.outgoing[peer].is_local
-            and any(tcp_info.has_received(each, within_s) for each in stream.connections)
+            for peer in self._remote_peers
+            if any(tcp_info.has_received(each, within_s) for each in self.incoming[peer].connections)
         ]
+
+    def remote_connections(self) -> list[socket.socket]:
+        """Return the connections on which this member sends to other hosts."""
+        return [each for peer in self._remote_peers for each in self.outgoing[peer].connections]
 
     def delivery_rate(self) -> int:
         """Return the bytes per second that have last reached all peers together, or 0 if that is unknown."""

@@ -28,6 +28,7 @@ def stop_during_swap(transport: CrossGroupTransport) -> None:
 def test_a_swap_fails_with_any_of_its_connections(
     fault: str, is_remote: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("outlast.replication.transport.packing.should_pack", lambda *_: False)  # it sends zeros
     if is_remote:
         treat_loopback_as_a_network(monkeypatch)
     with closing(open_network()) as network, closing(CrossGroupTransport(network, TIMEOUTS)) as transport:

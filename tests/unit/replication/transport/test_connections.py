@@ -77,7 +77,7 @@ def test_messages_arrive_intact_and_may_be_short(
             used = [each for each in outgoing(transport) if tcp_info.delivery_rate(each)]
             assert len(used) == (8 if is_remote and rate == FAST else len(rates) - 1)
             assert all(stream.is_encrypted == is_remote for stream in transport._group.incoming.values())
-            assert transport.traffic() == ((len(rates) - 1) * sum(HEADER.size + n for n, _ in cases),) * 2
+            assert transport.traffic() == pytest.approx([(len(rates) - 1) * sum(n for n, _ in cases)] * 2, rel=1e-3)
     for (case, me), take in buffers.items():
         for peer in set(ranks) - {me}:
             length = cases[case][0]
@@ -144,7 +144,7 @@ def test_a_message_that_is_too_long_is_not_read_and_ends_the_process_group() -> 
 def test_any_header_is_rejected_unless_it_is_the_expected_one(number: int, length: int, stripes: int, body: bytes):
     with socket.create_server(("127.0.0.1", 0)) as server:
         with socket.create_connection(server.getsockname()) as sender:
-            sender.sendall(HEADER.pack(number, length, stripes) + body)
+            sender.sendall(HEADER.pack(number, length, stripes, False) + body)
         with server.accept()[0] as receiver:
             stream, buffer = Stream([receiver], DaemonThreadPool("stripes")), memoryview(bytearray(20))
             if number == stripes == 1 and length <= min(len(buffer), len(body)):
