@@ -20,6 +20,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from outlast.api.communication_hooks import accelerator_hooks, describe_hook
 from outlast.api.microbatch_values import MicrobatchValues
 from outlast.config import remedies
 from outlast.config.launch_context import launch_context
@@ -66,6 +67,7 @@ _WORLD_SIZES = {
 }
 _WORLD_SIZE_VARIABLE = sys.intern("WORLD_SIZE")
 _PREPARES = {"accelerate.accelerator": ("Accelerator.prepare_scheduler", "Accelerator.prepare_data_loader")}
+_MODEL_PREPARES = {"accelerate.accelerator": ("Accelerator.prepare_model",)}
 _HANDLED_PACKAGES = frozenset(
     (
         "outlast",
@@ -136,6 +138,7 @@ def watch_collectives() -> None:
         (_GATHERS, _checked_collective),
         (_WORLD_SIZES, _checked_world_size),
         (_PREPARES, _checked_prepare),
+        (_MODEL_PREPARES, _checked_model_prepare),
     ):
         for module, names in table.items():
             when_imported(module, functools.partial(_wrap_all, names, wrap))
@@ -350,6 +353,16 @@ def _checked_prepare(name: str, prepare: Callable[..., Any]) -> Callable[..., An
         elif has_fewer_ranks and name == "prepare_scheduler" and accelerator.step_scheduler_with_optimizer:
             line = f"a prepared scheduler doesn't step once for each of {_describe_ranks()}: size it in optimizer steps"
             _loop_differences[line] = None
+        return prepare(accelerator, *args, **kwargs)
+
+    return call
+
+
+def _checked_model_prepare(_: str, prepare: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(prepare)
+    def call(accelerator: Any, *args: Any, **kwargs: Any) -> Any:
+        for name in accelerator_hooks(accelerator):
+            _loop_differences[describe_hook(name)] = None
         return prepare(accelerator, *args, **kwargs)
 
     return call

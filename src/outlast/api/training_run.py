@@ -17,7 +17,8 @@ from torch import Tensor
 
 from outlast.api import accelerate_loops
 from outlast.api.built_in_objects import BuiltInObjects
-from outlast.api.collectives import warn_at_start
+from outlast.api.collectives import warn_at_start, warn_of_difference
+from outlast.api.communication_hooks import describe_hook, registered_hooks
 from outlast.api.diagnostics import hint_for, rejecting_compiled_autograd, rejecting_cuda_graphs, warning_if_concurrent
 from outlast.api.epochs import Epoch, EpochLoop
 from outlast.api.items import ItemMapper
@@ -276,6 +277,8 @@ class Run:
             num_gpus = launch_context.plan.options.gpus_per_rank or 1
             if warning := shared_gpu_warning(device, RankEnv.from_env(), num_gpus):
                 self._loop.log_once(warning)
+        for name in registered_hooks([objects.wrapped_model, *objects.modules()]):
+            warn_of_difference(describe_hook(name))
 
     def _warn_of_copies(self, name: str) -> None:
         if self.microbatches > batch_multiplier() and self.is_leader:

@@ -101,6 +101,8 @@ class StatefulObjects:
 
     def __init__(self, model: nn.Module, others: Sequence[Any], front_end: FrontEnd = CUSTOM_LOOP) -> None:
         self.model, self.others, self.front_end = _without_ddp(model), list(others), front_end
+        self.wrapped_model = model
+        """The model as it was passed, with its `DistributedDataParallel` wrapper if it has one."""
         self.ranks = Ranks()
         """The ranks of this replica group. `CustomLoop` sets them."""
         self.initial_device = self.ranks.device
