@@ -2,20 +2,24 @@
 
 import ctypes
 import fcntl
+import itertools
 import os
 import select
 import struct
 import subprocess
+import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000  # from linux/if_tun.h
 TUN_MTU = 65_000
+
+_namespace_numbers = itertools.count()
 
 
 class NamespaceError(Exception):
@@ -25,7 +29,7 @@ class NamespaceError(Exception):
 @contextmanager
 def namespaces(count: int) -> Iterator[list[str]]:
     """Context manager for new network namespaces, which have no route to this host's network. Yields their names."""
-    names = [f"outlast-bench-{os.getpid()}-{number}" for number in range(count)]
+    names = [f"outlast-bench-{os.getpid()}-{next(_namespace_numbers)}" for _ in range(count)]
     with ExitStack() as cleanup:
         for name in names:
             configure(f"ip netns add {name}")
@@ -118,6 +122,17 @@ def _forward(source: int, target: int, delay_s: float) -> None:
 def inside(namespace: str) -> list[str]:
     """Return the prefix that makes a command run in a namespace."""
     return ["ip", "netns", "exec", namespace]
+
+
+@contextmanager
+def python_in(namespace: str, args: Sequence[str], env: dict[str, str]) -> Iterator[subprocess.Popen[bytes]]:
+    """Context manager that runs Python in a namespace, with its output on stderr, and kills it afterwards."""
+    command = [*inside(namespace), sys.executable, *args]
+    with subprocess.Popen(command, env=os.environ | env, stdout=sys.stderr) as child:
+        try:
+            yield child
+        finally:
+            child.kill()
 
 
 def configure(command: str, stdin: str = "") -> str:

@@ -49,9 +49,11 @@ def start_process(command: Sequence[str], log: Path, env: dict[str, str], stack:
     return process.pid
 
 
-def lighthouse_command(system: str, port: int, heartbeat_timeout_ms: int, min_replicas: int = 1) -> list[str]:
-    """Return the command that starts the lighthouse of "outlast" or "torchft" on a loopback port."""
-    bind = f"--bind=127.0.0.1:{port}"
+def lighthouse_command(
+    system: str, port: int, heartbeat_timeout_ms: int, min_replicas: int = 1, address: str = "127.0.0.1"
+) -> list[str]:
+    """Return the command that starts the lighthouse of "outlast" or "torchft"."""
+    bind = f"--bind={address}:{port}"
     if system == "outlast":
         flags = [f"--heartbeat-timeout-ms={heartbeat_timeout_ms}", "--state=none", "--http=none"]
         return [sys.executable, "-m", "outlast.cli", "lighthouse", bind, f"--min-replicas={min_replicas}", *flags]

@@ -16,6 +16,8 @@ MEAN_LENGTH = 64
 MAX_RELATIVE_LENGTH = 4.0
 """Where sequences are truncated, relative to their median length."""
 NUM_WORKERS = 2
+NOISE_PERIOD = 2**20
+"""The elements after which the extra gradient repeats, because drawing all of it would take longer than a batch."""
 
 
 @dataclass(frozen=True)
@@ -82,6 +84,20 @@ class Sequences(Dataset):
         return {"inputs": inputs, "length": length, "labels": (inputs.sum(1) > 0).long()}
 
 
+class NoisyGradient(torch.autograd.Function):
+    """An identity function that gives a weight a random gradient of bfloat16 values, as mixed precision does."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, weight: Tensor) -> Tensor:
+        ctx.size = len(weight)
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor, Tensor]:
+        noise = (1e-5 * torch.randn(NOISE_PERIOD)).bfloat16().float()
+        return grad_outputs[0], noise.repeat(ctx.size // NOISE_PERIOD + 1)[: ctx.size]
+
+
 class Tagger(nn.Module):
     """A tiny model that classifies each position, and takes a time that is proportional to the batch's length."""
 
@@ -99,7 +115,7 @@ class Tagger(nn.Module):
         self.log.perform(kind, batch_s * int(length.max()) / MEAN_LENGTH)
         logits = self.layers(inputs)
         if self.extra is not None:
-            logits = logits + self.extra[:2]
+            logits = NoisyGradient.apply(logits, self.extra)
         loss = nn.functional.cross_entropy(logits.flatten(0, 1), labels.flatten(), reduction="sum")
         return {"loss": loss / (num_items_in_batch or labels.numel()), "logits": logits}
 

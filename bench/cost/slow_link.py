@@ -1,6 +1,7 @@
 """Compare the step time and network traffic of outlast and DistributedDataParallel on a rate-limited link.
 
-    python -m bench slow_link [--mbit 500] [--microbatches 1 4] [--variants ddp data-parallel exact] [--dtype bfloat16]
+    python -m bench slow_link [--mbit 500] [--microbatches 1 4] [--variants ddp data-parallel exact] [--dtype float32]
+    python -m bench slow_link --variants ddp ddp-bf16 data-parallel --codec none bf16 int8      # rounded gradients
     python -m bench slow_link --microbatches 1 --variants exact --steps 5        # one measurement, in about 30 s
     python -m bench slow_link --rtt-ms 30 --layer-size 4096 --compute-s 0.3 --microbatches 1 --steps 30     # latency
     python -m bench slow_link --mbit 2000 --flow-mbit 250 --connections 1 8 --microbatches 1    # a limit per connection
@@ -12,14 +13,18 @@ instead of computing, a third of the time in the forward pass and the rest in th
 depend on this host's compute speed. Each microbatch has its own normally distributed gradient. The variants are:
 
     ddp              DistributedDataParallel over Gloo
+    ddp-bf16         the same, with torch's `bf16_compress_hook`
     data-parallel    `outlast.run` without options, launched with `--data-parallel 2`
     whole-shares     the same, with an empty gradient hook, which keeps outlast from splitting a share between groups
     exact            `outlast.run` with exact accumulation and `accumulate_in_backward=True`
     exact-deferred   `outlast.run` without options: gradients are freed only after each microbatch
 
+By default, the gradients are those of mixed precision: bfloat16 values in float32 tensors. outlast has a token, so it
+encrypts its connections unless you pass `--no-encrypt`. DDP's are never encrypted.
+
 With `--flow-mbit`, the rate from which outlast uses several connections is scaled down in proportion to 5 Gbit/s.
 
-Prints one JSON line per variant and number of microbatches. The first two steps are not measured.
+Prints one JSON line per variant, codec and number of microbatches. The first two steps are not measured.
 
     step_s, range_s           median step time, and the shortest and longest
     bytes                     median bytes sent per parameter, group and step, as the network interface counts them
@@ -30,7 +35,7 @@ Prints one JSON line per variant and number of microbatches. The first two steps
 import argparse
 import json
 import math
-import os
+import secrets
 import signal
 import statistics
 import subprocess
@@ -38,25 +43,34 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import asdict, dataclass
-from itertools import pairwise
+from contextlib import ExitStack, nullcontext
+from dataclasses import asdict, dataclass, fields
+from itertools import pairwise, product
 from pathlib import Path
 from typing import Any
 
 import psutil
 import torch
 from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 
 import outlast
-from bench.common.netns import NamespaceError, connect, inside, namespaces
+from bench.common.netns import NamespaceError, connect, namespaces, python_in
 from outlast.replication.transport import cross_group
 from outlast.utils.memory import retain_freed_memory
 from outlast.utils.safe_stdout import fast_exit
 
-VARIANTS = ("ddp", "data-parallel", "whole-shares", "exact", "exact-deferred")
+VARIANTS = ("ddp", "ddp-bf16", "data-parallel", "whole-shares", "exact", "exact-deferred")
 DEFAULT_VARIANTS = ("ddp", "data-parallel", "exact", "exact-deferred")
 DATA_PARALLEL_VARIANTS = ("data-parallel", "whole-shares")
+DDP_VARIANTS = ("ddp", "ddp-bf16")
+CODECS = ("none", "bf16", "int8")
+DTYPES = {
+    "mixed": (torch.float32, torch.bfloat16),
+    "float32": (torch.float32, torch.float32),
+    "bfloat16": (torch.bfloat16, torch.bfloat16),
+}
+"""The dtype of the weights, and the one in which their gradients are computed."""
 GROUPS = 2
 WARM_UP_STEPS = 2
 GRADIENT_SCALE = 1e-3
@@ -79,6 +93,8 @@ class Setting:
     slowdown: float
     steps: int
     dtype: str
+    codec: str
+    encrypt: bool
 
     @property
     def parameters(self) -> int:
@@ -111,15 +127,17 @@ class SleepingModel(nn.Module):
     """A model whose gradient depends only on the microbatch's number.
 
     Each gradient is another window into one tensor of noise. That is much cheaper than drawing it, and the values that
-    are summed for an element are still independent, which matters to lossless compression.
+    are summed for an element are still independent, which matters to lossless compression. The loss isn't divided by
+    the number of microbatches, since that could fill the low bits that mixed precision leaves empty.
     """
 
-    def __init__(self, layers: int, layer_size: int, dtype: torch.dtype) -> None:
+    def __init__(self, layers: int, layer_size: int, dtype: torch.dtype, compute_dtype: torch.dtype) -> None:
         super().__init__()
         self.weights = nn.ParameterList(
             torch.zeros(layer_size, dtype=dtype).view(-1, math.gcd(layer_size, 2048)) for _ in range(layers)
         )
-        self.noise = GRADIENT_SCALE * torch.randn(2 * layer_size, generator=torch.Generator().manual_seed(0)).to(dtype)
+        noise = GRADIENT_SCALE * torch.randn(2 * layer_size, generator=torch.Generator().manual_seed(0))
+        self.noise = noise.to(compute_dtype).to(dtype)
 
     def forward(self, number: int, duration_s: float) -> Tensor:
         """Return the loss of a microbatch, numbered from the start of the run."""
@@ -135,11 +153,13 @@ def train_ddp(setting: Setting, model: nn.Module, update: Callable[[], None], ra
     """Train as one rank of DistributedDataParallel, and exit."""
     torch.distributed.init_process_group("gloo", f"file://{directory}/store", rank=rank, world_size=GROUPS)
     ddp = nn.parallel.DistributedDataParallel(model, init_sync=False, bucket_cap_mb=8)
+    if setting.variant == "ddp-bf16":  # under its own name, DDP accepts this hook only with NCCL, although Gloo runs it
+        ddp.register_comm_hook(None, lambda state, bucket: bf16_compress_hook(state, bucket))
     for step in range(setting.steps):
         for index in range(setting.microbatches):
             with ddp.no_sync() if index < setting.microbatches - 1 else nullcontext():
                 number = (step * GROUPS + rank) * setting.microbatches + index
-                (ddp(number, setting.microbatch_s(rank)) / setting.microbatches).backward()
+                ddp(number, setting.microbatch_s(rank)).backward()
         update()
     torch.distributed.barrier()
     fast_exit(0)  # destroying DDP's process group right after a collective can hang
@@ -155,7 +175,8 @@ def train_outlast(
 ) -> None:
     """Train as one replica group."""
     is_data_parallel = setting.variant in DATA_PARALLEL_VARIANTS
-    microbatches = setting.microbatches * (1 if is_data_parallel else GROUPS)  # that flag multiplies
+    num_shares = 1 if is_data_parallel else GROUPS  # that flag multiplies the microbatches, and averages the shares
+    microbatches = setting.microbatches * num_shares
     if setting.variant == "whole-shares":
         next(model.parameters()).register_post_accumulate_grad_hook(lambda _: None)
     cross_group.CONNECTIONS = setting.connections
@@ -166,7 +187,7 @@ def train_outlast(
     with outlast.run(run_dir, model, optimizer, steps=setting.steps, microbatches=microbatches, **options) as run:
         for step in run:
             for microbatch in step:
-                (model(microbatch.number, setting.microbatch_s(rank)) / microbatches).backward()
+                (model(microbatch.number, setting.microbatch_s(rank)) / num_shares).backward()
             update()
 
 
@@ -174,9 +195,8 @@ def train(setting: Setting, rank: int, interface: str, directory: Path) -> None:
     """Train as one of the two processes. The first one writes its measurements to `steps.jsonl`."""
     torch.set_num_threads(1)
     retain_freed_memory()  # outlast does this anyway, and it helps DDP too
-    dtype = getattr(torch, setting.dtype)
-    model = SleepingModel(setting.layers, setting.layer_size, dtype)
-    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    model = SleepingModel(setting.layers, setting.layer_size, *DTYPES[setting.dtype])
+    optimizer = torch.optim.SGD(model.parameters(), lr=1 / setting.microbatches)
 
     def update() -> None:
         optimizer.step()
@@ -188,21 +208,30 @@ def train(setting: Setting, rank: int, interface: str, directory: Path) -> None:
             with (directory / "steps.jsonl").open("a") as f:
                 print(json.dumps(record | {"weights": sample}), file=f)
 
-    if setting.variant == "ddp":
+    if setting.variant in DDP_VARIANTS:
         train_ddp(setting, model, update, rank, directory)
     else:
         train_outlast(setting, model, optimizer, update, rank, directory)
 
 
-@contextmanager
-def python_in(namespace: str, args: Sequence[str], env: dict[str, str]) -> Iterator[subprocess.Popen[bytes]]:
-    """Context manager that runs Python in a namespace, with its output on stderr, and kills it afterwards."""
-    command = [*inside(namespace), sys.executable, *args]
-    with subprocess.Popen(command, env=os.environ | env, stdout=sys.stderr) as child:
-        try:
-            yield child
-        finally:
-            child.kill()
+def outlast_flags(setting: Setting, rank: int, interface: str, lighthouse: str) -> list[str]:
+    """Return the settings of one group."""
+    fault_tolerance = {
+        "enable": "true",
+        "replica_id": rank,
+        "min_replica_size": GROUPS,
+        "detection": "wan",
+        "interface": interface,
+        "lighthouse": f"http://{lighthouse}",
+    }
+    if setting.codec != "none":
+        fault_tolerance["codec"] = setting.codec
+    if not setting.encrypt:
+        fault_tolerance["encrypt"] = "false"
+    flags = [f"--fault_tolerance.{name}={value}" for name, value in fault_tolerance.items()]
+    if setting.variant in DATA_PARALLEL_VARIANTS:
+        flags.append(f"--data-parallel={GROUPS}")
+    return [*flags, "--checkpoint.enable=false"]
 
 
 def run_groups(setting: Setting) -> list[dict[str, Any]]:
@@ -213,18 +242,17 @@ def run_groups(setting: Setting) -> list[dict[str, Any]]:
         )
         lighthouse = f"{addresses[0]}:29510"
         env = {"GLOO_SOCKET_IFNAME": interface, "TORCH_CPP_LOG_LEVEL": "ERROR", "WORLD_SIZE": "1"}
+        env["OUTLAST_TOKEN"] = secrets.token_hex(16)
         with ExitStack() as stack:
-            if setting.variant != "ddp":
+            if setting.variant not in DDP_VARIANTS:
                 args = ["-m", "outlast.cli", "lighthouse", f"--bind={lighthouse}", "--heartbeat-timeout-ms=2000"]
                 stack.enter_context(python_in(names[0], [*args, "--http=none", f"--state={directory}/state.db"], env))
             children = []
             for rank, name in enumerate(names):
                 args = [__file__]
-                if setting.variant != "ddp":
-                    flags = f"enable replica_id={rank} min_replica_size={GROUPS} detection=wan interface={interface}"
-                    flags = [f"--fault_tolerance.{f}" for f in (*flags.split(), f"lighthouse=http://{lighthouse}")]
-                    flags += [f"--data-parallel={GROUPS}"] * (setting.variant in DATA_PARALLEL_VARIANTS)
-                    args = ["-m", "outlast.script", __file__, *flags, "--checkpoint.enable=false", "--"]
+                if setting.variant not in DDP_VARIANTS:
+                    flags = outlast_flags(setting, rank, interface, lighthouse)
+                    args = ["-m", "outlast.script", __file__, *flags, "--"]
                 worker = json.dumps([asdict(setting), rank, interface, directory])
                 children.append(stack.enter_context(python_in(name, [*args, f"--worker={worker}"], env)))
             wait_for(children, setting)
@@ -266,6 +294,7 @@ def summarize(setting: Setting, measured: Measurement, ddp: Measurement | None) 
     step_s = statistics.median(measured.steps_s)
     result: dict[str, Any] = {
         "variant": setting.variant,
+        "codec": setting.codec,
         "microbatches": setting.microbatches,
         "step_s": round(step_s, 3),
         "range_s": [round(min(measured.steps_s), 3), round(max(measured.steps_s), 3)],
@@ -274,11 +303,13 @@ def summarize(setting: Setting, measured: Measurement, ddp: Measurement | None) 
     if ddp:
         result["step_ratio"] = round(step_s / statistics.median(ddp.steps_s), 3)
         result["bytes_ratio"] = round(measured.num_bytes / ddp.num_bytes, 3)
-        tolerance = GRADIENT_SCALE * (1e-5 if setting.dtype == "float32" else 0.05)
+        is_rounded = setting.dtype == "bfloat16" or setting.codec != "none" or setting.variant == "ddp-bf16"
+        tolerance = GRADIENT_SCALE * (0.1 if is_rounded else 1e-5)
         result["matches_ddp"] = torch.allclose(measured.weights, ddp.weights, atol=tolerance)
         result["equals_ddp"] = torch.equal(measured.weights, ddp.weights)
     return result | {
         "dtype": setting.dtype,
+        "encrypted": setting.encrypt and setting.variant not in DDP_VARIANTS,
         "connections": setting.connections,
         "mbit": setting.mbit,
         "flow_mbit": setting.flow_mbit,
@@ -287,6 +318,16 @@ def summarize(setting: Setting, measured: Measurement, ddp: Measurement | None) 
         "compute_s": setting.compute_s,
         "slowdown": setting.slowdown,
     }
+
+
+def settings_of(args: argparse.Namespace, variant: str, microbatches: int) -> Iterator[Setting]:
+    """Yield a variant's measurements: one for each number of connections and each codec that applies to it."""
+    counts = [1] if variant in DDP_VARIANTS else args.connections
+    codecs = args.codec if variant in DATA_PARALLEL_VARIANTS else ["none"]
+    for connections, codec in product(counts, codecs):
+        chosen = {"variant": variant, "microbatches": microbatches, "connections": connections, "codec": codec}
+        values = vars(args) | chosen
+        yield Setting(**{field.name: values[field.name] for field in fields(Setting)})
 
 
 def main() -> None:
@@ -303,12 +344,14 @@ def main() -> None:
     parser.add_argument("--compute-s", type=float, default=3.0, help="a group's forward and backward time per step")
     parser.add_argument("--slowdown", type=float, default=1.0, help="multiplies the second group's --compute-s")
     parser.add_argument("--steps", type=int, default=7, help=f"number of steps, including {WARM_UP_STEPS} to warm up")
-    parser.add_argument("--dtype", choices=["float32", "bfloat16"], default="float32", help="of weights and gradients")
+    parser.add_argument("--dtype", choices=DTYPES, default="mixed", help="of weights and gradients")
+    parser.add_argument("--codec", nargs="+", choices=CODECS, default=["none"], help="of outlast's float accumulation")
+    parser.add_argument("--no-encrypt", dest="encrypt", action="store_false", help="only authenticate the connections")
     parser.add_argument("--worker", type=json.loads, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.worker:
-        fields, rank, interface, directory = args.worker
-        train(Setting(**fields), rank, interface, Path(directory))
+        values, rank, interface, directory = args.worker
+        train(Setting(**values), rank, interface, Path(directory))
         return
     if args.steps <= WARM_UP_STEPS:
         parser.error(f"--steps is {args.steps}: expected more than the {WARM_UP_STEPS} warm-up steps")
@@ -327,22 +370,10 @@ def main() -> None:
     ):
         parser.error("a size, rate or time is 0 or negative: expected positive values")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the namespaces are removed
-    sizes = (
-        args.mbit,
-        args.flow_mbit,
-        args.rtt_ms,
-        args.layers,
-        args.layer_size,
-        args.compute_s,
-        args.slowdown,
-        args.steps,
-        args.dtype,
-    )
     for microbatches in args.microbatches:
         measured: dict[str, Measurement] = {}
         for variant in (name for name in VARIANTS if name in args.variants):
-            for connections in [1] if variant == "ddp" else args.connections:
-                setting = Setting(variant, microbatches, connections, *sizes)
+            for setting in settings_of(args, variant, microbatches):
                 try:
                     measured[variant] = measure(setting)
                 except NamespaceError as e:

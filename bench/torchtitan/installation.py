@@ -25,17 +25,25 @@ class Peer:
     Attributes:
         adapter_dir: The directory that holds `train.py`.
         python: The interpreter of the virtual environment.
+        emulates_mixed_precision: Whether weights and their gradients are rounded to bfloat16 around float32 kernels.
     """
 
     adapter_dir: Path
     python: Path
+    emulates_mixed_precision: bool = False
 
     def train_command(
-        self, directory: Path, group: int = 0, ranks: int = 1, max_restarts: int = 0, on_outlast: bool = False
+        self,
+        directory: Path,
+        group: int = 0,
+        ranks: int = 1,
+        max_restarts: int = 0,
+        on_outlast: bool = False,
+        address: str = "127.0.0.1",
     ) -> list[str]:
         """Return the torchrun command for one group, or for a plain run. It needs the variables from `env`."""
         command = [str(self.python.parent / "torchrun"), f"--nproc-per-node={ranks}", f"--max-restarts={max_restarts}"]
-        command += ["--rdzv-backend=c10d", "--rdzv-endpoint=localhost:0", "--local-addr=127.0.0.1"]
+        command += ["--rdzv-backend=c10d", "--rdzv-endpoint=localhost:0", f"--local-addr={address}"]
         if on_outlast:  # as docs/guides/torchtitan.md describes
             command += ["-m", "outlast.titan.train", "--module=job_config", "--config=benchmark"]
             command += [f"--dump_folder={directory / 'dump'}", f"--fault_tolerance.replica_id={group}"]
@@ -54,6 +62,7 @@ class Peer:
         paths = [self.adapter_dir, *OVERLAYS, os.environ.get("PYTHONPATH")]
         return {
             "PEER_WORKLOAD": json.dumps(asdict(work)),
+            "PEER_MIXED_PRECISION": str(int(self.emulates_mixed_precision)),
             "OMP_NUM_THREADS": str(work.threads),
             "PYTHONPATH": os.pathsep.join(str(path) for path in paths if path),
             "HF_HUB_OFFLINE": "1",

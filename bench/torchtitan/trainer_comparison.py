@@ -25,7 +25,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
@@ -75,12 +75,13 @@ def start_outlast(name: str, work: Workload, directory: Path, peer: Peer | None 
         processes = [start_process(command, directory, peer.env(work))]
     else:
         processes, runs = start(work, directory, extra_args)
-    tail = EventTail(runs[0])
+    return TimedTrainer(name, processes, follow_commits(runs[0]), work.limit)
 
-    def read_step_ends() -> list[float]:
-        return [e["t"] for e in tail.read() if e["kind"] == "commit" and e["group"] == 0]
 
-    return TimedTrainer(name, processes, read_step_ends, work.limit)
+def follow_commits(run_dir: Path) -> Callable[[], list[float]]:
+    """Return a function that reads the times of the first group's new commits in one of outlast's runs."""
+    tail = EventTail(run_dir)
+    return lambda: [e["t"] for e in tail.read() if e["kind"] == "commit" and e["group"] == 0]
 
 
 def start_peer(name: str, work: Workload, directory: Path, peer: Peer) -> TimedTrainer:
@@ -89,6 +90,11 @@ def start_peer(name: str, work: Workload, directory: Path, peer: Peer) -> TimedT
     commands = [lighthouse_command("torchft", port, TORCHFT_HEARTBEAT_TIMEOUT_MS)] if work.mode == "ft" else []
     commands += [peer.train_command(directory, group, work.ranks) for group in range(groups)]
     processes = [start_process(command, directory, peer.env(work, port)) for command in commands]
+    return TimedTrainer(name, processes, follow_step_log(directory, groups), work.limit)
+
+
+def follow_step_log(directory: Path, groups: int) -> Callable[[], list[float]]:
+    """Return a function that reads the times of the adapter's new steps in which all groups have participated."""
     num_read = 0
 
     def read_step_ends() -> list[float]:
@@ -97,7 +103,7 @@ def start_peer(name: str, work: Workload, directory: Path, peer: Peer) -> TimedT
         num_read += len(records)
         return [record["t"] for record in records if record.get("participants") == groups]
 
-    return TimedTrainer(name, processes, read_step_ends, work.limit)
+    return read_step_ends
 
 
 def measure(

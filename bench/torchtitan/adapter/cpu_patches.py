@@ -1,4 +1,6 @@
-"""Patches that let torchtitan 0.3.0 train on CPU: those of examples/titan/cpu.py, and two for benchmarks."""
+"""Patches that let torchtitan 0.3.0 train on CPU: those of examples/titan/cpu.py, and three for benchmarks."""
+
+import os
 
 import torch.nn.functional as F
 from torchtitan.components.checkpointer.base import ModelWrapper
@@ -13,6 +15,15 @@ def causal_attention(self, *qkv, scale=None, enable_gqa=False, **unused):
     out = F.scaled_dot_product_attention(*heads_first, is_causal=True, scale=scale, enable_gqa=enable_gqa)
     return out.transpose(1, 2)
 
+
+def with_rounded_weight(function):
+    """Round a layer's weight to bfloat16 and back, which makes autograd round its gradient in the same way."""
+    return lambda inputs, weight, *args, **kwargs: function(inputs, weight.bfloat16().float(), *args, **kwargs)
+
+
+if os.environ["PEER_MIXED_PRECISION"] == "1":  # real bfloat16 kernels are 20 times slower on CPUs that emulate them
+    F.linear = with_rounded_weight(F.linear)
+    F.embedding = with_rounded_weight(F.embedding)
 
 titan_cpu.FLEX_ATTENTION.forward = causal_attention
 Decoder.get_attention_masks = lambda *args, **kwargs: None

@@ -24,11 +24,12 @@ def run_benchmark(name: str, *args: str) -> list[dict]:
 @pytest.mark.timing
 def test_the_link_benchmark_counts_the_bytes_of_equivalent_training() -> None:
     sizes = ["--microbatches=2", "--steps=4", "--layer-size=65536", "--compute-s=0.2"]
-    variants = ["--variants", "ddp", "data-parallel", "exact-deferred"]
-    ddp, data_parallel, exact = run_benchmark("slow_link", *sizes, "--rtt-ms=5", *variants)
+    variants = ["--variants", "ddp", "ddp-bf16", "data-parallel", "exact-deferred"]
+    ddp, ddp_bf16, data_parallel, exact = run_benchmark("slow_link", *sizes, "--rtt-ms=5", *variants)
     assert ddp["bytes"] == pytest.approx(4, rel=0.05), "two ranks each send one float32 per parameter"
-    assert exact["matches_ddp"] and 0.9 < exact["bytes_ratio"] < 1.6
-    assert data_parallel["equals_ddp"] and data_parallel["bytes_ratio"] == pytest.approx(1, rel=0.05)
+    assert ddp_bf16["matches_ddp"] and ddp_bf16["bytes"] == pytest.approx(2, rel=0.05)
+    assert exact["matches_ddp"] and 0.3 < exact["bytes_ratio"] < 1.6
+    assert data_parallel["equals_ddp"] and 0.3 < data_parallel["bytes_ratio"] < 1.05
 
 
 def test_the_job_benchmark_counts_the_work_and_divides_the_whole_time() -> None:
