@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 from outlast.gradients.accumulator import ExactAccumulator, Exchange, IncompleteStepError, Wait
-from outlast.gradients.exchange import AttemptInfo
 from outlast.gradients.numerics import sum_codec
 from outlast.gradients.numerics.sum_codec import Encoding
 from outlast.gradients.overlap import Background
@@ -90,7 +89,6 @@ def means_of_pair(device: str, dtype: torch.dtype, units: int, encoding: Encodin
 
     def run_group(rank: int) -> Tensor:
         sums, exchange = make_sums(device, dtype, units, folds=True), QueueExchange(rank, inboxes, max_swaps)
-        sums.reduction.begin_attempt(AttemptInfo(link_rate=1.0 if encoding is Encoding.PACKED else math.inf))
 
         def submit(work: Callable[[Exchange], Any]) -> Future[Any]:
             stream = side_stream(sums.device)
@@ -105,7 +103,7 @@ def means_of_pair(device: str, dtype: torch.dtype, units: int, encoding: Encodin
         compute(sums, earlier)
         sums.allow_overlap(Background(submit, TIMEOUT_S))
         compute(sums, [last])
-        assert sums.reduction.overlap and sums.buffer.encoding(sums.reduction.attempt.link_rate) is encoding
+        assert sums.reduction.overlap and sums.buffer.encoding() is encoding
         try:
             return sums.settle(exchange).grad.cpu()
         except IncompleteStepError:
@@ -122,7 +120,6 @@ CASES = (
     (torch.float32, 2, Encoding.FLOAT32),
     (torch.bfloat16, 2, Encoding.BFLOAT16),
     (torch.float32, 4, Encoding.RAW),
-    (torch.float32, 4, Encoding.PACKED),
 )
 """The dtype and the number of microbatches with which two groups use each encoding."""
 
@@ -139,17 +136,15 @@ def folded_means(device: str, dtype: torch.dtype, units: int, encoding: Encoding
 def lossy_encodings(device: str) -> list[str]:
     """Return the encodings that change some sum on a device. The sums have all magnitudes, up to 2**62."""
     size, lossy = 100_003, list[str]()
-    header = torch.zeros(4, dtype=torch.int64, device=device)
+    header = torch.zeros(sum_codec.HEADER_WORDS, dtype=torch.int64, device=device)
     cases = [(Encoding.BFLOAT16, 8), (Encoding.FLOAT32, 24), (Encoding.RAW, 62)]
-    for encoding, bits in (*cases, (Encoding.PACKED, 32), (Encoding.PACKED, 40)):
+    for encoding, bits in cases:
         sums = torch.randint(-(2**bits), 2**bits + 1, (size,)) << torch.randint(63 - bits, (size,))
         sums[:3] = torch.tensor([2**62, -(2**62), 0])
-        if encoding is Encoding.PACKED:  # these don't fit, and are sent as exceptions
-            sums[3::50] = torch.randint_like(sums[3::50], -(2**62), 2**62)
         sent = sum_codec.encode(on_device := sums.to(device), encoding, header)
         received = sum_codec.receive_buffer(on_device, encoding)
         received[: len(sent)] = sent
-        decoded = sum_codec.decode(received, encoding, sum_codec.header_of(received).tolist(), on_device)
+        decoded = sum_codec.decode(received, encoding, on_device)
         if decoded is None or not decoded.cpu().equal(sums):
             lossy.append(f"{encoding.name} with {bits} bits")
     return lossy

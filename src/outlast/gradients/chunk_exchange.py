@@ -11,7 +11,7 @@ from torch import Tensor
 from outlast.gradients.chunk_pipeline import ChunkPipeline
 from outlast.gradients.exchange import Exchange, Wait
 from outlast.gradients.numerics import sum_codec
-from outlast.gradients.numerics.sum_codec import IS_OUT_OF_RANGE, STAMP, Encoding
+from outlast.gradients.numerics.sum_codec import HEADER_WORDS, IS_OUT_OF_RANGE, STAMP, Encoding
 from outlast.gradients.reduction import Gathered
 from outlast.gradients.sum_buffer import Segment, SumBuffer
 
@@ -54,7 +54,7 @@ class ChunkExchange(ChunkPipeline):
 
     def _scatter(self, chunk: int) -> tuple[Wait, Any]:
         rank, parts, encodings = self._exchange.rank, self._parts(chunk), self._encodings(chunk)
-        header = parts[0].new_zeros(4, dtype=torch.int64)
+        header = parts[0].new_zeros(HEADER_WORDS, dtype=torch.int64)
         header[STAMP].fill_(self._opening.stamp + chunk)
         # While some backward passes are still running, the ranges haven't been checked yet.
         if not self._opening.is_complete and chunk not in self._schedule.sources:
@@ -71,7 +71,7 @@ class ChunkExchange(ChunkPipeline):
         headers = self._read_headers(chunk, messages)
         encodings, total = self._encodings(chunk), None
         for r in self._peers:
-            if (part := sum_codec.decode(messages[r], encodings[r], headers[r], own)) is not None:
+            if (part := sum_codec.decode(messages[r], encodings[r], own)) is not None:
                 total = part if total is None else total.add_(part)
         if total is None or encodings[exchange.rank] is not Encoding.ZEROS:
             total = own if total is None else total.add_(own)

@@ -1,6 +1,5 @@
 """The interface through which an accumulator communicates with the other replica groups."""
 
-import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
@@ -63,14 +62,11 @@ class AttemptInfo:
     Attributes:
         expected_seal: The sum of the groups' seals if all rechecks pass. With any other sum, no gradient is sent.
         num_rollbacks: The number of rollbacks that this group knows of. It grows when a host is quarantined.
-        link_rate: The measured bytes per second to the peers. Infinite unless the exchange can deliver a message that
-            is shorter than its receive buffer.
         seal: This group's seal, with which it opens during a backward pass. Such an attempt has no rechecks.
         meter: Receives the duration of the all-reduce of float terms.
     """
 
     expected_seal: int | None = None
     num_rollbacks: int = 0
-    link_rate: float = math.inf
     seal: int = 0
     meter: LinkMeter | None = None

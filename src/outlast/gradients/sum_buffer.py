@@ -11,7 +11,7 @@ from torch import Tensor
 from outlast.gradients.numerics import fixed_point
 from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges
 from outlast.gradients.numerics.flat_gradients import buckets, flat_dtype, flat_size
-from outlast.gradients.numerics.sum_codec import PACKING_RATE, Encoding
+from outlast.gradients.numerics.sum_codec import Encoding
 
 PIECE_BYTES = {"cpu": 1 << 23}
 """The most bytes of sums in a chunk, by device type. Each chunk costs thread wake-ups."""
@@ -206,12 +206,12 @@ class SumBuffer:
             segments.append((lo, hi, value))
         return segments
 
-    def encoding(self, link_rate: float) -> Encoding:
-        """Return the lossless encoding of the sums that is fastest over a link with these bytes per second."""
+    def encoding(self) -> Encoding:
+        """Return the shortest lossless encoding of the sums."""
         if not self.num_terms or self.grad.dtype is not torch.float32:
             return Encoding.RAW if self.num_terms else Encoding.ZEROS
         if self.num_terms > 1:
-            return Encoding.PACKED if link_rate < PACKING_RATE else Encoding.RAW
+            return Encoding.RAW
         is_power_of_two = abs(math.frexp(self._term[1])[0]) == 0.5
         return Encoding.BFLOAT16 if self._is_bfloat16 and is_power_of_two else Encoding.FLOAT32
 

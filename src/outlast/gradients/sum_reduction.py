@@ -98,7 +98,7 @@ class SumReduction(Reduction):
     def _own_words(self) -> Words:
         is_final = np.zeros(-(-self.buffer.num_chunks // 64) * 64, bool)
         is_final[list(self.buffer.final)] = True
-        return np.concatenate(([self.buffer.encoding(self.attempt.link_rate)], np.packbits(is_final).view(np.int64)))
+        return np.concatenate(([self.buffer.encoding()], np.packbits(is_final).view(np.int64)))
 
 
 def _reports(gathered: Gathered) -> list[ChunkReport]:

@@ -137,10 +137,8 @@ class EffectHandler:
             Whether that all-reduce may start during a backward pass, here or on a peer.
         """
         protocol, reduction = self._connection.protocol, self._engine.workload.accumulator.reduction
-        link_rate, meter = self._connection.collectives.link_rate(), self._connection.splitting.meter
-        reduction.begin_attempt(
-            AttemptInfo(protocol.expected_seal, len(protocol.rollbacks), link_rate, protocol.seal, meter)
-        )
+        meter = self._connection.splitting.meter
+        reduction.begin_attempt(AttemptInfo(protocol.expected_seal, len(protocol.rollbacks), protocol.seal, meter))
         self._overlaps = effect.overlaps and reduction.can_overlap
         return self._overlaps
 
@@ -246,7 +244,10 @@ class EffectHandler:
         connection.splitting.on_plan(plan)
         connection.warnings.inspect(plan.active, engine.step)
         is_on_gpu = engine.ranks.device.type == "cuda"
-        connection.warnings.inspect_exchange(plan, engine.config.fault_tolerance, is_on_gpu, connection.links.transport)
+        can_round = engine.config.training.accumulation == "float"
+        connection.warnings.inspect_exchange(
+            plan, engine.config.fault_tolerance, is_on_gpu, connection.links.transport, can_round
+        )
         if engine.sync.is_synchronous and plan.exchange:
             longest = max(
                 sum(not engine.schedule.is_validation(i) for i in indices) for indices in plan.assignment.values()

@@ -35,10 +35,12 @@ def slow_exchange_notice(
     has_gpus: bool,
     links: int,
     is_limited_by_encryption: bool = False,
+    can_round: bool = False,
 ) -> str:
     """Return a notice if exchanging gradients takes over a tenth of a step and a setting may help, or else "".
 
     `has_gpus` is whether each group has its own, and `links` counts this host's network interfaces, 0 on loopback.
+    `can_round` is whether the run's kind of accumulation allows a codec.
     """
     if exchange_us <= max(step_us / 10, MIN_SLOW_EXCHANGE_US) or not (has_gpus or links):
         return ""
@@ -49,6 +51,7 @@ def slow_exchange_notice(
         "a list in --fault_tolerance.interface if a host has several ranks": (
             ft.process_group == "gloo" and links > 1 and "," not in ft.interface
         ),
+        "a new run with --fault_tolerance.codec=bf16 or int8": can_round and not ft.codec and exchange_us > step_us / 2,
         "a new run with a larger batch or --fault_tolerance.semi_sync_method=diloco": True,
     }
     return (
@@ -108,7 +111,12 @@ class QuorumWarnings:
                 self._log(text)
 
     def inspect_exchange(
-        self, plan: Attempt, ft: FaultToleranceSettings, is_on_gpu: bool, transport: CrossGroupTransport | None = None
+        self,
+        plan: Attempt,
+        ft: FaultToleranceSettings,
+        is_on_gpu: bool,
+        transport: CrossGroupTransport | None = None,
+        can_round: bool = False,
     ) -> None:
         """Record the time of the last exchange, and log a notice on the first group if several were long."""
         if plan.connect:  # so that all members have the same times
@@ -120,7 +128,9 @@ class QuorumWarnings:
             has_gpus = is_on_gpu and len({*plan.machines.values()}) == len(plan.machines)
             links = 0 if is_loopback(ft.host) else len(interfaces().keys() - {"lo"})
             is_limited_by_encryption = transport is not None and transport.is_limited_by_encryption()
-            if text := slow_exchange_notice(exchange_us, plan.step_us, ft, has_gpus, links, is_limited_by_encryption):
+            if text := slow_exchange_notice(
+                exchange_us, plan.step_us, ft, has_gpus, links, is_limited_by_encryption, can_round
+            ):
                 self.warned_of_exchange = True
                 if plan.active[0] == self._name:
                     self._log(text)

@@ -11,7 +11,7 @@ from tests.system.gradients.numerics.test_triton_kernels import WITH_TRITON, run
 
 @WITH_TRITON
 def test_folding_and_in_place_means_through_the_kernels_match_the_cpu_bitwise(tmp_path: Path) -> None:
-    encodings = ["FLOAT32", *in_full("BFLOAT16", "RAW", "PACKED")]
+    encodings = ["FLOAT32", *in_full("BFLOAT16", "RAW")]
     code, out = run_with_triton("interpreted_folding.py", tmp_path, *encodings, TRITON_INTERPRET="1")
     assert code == 0, out
 
