@@ -60,19 +60,25 @@ def star() -> Iterator[Star]:
         yield made
 
 
-@pytest.mark.parametrize(("seconds", "steps"), [(4, 33), *in_full((20, 200))])
-def test_partitioned_hosts_rejoin_one_history(star: Star, tmp_path: Path, seconds: int, steps: int) -> None:
-    """A step takes 0.8 s, so the run lasts longer than the partitions."""
+def start_groups(star: Star, tmp_path: Path, **overrides: object) -> list[Shell]:
+    """Start the lighthouse and three groups, each on its host."""
     env = {"OUTLAST_TOKEN": "secret", "TORCHFT_LIGHTHOUSE": f"http://10.0.{LIGHTHOUSE}.2:29510"}
     bind = f"outlast lighthouse --bind 10.0.{LIGHTHOUSE}.2:29510 --heartbeat-timeout-ms 500 --require-token"
     Shell(tmp_path / "lighthouse.out", bind, tmp_path, env, star.names[LIGHTHOUSE])
-    run_dir = tmp_path / "run"
     groups: list[Shell] = []
     for n in range(3):
-        args = settings(job__run_dir=run_dir, training__steps=steps, training__min_unit_ms=400)
+        args = settings(job__run_dir=tmp_path / "run", **overrides)
         args += ["--fault_tolerance.enable", "--fault_tolerance.interface=eth1", "--fault_tolerance.group_size=3"]
         line = f"outlast train {' '.join(args)} --fault_tolerance.replica_id={n}"
         groups.append(Shell(tmp_path / f"g{n}.out", line, tmp_path, env, star.names[n]))
+    return groups
+
+
+@pytest.mark.parametrize(("seconds", "steps"), [(4, 33), *in_full((20, 200))])
+def test_partitioned_hosts_rejoin_one_history(star: Star, tmp_path: Path, seconds: int, steps: int) -> None:
+    """A step takes 0.8 s, so the run lasts longer than the partitions."""
+    groups = start_groups(star, tmp_path, training__steps=steps, training__min_unit_ms=400)
+    run_dir = tmp_path / "run"
     tail, commits = EventTail(run_dir), []
 
     def together(after: float) -> bool:
@@ -91,3 +97,14 @@ def test_partitioned_hosts_rejoin_one_history(star: Star, tmp_path: Path, second
         assert [g.popen.poll() for g in groups] == [None] * 3, "no group exited"
     assert [g.end() for g in groups] == [0, 0, 0], "".join(g.output() for g in groups)
     same_bits(run_dir, reference(training__steps=steps))
+
+
+def test_a_group_behind_a_closed_port_says_so_while_the_others_train(star: Star, tmp_path: Path) -> None:
+    ip("-n", star.router, *["rule", "add", "to", "10.0.0.2", "ipproto", "tcp", "dport", "30000-30099", "blackhole"])
+    settings = {"fault_tolerance__port_range": "30000-30099", "fault_tolerance__min_replica_size": 2}
+    closed, *others = start_groups(star, tmp_path, training__steps=12, training__min_unit_ms=200, **settings)
+    assert [g.end() for g in others] == [0, 0], "".join(g.output() for g in others)
+    assert closed.output().count("can't connect to this group at 10.0.0.2:300") == 1
+    assert not any("this group at" in g.output() for g in others)
+    closed.end()
+    same_bits(tmp_path / "run", reference(training__steps=12))

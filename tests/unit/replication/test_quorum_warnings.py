@@ -98,3 +98,20 @@ def test_smaller_microbatches_are_not_recommended_if_terms_move_whole() -> None:
     (line,) = lines
     assert "7 of 9 groups are training at 50%" in line and "computes 16 microbatches instead of 8" in line
     assert "moves whole shares" in line and "smaller microbatches" not in line
+
+
+@pytest.mark.parametrize(
+    ("exchange_s", "codec", "can_round", "expected"),
+    [(3, "", True, True), (1, "", True, False), (3, "bf16", True, False), (3, "", False, False)],
+)
+def test_a_codec_is_named_if_the_exchange_dominates(exchange_s: int, codec: str, can_round: bool, expected: bool):
+    ft = FaultTolerance(codec=codec)
+    assert (
+        "codec=" in slow_exchange_notice(exchange_s * SECOND, 4 * SECOND, ft, False, 1, False, can_round)
+    ) == expected
+
+
+@pytest.mark.parametrize("is_the_limit", [False, True])
+def test_encryption_is_named_only_if_it_is_the_limit(is_the_limit: bool) -> None:
+    text = slow_exchange_notice(SECOND, 4 * SECOND, FaultTolerance(), False, 1, is_the_limit)
+    assert ("encrypt=false" in text) == is_the_limit

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from outlast.events import to_ranges
 from outlast.replication.protocol import quorum, state_machine
 from outlast.replication.protocol.assignment import assign_units, pace_after_idle_step, smoothed_pace
-from outlast.replication.protocol.decisions import Attempt, Decision, Finish, Heal, Leave, Wait
+from outlast.replication.protocol.decisions import Attempt, Decision, Finish, Heal, Leave, Wait, process_group_id
 from outlast.replication.protocol.effects import AllReduce, ApplyUpdate, Compute, Connect, Participant, QuorumResult
 from outlast.replication.protocol.leases import LeaseTable
 from outlast.replication.protocol.member_info import CODECS, LINEAGE_WINDOW, MemberInfo, ProtocolRules, parse_member
@@ -411,3 +411,22 @@ def test_a_group_with_fewer_units_per_step_is_rejected() -> None:
 def test_a_step_needs_the_minimum_number_of_groups(num_present: int, decision_type: type) -> None:
     members = [make_member(name, 3, ran=True) for name in NAMES[:num_present]]
     assert [type(each) for each in decide_all(members, min_groups=2).values()] == [decision_type] * num_present
+
+
+@pytest.mark.parametrize(
+    ("failed_calls", "expected"),
+    [
+        ({"a": "b", "b": ""}, "b"),
+        ({"a": "", "b": "a"}, "a"),
+        ({"a": "c", "b": "c", "c": ""}, "c"),  # its port is closed
+        ({"a": "", "b": "", "c": "ab"}, "c"),  # it may open no connections
+        ({"a": "b", "b": "ac", "c": "b"}, "b"),  # both
+    ],
+)
+def test_the_group_with_the_broken_connections_is_left_out(failed_calls: dict[str, str], expected: str) -> None:
+    attempt = process_group_id("", list(failed_calls))
+    members = [
+        make_member(name, 1, failures=1, unresponsive={attempt: len(called)}, unreachable=dict.fromkeys(called, "x"))
+        for name, called in failed_calls.items()
+    ]
+    assert [name for name, decision in decide_all(members).items() if not isinstance(decision, Attempt)] == [expected]
