@@ -12,7 +12,6 @@ import json
 import os
 import socket
 import ssl
-import time
 import weakref
 from collections.abc import Mapping
 from contextlib import suppress
@@ -33,6 +32,7 @@ KEEPALIVE_S = 15
 _NEARBY_S = 0.25
 """The time in which a private address must accept a connection if there is a public one to try next."""
 _LENGTH_BYTES = 4
+_SILENT = "accepts a connection, but doesn't answer"
 
 SocketT = TypeVar("SocketT", bound=socket.socket)
 
@@ -124,17 +124,25 @@ class Dialer:
             TimeoutError: A connection was accepted but not answered, as by a process that is paused.
         """
         *nearby, last = endpoint.addresses_from(self.public_host)
-        began_at = time.monotonic()
 
         def connect_to(address: Address, limit_s: float) -> socket.socket:
             sock = _connect_tcp(address, limit_s)
             sock.settimeout(timeout_s)
-            return self._greet(sock, address, Greeting(name, service, self.encrypts, is_local(sock), arguments))
+            stays_here = address == endpoint.private and is_local(sock)  # a public one may be a tunnel's local end
+            return self._greet(sock, address, Greeting(name, service, self.encrypts, stays_here, arguments))
 
+        is_silent = False
         for address in nearby:
-            with suppress(UnreachableError):
-                return connect_to(address, min(_NEARBY_S, timeout_s / 2))
-        return connect_to(last, max(timeout_s - (time.monotonic() - began_at), timeout_s / 2))
+            try:
+                return connect_to(address, min(_NEARBY_S, timeout_s))
+            except (UnreachableError, TimeoutError) as e:
+                is_silent = isinstance(e, TimeoutError)
+        try:
+            return connect_to(last, timeout_s)
+        except UnreachableError:
+            if is_silent:  # it may be paused behind a NAT that doesn't loop back
+                raise TimeoutError(f"{host_port(*endpoint.private)} {_SILENT}") from None
+            raise
 
     def _greet(self, sock: socket.socket, address: Address, greeting: Greeting) -> socket.socket:
         try:
@@ -149,7 +157,7 @@ class Dialer:
             return sock if answer.encrypts else end_encryption(sock)
         except TimeoutError:
             sock.close()
-            raise TimeoutError(f"{host_port(*address)} accepts a connection, but doesn't answer") from None
+            raise TimeoutError(f"{host_port(*address)} {_SILENT}") from None
         except OSError as e:
             sock.close()
             raise UnreachableError(address, _describe(e), is_absent=True) from None

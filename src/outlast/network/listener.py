@@ -115,8 +115,12 @@ class Listener:
         close_in_children(sock).setblocking(False)
         if len(self._handshakes) >= self._max_handshakes:
             self._remove(choose_dropped(self._handshakes.values()).sock.fileno()).close()
-        self._handshakes[sock.fileno()] = Handshake(sock, source, time.monotonic())
-        self._selector.register(sock.fileno(), selectors.EVENT_READ)
+        try:
+            self._selector.register(sock.fileno(), selectors.EVENT_READ)
+        except OSError:  # the kernel is out of memory or of watches
+            sock.close()
+        else:
+            self._handshakes[sock.fileno()] = Handshake(sock, source, time.monotonic())
 
     def _advance(self, fd: int, handshake: Handshake) -> None:
         """Continue a TLS handshake as far as that is possible without waiting."""
@@ -133,7 +137,8 @@ class Listener:
         except OSError:  # not logged, because anybody could fill the log
             self._remove(fd).close()
         else:
-            self._workers.submit(self._serve, self._remove(fd))
+            with suppress(RuntimeError):  # no thread can be started now, so the connection is dropped
+                self._workers.submit(self._serve, self._remove(fd))
 
     def _drop_older_than(self, accepted_at: float) -> None:
         while self._handshakes:

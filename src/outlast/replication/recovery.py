@@ -75,8 +75,8 @@ class Recovery(StateLoader):
         return self._cache.is_serving_state(self._timeouts.exchange)
 
     def close(self, timeout_s: float) -> None:
-        """Stop serving, once the peers' downloads have ended or the time is up."""
-        self._server.close(timeout_s, self._timeouts.heartbeat)
+        """Wait until the peers' downloads have ended or the time is up."""
+        self._server.drain(timeout_s, self._timeouts.heartbeat)
 
     # As a donor ------------------------------------------------------------------------------------
 

@@ -116,7 +116,8 @@ def raise_open_file_limit(ranks: int = 0, groups: int = 0) -> int:
 
     Args:
         ranks: The number of ranks per group. Each connects to its group's store, and to rank 0 in three Gloo groups.
-        groups: The number of replica groups. Their ranks connect to the first one's store, several times if few.
+        groups: The number of replica groups. A rank has two connections for each, or more if they are few.
+            With NCCL, all their ranks also connect to the first one's store.
 
     Raises:
         ConfigError: The hard limit is too low for rank 0 of such a group.
@@ -125,7 +126,7 @@ def raise_open_file_limit(ranks: int = 0, groups: int = 0) -> int:
 
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     min_connections = 16 if groups > 1 else 0
-    needed = ranks * (4 + max(groups, min_connections)) + _OTHER_FILES
+    needed = ranks * (4 + groups) + max(2 * groups, min_connections) + _OTHER_FILES
     if ranks and 0 <= hard < needed:
         raise ConfigError(
             f"the hard limit on open files is {hard}: expected at least {needed} for {ranks * max(groups, 1)} ranks; "

@@ -58,7 +58,7 @@ def test_a_donor_that_dies_midway_leaves_nothing_behind(is_encrypted: bool, monk
 def test_a_donor_that_stops_lets_readers_finish() -> None:
     """The donor must outlast the pauses between a client's chunk requests."""
     with donor() as server:
-        path, stop = f"/{NAME}/0", threading.Thread(target=server.close, args=(60.0, 30.0))
+        path, stop = f"/{NAME}/0", threading.Thread(target=server.drain, args=(60.0, 30.0))
         assert status(server, path) == 200
         stop.start()
         for _ in range(3):

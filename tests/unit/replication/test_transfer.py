@@ -235,7 +235,7 @@ def test_one_good_donor_suffices_and_bad_ones_barely_delay_it(donors_by_name: di
 def test_a_closing_donor_and_a_client_waiting_for_a_missing_state_do_not_deadlock() -> None:
     """The donor finished before it learned of the client, whose retries must not keep it open."""
     server = PayloadServer(open_network(), 1000.0)
-    closing = threading.Thread(target=server.close, args=(1000.0, 0.2))
+    closing = threading.Thread(target=server.drain, args=(1000.0, 0.2))
     closing.start()
     with pytest.raises(TransferError, match="has finished"):
         fetch([peer_of(server)], NAME, io_s=1000.0, stall_s=1000.0)

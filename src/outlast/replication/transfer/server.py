@@ -194,7 +194,7 @@ class PayloadServer:
             return
         request.respond(200, "OK", body)
 
-    def close(self, grace_s: float, pause_s: float = 0.0) -> None:
+    def drain(self, grace_s: float, pause_s: float = 0.0) -> None:
         """Wait until no client is downloading, or for the grace period. The listener may be closed then.
 
         Args:

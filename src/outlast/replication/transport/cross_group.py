@@ -167,7 +167,7 @@ class CrossGroupTransport:
             tensor.copy_(on_cpu)
 
     def start_add(self, tensor: Tensor, timeout_s: float) -> Wait:
-        """Start `add` for a contiguous CPU tensor, and return a function that waits for it."""
+        """Start `add` for a contiguous CPU tensor, and return a function that waits for the rest of it."""
         rank = self.rank
         if (group := self._group) is None:
             return lambda: None
@@ -227,13 +227,18 @@ class CrossGroupTransport:
         timeout_s: float,
         ready: Callable[[], None] | None = None,
     ) -> Wait:
-        """Start a swap of CPU tensors over TCP, and return a function that waits for it."""
+        """Start a swap of CPU tensors over TCP, and return a function that waits for it.
+
+        A peer that exits after it has done its part fails only the next swap, because this one may end the step.
+        """
         is_fast = min(self._rates, default=0) >= FAST_RATE
         swap = group.swap(_as_bytes(give), _as_bytes(take), is_fast, ready)
 
         def wait() -> None:
             deadline = time.monotonic() + timeout_s
             while not swap.wait(self._times.heartbeat_interval / 5):
+                if group.error:  # a sending thread may be waiting for the GPU
+                    raise TransportError(group.error)
                 self._check_answers(group)
                 if time.monotonic() > deadline:
                     raise TransportError(f"timed out after waiting {timeout_s:.3g} s for another group")
@@ -380,13 +385,20 @@ class TimedExchange:
         self.rank, self.size = transport.rank, transport.size
 
     def add(self, tensor: Tensor) -> None:
+        self._check_size()
         self._transport.add(tensor, self._announce(self._arrival_s))
 
     def start_add(self, tensor: Tensor) -> Wait:
+        self._check_size()
         return self._transport.start_add(tensor, self._announce(self._arrival_s))
 
     def swap(self, give: Sequence[Tensor], take: Sequence[Tensor]) -> Wait:
         return self._transport.swap(give, take, self._announce(self._swap_s))
+
+    def _check_size(self) -> None:
+        """Raise if the process group is gone, whose transport would take this group's values for the sum."""
+        if self._transport.size != self.size:
+            raise TransportError(ABORTED)
 
     def _announce(self, timeout_s: float) -> float:
         if heartbeat := self.heartbeat:

@@ -119,14 +119,16 @@ class Packer:
         if num_bytes >= MIN_BYTES:
             self._rates.append(num_bytes / longest_s)
 
-    def prepare(self, message: memoryview) -> "PackedMessage | None":
+    def prepare(self, message: memoryview, is_shared: bool) -> "PackedMessage | None":
         """Return the source of a message's packed blocks, or None if it should be sent as it is."""
         if len(message) < MIN_BYTES:
             return None
         self._num_messages += 1
         link_rate = median_high(self._rates or [UNMEASURED_RATE])
         is_trial = self._num_messages % TRIAL_INTERVAL == 0
-        return PackedMessage(message, self) if should_pack(self._totals, link_rate, self._cores, is_trial) else None
+        if not should_pack(self._totals, link_rate, self._cores, is_trial):
+            return None
+        return PackedMessage(message, self, is_shared)
 
     def pack(self, block: memoryview) -> bytes | memoryview:
         """Return a block's packed form if that is shorter, or else the block."""
@@ -137,9 +139,10 @@ class Packer:
 
 
 class PackedMessage:
-    """A message whose blocks are packed by the first thread that sends each, however many peers receive them."""
+    """A message whose blocks are packed as they are sent. If it `is_shared` by several peers, they are kept."""
 
-    def __init__(self, message: memoryview, packer: Packer) -> None:
+    def __init__(self, message: memoryview, packer: Packer, is_shared: bool) -> None:
+        self._is_shared = is_shared
         self._message = message
         self._packer = packer
         self._blocks: dict[range, bytes | memoryview] = {}
@@ -150,4 +153,4 @@ class PackedMessage:
         with self._locks.setdefault(span, threading.Lock()):
             if span not in self._blocks:
                 self._blocks[span] = self._packer.pack(self._message[span.start : span.stop])
-            return self._blocks[span]
+            return self._blocks[span] if self._is_shared else self._blocks.pop(span)

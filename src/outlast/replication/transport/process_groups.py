@@ -122,7 +122,13 @@ class PinnedCopies:
                 if t.device.type == "cuda":
                     copies[id(t)].copy_(t, non_blocking=True)
                     t.record_stream(stream)  # keep its memory from being reused during the copy
-        return [copies[id(t)] for t in tensors], stream.record_event().synchronize
+        event = stream.record_event()
+
+        def wait() -> None:
+            set_thread_device(self._device)  # a sending thread calls this
+            event.synchronize()
+
+        return [copies[id(t)] for t in tensors], wait
 
     def buffer_for(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return a pinned buffer like `tensor`, or the tensor itself if it isn't on a GPU."""

@@ -79,6 +79,9 @@ class Rendezvous:
                 calls.is_abandoned = True
                 for sock in calls.opened.values():
                     sock.close()
+                for slot in slots:
+                    if sock := self._accepted.pop((attempt, slot), None):
+                        sock.close()
                 raise
             outgoing = {peer: [calls.opened[peer, i] for i in range(per_peer)] for peer in peers}
             incoming = {peer: [self._accepted.pop((attempt, (peer, i))) for i in range(per_peer)] for peer in peers}
@@ -95,12 +98,14 @@ class Rendezvous:
         self._close_accepted(lambda _: True)
 
     def _wait(self, calls: _Calls, attempt: str, slots: list[_Slot], peers: Mapping[int, Peer]) -> None:
-        """Wait until all calls have ended, which have their own time limits, and then for those of the peers."""
-        self._changed.wait_for(lambda: calls.is_abandoned or len(calls.opened) + len(calls.errors) == len(slots))
+        """Wait for this member's calls, so that an error names all unreachable peers, and then for theirs."""
+        self._changed.wait_for(
+            lambda: calls.is_abandoned or len(calls.opened) + len(calls.errors) == len(slots), 2 * self._timeout_s
+        )
         while not calls.is_abandoned:
             if calls.errors:
                 raise _describe_errors({peers[peer].name: error for (peer, _), error in calls.errors.items()})
-            if all((attempt, slot) in self._accepted for slot in slots):
+            if len(calls.opened) == len(slots) and all((attempt, slot) in self._accepted for slot in slots):
                 return
             if not self._changed.wait(self._timeout_s):
                 raise TransportError(f"not all {len(peers) + 1} groups connected within {self._timeout_s:g} s")

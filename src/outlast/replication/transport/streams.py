@@ -1,7 +1,7 @@
 """The messages that one member of a process group sends to another, in order.
 
 A message is a header and its bytes. The receiver reads it only once it has a buffer for it, straight into that buffer,
-and rejects one that doesn't fit. So no peer can make a rank allocate memory. On a fast link, the sender divides a large
+and rejects one of another size. So no peer can make a rank allocate memory. On a fast link, the sender divides a large
 message into *stripes*, one for each connection. If it packs the message, a stripe is a series of blocks, each behind
 its length. A block that hasn't shrunk is sent as it is.
 """
@@ -48,14 +48,14 @@ class Stream:
     def __init__(self, connections: Sequence[socket.socket], threads: DaemonThreadPool) -> None:
         self.connections = connections
         self.is_encrypted = isinstance(connections[0], ssl.SSLSocket)
-        self.is_local = is_local(connections[0])
+        self.is_local = not self.is_encrypted and is_local(connections[0])
         self.num_bytes = 0
         self.busy_s = 0.0
         self.cpu_s = 0.0
         self._threads = threads
         self._counting = threading.Lock()
         for connection in connections:
-            connection.settimeout(None)  # a call then needs the GIL once, and not whenever the kernel's buffer is full
+            connection.settimeout(None)  # or a call would take the GIL each time that it has to wait
 
     def send(self, number: int, message: memoryview, is_fast: bool, packed: PackedMessage | None = None) -> None:
         """Send a message or its packed form, over several connections if the link `is_fast`."""
@@ -78,21 +78,21 @@ class Stream:
         self._transfer_stripes(send_stripe, len(message), num_stripes)
 
     def receive(self, number: int, buffer: memoryview) -> None:
-        """Receive the next message into the beginning of a buffer.
+        """Receive the next message into a buffer.
 
         Raises:
-            OSError: A connection has failed, or the message has another number or doesn't fit.
+            OSError: A connection has failed, or the message has another number or size.
             ValueError: A packed block is malformed.
         """
         found, length, num_stripes, is_packed = HEADER.unpack(receive_exactly(self.connections[0], HEADER.size))
-        if found != number or length > len(buffer) or not 1 <= num_stripes <= len(self.connections):
+        if found != number or length != len(buffer) or not 1 <= num_stripes <= len(self.connections):
             raise ConnectionError(
                 f"received message {found} with {length} bytes in {num_stripes} stripes: expected message {number} "
-                f"with at most {len(buffer)} bytes"
+                f"with {len(buffer)} bytes"
             )
         self.num_bytes += HEADER.size
         if length <= SMALL_BYTES and not is_packed:
-            receive_into(self.connections[0], buffer[:length])
+            receive_into(self.connections[0], buffer)
             self.num_bytes += length
             return
 

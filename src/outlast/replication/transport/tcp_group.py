@@ -62,12 +62,13 @@ class TcpGroup:
         self._remote_peers = [peer for peer, stream in self.outgoing.items() if not stream.is_local]
         self._packer = packer
         self._num_swaps = 0
-        self._error = ""
+        self.error = ""
+        """Why this group was aborted, if it was."""
         self._lock = threading.RLock()
         """Keeps an abort from overlapping with the start of a swap, or with the closing of a descriptor."""
         self._queues = {stream: _Queue() for stream in (*self.outgoing.values(), *self.incoming.values())}
         self._threads = {
-            stream: threading.Thread(target=self._work, args=(stream,), name="gradients", daemon=True)
+            stream: threading.Thread(target=self._work, args=(stream,), name="exchange", daemon=True)
             for stream in self._queues
         }
         for thread in self._threads.values():
@@ -84,12 +85,13 @@ class TcpGroup:
 
         Args:
             messages: What to send, by peer.
-            buffers: Where to receive, by peer. A message may be shorter than its buffer.
+            buffers: Where to receive, by peer. Each has the size of its message.
             is_fast: Whether to spread large messages over all connections.
             ready: Blocks until the messages may be read.
         """
         remote = {id(messages[peer]): messages[peer] for peer in self._remote_peers}
-        packed = {key: self._packer.prepare(message) for key, message in remote.items()}
+        is_shared = len(remote) < len(self._remote_peers)
+        packed = {key: self._packer.prepare(message, is_shared) for key, message in remote.items()}
 
         def send(stream: Stream, number: int, message: memoryview) -> None:
             if ready:
@@ -110,9 +112,9 @@ class TcpGroup:
     def abort(self, reason: str = ABORTED) -> None:
         """Make all pending and later swaps fail, and let the threads end. Thread-safe."""
         with self._lock:
-            if self._error:
+            if self.error:
                 return
-            self._error = reason
+            self.error = reason
             for stream, queue in self._queues.items():
                 stream.shut_down()
                 queue.put(None)
@@ -124,15 +126,15 @@ class TcpGroup:
             self._threads[stream].join()
 
     def _enqueue(self, stream: Stream, swap: Swap, transfer: Callable[[], None]) -> None:
-        if self._error:
-            swap.end_transfer(self._error)
+        if self.error:
+            swap.end_transfer(self.error)
         else:
             self._queues[stream].put((swap, transfer))
 
     def _work(self, stream: Stream) -> None:
         while task := self._queues[stream].get():
             swap = task[0]
-            error = self._error or self._run(task[1])
+            error = self.error or self._run(task[1])
             del task  # first, because a buffer is reused only when nothing refers to it
             swap.end_transfer(error)
         with self._lock:
@@ -149,7 +151,7 @@ class TcpGroup:
             self.abort(f"{type(e).__name__}: {e}")
         else:
             return ""
-        return self._error
+        return self.error
 
     # What the kernel and the clocks show -----------------------------------------------------------
 

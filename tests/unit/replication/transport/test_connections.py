@@ -49,25 +49,23 @@ def begin_swap(transport: CrossGroupTransport, num_bytes: int, timeout_s: float 
 
 @pytest.mark.parametrize("is_remote", [False, True])
 @pytest.mark.parametrize("rates", [[FAST, FAST], [FAST, SLOW, FAST]])
-def test_messages_arrive_intact_and_may_be_short(
-    rates: list[int], is_remote: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_messages_arrive_intact(rates: list[int], is_remote: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """All swaps are in flight at once, and the groups start them at different times."""
     if is_remote:
         treat_loopback_as_a_network(monkeypatch)
     lengths = [0, 8, 2 * STRIPE - 8, 2 * STRIPE, 3 * STRIPE + 8, 11 * STRIPE + 8]
-    cases = [(n, room) for n in lengths for room in lengths if n <= room]
+    cases = [length for length in lengths for _ in range(3)]  # once in each dtype
     dtypes, source, ranks = [torch.uint8, torch.bfloat16, torch.int64], noise(12 * STRIPE, 0), range(len(rates))
 
     def message(case: int, sender: int, receiver: int) -> Tensor:
-        return source[8 * (9 * case + 3 * sender + receiver) :][: cases[case][0]]
+        return source[8 * (9 * case + 3 * sender + receiver) :][: cases[case]]
 
     with connected(len(rates)) as transports:
         waits, buffers = list[Wait](), dict[tuple[int, int], list[Tensor]]()
         for me, transport in enumerate(transports):
             transport._rates.append(rates[me])
-            for case, (_, room) in enumerate(cases):
-                take = buffers[case, me] = [torch.zeros(room * (r != me), dtype=torch.uint8) for r in ranks]
+            for case, length in enumerate(cases):
+                take = buffers[case, me] = [torch.zeros(length * (r != me), dtype=torch.uint8) for r in ranks]
                 give, dtype = [message(case, me, r) for r in ranks], dtypes[case % 3]
                 views = ([t.view(dtype) if len(t) else t.new_empty(0, dtype=dtype) for t in ts] for ts in (give, take))
                 waits.append(transport.swap(*views, NEVER_S))
@@ -77,11 +75,10 @@ def test_messages_arrive_intact_and_may_be_short(
             used = [each for each in outgoing(transport) if tcp_info.delivery_rate(each)]
             assert len(used) == (8 if is_remote and rate == FAST else len(rates) - 1)
             assert all(stream.is_encrypted == is_remote for stream in transport._group.incoming.values())
-            assert transport.traffic() == pytest.approx([(len(rates) - 1) * sum(n for n, _ in cases)] * 2, rel=1e-3)
+            assert transport.traffic() == pytest.approx([(len(rates) - 1) * sum(cases)] * 2, rel=1e-3)
     for (case, me), take in buffers.items():
         for peer in set(ranks) - {me}:
-            length = cases[case][0]
-            assert torch.equal(take[peer][:length], message(case, peer, me)) and not take[peer][length:].any()
+            assert torch.equal(take[peer], message(case, peer, me))
 
 
 @pytest.mark.parametrize(("size", "is_remote", "expected"), [(2, True, 8), (3, True, 4), (6, True, 1), (2, False, 1)])
@@ -129,27 +126,28 @@ def test_a_swap_that_has_ended_refers_to_no_buffer() -> None:
         assert reference() is None
 
 
-def test_a_message_that_is_too_long_is_not_read_and_ends_the_process_group() -> None:
+@pytest.mark.parametrize("length", [7, 9])
+def test_a_message_of_another_size_is_not_read_and_ends_the_process_group(length: int) -> None:
     with connected(2) as (sender, receiver):
         buffer = torch.zeros(8, dtype=torch.uint8)
-        sender.swap([noise(9, 0)] * 2, [buffer.clone()] * 2, NEVER_S)
-        with pytest.raises(TransportError, match=r"9 bytes.*at most 8 bytes"):
-            receiver.swap([buffer[:0]] * 2, [buffer] * 2, NEVER_S)()
+        sender.swap([noise(length, 0)] * 2, [buffer.clone()] * 2, NEVER_S)
+        with pytest.raises(TransportError, match=f"{length} bytes.*expected.*8 bytes"):
+            receiver.swap([buffer.clone()] * 2, [buffer] * 2, NEVER_S)()
         assert not buffer.any()
         with pytest.raises(TransportError, match="was closed"):
             begin_swap(sender, 8)()
 
 
-@given(st.integers(0, 2), st.integers(0, 40) | st.integers(0, 2**64 - 1), st.integers(0, 2), st.binary(max_size=40))
+@given(st.integers(0, 2), st.integers(3, 5) | st.integers(0, 2**64 - 1), st.integers(0, 2), st.binary(max_size=40))
 def test_any_header_is_rejected_unless_it_is_the_expected_one(number: int, length: int, stripes: int, body: bytes):
     with socket.create_server(("127.0.0.1", 0)) as server:
         with socket.create_connection(server.getsockname()) as sender:
             sender.sendall(HEADER.pack(number, length, stripes, False) + body)
         with server.accept()[0] as receiver:
-            stream, buffer = Stream([receiver], DaemonThreadPool("stripes")), memoryview(bytearray(20))
-            if number == stripes == 1 and length <= min(len(buffer), len(body)):
+            stream, buffer = Stream([receiver], DaemonThreadPool("stripes")), memoryview(bytearray(4))
+            if number == stripes == 1 and length == len(buffer) <= len(body):
                 stream.receive(1, buffer)
-                assert buffer == body[:length].ljust(20, b"\0")
+                assert buffer == body[:length]
             else:
                 with pytest.raises(ConnectionError):
                     stream.receive(1, buffer)
