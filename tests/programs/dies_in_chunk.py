@@ -1,17 +1,19 @@
 """A custom loop and a `Trainer` whose groups die in the middle of an overlapped all-reduce.
 
-    python dies_in_chunk.py unsharded|sharded [frees] [reversed]
+    python dies_in_chunk.py unsharded|sharded [frees] [reversed] [slow]
 
 Importing this module makes chunks small, and adds the fault point `chunkN` of `struck.py`, which a group reaches once N
 chunks are final on its last rank. Each all-reduce that has reused final chunks leaves the file `reused`.
 
 Float accumulation has other points: `terms` once a group has a second term, `opened` once the groups have agreed on the
 terms, `scatterN`, `reduceN` and `gatherN` once it has sent, added or received chunk N, and `closed` before the commit.
+A group reaches `early` once a piece has left and its next microbatch is due, and `received` once it has all early ones.
 At `fails`, the group doesn't die, but its exchange fails after its peers have received everything.
 """
 
 import os
 import sys
+import time
 from collections import Counter
 
 import torch
@@ -24,6 +26,7 @@ from torch.distributed.fsdp import fully_shard
 import outlast
 from outlast.gradients import sum_buffer
 from outlast.gradients.chunk_exchange import ChunkExchange
+from outlast.gradients.early_pieces import EarlyPieces
 from outlast.gradients.microbatch_stats import IncompleteStepError
 from outlast.gradients.term_exchange import TermExchange
 from outlast.gradients.term_reduction import TermReduction
@@ -66,6 +69,8 @@ def install_fault_points() -> None:
 
     ChunkExchange._store_oldest = patched_store
     after(TermReduction, "add", lambda reduction: reach("terms") if len(reduction.terms) > 1 else None)
+    after(EarlyPieces, "send", lambda pieces: reach("early") if pieces._sent else None)
+    after(EarlyPieces, "finish", lambda _: reach("received"))
     after(TermExchange, "__init__", lambda _: reach("opened"))
     after(TermExchange, "_scatter", lambda exchange: count(exchange, "scatter"))
     after(TermExchange, "_reduce_oldest", lambda exchange: count(exchange, "reduce"))
@@ -84,12 +89,13 @@ if __name__ == "__main__":
     for block in model[:-1] if sys.argv[1] == "sharded" else ():
         fully_shard(block)
     optimizer = torch.optim.AdamW(model.parameters(), foreach=False)  # which can't mix sharded and unsharded ones
-    microbatches = 2 if data_parallel() else 7
+    microbatches = 2 if (data_parallel() or 1) > 1 else 7
     options = {"steps": STEPS, "microbatches": microbatches, "accumulate_in_backward": "frees" in sys.argv}
     with outlast.run("run", model, optimizer, digest_every=1, untracked=["now"], **options) as run:
         for step in run:
             now.update(group=run.group, step=step)
             for microbatch in step:
+                time.sleep(0.05 * ("slow" in sys.argv))  # so that splitting a share pays
                 x = torch.randn(3 + microbatch.number % 5, 48, device=DEVICE)
                 microbatch.backward((model(x) - x[:, :1]).square().mean(), len(x))
             step.clip(1.0)

@@ -18,7 +18,7 @@ from torch.distributed.tensor import DTensor
 from outlast.engine.tasks import Task
 from outlast.events import HASH_BITS
 from outlast.gradients import side_values
-from outlast.gradients.exchange import AttemptInfo, Exchange, LocalExchange
+from outlast.gradients.exchange import Exchange, LocalExchange
 from outlast.gradients.gradient_hooks import GradientSummary
 from outlast.gradients.microbatch_stats import ABSENT, BAD, DATA, DENSE, LENGTH, SPARSE, TOKENS, StepCounters
 from outlast.gradients.numerics.fixed_point_ranges import Exponents
@@ -29,7 +29,7 @@ from outlast.gradients.numerics.rounding import NUM_SUMS, Summary
 from outlast.gradients.numerics.tensor_hash import digest_input
 from outlast.gradients.overlap import Background
 from outlast.gradients.reduction import Reduction
-from outlast.gradients.shares import Shares
+from outlast.gradients.shares import Shares, Transfer
 from outlast.gradients.watcher import Expected, GradientWatcher
 from outlast.parallel import Ranks
 from outlast.parallel.shards import local
@@ -161,6 +161,15 @@ class Accumulator(ABC):
     def piece_bytes(self) -> int | None:
         """The size of the gradient of a piece of a share; see `pieces.py`. None if this group can't compute pieces."""
         return None
+
+    @property
+    def term_bytes(self) -> int:
+        """The size in which a complete term or the mean travels, if there is a `piece_bytes`. A codec reduces it."""
+        raise NotImplementedError
+
+    def send_pieces_early(self, exchange: Exchange, transfers: Sequence[Transfer]) -> None:
+        """Send and receive pieces during this attempt's microbatches, if there is a `piece_bytes`."""
+        raise NotImplementedError
 
     def allow_overlap(self, background: Background | None) -> None:
         """Let the all-reduce start during the next microbatch, which is this group's last. None ends that."""
@@ -375,7 +384,7 @@ class Accumulator(ABC):
 
     def commit(self, totals: Totals) -> None:
         """Choose the next step's fixed-point ranges from the gradient magnitudes of a committed step."""
-        self.reduction.attempt = AttemptInfo()
+        self.reduction.end_attempt()
         if not totals.bad_units:
             self.ranges.commit(*(np.array(totals.details[key], np.int16) for key in ("limits", "peaks")))
 

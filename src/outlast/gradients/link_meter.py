@@ -3,8 +3,10 @@
 The kernel's statistics wouldn't do: gVisor has none, NCCL bypasses them, and they omit the copies and additions.
 
 Only chunks that are sent after all groups have finished computing are timed, so the wait for a slower peer never
-counts. A step that splits a share sends them that way. Other steps do so on request, and then don't overlap their
-all-reduce with the backward pass.
+counts. A step that splits a share sends its last pieces and the mean that way. Other steps do so on request, and then
+don't overlap their all-reduce with the backward pass.
+
+Bytes are counted after a codec and before the transport packs them, so packing shows as a faster link.
 """
 
 from collections import deque

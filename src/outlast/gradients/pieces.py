@@ -11,6 +11,7 @@ The groups first exchange a description of each piece, from which all derive the
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
+from itertools import compress, count
 
 import numpy as np
 import torch
@@ -58,12 +59,12 @@ class SharePlan:
     Attributes:
         multipliers: For each later piece, what the sum so far is multiplied by before the piece is added.
         factor: The factor of the complete sum.
-        has_gradient: For each parameter, whether any piece has a gradient.
+        skipped: For each piece, the parameters for which only other pieces have a gradient.
     """
 
     multipliers: tuple[float, ...]
     factor: float
-    has_gradient: tuple[bool, ...]
+    skipped: tuple[frozenset[int], ...]
 
 
 def plan_share(pieces: Sequence[Piece]) -> SharePlan | None:
@@ -80,8 +81,9 @@ def plan_share(pieces: Sequence[Piece]) -> SharePlan | None:
             return None
         else:
             factor = factor or piece.factor
-    has_gradient = tuple(map(any, zip(*(piece.has_gradient for piece in pieces), strict=True)))
-    return SharePlan(tuple(multipliers), factor, has_gradient)
+    in_pieces = [frozenset(compress(count(), piece.has_gradient)) for piece in pieces]
+    in_share = frozenset[int]().union(*in_pieces)
+    return SharePlan(tuple(multipliers), factor, tuple(in_share - in_piece for in_piece in in_pieces))
 
 
 def add_piece(total: Tensor, multiplier: float, part: Tensor) -> Tensor:

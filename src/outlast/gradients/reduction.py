@@ -110,6 +110,10 @@ class Reduction(ABC):
             self.status[IS_INVALID] = True
         self.attempt = attempt
 
+    def end_attempt(self) -> None:
+        """Forget the last attempt, because the step is committed."""
+        self.attempt = AttemptInfo()
+
     def merge_status(self, maxima: Words) -> None:
         """Raise the status to the maxima over the group's ranks."""
         for word, value in enumerate(maxima.tolist()):

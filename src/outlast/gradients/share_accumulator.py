@@ -18,6 +18,7 @@ from torch.distributed.tensor import DTensor
 
 from outlast.engine.tasks import Task, TaskKind
 from outlast.events import HASH_BITS
+from outlast.gradients.exchange import Exchange
 from outlast.gradients.factors import is_close
 from outlast.gradients.interface import Accumulator, Totals
 from outlast.gradients.microbatch_stats import ABSENT, COUNT, DATA, TOKENS, StepCounters
@@ -28,6 +29,7 @@ from outlast.gradients.pieces import Obstacle, Piece
 from outlast.gradients.reduction import HAS_ACCUMULATED, IS_INVALID, IS_SEPARATE
 from outlast.gradients.running_share import AutogradAddition, LaterPiece, RunningShare, SeparateAddition
 from outlast.gradients.share_watcher import ShareWatcher
+from outlast.gradients.shares import Transfer
 from outlast.gradients.term_reduction import TermReduction
 from outlast.gradients.terms import ChunkLayout, Term
 from outlast.gradients.watcher import Expected
@@ -120,6 +122,13 @@ class ShareAccumulator(Accumulator):
         has_parts = self.shares is not None and self.shares.size > 1
         can_split = self.allows_pieces and has_parts and self.ranks.size == 1 and not self.complete
         return self._layout.num_bytes if can_split else None
+
+    @property
+    def term_bytes(self) -> int:
+        return self._layout.encoded_bytes
+
+    def send_pieces_early(self, exchange: Exchange, transfers: Sequence[Transfer]) -> None:
+        self.reduction.send_pieces_early(exchange, transfers)
 
     @contextmanager
     def computing(self, is_alone: bool = False, is_watched: bool = False, slot: int | None = None) -> Iterator[None]:

@@ -4,7 +4,11 @@ A *share* is the consecutive microbatches that one DDP rank would compute. The s
 and the terms are added in their order, whichever groups have computed them.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass
+
+Transfer = Mapping[int, range]
+"""One swap of early pieces: the index of each group that sends a piece or a term -> the microbatches of that one."""
 
 
 @dataclass(frozen=True)

@@ -3,6 +3,7 @@
 Each group receives its part of a chunk from every term, adds those in the order of the terms, divides, and sends the
 mean to all others in the gradient's dtype. With one term per group, that is the traffic of DDP. The terms are only
 read, so a failed attempt loses nothing. The pieces of a split share travel like terms, and are added to one first.
+Those that have arrived before the all-reduce (`early_pieces.py`) aren't sent again.
 
 If a group has several terms or pieces, each chunk travels in as many *sections*. The buffers in flight are then no
 larger than with one term.
@@ -13,7 +14,7 @@ travel unrounded. So the result still depends only on the terms.
 
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -22,6 +23,7 @@ import torch
 from torch import Tensor
 
 from outlast.gradients.chunk_pipeline import ChunkPipeline
+from outlast.gradients.early_pieces import ReceivedPiece
 from outlast.gradients.exchange import Exchange, Wait
 from outlast.gradients.numerics.number_formats import NumberFormat
 from outlast.gradients.numerics.tensor_hash import device_hash, lazy_hash
@@ -88,7 +90,15 @@ class _Section(NamedTuple):
 
     position: int  # of the chunk in `ChunkLayout.own`
     chunk: Chunk
-    elements: range
+    parts: Sequence[range]  # those that each group adds
+    is_last: bool
+
+
+def _divide_chunk(position: int, chunk: Chunk, num_groups: int, max_terms: int) -> list[_Section]:
+    """Return the sections of a chunk, each of which has some of every group's part."""
+    count = min(chunk.size // chunk.format.block, -(-max_terms * chunk.size // chunk.capacity))
+    by_group = [chunk.divide(part, count) for part in chunk.parts(num_groups)]
+    return [_Section(position, chunk, [each[i] for each in by_group], i == count - 1) for i in range(count)]
 
 
 def hash_chunk(means: Tensor) -> Tensor:
@@ -106,6 +116,7 @@ class TermExchange(ChunkPipeline):
         schedule: What the groups have agreed on.
         out: Receives the bytes of the means.
         opening: Has the order of the chunks, and the stamp.
+        early: The terms and pieces that have travelled already, by their index in `schedule.owners`.
     """
 
     def __init__(
@@ -116,18 +127,25 @@ class TermExchange(ChunkPipeline):
         schedule: TermSchedule,
         out: Tensor,
         opening: Gathered,
+        early: Mapping[int, ReceivedPiece],
     ) -> None:
         self._sections = list[_Section]()
         for position in opening.order:
-            chunk = layout.own[position]
-            count = min(chunk.size // chunk.format.block, -(-schedule.max_terms * chunk.size // chunk.capacity))
-            self._sections += [
-                _Section(position, chunk, elements) for elements in chunk.divide(range(chunk.size), count)
-            ]
+            self._sections += _divide_chunk(position, layout.own[position], exchange.size, schedule.max_terms)
         super().__init__(replace(opening, order=range(len(self._sections))))
         self._rank, self._size = exchange.rank, exchange.size
         self._swap = exchange.swap if self._size > 1 else lambda give, take: lambda: None
-        self._layout, self._terms, self._schedule, self._out = layout, terms, schedule, out
+        self._layout = layout
+        self._schedule = schedule
+        self._out = out
+        own_indices = [index for index, owner in enumerate(schedule.owners) if owner == self._rank]
+        self._terms = dict(zip(own_indices, terms, strict=True))
+        self._received = {index: piece for index, piece in early.items() if index not in self._terms}
+        self._unsent = [list[int]() for _ in range(self._size)]
+        """The indices of the terms and pieces that each group has yet to send."""
+        for index, owner in enumerate(schedule.owners):
+            if index not in early:
+                self._unsent[owner].append(index)
         self._means: dict[Chunk, Tensor] = {}
         """The means of the chunks in flight, on the device."""
         self._hashes: dict[int, Tensor] = {}
@@ -139,62 +157,76 @@ class TermExchange(ChunkPipeline):
         """Return the hashes of the means after `finish`. On a GPU, that also waits for their copies into `out`."""
         return [torch.cat([each for _, each in sorted(self._hashes.items())]).cpu()] if self._hashes else []
 
+    def num_bytes(self) -> int:
+        """Return the encoded size of the mean, plus that of the terms and pieces of the group that sends most."""
+        format_of = self._schedule.format_of
+        return self._layout.encoded_bytes + max(
+            sum(format_of(index, chunk).num_bytes(chunk.size) for index in indices for chunk in self._layout.own)
+            for indices in self._unsent
+        )
+
     def _scatter(self, number: int) -> tuple[Wait, Any]:
-        (_, chunk, elements), device = self._sections[number], self._layout.device
-        parts = chunk.divide(elements, self._size)
-        formats = self._formats_by_group(chunk)
-        own_terms = list(zip(self._terms, formats[self._rank], strict=True))
-        own_part, stamp = parts[self._rank], self._opening.stamp + number
-        # Stored terms are in host memory already, and a transport that delivers the means there sends from there too.
-        source = self._out.device if any(term.stored is not None for term in self._terms) else device
+        _, chunk, parts, _ = self._sections[number]
+        device = self._layout.device
+        elements = parts[self._rank]
+        stamp = self._opening.stamp + number
 
         unused = torch.full((1,), stamp, dtype=torch.int64, device=device).view(torch.uint8)
-        give, take, by_group = [unused] * self._size, [unused] * self._size, dict[int, list[Tensor]]()
+        give, take = [unused] * self._size, [unused] * self._size
+        encodings = dict[int, Tensor]()
         for peer in set(range(self._size)) - {self._rank}:
-            take[peer], by_group[peer] = self._new_message(len(own_part), formats[peer], device)
-            give[peer], contents = self._new_message(len(parts[peer]), formats[self._rank], source)
-            give[peer][:_STAMP_BYTES].view(torch.int64).fill_(stamp)
-            for (term, number_format), content in zip(own_terms, contents, strict=True):
-                if chunk.is_rounded and number_format is chunk.format:
-                    content.copy_(number_format.encode(term.read(chunk, device, parts[peer])))
-                else:
-                    term.read_into(content, chunk, device, parts[peer])
+            give[peer] = self._write_message(chunk, parts[peer], stamp)
+            take[peer], contents = self._new_message(peer, chunk, len(elements), device)
+            encodings |= contents
         wait = self._swap(give, take)
 
-        by_group[self._rank] = [
-            number_format.encode(term.read(chunk, device, own_part)) for term, number_format in own_terms
-        ]
-        return wait, ([by_group[owner].pop(0) for owner in self._schedule.owners], take)
+        format_of = self._schedule.format_of
+        for index, term in self._terms.items():
+            encodings[index] = format_of(index, chunk).encode(term.read(chunk, device, elements))
+        own_part = chunk.parts(self._size)[self._rank]
+        for index, piece in self._received.items():
+            encodings[index] = piece.read(chunk, format_of(index, chunk), own_part, elements).to(device)
+        return wait, ([encodings[index] for index in sorted(encodings)], take)
 
-    def _formats_by_group(self, chunk: Chunk) -> list[list[NumberFormat]]:
-        """Return the formats in which each group sends its terms."""
-        formats = [list[NumberFormat]() for _ in range(self._size)]
-        for index, owner in enumerate(self._schedule.owners):
-            formats[owner].append(self._schedule.format_of(index, chunk))
-        return formats
+    def _write_message(self, chunk: Chunk, elements: range, stamp: int) -> Tensor:
+        """Return a message with some elements of each term and piece that this group has yet to send."""
+        device = self._layout.device
+        # Stored terms are in host memory already, and a transport that delivers the means there sends from there too.
+        has_stored = any(self._terms[index].stored is not None for index in self._unsent[self._rank])
+        source = self._out.device if has_stored else device
+        message, contents = self._new_message(self._rank, chunk, len(elements), source)
+        message[:_STAMP_BYTES].view(torch.int64).fill_(stamp)
+        for index, content in contents.items():
+            if chunk.is_rounded and self._schedule.format_of(index, chunk) is chunk.format:
+                content.copy_(chunk.format.encode(self._terms[index].read(chunk, device, elements)))
+            else:
+                self._terms[index].read_into(content, chunk, device, elements)
+        return message
 
     def _new_message(
-        self, size: int, formats: Sequence[NumberFormat], device: torch.device
-    ) -> tuple[Tensor, list[Tensor]]:
-        """Return uninitialized bytes for a stamp and for `size` elements in each format, and a view for each format."""
-        spans = list[slice]()
+        self, sender: int, chunk: Chunk, size: int, device: torch.device
+    ) -> tuple[Tensor, dict[int, Tensor]]:
+        """Return uninitialized bytes for a stamp and `size` elements of each of a group's unsent terms, and views."""
+        formats = {index: self._schedule.format_of(index, chunk) for index in self._unsent[sender]}
+        spans = dict[int, slice]()
         end = _STAMP_BYTES
-        for number_format in formats:
+        for index, number_format in formats.items():
             start = round_up(end, number_format.dtype.itemsize)
             end = start + number_format.num_bytes(size)
-            spans.append(slice(start, end))
+            spans[index] = slice(start, end)
         is_pinned = device.type == "cpu" and self._layout.device.type == "cuda"
         message = torch.empty(end, dtype=torch.uint8, device=device, pin_memory=is_pinned)
-        return message, [message[span].view(each.dtype) for span, each in zip(spans, formats, strict=True)]
+        return message, {index: message[span].view(formats[index].dtype) for index, span in spans.items()}
 
     def _reduce(self, number: int, scattered: tuple[list[Tensor], list[Tensor]]) -> tuple[Wait, Tensor]:
-        (_, chunk, elements), (encodings, messages) = self._sections[number], scattered
+        _, chunk, elements_by_group, _ = self._sections[number]
+        encodings, messages = scattered
         self._check_stamps(number, torch.cat([each[:_STAMP_BYTES] for each in messages]).view(torch.int64).tolist())
-        if elements.start == 0:
+        if chunk not in self._means:
             self._means[chunk] = self._new_means(chunk, encodings[0].device)
         means = self._means[chunk]
         offset = chunk.format.encoded_length
-        parts = [means[offset(part.start) : offset(part.stop)] for part in chunk.divide(elements, self._size)]
+        parts = [means[offset(part.start) : offset(part.stop)] for part in elements_by_group]
         self._write_mean(self._schedule.complete_terms(encodings, chunk), chunk, out=parts[self._rank])
         return self._swap([parts[self._rank]] * self._size, parts), means
 
@@ -225,8 +257,8 @@ class TermExchange(ChunkPipeline):
         return chunk.format.dtype is torch.float32 and mantissa != 0.5
 
     def _store(self, number: int, means: Tensor) -> None:
-        position, chunk, elements = self._sections[number]
-        if elements.stop < chunk.size:
+        position, chunk, _, is_last = self._sections[number]
+        if not is_last:
             return
         del self._means[chunk]
         if chunk.is_rounded:

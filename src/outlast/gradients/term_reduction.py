@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from enum import IntEnum
 from typing import NamedTuple
@@ -12,19 +12,22 @@ import torch
 import xxhash
 from torch import Tensor
 
-from outlast.gradients.exchange import Exchange, Wait
+from outlast.gradients.early_pieces import EarlyPieces, ReceivedPiece
+from outlast.gradients.exchange import AttemptInfo, Exchange, Wait
 from outlast.gradients.microbatch_stats import COUNT
 from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges, OutOfRangeError
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.gradients.overlap import Background
 from outlast.gradients.pieces import CannotSplitError, Obstacle, SharePlan, gather_pieces, plan_share
 from outlast.gradients.reduction import HAS_ACCUMULATED, IS_INVALID, IS_SEPARATE, NUM_STATUS, Gathered, Reduction, Words
+from outlast.gradients.shares import Transfer
 from outlast.gradients.term_exchange import TermExchange, TermSchedule, hash_chunk
 from outlast.gradients.terms import Chunk, ChunkLayout, Term, add_in_order
 from outlast.state.checkpoint.host_buffer import HostBuffer, allocate_buffer
 
 _IS_STALE, _MUST_TIME = range(NUM_STATUS, NUM_STATUS + 2)
 """The words that follow a group's status: `TermReduction.is_stale`, and `LinkMeter.is_due`."""
+_Skipped = Mapping[int, frozenset[int]]
 
 
 class _Kind(IntEnum):
@@ -61,6 +64,8 @@ class TermReduction(Reduction):
         self.layout, self.on_device, self._has_repeated = layout, False, False
         self._buffers = HostBuffer(layout.device), HostBuffer(layout.device)
         """The second is allocated only if the previous step's means are kept for peers while the next ones arrive."""
+        self._early_pieces: EarlyPieces | None = None
+        """It outlives `clear`, because the peers expect this group to take part in all transfers of the attempt."""
         super().__init__(layout, ranges, num_microbatches, num_slots, num_targets)
 
     @property
@@ -79,7 +84,21 @@ class TermReduction(Reduction):
     def abort(self) -> None:
         """End a failed attempt, and release its tensors, because the device may be needed for a lost peer's term."""
         super().abort()
-        self._early_terms, self.means = list[Term](), None
+        self._opening_terms, self.means = list[Term](), None
+
+    def begin_attempt(self, attempt: AttemptInfo) -> None:
+        super().begin_attempt(attempt)
+        self._early_pieces = None
+
+    def end_attempt(self) -> None:
+        super().end_attempt()
+        self._early_pieces = None
+
+    def send_pieces_early(self, exchange: Exchange, transfers: Sequence[Transfer]) -> None:
+        """Take part in these transfers while this attempt's microbatches are computed; see `EarlyPieces`."""
+        assert self.shares is not None
+        self._early_pieces = EarlyPieces(exchange, transfers, self.layout, self.shares.term_size)
+        self._early_pieces.send([])
 
     # Terms -----------------------------------------------------------------------------------------
 
@@ -108,6 +127,8 @@ class TermReduction(Reduction):
             if term.stored is None:
                 stored = {chunk: self._read_to_host(term, chunk) for chunk in self.layout.own}
                 terms[i] = replace(term, grads=[], stored=stored)
+        if self._early_pieces:
+            self._early_pieces.send(terms)
 
     def _rounded_on_host(self, term: Term, chunk: Chunk) -> Tensor:
         if term.is_sum or not chunk.is_rounded:
@@ -128,38 +149,52 @@ class TermReduction(Reduction):
         assert self.running is not None
         self.running.slots = (counts - self.counters.slots[:, COUNT])[: self.num_microbatches].nonzero()[0].tolist()
         if not self._has_repeated:
-            self._early_terms = sorted([*self.terms, self.running], key=lambda term: term.slots[0])
+            self._opening_terms = sorted([*self.terms, self.running], key=lambda term: term.slots[0])
             self._allocate_means()
             super().start(background, counts, tokens)
 
     def finish(self, exchange: Exchange, seal: int, num_microbatches: int) -> tuple[Gathered, Exponents]:
+        received = self._receive_early_pieces()
         if not self.overlap:
-            self.means, self._hashes, self._early_terms = None, None, self.terms
+            self.means, self._hashes, self._opening_terms = None, None, self.terms
             has_only_term = exchange.size == 1 and len(self.terms) == 1 and self.terms[0].stored is None
             if not has_only_term or any(chunk.is_rounded for chunk in self.layout.all):
                 self._allocate_means()
         gathered, was_sent = self._close(exchange, seal, num_microbatches)
-        found, self._early_terms = gathered.rows.max(0), []
+        found, self._opening_terms = gathered.rows.max(0), []
         self.status[IS_SEPARATE], self.is_stale = found[IS_SEPARATE], False
         if found[IS_INVALID] or (found[IS_SEPARATE] and found[HAS_ACCUMULATED]):
             raise OutOfRangeError(self.ranges.limits)
-        terms, plans = self._plan_split_shares(exchange, gathered)
+        skipped, plans = self._plan_split_shares(exchange, gathered)
         early, self.schedule = self.schedule, self._schedule(gathered, plans)
         is_complete = was_sent and early == self.schedule and not found[_IS_STALE]
         self._has_repeated |= was_sent and not is_complete  # a program that changes its gradients will do so again
         if self.means is not None and not is_complete and self.attempt.expected_seal in (None, gathered.seal):
-            self._run_chunks(exchange, terms, gathered)
+            self._run_chunks(exchange, gathered, received, skipped)
         return gathered, self.ranges.limits
 
-    def _run_chunks(self, exchange: Exchange, terms: list[Term], gathered: Gathered) -> None:
+    def _receive_early_pieces(self) -> dict[int, ReceivedPiece]:
+        """Complete the attempt's transfers. A repeated all-reduce has none, because it may have other pieces."""
+        early_pieces, self._early_pieces = self._early_pieces, None
+        return early_pieces.finish(self.terms) if early_pieces else {}
+
+    def _run_chunks(
+        self, exchange: Exchange, gathered: Gathered, received: Mapping[int, ReceivedPiece], skipped: _Skipped
+    ) -> None:
         """Exchange all chunks, and time that. The complete counters have shown that no group is still computing."""
         assert self.means is not None and self.schedule is not None
+        terms = [replace(term, skipped=skipped.get(term.slots[0], frozenset())) for term in self.terms]
+        early = {
+            index: replace(received[entry.slot], skipped=skipped.get(entry.slot, frozenset()))
+            for index, entry in enumerate(_entries(gathered))
+            if entry.slot in received
+        }
         began_at = time.perf_counter()
-        chunks = TermExchange(exchange, self.layout, terms, self.schedule, self.means, gathered)
+        chunks = TermExchange(exchange, self.layout, terms, self.schedule, self.means, gathered, early)
         chunks.run()
         self._hashes = chunks.hashes()
         if exchange.size > 1 and (meter := self.attempt.meter):
-            meter.record((self.schedule.max_terms + 1) * self.layout.num_bytes, time.perf_counter() - began_at)
+            meter.record(chunks.num_bytes(), time.perf_counter() - began_at)
 
     def _start_chunks(self, exchange: Exchange, opening: Gathered, wait: Callable[[int], None]) -> Wait | None:
         assert self.means is not None
@@ -168,7 +203,7 @@ class TermReduction(Reduction):
         if opening.rows[:, _MUST_TIME].any():
             return None
         self.schedule = self._schedule(opening, {})
-        chunks = TermExchange(exchange, self.layout, self._early_terms, self.schedule, self.means, opening)
+        chunks = TermExchange(exchange, self.layout, self._opening_terms, self.schedule, self.means, opening, early={})
         chunks.start(wait)
 
         def finish() -> None:
@@ -180,7 +215,7 @@ class TermReduction(Reduction):
     def _describe(self, rank: int, is_complete: bool) -> tuple[Words, Words]:
         """Return the words after the status, and the table from which `_entries` reads this group's terms."""
         table = np.zeros((2, self.num_microbatches), np.int64)
-        for term in self.terms if is_complete else self._early_terms:
+        for term in self.terms if is_complete else self._opening_terms:
             kind = _Kind.PIECE if self.is_piece(term.slots) else _Kind.SUM if term.is_sum else _Kind.TERM
             table[:, term.slots[0]] = (1 + rank) * len(_Kind) + kind, np.float64(term.factor).view(np.int64)
         must_time = self.attempt.meter is not None and self.attempt.meter.is_due
@@ -190,8 +225,8 @@ class TermReduction(Reduction):
         """Return whether the sum of these consecutive microbatches is only a part of a share."""
         return self.shares is not None and len(slots) < self.shares.size
 
-    def _plan_split_shares(self, exchange: Exchange, gathered: Gathered) -> tuple[list[Term], dict[int, SharePlan]]:
-        """Return this group's terms as they are sent, and the plan of each split share by its first microbatch.
+    def _plan_split_shares(self, exchange: Exchange, gathered: Gathered) -> tuple[_Skipped, dict[int, SharePlan]]:
+        """Return the `Term.skipped` of each piece, and the plan of each split share, by their first microbatches.
 
         Raises:
             CannotSplitError: A piece has an obstacle.
@@ -199,19 +234,22 @@ class TermReduction(Reduction):
         """
         slots = [entry.slot for entry in _entries(gathered) if entry.kind is _Kind.PIECE]
         if not slots or self.shares is None:
-            return self.terms, {}
+            return {}, {}
         own = {term.slots[0]: term.piece for term in self.terms if term.piece}
         pieces, size = gather_pieces(exchange, own, slots, len(self.layout.dtypes)), self.shares.size
         if obstacles := [piece.obstacle for piece in pieces.values() if piece.obstacle is not Obstacle.NONE]:
             raise CannotSplitError(obstacles[0].value)
+        skipped = dict[int, frozenset[int]]()
         plans = dict[int, SharePlan]()
         for first in (slot for slot in slots if slot % size == 0):
-            plan = plan_share([pieces[slot] for slot in range(first, first + size) if slot in pieces])
+            of_share = [slot for slot in range(first, first + size) if slot in pieces]
+            plan = plan_share([pieces[slot] for slot in of_share])
             if plan is None:
                 self.status[IS_SEPARATE] = True
                 raise OutOfRangeError(self.ranges.limits)
             plans[first] = plan
-        return [_with_skipped(term, plans.get(term.slots[0] // size * size)) for term in self.terms], plans
+            skipped.update(zip(of_share, plan.skipped, strict=True))
+        return skipped, plans
 
     def _schedule(self, gathered: Gathered, plans: Mapping[int, SharePlan]) -> TermSchedule:
         entries, multipliers, factors = _entries(gathered), list[float | None](), list[float]()
@@ -270,11 +308,3 @@ def _entries(gathered: Gathered) -> list[_Entry]:
         group, kind = divmod(int(codes[slot]), len(_Kind))
         entries.append(_Entry(slot, group - 1, _Kind(kind), float(factors[slot].view(np.float64))))
     return entries
-
-
-def _with_skipped(term: Term, plan: SharePlan | None) -> Term:
-    """Return a piece with its `Term.skipped`, given the plan of its share. A complete term is returned as it is."""
-    if not (term.piece and plan):
-        return term
-    pairs = enumerate(zip(plan.has_gradient, term.piece.has_gradient, strict=True))
-    return replace(term, skipped=frozenset(i for i, (in_share, in_piece) in pairs if in_share and not in_piece))

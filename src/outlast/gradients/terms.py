@@ -56,6 +56,10 @@ class Chunk:
         bounds = [len(elements) // block * i // count * block for i in range(count + 1)]
         return [elements[start:stop] for start, stop in pairwise(bounds)]
 
+    def parts(self, num_groups: int) -> list[range]:
+        """Return the elements that each group adds."""
+        return self.divide(range(self.size), num_groups)
+
     def spans_in(self, elements: range) -> list[tuple[int, int, int]]:
         """Return the `spans` of some of the chunk's elements. An empty range has one empty span."""
         spans = list[tuple[int, int, int]]()
@@ -65,6 +69,15 @@ class Chunk:
             if start + hi - lo >= elements.stop:
                 break
         return spans
+
+    def split(self, values: Tensor, elements: range) -> Sequence[Tensor]:
+        """Return the values of some of the chunk's elements by parameter."""
+        return values.split([hi - lo for _, lo, hi in self.spans_in(elements)])
+
+    def negate(self, by_parameter: Sequence[Tensor], elements: range, indices: Collection[int]) -> list[Tensor]:
+        """Return a result of `split` or `views`, with the values of the parameters in `indices` negated."""
+        spans = self.spans_in(elements)
+        return [-view if i in indices else view for (i, _, _), view in zip(spans, by_parameter, strict=True)]
 
     def views(self, grads: Sequence[Tensor | None], device: torch.device, elements: range) -> list[Tensor]:
         """Return some of the chunk's elements of some gradients, by parameter, with zeros for missing gradients."""
@@ -110,6 +123,7 @@ class ChunkLayout:
         all: All chunks.
         own: Those that this rank exchanges with other groups. If the whole model is replicated, the ranks divide them.
         num_bytes: The size of their means.
+        encoded_bytes: The size in which a term or the mean travels, before any packing.
     """
 
     def __init__(
@@ -144,6 +158,7 @@ class ChunkLayout:
                     chunk.starts.append(chunk.size)
                     chunk.size, lo = chunk.size + hi - lo, hi
         self.own = [chunk for chunk in self.all if chunk.owner == rank or not self.is_divided]
+        self.encoded_bytes = sum(chunk.format.num_bytes(chunk.size) for chunk in self.own)
         self.num_chunks, self.num_bytes, self._chunks_of = len(self.own), 0, [range(0)] * len(params)
         for index, chunk in enumerate(self.own):
             chunk.offset = self.num_bytes
@@ -203,9 +218,8 @@ class Term:
             views = [self.stored[chunk][elements.start : elements.stop]]
         if not self.skipped:
             return views
-        spans = chunk.spans_in(elements)
-        by_parameter = views if self.stored is None else views[0].split([hi - lo for _, lo, hi in spans])
-        return [-view if i in self.skipped else view for (i, _, _), view in zip(spans, by_parameter, strict=True)]
+        by_parameter = views if self.stored is None else chunk.split(views[0], elements)
+        return chunk.negate(by_parameter, elements, self.skipped)
 
 
 def round_up(number: int, multiple: int) -> int:

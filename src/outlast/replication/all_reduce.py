@@ -19,6 +19,7 @@ from outlast.gradients.overlap import Background
 from outlast.parallel import RankZeroFailedError
 from outlast.parallel.devices import on_stream, side_stream
 from outlast.replication.deadlines import Deadlines
+from outlast.replication.early_exchange import EarlyExchange
 from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.lighthouse.membership import MembershipWatcher
 from outlast.replication.protocol import effects
@@ -191,6 +192,14 @@ class PeerCollectives:
             return self._run_in_background(work, self._overlapped)
 
         return Background(submit, arrival_s)
+
+    def early_exchange(self, plan: Attempt) -> Exchange | None:
+        """Return the means to start swaps for which the next `reduce` waits. If it is None, that `reduce` fails."""
+        arrival_s, exchange_s = self._arrival_s(plan), self._timeouts.exchange
+        exchange = self._transport.exchange(None, arrival_s, overlaps=True)
+        if exchange.size != len(plan.active):
+            return None
+        return EarlyExchange(exchange, partial(self._heartbeat.expect, arrival_s + 2 * exchange_s, stuck=exchange_s))
 
     def link_rate(self) -> float:
         """Return the bytes per second at which gradients have reached the peers; see `CrossGroupTransport.rate`."""

@@ -118,7 +118,8 @@ def connect(
         rules, max(window), window, work=engine.sync.work, custom_loop=has_custom_update(engine)
     )
     protocol.load_history(history, engine.last_changed_step, _logged_rollbacks(engine))
-    splitting = ShareSplitting(engine.workload, engine.schedule, engine.shares, engine.log)
+    sends_early = engine.config.fault_tolerance.process_group != "nccl"
+    splitting = ShareSplitting(engine.workload, engine.schedule, engine.shares, engine.log, sends_early)
     protocol.split = splitting.describe()
     replica = Replica(protocol, timeouts.quorum_request)
     return Connection(timeouts, heartbeat, lighthouse, links, quorums, replica, splitting, warnings)

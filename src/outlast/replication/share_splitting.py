@@ -53,14 +53,21 @@ class ShareSplitting:
         schedule: Identifies the validation microbatches.
         shares: Records that the shares must stay whole.
         log: Logs a line for this group.
+        sends_early: Whether the transport can send pieces while the next ones are computed, which NCCL can't.
 
     Attributes:
         meter: Measures how fast gradients reach the peers.
     """
 
     def __init__(
-        self, workload: Workload, schedule: MicrobatchSchedule, shares: ShareSetup, log: Callable[[str], None]
+        self,
+        workload: Workload,
+        schedule: MicrobatchSchedule,
+        shares: ShareSetup,
+        log: Callable[[str], None],
+        sends_early: bool = True,
     ) -> None:
+        self._sends_early = sends_early
         self._workload, self._schedule, self._shares, self._log = workload, schedule, shares, log
         self._obstacle, self._has_logged = "", False
         self.meter = LinkMeter()
@@ -82,11 +89,14 @@ class ShareSplitting:
             self.reject(HAS_HOOKS)
         if time.monotonic() > self._memory_read_at + MEMORY_INTERVAL_S:
             self._memory_bytes, self._memory_read_at = available_memory(), time.monotonic()
+        sending_us = round(1e6 * num_bytes / self.meter.rate)
         return SplitInfo(
-            piece_us=PIECE_LATENCY_US + round(1e6 * num_bytes * (1 / COPY_RATE + 1 / self.meter.rate)),
+            piece_us=PIECE_LATENCY_US + round(1e6 * num_bytes / COPY_RATE) + sending_us,
             max_pieces=int(MEMORY_FRACTION * self._memory_bytes / max(num_bytes, 1)),
             is_checked=self._is_checked,
             obstacle=self._obstacle,
+            overlap_us=max(1, sending_us) if self._sends_early else 0,
+            codec_saving_us=sending_us - round(1e6 * workload.accumulator.term_bytes / self.meter.rate),
         )
 
     def reject(self, obstacle: str) -> None:

@@ -104,6 +104,8 @@ class SynchronousDriver(ProtocolDriver):
     ) -> Generator[Task, None, effects.Computed]:
         """Yield this rank's share of an attempt's microbatches, and return the result for the protocol."""
         accumulator = self.engine.workload.accumulator
+        if effect.transfers and (exchange := self.connection.collectives.early_exchange(self.connection.plan)):
+            accumulator.send_pieces_early(exchange, effect.transfers)
         durations_us = yield from self._compute(effect.units, overlaps, may_abandon=True)
         if effect.hashed and accumulator.reduction.is_invalid:  # folding has made the hashes wrong
             accumulator.rescale(accumulator.ranges.limits)  # discards the sums, and keeps the ranges

@@ -12,6 +12,7 @@ from functools import reduce
 from outlast.gradients.chunk_plan import ChunkPlan, plan_chunks, recompute_after_overlap
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed
+from outlast.sim.early_pieces import SimEarlyPieces
 from outlast.sim.group import SimGroup
 from outlast.sim.model import ADDS_TWICE, PartialSum, SimTerm, StepCounters, add_counters, add_terms
 from outlast.sim.process import SimCoroutine
@@ -55,11 +56,13 @@ class SimAllReduce:
 
     Attributes:
         started: The outcome of the opening and the chunks, if they ran during this attempt's last backward pass.
+        early_pieces: The transfers during this attempt's microbatches.
     """
 
     def __init__(self, replica: SimGroup) -> None:
         self.replica, self.world = replica, replica.world
         self.started: Reduced | Reopen | Failed | None = None
+        self.early_pieces = SimEarlyPieces(replica)
 
     def start(self, backward: Backward) -> SimCoroutine:
         """Open, and exchange the chunks as `backward` produces them. Return `Failed` only if that pass raises."""
@@ -78,6 +81,8 @@ class SimAllReduce:
         Return `Reduced`, `CannotSplit` or `Failed`.
         """
         outcome, self.started = self.started, None
+        if error := (yield from self.early_pieces.finish()):
+            return error
         while True:
             outcome = outcome or (yield from self.exchange())
             if isinstance(outcome, Reduced) and not outcome.counters.is_complete:
@@ -191,7 +196,8 @@ class SimAllReduce:
         else:
             mean = PartialSum(sum(p.total for p in parts) >> limit, frozenset(m for p in parts for m in p.machines))
         if counters.terms:  # that was the reduce-scatter, and the all-gather follows
-            mean = replace(mean, rounding=hash(add_terms(counters.terms, r.term_size)))
+            terms = self.early_pieces.as_received(counters.terms)
+            mean = replace(mean, rounding=hash(add_terms(terms, r.term_size)))
             if isinstance(error := (yield from r.collect(mean, self.chunk_timeout_s(counters), risk)), Failed):
                 return error
         if r.microbatches.is_in_place:

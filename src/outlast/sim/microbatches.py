@@ -4,6 +4,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 
 from outlast.replication.protocol import effects
+from outlast.sim.early_pieces import SimEarlyPieces
 from outlast.sim.group import SimGroup
 from outlast.sim.model import ADDS_TWICE, Gradient, SimTerm, gradient, is_bad, mix, split
 from outlast.sim.process import SimCoroutine
@@ -72,6 +73,8 @@ class MicrobatchRunner:
         r = self.replica
         self.notice_quarantine()
         self.busy_until, r.reducer.started = self.world.now, None
+        r.reducer.early_pieces = SimEarlyPieces(r, effect.transfers)
+        r.reducer.early_pieces.send()
         last = next((unit for unit in reversed(effect.units) if unit < r.sums.units), None)
         for unit in effect.units:
             could_fold, folds = self.can_fold, self.draw_folds()
@@ -85,6 +88,7 @@ class MicrobatchRunner:
                 error = yield from self.recompute()
             if error:
                 return error
+            r.reducer.early_pieces.send()
         r.sums.end_term(r.term_size)
         return None
 

@@ -81,7 +81,8 @@ class SimReplica(SimGroup):
         self.protocol = c.protocol(rules, saved.step, window, work=self.work, custom_loop=self.custom_loop)
         self.protocol.load_history(saved.history, logged=logged)
         if c.piece_s is not None and c.per_term == 1:
-            self.protocol.split = SplitInfo(round(1e6 * c.piece_s), c.max_pieces, is_checked=False)
+            piece_us = round(1e6 * c.piece_s)
+            self.protocol.split = SplitInfo(piece_us, c.max_pieces, is_checked=False, overlap_us=max(1, piece_us // 2))
         self.protocol.needs_targets = c.needs_targets
         self.replica = Replica(self.protocol, w.times.ask)
         self.microbatches = MicrobatchRunner(self)

@@ -86,11 +86,26 @@ class SimProcessGroup:
 
         `risk` scales the scenario's probability of an error.
         """
+        self.wait(process, ticket, self._contribute(process, part, risk))
+
+    def start(self, process: SimProcess, part: Any, risk: float) -> Collective:
+        """Contribute `part` to the next all-gather, whose result the process receives only after `wait`."""
+        collective = self._contribute(process, part, risk)
+        self._complete(collective)
+        return collective
+
+    def _contribute(self, process: SimProcess, part: Any, risk: float) -> Collective:
         number = self.at[process.uid] = self.at.get(process.uid, -1) + 1
         r = self.rounds.setdefault(number, Collective(risk=risk))
         r.parts[process.uid] = part
+        return r
+
+    def wait(self, process: SimProcess, ticket: int, r: Collective) -> None:
+        """Let a process receive the result of an all-gather to which it has contributed."""
         r.waiting[process.uid] = ticket
-        if any(o.uid not in r.parts and o.uid in self.left for o in self.members):
+        if r.done:
+            self._deliver(process, ticket, [r.parts[member.uid] for member in self.members])
+        elif any(o.uid not in r.parts and o.uid in self.left for o in self.members):
             self._report_departure(r, process)
         else:
             self._complete(r)

@@ -72,6 +72,7 @@ def alone(ranks: int, layout: str, shares: int) -> Audit:
         ),
         *in_release((2, 2, "sharded frees", "0:3:chunk5", 0)),
         (3, 1, "unsharded", "0:2:terms 1:5:reduce3", 7),
+        (3, 1, "unsharded slow", "2:3:early 0:5:received", 1),
         *in_release((3, 1, "unsharded", "0:2:opened 1:3:scatter2 2:4:reduce5 0:5:gather9 1:6:closed", 3)),
         *in_full(
             (2, 2, "sharded", "1:2:terms 0:4:scatter5 1:6:gather3", 8),

@@ -52,16 +52,20 @@ def clips(model, number):
     return loss
 
 
-def check_identity(seed, codec=""):
-    rng = random.Random(seed)
-    terms = rng.choice([1, 1, 2, 3, 4, 6])
-    options = {
+def draw_options(rng, codec):
+    return {
         "body": rng.choice([dense, dense, dense, clips]),
         "dtype": rng.choice([torch.float32, torch.bfloat16, torch.float64]),
         "weights": rng.choice([[1] * MICROBATCHES, [rng.choice([0, 1, 3, 7]) for _ in range(MICROBATCHES)]]),
         "announces": rng.random() < 0.7,
         "codec": codec,
     }
+
+
+def check_identity(seed, codec=""):
+    rng = random.Random(seed)
+    terms = rng.choice([1, 1, 2, 3, 4, 6])
+    options = draw_options(rng, codec)
     whole = Group(terms, **options)
     expected = whole.attempt(None, list(range(terms)))
     gradients = whole.gradients(expected)

@@ -70,7 +70,7 @@ def test_one_notice_names_what_leaves_a_group_idle(
     monkeypatch.setattr(share_splitting, "available_memory", lambda: memory)
     workload = SimpleNamespace(
         spec=SimpleNamespace(is_user_program=False),
-        accumulator=SimpleNamespace(piece_bytes=GRADIENT_BYTES, params=[]),
+        accumulator=SimpleNamespace(piece_bytes=GRADIENT_BYTES, term_bytes=GRADIENT_BYTES, params=[]),
         has_independent_microbatches=True,
     )
     lines, requested, paces = list[str](), 0, {"g0:a": 1e6, "g1:b": 1e6}

@@ -11,7 +11,7 @@ import pytest
 from cases import by_check, in_release
 
 from outlast.replication.lighthouse.quorum import QuorumRules, decide
-from outlast.replication.protocol import divergence, splitting
+from outlast.replication.protocol import divergence, planning, splitting, state_machine
 from outlast.replication.protocol.assignment import assign_units
 from outlast.replication.protocol.effects import Failed, FetchState, Participant, QuorumResult
 from outlast.replication.protocol.leases import LeaseTable as WorkLedger
@@ -296,6 +296,14 @@ def adds_pieces_like_terms(self: SimAccumulator, size: int, inner: Any = SimAccu
     inner(self, 1)
 
 
+def sends_held_pieces_early(plan: Any, active: list[MemberInfo], rules: ProtocolRules) -> Any:
+    return planning.plan_transfers(plan, [replace(m, held=frozenset()) for m in active], rules)
+
+
+def sends_the_last_piece_early(pieces: list[range], size: int) -> list[range]:
+    return pieces
+
+
 def splits_terms(units: int, held: Any, paces: Any, validation_units: int, term_size: int = 1) -> Any:
     return assign_units(units, held, paces, validation_units)
 
@@ -309,12 +317,20 @@ def compares_all_lineages(member: MemberInfo) -> Any:
 
 
 TERM_BUGS: dict[str, tuple[str, dict[str, Any], Any, str, Any]] = {
-    "terms are added in the order of their groups": ("order", {}, all_reduce, "add_terms", adds_by_group),
+    "terms are added in the order of their groups": (
+        "order",
+        {"per_term": 1, "piece_s": None, "fault_p": 0.3, "max_faults": 3, "faults": {"crash": 1.0}},
+        all_reduce,
+        "add_terms",
+        adds_by_group,
+    ),
     "a group adds up all its terms": ("order", {}, SimAccumulator, "end_term", adds_own_terms),
     "a term is split": ("term", {}, splitting, "assign_units", splits_terms),
     "pieces are added out of order": ("order", PIECES, model, "add_pieces", adds_later_pieces_in_reverse),
     "a group adds pieces as it adds terms": ("order", PIECES, SimAccumulator, "end_term", adds_pieces_like_terms),
     "a piece may add twice": ("order", {**PIECES, "adds_twice_p": 0.3}, all_reduce, "has_obstacle", lambda _: False),
+    "a retry sends pieces early": ("early", PIECES, state_machine, "plan_transfers", sends_held_pieces_early),
+    "the last piece is due early": ("early", PIECES, planning, "early_pieces", sends_the_last_piece_early),
     "a share's later microbatch is rechecked": (
         "recheck",
         {"recheck": 0.3},
@@ -358,6 +374,12 @@ class DiesInTheExchange(SimReplica):
             raise ProcessExit("killed", restart=True)
         return (yield from super().collect(part, timeout_s, risk))
 
+    def end_unit(self, unit: int) -> Failed | None:
+        if self.group == 1 and self.reducer.early_pieces.started and self.world.unlucky(0.1):
+            self.world.event_counts["killed: early transfer"] += 1
+            raise ProcessExit("killed", restart=True)
+        return super().end_unit(unit)
+
 
 def test_runs_with_terms_end_bitwise_identical_after_kills_in_every_phase() -> None:
     def run(seed: int, **changes: Any) -> World:
@@ -379,12 +401,13 @@ def test_split_shares_end_bitwise_identical_after_kills_in_every_phase(shares: i
         (world := World(scenario, rng, DiesInTheExchange, inject_fault)).run()
         return world
 
-    worlds = [run(seed, save_every=1, chunks=2) for seed in range(12)]
+    worlds = [run(seed, save_every=4 if seed % 2 else 1, chunks=2) for seed in range(16)]
     assert {w.history[4] for w in worlds} == {run(0, groups=1, piece_s=None).history[4]}
     events = {event for w in worlds for event, count in w.event_counts.items() if count}
     phases = {event.partition(",")[0].removeprefix("killed: ") for event in events if event.startswith("killed")}
-    assert phases >= {"opening", "reduce-scatter", "all-gather"}  # a split step has no closing
-    assert "later piece" in events and ("cannot split" in events) == bool(adds_twice_p)
+    assert phases >= {"early transfer", "opening", "reduce-scatter", "all-gather"}  # a split step has no closing
+    assert {"later piece", "early piece", "early transfer failed"} <= events
+    assert ("cannot split" in events) == bool(adds_twice_p)
 
 
 @pytest.mark.parametrize(("shares", "other_shares"), [(6, 2), (6, 0), (0, 6)])

@@ -132,7 +132,7 @@ class _Search:
         compute_us = max(self._time_us(name, own) for name, own in division.assignment.items())
         if not division.is_split:
             return compute_us
-        return compute_us + transfer_us(division, self._rules.units, self._rules.term_size, self._infos)
+        return compute_us + transfer_us(division, self._rules.units, self._rules.term_size, self._infos, compute_us)
 
     def improvements(self, splits: bool) -> Iterator[Division]:
         """Yield the division after each trade that relieves the slowest group. Unless it `splits`, terms stay whole."""

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from outlast.events.suspect_steps import Suspects
+from outlast.gradients.shares import Transfer
 
 if TYPE_CHECKING:
     from outlast.replication.protocol.leases import LeaseTable
@@ -226,6 +227,7 @@ class Compute:
         overlaps: Whether the all-reduce may start during the last training microbatch's backward pass. If so,
             `AllReduce` is the next effect, and completes it.
         checks_order: Whether to check that a share's second microbatch doesn't depend on its first.
+        transfers: The pieces that the groups send while they compute. If there are any, `AllReduce` is the next effect.
     """
 
     units: tuple[int, ...]
@@ -233,6 +235,7 @@ class Compute:
     rechecks: tuple[int, ...] = ()
     overlaps: bool = False
     checks_order: bool = False
+    transfers: tuple[Transfer, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -1,20 +1,28 @@
 """The last stage of `quorum.decide`: what each of the remaining groups does in the next step."""
 
 import math
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import median_high
 from typing import TYPE_CHECKING
 
 from outlast.events.suspect_steps import UncheckedWork, merge
+from outlast.gradients.shares import Transfer
 from outlast.replication.protocol.assignment import accept_held
-from outlast.replication.protocol.balancing import balance, may_balance
+from outlast.replication.protocol.balancing import balance, computing_order, may_balance
 from outlast.replication.protocol.decisions import Attempt, Finish, Heal, Replay, process_group_id
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
 from outlast.replication.protocol.pace import SizeModel, common_model
 from outlast.replication.protocol.quarantine import new_unchecked_work, typical_step_us
 from outlast.replication.protocol.recheck import GroupLoad, Recheck, heal_checks, plan_rechecks
-from outlast.replication.protocol.splitting import Division, divide_step
+from outlast.replication.protocol.splitting import (
+    Division,
+    divide_step,
+    early_pieces,
+    max_early_pieces,
+    pieces_in_order,
+)
 
 if TYPE_CHECKING:
     from outlast.replication.protocol.leases import LeaseTable
@@ -215,6 +223,26 @@ def balance_attempt(plan: Attempt, active: Sequence[MemberInfo], sizes: Sequence
         checks_order=division.checks_order,
         moved=frozenset(unit for name, own in assignment.items() for unit in own - plan.assignment[name]),
     )
+
+
+def plan_transfers(plan: Attempt, active: Sequence[MemberInfo], rules: ProtocolRules) -> tuple[Transfer, ...]:
+    """Return the swaps in which the groups send pieces while they compute the next ones.
+
+    A group can't receive in a swap before it has what it sends in it. So a swap has the pieces that will be complete at
+    about the same time, given that all groups finish together. If a group holds microbatches of an earlier attempt,
+    there are no such swaps, because its peers don't know which pieces those form.
+    """
+    if not (plan.is_split and plan.exchange) or any(m.held for m in active):
+        return ()
+    limit = max_early_pieces(plan.assignment, rules.units, rules.term_size, [m.split for m in active if m.split])
+    most_units = max(map(len, plan.assignment.values()))
+    by_time = defaultdict[int, dict[int, range]](dict)
+    for rank, name in enumerate(plan.active):
+        order = computing_order(plan.assignment[name], plan.moved, rules)
+        for piece in early_pieces(pieces_in_order(order, rules.units, rules.term_size), rules.term_size)[:limit]:
+            num_computed = order.index(piece[-1]) + 1
+            by_time[num_computed * most_units // len(order)][rank] = piece
+    return tuple(by_time[time] for time in sorted(by_time))
 
 
 def _share_process_group(active: Sequence[MemberInfo]) -> bool:

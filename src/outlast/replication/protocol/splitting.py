@@ -5,10 +5,10 @@ Splitting changes no bit, so each attempt decides anew, and splits only if that 
 
 import heapq
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
-from itertools import islice, takewhile
+from itertools import count, islice, takewhile
 from statistics import median_high
 
 from outlast.replication.protocol.assignment import accept_held, assign_units
@@ -33,12 +33,16 @@ class SplitInfo:
         max_pieces: How many later pieces fit into its host memory.
         is_checked: Whether the program is known to give a microbatch the same loss without those before it.
         obstacle: Why the program's shares must stay whole, or "".
+        overlap_us: The part of `piece_us` that can pass while the group computes. 0 if it can't send pieces early.
+        codec_saving_us: How much sooner a complete term or the mean is sent, because a codec rounds those.
     """
 
     piece_us: int
     max_pieces: int
     is_checked: bool = True
     obstacle: str = ""
+    overlap_us: int = 0
+    codec_saving_us: int = 0
 
     def pays_at(self, pace: float) -> bool:
         """Return whether a piece is possible, and takes less time to send than `pace`, the time to compute it."""
@@ -95,7 +99,7 @@ def divide_step(
     split = _split(units, accept_held(claims), paces, validation_units, term_size)
     if not split.is_split or _compute_us(split, paces) >= limit_us:
         return whole
-    pieces_us = transfer_us(split, units, term_size, infos)
+    pieces_us = transfer_us(split, units, term_size, infos, _compute_us(split, paces))
     if _compute_us(split, paces) + pieces_us >= limit_us:
         return replace(whole, split_limit=SplitLimit.MEMORY if math.isinf(pieces_us) else SplitLimit.LINK)
     if obstacle := max(info.obstacle for info in infos):
@@ -117,7 +121,7 @@ def _split(
     free = set(range(units)).difference(*accepted.values())
     wanted = {name: len(own & free) for name, own in balanced.items()}
     assignment = {name: own - free for name, own in balanced.items()}
-    most_wanted = sorted((-count, name) for name, count in wanted.items())  # a heap
+    most_wanted = sorted((-number, name) for name, number in wanted.items())  # a heap
     for first in sorted(free.intersection(range(0, units, size))):
         _, name = most_wanted[0]
         piece = frozenset(takewhile(free.__contains__, range(first, first + min(size, wanted[name]))))
@@ -131,19 +135,58 @@ def _split(
     return Division(accepted, assignment, is_split=not is_whole)
 
 
-def transfer_us(split: Division, units: int, size: int, infos: Sequence[SplitInfo]) -> float:
-    """Return the time that it takes to copy and send the pieces, which is infinite if they exceed the host memory.
+def transfer_us(split: Division, units: int, size: int, infos: Sequence[SplitInfo], compute_us: float) -> float:
+    """Return the time that copying and sending the pieces and the mean adds to `compute_us`, that of the microbatches.
 
-    Comparisons favor whole shares: they ignore their all-reduce, which may overlap with a backward pass.
+    It is infinite if the pieces exceed the host memory. Comparisons favor whole shares: they ignore their all-reduce,
+    which may overlap with a backward pass.
     """
-    max_pieces, num_sent = min(info.max_pieces for info in infos), 0
+    max_pieces = min(info.max_pieces for info in infos)
+    slowest = max(infos, key=lambda info: info.piece_us)
+    max_early = 0 if any(split.accepted.values()) else max_early_pieces(split.assignment, units, size, infos)
+    longest_us = 0.0
     for name, own in split.assignment.items():
         held = split.accepted.get(name, frozenset())
         later = later_pieces(held, units, size) | later_pieces(own - held, units, size)
         if len(later) > max_pieces and not later <= held:
             return math.inf
-        num_sent = max(num_sent, len(later) + sum(unit < units and unit % size == 0 for unit in own))
-    return (num_sent + 1) * max(info.piece_us for info in infos)  # the last one is for the mean
+        pieces = pieces_in_order(sorted(held), units, size) + pieces_in_order(sorted(own - held), units, size)
+        early = set(early_pieces(pieces, size)[:max_early])
+        longest_us = max(longest_us, _sending_us(pieces, early, size, slowest, compute_us / max(len(own), 1)))
+    return longest_us + slowest.piece_us - slowest.codec_saving_us
+
+
+def _sending_us(pieces: Sequence[range], early: Collection[range], size: int, info: SplitInfo, pace: float) -> float:
+    """Return the time of one group's pieces, without the part that its later microbatches hide."""
+    total_us = backlog_us = 0.0
+    for piece in pieces:
+        hidden_us = min(backlog_us, len(piece) * pace)
+        saving_us = info.codec_saving_us if len(piece) == size else 0
+        total_us += info.piece_us - saving_us - hidden_us
+        backlog_us -= hidden_us
+        if piece in early:
+            backlog_us += info.overlap_us - saving_us
+    return total_us
+
+
+def max_early_pieces(
+    assignment: Mapping[str, frozenset[int]], units: int, size: int, infos: Sequence[SplitInfo]
+) -> int:
+    """Return how many pieces each group may send early. A receiver's parts of them take no more memory than as many."""
+    if not all(info.overlap_us for info in infos):
+        return 0
+    most_kept = max(len(later_pieces(own, units, size)) for own in assignment.values())
+    return max(0, min(info.max_pieces for info in infos) - most_kept)
+
+
+def early_pieces(pieces: Sequence[range], size: int) -> list[range]:
+    """Return those of a group's pieces and terms that can leave before it has computed the last.
+
+    If it has several of the step's first terms, it adds those up instead, and sends their sum at the end.
+    """
+    terms = (range(first, first + size) for first in count(0, size))
+    first_terms = list(takewhile(pieces.__contains__, terms))
+    return [piece for piece in pieces[:-1] if len(first_terms) < 2 or piece not in first_terms]
 
 
 def _compute_us(division: Division, paces: Mapping[str, float]) -> float:
@@ -167,13 +210,21 @@ def expected_paces(paces: Mapping[str, float]) -> dict[str, float]:
     return {name: pace or median for name, pace in paces.items()}
 
 
+def pieces_in_order(order: Iterable[int], units: int, size: int) -> list[range]:
+    """Return the pieces and complete terms of a group that computes these microbatches one after another."""
+    pieces = list[range]()
+    for unit in (unit for unit in order if unit < units):
+        first_of_share = unit - unit % size
+        if pieces and pieces[-1] == range(first_of_share, unit):
+            pieces[-1] = range(first_of_share, unit + 1)
+        else:
+            pieces.append(range(unit, unit + 1))
+    return pieces
+
+
 def later_pieces(own: frozenset[int], units: int, size: int) -> set[int]:
     """Return the microbatches that are pieces of their own, if a group computes those in `own` one after another."""
-    in_first_pieces = set[int]()
-    for unit in sorted(own):
-        if unit % size == 0 or unit - 1 in in_first_pieces:
-            in_first_pieces.add(unit)
-    return {unit for unit in own - in_first_pieces if unit < units}
+    return {piece.start for piece in pieces_in_order(sorted(own), units, size) if piece.start % size}
 
 
 def has_whole_terms(own: frozenset[int], units: int, size: int) -> bool:

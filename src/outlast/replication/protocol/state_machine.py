@@ -36,7 +36,7 @@ from outlast.replication.protocol.member_info import (
     parse_member,
 )
 from outlast.replication.protocol.pace import SizeModel
-from outlast.replication.protocol.planning import MAX_HEALS, balance_attempt
+from outlast.replication.protocol.planning import MAX_HEALS, balance_attempt, plan_transfers
 from outlast.replication.protocol.quarantine import retained_ranges, rollback_targets
 from outlast.replication.protocol.quorum import START_WAIT_QUORUMS, decide, next_lineage
 from outlast.replication.protocol.splitting import SplitInfo
@@ -145,7 +145,7 @@ class StepStateMachine:
     def __post_init__(self) -> None:
         self.verified = self.step
         self._loaded_rollbacks: dict[str, int] = {}
-        self._members: dict[str, MemberInfo] = {}  # of the quorum that has led to `plan`
+        self._active: list[MemberInfo] = []  # what the active groups of `plan` have reported
 
     @property
     def lineage(self) -> str:
@@ -269,7 +269,8 @@ class StepStateMachine:
                 self.process_group, self.heal = None, decision
                 return decision
             case Attempt():
-                self._members = {m.name: m for m in members}
+                by_name = {m.name: m for m in members}
+                self._active = [by_name[name] for name in decision.active]
                 return self._begin_attempt(decision)
             case _:
                 return decision
@@ -331,8 +332,7 @@ class StepStateMachine:
     def on_summaries(self, sizes: Sequence[int]) -> effects.Compute:
         """Balance the attempt by the sizes of its batches, and return the action that computes the step."""
         assert self.plan is not None
-        active = [self._members[name] for name in self.plan.active]
-        self.plan = balance_attempt(self.plan, active, sizes, self.rules)
+        self.plan = balance_attempt(self.plan, self._active, sizes, self.rules)
         self.unchecked = merge(self.unchecked, self.plan.unchecked)
         return self._compute()
 
@@ -353,7 +353,10 @@ class StepStateMachine:
         rechecks = sorted(self.plan.disputed | (missing - self.gradient_hashes.keys()))
         # A chunk that is final can't be taken back, so rechecks must have passed before any is sent.
         overlaps = self.plan.exchange and len(self.plan.active) > 1 and not checks and not self.plan.is_split
-        return effects.Compute(tuple(units), frozenset(hashed), tuple(rechecks), overlaps, self.plan.checks_order)
+        transfers = plan_transfers(self.plan, self._active, self.rules)
+        return effects.Compute(
+            tuple(units), frozenset(hashed), tuple(rechecks), overlaps, self.plan.checks_order, transfers
+        )
 
     def record_hashes(self, hashes: Mapping[int, int]) -> None:
         """Record the gradient hashes of this step's microbatches that another group also computes as a check."""

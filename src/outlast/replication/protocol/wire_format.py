@@ -58,8 +58,15 @@ def clamped(lowest: int, highest: int) -> Codec:
 
 
 def _decode_split(values: Sequence[Any]) -> SplitInfo:
-    piece_us, max_pieces, is_checked, obstacle = values
-    return SplitInfo(MICROSECONDS.decode(piece_us), int(max_pieces), bool(is_checked), str(obstacle))
+    piece_us, max_pieces, is_checked, obstacle, overlap_us, codec_saving_us = values
+    return SplitInfo(
+        MICROSECONDS.decode(piece_us),
+        int(max_pieces),
+        bool(is_checked),
+        str(obstacle),
+        MICROSECONDS.decode(overlap_us),
+        MICROSECONDS.decode(codec_saving_us),
+    )
 
 
 def _decode_size_model(values: Sequence[Any]) -> SizeModel:

@@ -7,14 +7,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from outlast.gradients.shares import Shares
+from outlast.replication.protocol.planning import plan_transfers
 from outlast.replication.protocol.quorum import decide
-from outlast.replication.protocol.splitting import SplitInfo, SplitLimit, divide_step
+from outlast.replication.protocol.splitting import Division, SplitInfo, SplitLimit, divide_step, transfer_us
 from outlast.replication.protocol.state_machine import StepStateMachine
 from tests.unit.replication.protocol.test_protocol import make_rules
 from tests.unit.replication.protocol.test_terms import any_paces, first_plan, member
 
 SECOND = 10**6
 CHEAP = SplitInfo(piece_us=1000, max_pieces=100)
+OVERLAPS = replace(CHEAP, overlap_us=500)
 
 
 def plan_for(shares, paces, split=CHEAP, held=()):
@@ -142,3 +144,41 @@ def test_each_microbatch_is_assigned_once_and_no_group_takes_longer_than_with_wh
             for each in (found, whole)
         ]
         assert seconds[0] <= seconds[1]
+
+
+# --- Pieces that are sent early --------------------------------------------------------------------
+
+
+def transfers(split, held=frozenset()):
+    """Return the transfers of three groups that divide a share of twelve microbatches."""
+    shares = Shares(1, 1, 12)
+    members = [member(i, shares, pace=SECOND, split=split, held=frozenset() if i else held) for i in range(3)]
+    plan = first_plan(members, shares)
+    assert plan.is_split
+    return plan_transfers(plan, members, replace(make_rules(members[0].name), units=12).with_shares(shares, False))
+
+
+@pytest.mark.parametrize(("max_pieces", "count"), [(100, 3), (6, 2), (4, 0)])
+def test_each_piece_but_a_groups_last_leaves_early_as_far_as_the_memory_allows(max_pieces, count):
+    expected = tuple({1: range(4 + i, 5 + i), 2: range(8 + i, 9 + i)} for i in range(count))
+    assert transfers(replace(OVERLAPS, max_pieces=max_pieces)) == expected
+
+
+def test_nothing_leaves_early_in_a_retry_or_if_the_transport_cannot_overlap():
+    assert transfers(OVERLAPS, held=frozenset({0})) == transfers(CHEAP) == ()
+
+
+@pytest.mark.parametrize(
+    ("info", "expected_us"),
+    [
+        (SplitInfo(60, 100), 4 * 60 + 60),
+        (SplitInfo(60, 100, overlap_us=50), 3 * 10 + 60 + 60),
+        (SplitInfo(60, 5, overlap_us=50), 10 + 3 * 60 + 60),
+        (SplitInfo(160, 100, overlap_us=150), 4 * 160 - 3 * 100 + 160),
+        (SplitInfo(60, 100, overlap_us=50, codec_saving_us=25), 3 * 10 + 60 + 35),
+    ],
+    ids=["no overlap", "overlap", "memory for one early piece", "a backlog", "a rounded mean"],
+)
+def test_the_cost_of_four_pieces_and_the_mean_omits_what_microbatches_hide(info, expected_us):
+    division = Division({}, {"g0": frozenset(range(4)), "g1": frozenset(range(4, 8))})
+    assert transfer_us(division, 8, 8, [info], compute_us=400) == expected_us
