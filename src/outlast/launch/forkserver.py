@@ -42,6 +42,7 @@ from outlast.errors import EXIT_FAILED, EXIT_REFUSED, UserError, error_line
 from outlast.launch import ipc
 from outlast.launch.fork_safety import is_gpu_driver_initialized
 from outlast.launch.helper_process import module_command
+from outlast.network.keys import JobKey
 from outlast.utils import forking
 from outlast.utils.default_env import default_env_vars
 from outlast.utils.log import logger
@@ -103,6 +104,8 @@ class ForkServer:
         if message is None:
             return False
         assert message["do"] == "fork", message
+        if token := message["env"].get("OUTLAST_TOKEN"):
+            JobKey.from_token(token).server_context()  # its slow parts are cached, so a restart doesn't repeat them
         identity = {key: message[key] for key in ("group", "rank", "life")}
         parent, result = os.getpid(), _Result.from_buffer(mmap.mmap(-1, ctypes.sizeof(_Result)))
         sys.stdout.flush()
