@@ -29,8 +29,8 @@ import zlib
 from pathlib import Path
 from typing import Any
 
+from outlast.network.keys import job_key
 from outlast.replication.lighthouse import messages
-from outlast.replication.lighthouse.client import job_key
 from outlast.replication.lighthouse.http2_frames import (
     DATA,
     END_HEADERS,

@@ -19,6 +19,8 @@ import pytest
 from outlast.launch.multinode import discovery
 from outlast.launch.multinode.discovery import CONNECT_TIMEOUT_S, POLL_INTERVAL_S, Discovery
 from outlast.launch.multinode.shared_files import MIN_WRITE_INTERVAL_S, REQUEST_TIMEOUT_S
+from outlast.network.addresses import Endpoint
+from outlast.replication.lighthouse.gateway_client import GatewayClient
 
 
 @dataclass
@@ -68,8 +70,7 @@ class Simulation:
             for index, host in enumerate(self.hosts)
         ]
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(discovery, "accepts_connections", self._connects)
-            patch.setattr(discovery, "_responds", lambda _: True)
+            patch.setattr(GatewayClient, "check", lambda client, _: self._check(client.address.endpoint.private))
             patch.setattr(discovery, "candidate_addresses", dict)
             patch.setattr(Discovery, "_repeat", lambda *_, **__: None)
             self._run_next()
@@ -107,7 +108,9 @@ class Simulation:
         self._local.host, self._local.ends_at = host, min(host.dies_at, duration_s)
         try:
             files: Any = SimulatedFiles(self)
-            launcher: Any = Discovery(files, str(index), lambda _: next(ports), lambda: self.now + offset_s)
+            launcher: Any = Discovery(
+                files, str(index), lambda address: Endpoint((address, next(ports))), lambda: self.now + offset_s
+            )
             host.launcher, launcher._closed = launcher, SimpleNamespace(wait=self.sleep)
             launcher.watch(host.messages.append)
             while True:
@@ -124,18 +127,20 @@ class Simulation:
         finally:
             self._run_next()
 
-    def _connects(self, address: tuple[str, int], _timeout_s: float) -> bool:
+    def _check(self, address: tuple[str, int]) -> None:
         target: Any = self.hosts[int(address[0])]
         if self.now > target.dies_at or (self.now > self.split_at and target.side != self._local.host.side):
             self.sleep(self._connect_s)
-            return False
-        return bool(target.launcher.serving) and target.launcher.lighthouse.port == address[1]
+            raise ConnectionError
+        if not target.launcher.serving or target.launcher.lighthouse.port != address[1]:
+            raise ConnectionRefusedError
 
 
 class SimulatedFiles:
     """One host's `SharedFiles` in the simulated store."""
 
     location, heartbeat_s, allows_partitions, is_remote = "the store", 10.0, False, True
+    run_id = ""
 
     def __init__(self, simulation: Simulation) -> None:
         self._sim, self._objects = simulation, simulation.objects

@@ -6,17 +6,30 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Self
 
+from outlast.launch.lighthouse import free_port
+from outlast.network.addresses import Endpoint
+from outlast.network.keys import JobKey
+from outlast.replication.lighthouse.gateway import Gateway
+from outlast.replication.lighthouse.gateway_client import GatewayAddress
 from outlast.replication.lighthouse.quorum import QuorumRules
 from outlast.replication.lighthouse.server import LighthouseServer, ServerSettings
 
 
 class ThreadedLighthouse:
-    """Context manager for a lighthouse on a free loopback port, `port`."""
+    """Context manager for a pool's lighthouse, whose gateway is on a free loopback port, `port`."""
+
+    def __init__(self, token: str, run_id: str = "") -> None:
+        self.port = free_port()
+        self.endpoint = Endpoint(("127.0.0.1", self.port))
+        self.address = GatewayAddress(self.endpoint, run_id)
+        self._gateway = Gateway(self.address, JobKey.from_token(token))
 
     def __enter__(self) -> Self:
         self._loop = asyncio.new_event_loop()
-        self._server = LighthouseServer(ServerSettings((("127.0.0.1", 0),), QuorumRules()), None, print)
-        (self.port,) = self._loop.run_until_complete(self._server.start())
+        self._server = LighthouseServer(
+            ServerSettings((), QuorumRules(heartbeat_s=0.5), gateway=self._gateway), None, print
+        )
+        self._loop.run_until_complete(self._server.start())
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
         return self

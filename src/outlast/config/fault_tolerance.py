@@ -1,10 +1,10 @@
 """The `[fault_tolerance]` and `[outer_optimizer]` config sections. Imports no torch."""
 
-import re
 from dataclasses import dataclass
 from typing import Literal
 
 from outlast.config.field_metadata import if_changed, semi_sync, sparseloco, trajectory
+from outlast.config.ports import parse_ports, split_public_address
 
 METHODS = {
     "diloco": "outlast.semisync.diloco:DiLoCo",
@@ -56,16 +56,19 @@ class FaultToleranceSettings:
     lighthouse: str = ""
     """Lighthouse URL: http://host:port, or https:// for TLS. Default: TORCHFT_LIGHTHOUSE, else http://localhost:29510."""
     host: str = "127.0.0.1"
-    """Address that this group binds to and advertises. For multi-host training, it must be reachable from the other
-    hosts.
-    """
+    """Address on which this group listens. Other hosts must reach it, directly or through `public_address`."""
     interface: str = ""
     """Network interface (such as eth0) whose address is used as `host`, so that all hosts can share one config.
     With a list (eth0,eth1), `host` is on the first, and a host's ranks take one each, in turn, for gradients and heals.
     """
     port_range: str = ""
-    """Ports on which groups and the launcher's lighthouse listen, such as 30000-30999, for a firewall. Gloo and NCCL
-    use the kernel's ephemeral ports, so narrow those too; see `outlast docs clusters`. Empty: any ports.
+    """TCP ports on which this host listens for other hosts, such as 30000-30002 or 30000,30005. It needs one for each
+    rank, and one for the launcher's lighthouse. Empty: the ports that Vast.ai or RunPod maps, or else any ports.
+    """
+    public_address: str = ""
+    """Address at which other hosts reach this one through NAT or `docker -p`, such as 203.0.113.7. If the ports differ
+    too, add one for each of `port_range`, in order: 203.0.113.7:41000-41002. It changes the default of `detection` to
+    "wan". Empty: the launcher of a pool reads Vast.ai's or RunPod's variables, unless `host` or `interface` is set.
     """
     encrypt: bool = True
     """Encrypt the gradients and the state that groups send to other hosts, if the job has an OUTLAST_TOKEN. Turn it off
@@ -147,10 +150,19 @@ class FaultToleranceSettings:
         return {"lan": 0.5, "wan": 2.0}[self.detection] if isinstance(self.detection, str) else self.detection
 
     @property
-    def ports(self) -> range:
+    def ports(self) -> tuple[int, ...]:
         """The ports of `port_range`. Empty if it is empty or malformed."""
-        found = re.fullmatch(r"(\d{1,5})-(\d{1,5})", self.port_range)
-        return range(int(found[1]), int(found[2]) + 1) if found else range(0)
+        return parse_ports(self.port_range)
+
+    @property
+    def public_host(self) -> str:
+        """The host of `public_address`. Empty if it is empty or malformed."""
+        return split_public_address(self.public_address)[0]
+
+    @property
+    def public_ports(self) -> tuple[int, ...]:
+        """The port at which other hosts reach each of `ports`."""
+        return parse_ports(split_public_address(self.public_address)[1] or self.port_range)
 
     @property
     def groups(self) -> int:

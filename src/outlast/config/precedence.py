@@ -144,7 +144,9 @@ def _without_stale_accumulation(candidates: list[Candidate]) -> list[Candidate]:
 
 
 def _implied_by_options(given: Decision) -> Iterator[Candidate]:
-    """Yield the values that follow from `--data-parallel` and `--training.deterministic`."""
+    """Yield the values that follow from `--data-parallel`, `--training.deterministic` and a public address."""
+    if given.get("fault_tolerance.public_address"):
+        yield Candidate("fault_tolerance.detection", "wan", Origin.DEFAULT)
     if given.get("data_parallel"):
         yield Candidate("training.accumulation", "float", Origin.DEFAULT)
     # Only the flag counts, because the same setting in a file may be a default that was written there.

@@ -171,10 +171,13 @@ class Settings:
         absolute, so that the run can be resumed from any working directory.
         """
         store, bucket = absolute_location(self.checkpoint.store), absolute_location(self.fault_tolerance.bucket)
+        ft = self.fault_tolerance
+        if ft.public_address:  # the next host has another address and other ports
+            ft = dataclasses.replace(ft, public_address="", port_range="")
         return dataclasses.replace(
             with_run_dir(self, ""),
             checkpoint=dataclasses.replace(self.checkpoint, allow_change=(), load_step=-1, store=store),
-            fault_tolerance=dataclasses.replace(self.fault_tolerance, bucket=bucket),
+            fault_tolerance=dataclasses.replace(ft, bucket=bucket),
             alerts=self.alerts.without_secrets(),
         )
 

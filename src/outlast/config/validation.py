@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from outlast.config.fault_tolerance import METHODS, FaultToleranceSettings, OuterOptimizer
+from outlast.config.ports import MAX_PORT, MIN_PORT, split_public_address
 from outlast.config.settings import Settings, leaf_values
 from outlast.config.store_urls import check_store
 from outlast.errors import ConfigError
@@ -94,11 +95,7 @@ def _check_fault_tolerance(c: Settings) -> None:
         )
     if not 0.1 <= f.detection_s <= 600:
         raise ConfigError(f'fault_tolerance.detection = {f.detection}: expected "lan", "wan", or 0.1 to 600 seconds')
-    if f.port_range and not (len(f.ports) >= 100 and f.ports[0] >= 1024 and f.ports[-1] <= 65535):
-        raise ConfigError(
-            f"fault_tolerance.port_range = {f.port_range!r}: expected 100 or more of the ports 1024-65535, like "
-            "30000-30999"
-        )
+    _check_ports(f)
     least_ms = round(2000 * f.detection_s)
     for name in ("process_group_timeout_ms", "join_timeout_ms", "microbatch_timeout_ms"):
         value = getattr(f, name)
@@ -107,6 +104,26 @@ def _check_fault_tolerance(c: Settings) -> None:
                 f"fault_tolerance.{name} = {value} is too short for detection = {f.detection}: expected at least "
                 f"twice the detection time, {least_ms}, or leave it unset"
             )
+
+
+def _check_ports(f: FaultToleranceSettings) -> None:
+    if f.port_range and min(f.ports, default=0) < MIN_PORT:
+        raise ConfigError(
+            f"fault_tolerance.port_range = {f.port_range!r}: expected distinct ports from {MIN_PORT} to {MAX_PORT}, "
+            "like 30000-30002 or 30000,30005"
+        )
+    host, ports = split_public_address(f.public_address)
+    if f.public_address and (host in ("", "0.0.0.0", "::") or (ports and not f.public_ports)):
+        raise ConfigError(
+            f"fault_tolerance.public_address = {f.public_address!r}: expected a host and perhaps distinct ports, like "
+            "203.0.113.7, 203.0.113.7:41000-41002 or [2001:db8::7]:41000,41005"
+        )
+    if len(f.public_ports) != len(f.ports):
+        raise ConfigError(
+            f"fault_tolerance.public_address = {f.public_address!r} and port_range = {f.port_range!r} have "
+            f"{len(f.public_ports)} and {len(f.ports)} ports: expected one public port for each on which this host "
+            "listens, in the same order"
+        )
 
 
 def _check_semi_sync(c: Settings) -> None:

@@ -3,8 +3,10 @@
 import contextlib
 import ipaddress
 import os
+import random
 import subprocess
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -12,6 +14,7 @@ from outlast.config import FaultToleranceSettings, host_and_port, host_port
 from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError, UnavailableError
 from outlast.launch.helper_process import start_helper
+from outlast.replication.lighthouse.gateway_client import GatewayAddress
 from outlast.utils.process_handle import ProcessHandle
 from outlast.utils.sockets import accepts_connections, listen
 
@@ -31,12 +34,17 @@ class LighthouseAddress:
         host: The host to bind or connect to.
         port: The TCP port.
         is_managed: Whether the launcher runs this lighthouse. False if it is remote or was already running.
+        gateway: Where other hosts reach it, if the launcher runs it for them too.
     """
 
     url: str
     host: str
     port: int
     is_managed: bool
+    gateway: GatewayAddress | None = None
+
+    def __str__(self) -> str:
+        return host_port(*self.gateway.endpoint.advertised) if self.gateway else self.url
 
 
 def choose_address(configured: str, external: str = "") -> LighthouseAddress:
@@ -91,7 +99,7 @@ def ephemeral_ports() -> range:
     return range(first, last + 1)
 
 
-def free_port(host: str = "127.0.0.1", allowed: range = range(0)) -> int:
+def free_port(host: str = "127.0.0.1", allowed: Sequence[int] = ()) -> int:
     """Return a free unprivileged port on `host`, among `allowed` if given, and not an ephemeral one if possible.
 
     While the lighthouse is down, its groups keep trying to connect. If the kernel gave one attempt the lighthouse's
@@ -103,10 +111,16 @@ def free_port(host: str = "127.0.0.1", allowed: range = range(0)) -> int:
     used = ephemeral_ports()
     outside = range(20000, used.start), range(used.stop, 1 << 16), range(1024, used.start)
     for ports in filter(None, [[port for port in allowed if port not in used]] if allowed else outside):
-        with contextlib.suppress(ConfigError), listen(host, ports) as sock:
+        with contextlib.suppress(ConfigError), listen(host, _sample(ports)) as sock:
             return sock.getsockname()[1]
-    with listen(host, allowed) as sock:  # Linux gives bind() and connect() ports of opposite parity while it can
+    # Linux gives bind() and connect() ports of opposite parity while it can.
+    with listen(host, _sample(allowed)) as sock:
         return sock.getsockname()[1]
+
+
+def _sample(ports: Sequence[int]) -> list[int]:
+    """Return some ports at random, so that launches which start together choose different ones."""
+    return random.SystemRandom().sample(ports, min(len(ports), 100))
 
 
 def _is_free(host: str, port: int) -> bool:
@@ -123,10 +137,11 @@ class LighthouseProcess:
         settings: Provides the timeouts and the minimum number of replicas.
         state_dir: Directory for the state that survives restarts.
         log: File for the process's output.
+        token: The job's token. A lighthouse with a gateway admits no other.
     """
 
     def __init__(
-        self, address: LighthouseAddress, settings: FaultToleranceSettings, state_dir: Path, log: Path
+        self, address: LighthouseAddress, settings: FaultToleranceSettings, state_dir: Path, log: Path, token: str
     ) -> None:
         self.address = address
         self.log = log
@@ -135,7 +150,10 @@ class LighthouseProcess:
         self.started_at = 0.0
         self._standby: subprocess.Popen[bytes] | None = None
         timeouts = Timeouts.from_config(settings)
-        self._args = [
+        self._token = token
+        gateway = address.gateway
+        self._args = [str(gateway.endpoint), gateway.run_id, "--private"] if gateway else ["", ""]
+        self._args += [
             f"--bind={host_port(address.host, address.port)}",
             f"--min-replicas={settings.min_replica_size}",
             f"--join-timeout-ms={round(1000 * timeouts.busy_member)}",
@@ -181,8 +199,9 @@ class LighthouseProcess:
     def _spawn_standby(self) -> subprocess.Popen[bytes]:
         """Spawn a spare lighthouse process for a fast restart. It does its imports, then waits for a byte on stdin."""
         args = "outlast.launch.lighthouse_main", os.getpid(), *self._args
+        env = os.environ | {"OUTLAST_TOKEN": self._token}
         with self.log.open("ab") as log:
-            return start_helper(*args, stdin=subprocess.PIPE, stdout=log, stderr=log)
+            return start_helper(*args, stdin=subprocess.PIPE, stdout=log, stderr=log, env=env)
 
     def wait_ready(self) -> None:
         """Wait until the lighthouse accepts connections.
@@ -192,13 +211,15 @@ class LighthouseProcess:
         """
         assert self.process is not None
         deadline = time.monotonic() + READY_TIMEOUT_S
+        gateway = self.address.gateway
+        address = gateway.endpoint.private if gateway else (self.address.host, self.address.port)
         while self.process.poll() is None:
-            if accepts_connections((self.address.host, self.address.port), 1.0):
+            if accepts_connections(address, 1.0):
                 self._standby = self._spawn_standby()
                 return
             if time.monotonic() > deadline:
                 raise UnavailableError(
-                    f"the lighthouse is not listening on {self.address.url} after {READY_TIMEOUT_S:g} s; see {self.log}"
+                    f"the lighthouse is not listening on {self.address} after {READY_TIMEOUT_S:g} s; see {self.log}"
                 )
             time.sleep(0.01)
         lines = self.log.read_text(errors="replace").strip().splitlines() if self.log.exists() else []

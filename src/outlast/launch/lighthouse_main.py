@@ -3,13 +3,15 @@
 This lets a standby process be ready while another one serves. No quorum forms while the lighthouse restarts, and
 imports take nearly all of that time.
 
-    python -m outlast.launch.lighthouse_main PARENT_PID OPTIONS...
+    python -m outlast.launch.lighthouse_main PARENT_PID ENDPOINT RUN_ID OPTIONS...
 
-The options are those of `outlast lighthouse`.
+The endpoint and the run's id are those of a `GatewayAddress`, or empty if no other host takes part. The options are
+those of `outlast lighthouse`.
 """
 
 import os
 import sys
+from functools import partial
 
 from outlast.utils.entry_point import run_command
 from outlast.utils.parent_death import die_with_parent
@@ -17,10 +19,22 @@ from outlast.utils.parent_death import die_with_parent
 
 def main(args: list[str]) -> int:
     """Run the lighthouse server until the process is killed."""
-    die_with_parent(int(args[0]))
-    from outlast.replication.lighthouse.command import lighthouse_command  # slow, so only after `die_with_parent`
+    parent, endpoint, run_id, *options = args
+    die_with_parent(int(parent))
+    # These are slow, so they come after `die_with_parent`.
+    from outlast.config import job_token
+    from outlast.network.addresses import Endpoint
+    from outlast.network.keys import JobKey
+    from outlast.replication.lighthouse.command import lighthouse_command
+    from outlast.replication.lighthouse.gateway import Gateway
+    from outlast.replication.lighthouse.gateway_client import GatewayAddress
 
-    return run_command(lighthouse_command, args[1:]) if os.read(0, 1) else 0
+    gateway = None
+    if endpoint:
+        key = JobKey.from_token(job_token())
+        key.server_context()  # creates the certificates ahead of time
+        gateway = Gateway(GatewayAddress(Endpoint.parse(endpoint), run_id), key)
+    return run_command(partial(lighthouse_command, gateway=gateway), options) if os.read(0, 1) else 0
 
 
 if __name__ == "__main__":

@@ -22,10 +22,12 @@ class LighthouseMonitor:
         settings: See `LighthouseProcess`.
         log: File for the lighthouse's output.
         first: Number of this launcher's first group.
+        token: The job's token.
     """
 
-    def __init__(self, loop: EventLoop, settings: FaultToleranceSettings, log: Path, first: int) -> None:
+    def __init__(self, loop: EventLoop, settings: FaultToleranceSettings, log: Path, first: int, token: str) -> None:
         self._loop, self._settings, self._log, self._first = loop, settings, log, first
+        self._token = token
         self.lighthouse: LighthouseProcess | None = None
         """The lighthouse, or None if it runs elsewhere."""
         self.fatal_error: restart_policy.LaunchResult | None = None
@@ -43,7 +45,7 @@ class LighthouseMonitor:
     def start(self, address: LighthouseAddress, state_dir: Path) -> None:
         """Stop the current lighthouse, if any, and start one at `address` without waiting until it listens."""
         self.stop()
-        self.lighthouse = LighthouseProcess(address, self._settings, state_dir, self._log)
+        self.lighthouse = LighthouseProcess(address, self._settings, state_dir, self._log, self._token)
         self._spawn()
 
     def _spawn(self) -> None:

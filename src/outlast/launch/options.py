@@ -28,6 +28,7 @@ from outlast.launch.multinode.shared_files import DirectoryFiles
 from outlast.launch.preemption_notice import NoticeSource
 from outlast.launch.ray.settings import RaySettings, parse_settings
 from outlast.launch.setting_sources import decide_launch
+from outlast.network.keys import JobKey
 from outlast.state.storage.shared_settings import SCRIPT
 from outlast.utils.cli_args import Parser
 from outlast.utils.cpu_cores import usable_cores
@@ -130,12 +131,17 @@ class LaunchOptions:
         """The time that ranks have to exit after they were asked to stop."""
         return self.config.checkpoint.stop_grace_s + AFTER_GRACE_S
 
+    def with_fault_tolerance(self, **changes: Any) -> "LaunchOptions":
+        """Return a copy with other values in the `fault_tolerance` section."""
+        ft = dataclasses.replace(self.config.fault_tolerance, **changes)
+        return dataclasses.replace(self, config=dataclasses.replace(self.config, fault_tolerance=ft))
+
     def resume_command(self, run_dir: Path, store: str = "") -> str:
         """Return the command that resumes the run with the same groups, from `store` if that has the newest state.
 
         In a multi-host run the stored config doesn't record this host's share, so the command includes it.
         """
-        if self.ray:
+        if self.ray or self.origins.get("fault_tolerance.public_address") is Origin.FLAG:  # which isn't stored
             return "the same command"
         if self.uses_store:
             return "the same command, on any host"
@@ -335,6 +341,7 @@ def _placement_flags(parsed: _Parsed, decision: Decision) -> dict[str, object]:
         "--lighthouse": parsed.lighthouse,
         "fault_tolerance.lighthouse": parsed.fault_tolerance.lighthouse,
         "fault_tolerance.host": decision.origin("fault_tolerance.host") > Origin.FILE,
+        "fault_tolerance.public_address": parsed.fault_tolerance.public_address,
     }
 
 
@@ -361,11 +368,13 @@ def _check_spanning_groups(parsed: _Parsed, run_dir: str, ranks: int) -> None:
 
 def _check_other_hosts(run_dir: Path, layout: Layout) -> None:
     """Reject a layout that differs from a live host's, before this launch changes the run's stored settings."""
+    files = DirectoryFiles(run_dir)
     try:
-        hosts = RosterFile(DirectoryFiles(run_dir)).read().hosts
+        hosts = RosterFile(files).read().hosts
+        key = JobKey.from_token(files.read("token"))
     except OSError:
-        return  # creating the run directory reports it
-    if other := next((host for host in hosts if host.layout != layout and answers(host)), None):
+        return  # this host is the first, or creating the run directory reports the error
+    if other := next((host for host in hosts if host.layout != layout and answers(key, host)), None):
         raise ConfigError(
             f"this host has {layout}, but {other.name} has {other.layout}: run the same command on every host"
         )

@@ -10,6 +10,7 @@ from outlast.config import FaultToleranceSettings, host_and_port, lighthouse_add
 from outlast.config.settings import S
 from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError
+from outlast.network.addresses import RANK_INTERFACE
 from outlast.utils.gpus import pin_nccl_algorithm
 from outlast.utils.rank_env import RankEnv
 from outlast.utils.sockets import (
@@ -44,7 +45,7 @@ def uses_nccl(settings: FaultToleranceSettings) -> bool:
 def configure_network(config: S, rank_env: RankEnv) -> S:
     """Resolve the configured network address, restrict connections to it, and return the updated config.
 
-    A plain run on a single host is restricted to loopback. Of several interfaces, each rank takes one for Gloo.
+    The collectives of a group on a single host are restricted to loopback.
 
     Raises:
         UserError: The address doesn't belong to this host, or other groups couldn't reach it. The limit on open
@@ -60,12 +61,14 @@ def configure_network(config: S, rank_env: RankEnv) -> S:
                 "expected one of the two settings"
             )
         ft = dataclasses.replace(ft, host=address)
-        if len(names := ft.interface.split(",")) > 1:
-            os.environ["GLOO_SOCKET_IFNAME"] = names[rank_env.local_rank % len(names)]
-            os.environ.setdefault("NCCL_SOCKET_IFNAME", ft.interface)
     if ft.enable:
         listen(ft.host).close()
         lighthouse = lighthouse_address(ft)
+        if ft.public_address and is_loopback(ft.host) and not ft.bucket:
+            raise ConfigError(
+                f"fault_tolerance.public_address is set, but this group listens only on {ft.host}: launch it with "
+                "--with-others or --lighthouse, or set fault_tolerance.host or fault_tolerance.interface"
+            )
         if ft.bucket and is_loopback(ft.host):  # NCCL would otherwise listen on a network interface
             os.environ.setdefault("NCCL_SOCKET_IFNAME", "lo")
         elif is_loopback(ft.host) and is_local_host(host_and_port(lighthouse)[0]) is False:
@@ -73,16 +76,35 @@ def configure_network(config: S, rank_env: RankEnv) -> S:
                 f"fault_tolerance.host = {ft.host!r} is loopback, but the lighthouse at {lighthouse} is on another "
                 "host, so other groups couldn't reach this one; set fault_tolerance.host or fault_tolerance.interface"
             )
-    single_host = (
-        rank_env.local_size == rank_env.size
-        if rank_env.local_size
-        else is_loopback(os.environ.get("MASTER_ADDR", ft.host))
-    )
-    if ft.enable or rank_env.size == 1 or single_host:
-        select_interface(ft.host)
+    _select_interfaces(ft, rank_env)
     if config.training.accumulation == "float" and config.training.deterministic:
         pin_nccl_algorithm()
     return dataclasses.replace(config, fault_tolerance=ft)
+
+
+def _select_interfaces(ft: FaultToleranceSettings, rank_env: RankEnv) -> None:
+    """Choose the interfaces of this rank's listener, of Gloo and of NCCL. Of several, each rank takes one."""
+    has_list = "," in ft.interface
+    names = (ft.interface if has_list else os.environ.get("GLOO_SOCKET_IFNAME", "")).split(",")
+    interface = names[rank_env.local_rank % len(names)]
+    if rank_env.local_size:
+        is_on_one_host = rank_env.local_size == rank_env.size
+    else:
+        is_on_one_host = rank_env.size == 1 or is_loopback(os.environ.get("MASTER_ADDR", ft.host))
+    is_open_to_hosts = ft.enable and not is_loopback(ft.host)
+
+    if is_open_to_hosts and interface not in ("", "lo") and not ft.public_address:
+        os.environ.setdefault(RANK_INTERFACE, interface)
+    if is_open_to_hosts and is_on_one_host:  # Gloo and NCCL admit anybody
+        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+        if not uses_nccl(ft):
+            os.environ.setdefault("NCCL_SOCKET_IFNAME", "lo")
+    elif has_list:
+        os.environ["GLOO_SOCKET_IFNAME"] = interface
+    if has_list:
+        os.environ.setdefault("NCCL_SOCKET_IFNAME", ft.interface)
+    if ft.enable or is_on_one_host:
+        select_interface(ft.host)
 
 
 def is_collective_error(error: RuntimeError) -> bool:

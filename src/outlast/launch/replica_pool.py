@@ -28,7 +28,7 @@ from outlast.launch.traceback_dedup import ExceptionInfo
 from outlast.replication.lighthouse.hang_limits import KILLED_BY_WATCHDOG, longest_killed_s
 from outlast.utils.process_handle import ProcessHandle
 from outlast.utils.rank_env import torchrun_variables
-from outlast.utils.sockets import listen
+from outlast.utils.sockets import LOOPBACK, listen
 from outlast.utils.startup_notices import NoticeDeduplicator
 
 MAX_PENDING_FORKS = 32
@@ -256,8 +256,7 @@ class ReplicaPool:
         group.begin_incarnation(secrets.token_hex(4))
         size = len(group.members)
         first_gpu = (group.number - self._job.first) * size
-        ft = self.options.config.fault_tolerance
-        with listen(ft.host, ft.ports) as store:
+        with listen(LOOPBACK) as store:
             host, port = store.getsockname()[:2]
             self._fork_ranks(group, store, lambda rank: torchrun_variables(rank, size, first_gpu + rank, host, port))
 

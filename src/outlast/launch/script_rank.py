@@ -55,7 +55,7 @@ from outlast.utils.memory import retain_freed_memory
 from outlast.utils.rank_env import STORE, STORE_FD, UNDER_TORCHRUN, RankEnv, torchrun_variables
 from outlast.utils.shutdown import shut_down
 from outlast.utils.signals import SignalRelay
-from outlast.utils.sockets import listen, serve_store
+from outlast.utils.sockets import LOOPBACK, listen, serve_store
 from outlast.utils.user_program import Program, print_program_traceback
 
 _stores: list[object] = []
@@ -108,7 +108,7 @@ def _set_up_process(plan: RankPlan) -> None:
     launch_context.adopt(replace(plan, config=configure_network(config, rank_env)))
     if UNDER_TORCHRUN not in os.environ:
         _select_gpus(rank_env, config, plan.options.gpus_per_rank or 1)
-        _set_up_rendezvous(rank_env, config)
+        _set_up_rendezvous(rank_env)
 
 
 def _select_gpus(rank_env: RankEnv, config: Settings, num_gpus: int) -> None:
@@ -261,11 +261,11 @@ def _wait_for_threads() -> None:
     getattr(threading, "_shutdown")()  # noqa: B009
 
 
-def _set_up_rendezvous(rank_env: RankEnv, config: Settings) -> None:
+def _set_up_rendezvous(rank_env: RankEnv) -> None:
     """Give the program torchrun's environment, so that `init_process_group()` finds the ranks of this group."""
     if rank_env.rank == 0:
         store_fd = os.environ.pop(STORE_FD, "")
-        store = serve_store(socket.socket(fileno=int(store_fd)) if store_fd else listen(config.fault_tolerance.host))
+        store = serve_store(socket.socket(fileno=int(store_fd)) if store_fd else listen(LOOPBACK))
         _stores.append(store)
         local_rank = rank_env.local_rank if rank_env.size > 1 else 0  # a single rank sees only its own GPU
         os.environ |= torchrun_variables(0, rank_env.size, local_rank, store.host, store.port, rank_env.nodes)

@@ -1,10 +1,19 @@
 """Where a process listens, and at which address the other hosts reach it."""
 
+import os
 import socket
+import time
+from contextlib import suppress
 from dataclasses import dataclass
 
 from outlast.config import FaultToleranceSettings, host_port
-from outlast.utils.sockets import listen
+from outlast.errors import ConfigError
+from outlast.utils.sockets import interfaces, listen
+
+RANK_INTERFACE = "OUTLAST_RANK_INTERFACE"
+"""The environment variable in which a rank's setup leaves the interface of its listener, if the user has chosen one."""
+PORT_WAIT_S = 10.0
+"""How long a rank waits for a port of the range, which a process that is exiting may still hold."""
 
 Address = tuple[str, int]
 """A host and a port."""
@@ -40,6 +49,11 @@ class Endpoint:
         """The host of the public address, or "" if there is none."""
         return self.public[0] if self.public else ""
 
+    @property
+    def advertised(self) -> Address:
+        """The address that a distant host uses."""
+        return self.public or self.private
+
     def addresses_from(self, public_host: str) -> list[Address]:
         """Return the addresses to try, in order, from a host with the given public address, or "" if it has none.
 
@@ -57,7 +71,31 @@ def _parse_address(text: str) -> Address:
     return host.strip("[]"), int(port)
 
 
+def endpoint_of(ft: FaultToleranceSettings, host: str, port: int) -> Endpoint:
+    """Return the addresses of a socket that listens on one of the ports that the settings allow."""
+    if not ft.public_address:
+        return Endpoint((host, port))
+    public_port = ft.public_ports[ft.ports.index(port)] if ft.ports else port
+    return Endpoint((host, port), (ft.public_host, public_port))
+
+
 def open_rank_port(ft: FaultToleranceSettings, host: str) -> tuple[socket.socket, Endpoint]:
-    """Return a listening socket for a rank, and the addresses that its peers use."""
-    sock = listen(host, ft.ports)
-    return sock, Endpoint((host, sock.getsockname()[1]))
+    """Return a listening socket for a rank, and the addresses that its peers use.
+
+    Raises:
+        ConfigError: No port is free.
+    """
+    addresses = interfaces().get(os.environ.get(RANK_INTERFACE, ""))
+    if addresses and host not in addresses:
+        host = addresses[0]
+    sock = _listen_when_free(host, ft.ports)
+    return sock, endpoint_of(ft, host, sock.getsockname()[1])
+
+
+def _listen_when_free(host: str, ports: tuple[int, ...]) -> socket.socket:
+    deadline = time.monotonic() + PORT_WAIT_S
+    while ports and time.monotonic() < deadline:
+        with suppress(ConfigError):
+            return listen(host, ports)
+        time.sleep(0.05)
+    return listen(host, ports)

@@ -79,6 +79,11 @@ class JobKey:
         return context
 
 
+def job_key(token: str) -> str:
+    """Return the key that identifies a job to the lighthouse. It grants access to quorums, but not to weights."""
+    return JobKey.from_token(token).derive("lighthouse").hex() if token else ""
+
+
 @dataclass(frozen=True)
 class _Credentials:
     authority: bytes

@@ -26,7 +26,7 @@ MAX_HANDSHAKES = 1024
 """The most connections that may be unauthenticated at once. They also get at most a quarter of the open files."""
 _POLL_S = 0.5
 
-Service = Callable[[socket.socket, Mapping[str, Any]], None]
+Service = Callable[[socket.socket, Mapping[str, Any]], object]
 """Takes ownership of an authenticated connection, given the greeting's arguments. It has its own thread."""
 
 
@@ -63,14 +63,22 @@ class Listener:
         name: The name by which callers tell this listener from another one at the same address.
         key: The key that callers must have.
         encrypts: Whether the data must be encrypted between hosts. If not, a caller may still insist on it.
+        services: The services that even the first caller must find.
 
     Attributes:
         services: The services by name. A connection for any other is closed after the greetings.
     """
 
-    def __init__(self, sock: socket.socket, name: str, key: JobKey, encrypts: bool = True) -> None:
+    def __init__(
+        self,
+        sock: socket.socket,
+        name: str,
+        key: JobKey,
+        encrypts: bool = True,
+        services: Mapping[str, Service] | None = None,
+    ) -> None:
         self.name = name
-        self.services: dict[str, Service] = {}
+        self.services = dict(services or {})
         self._sock = close_in_children(sock)
         self._context = key.server_context()
         self._encrypts = encrypts

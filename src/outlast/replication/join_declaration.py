@@ -11,7 +11,7 @@ from outlast.events import is_progress_lost, last_commit, rollback_log
 from outlast.gradients.numerics.host_description import describe_hardware, describe_processor
 from outlast.gradients.numerics.mismatch_message import ALL_REDUCE_PROBE
 from outlast.gradients.numerics.probe import all_reduce_probe, numerics_probe
-from outlast.replication.lighthouse.client import job_key
+from outlast.network.keys import job_key
 from outlast.replication.protocol.member_info import ProtocolRules
 from outlast.state.storage.rollback import load_step_floor
 from outlast.state.storage.run_identity import shared_entries

@@ -7,7 +7,6 @@ import contextlib
 import errno
 import ipaddress
 import os
-import random
 import socket
 import struct
 import time
@@ -21,13 +20,14 @@ from outlast.errors import ConfigError
 if TYPE_CHECKING:
     from torch.distributed import TCPStore  # pyright: ignore[reportPrivateImportUsage]
 
+LOOPBACK = "127.0.0.1"
 _SIOCGIFADDR = 0x8915
 _OTHER_FILES = 100
 """The open files that a process needs besides its connections."""
 
 
 def listen(host: str, ports: Sequence[int] = ()) -> socket.socket:
-    """Return a socket that listens on a free port at `host`, a specific address, and among `ports` if any are given.
+    """Return a socket that listens at `host`, a specific address, on the first free one of `ports`, or on any port.
 
     Raises:
         ConfigError: `host` is a wildcard, or not an address of this host, or no port is free.
@@ -36,7 +36,7 @@ def listen(host: str, ports: Sequence[int] = ()) -> socket.socket:
         raise ConfigError(
             f"fault_tolerance.host = {host!r}: expected a specific address at which other hosts can reach this host"
         )
-    for port in random.SystemRandom().sample(ports, min(len(ports), 100)) or [0]:
+    for port in ports or [0]:
         try:
             return socket.create_server((host, port), family=family_of(host))
         except OSError as e:
@@ -45,7 +45,8 @@ def listen(host: str, ports: Sequence[int] = ()) -> socket.socket:
                     f"fault_tolerance.host = {host!r} isn't an address of this host: {e.strerror}; use one that `ip "
                     "address` lists"
                 ) from None
-    raise ConfigError(f"no free port at {host}: widen fault_tolerance.port_range or net.ipv4.ip_local_port_range")
+    setting = "fault_tolerance.port_range" if ports else "net.ipv4.ip_local_port_range"
+    raise ConfigError(f"no free port at {host}: each rank and the lighthouse need one; widen {setting}")
 
 
 def resolve(host: str) -> str:
@@ -224,7 +225,7 @@ def address_towards(host: str) -> str:
             own, remote = (ipaddress.ip_address(end[0]) for end in (s.getsockname(), s.getpeername()))
             if remote.is_link_local or not own.is_link_local:  # an IPv6 pod reaches IPv4 hosts through NAT
                 return str(own)
-    return next(iter(candidate_addresses()), "127.0.0.1")
+    return next(iter(candidate_addresses()), LOOPBACK)
 
 
 def select_interface(host: str) -> None:

@@ -48,16 +48,6 @@ class Reader:
         env["HANG_AFTER"] = str(hang_after)
         return Shell(self.directory / f"{self.count}-{machine}.out", line, disk, env)
 
-    def save_model(self, model_type: str, **settings: int) -> None:
-        from hf_trainer import byte_level_tokenizer
-        from transformers import AutoConfig, AutoModelForCausalLM
-
-        sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
-        tokens = {"vocab_size": 257, "bos_token_id": None, "eos_token_id": 256, "pad_token_id": 256}
-        config = AutoConfig.for_model(model_type, **sizes, **tokens, **settings)
-        AutoModelForCausalLM.from_config(config).save_pretrained(self.directory / "model")
-        byte_level_tokenizer().save_pretrained(self.directory / "model")
-
     def commits(self, machine: str) -> list[dict]:
         return self.events(machine, "commit")
 
@@ -67,6 +57,17 @@ class Reader:
     def events(self, machine: str, kind: str) -> list[dict]:
         runs = [events.parent for events in (self.directory / machine).glob("runs/*/events")]
         return [event for run in runs for event in read_events(run) if event["kind"] == kind]
+
+
+def save_model(directory: Path, model_type: str, **settings: int) -> None:
+    from hf_trainer import byte_level_tokenizer
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
+    tokens = {"vocab_size": 257, "bos_token_id": None, "eos_token_id": 256, "pad_token_id": 256}
+    config = AutoConfig.for_model(model_type, **sizes, **tokens, **settings)
+    AutoModelForCausalLM.from_config(config).save_pretrained(directory)
+    byte_level_tokenizer().save_pretrained(directory)
 
 
 @pytest.fixture
@@ -84,7 +85,7 @@ def succeeds(shell: Shell) -> str:
 def test_a_preempted_machine_and_then_a_pool_train_the_undisturbed_adapter(
     reader: Reader, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    reader.save_model("llama")
+    save_model(tmp_path / "model", "llama")
     succeeds(reader.start("undisturbed", "outlast launch", prefix="undisturbed"))
 
     first = reader.start("first", "outlast launch")
@@ -113,8 +114,13 @@ def test_a_preempted_machine_and_then_a_pool_train_the_undisturbed_adapter(
 
 
 def test_a_mixture_of_experts_keeps_its_bits_over_two_lost_machines(reader: Reader, tmp_path: Path) -> None:
-    reader.save_model(
-        "qwen3_moe", num_key_value_heads=2, num_experts=4, num_experts_per_tok=2, moe_intermediate_size=16
+    save_model(
+        tmp_path / "model",
+        "qwen3_moe",
+        num_key_value_heads=2,
+        num_experts=4,
+        num_experts_per_tok=2,
+        moe_intermediate_size=16,
     )
     flags = "--checkpoint.interval=3"  # the whole run is shorter than the default of two minutes
     assert "aux_loss" in succeeds(reader.start("undisturbed", "outlast launch", prefix="undisturbed"))

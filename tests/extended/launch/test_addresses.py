@@ -1,6 +1,5 @@
 """The addresses and ports that the hosts of a pool advertise, in network namespaces without a route out."""
 
-import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -14,12 +13,14 @@ from runs import Shell, eventually
 from outlast.events import read_events
 
 SCRIPT = """
-import time, torch, outlast
+import os, time, torch, torch.distributed.fsdp, outlast
 
 torch.manual_seed(0)
 model = torch.nn.Linear(8, 8)
+if int(os.environ["WORLD_SIZE"]) > 1:
+    torch.distributed.fsdp.fully_shard(model)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
-with outlast.run("unused", model, optimizer, steps=10**6, microbatches=2) as run:
+with outlast.run("unused", model, optimizer, steps=10**6, microbatches=4) as run:
     for step in run:
         for _ in step:
             time.sleep(0.3)
@@ -85,40 +86,33 @@ def test_a_joiner_probes_the_candidates_and_names_a_remedy(network, tmp_path, is
     assert remedy in wait_for_line(launch(network, 1, tmp_path), "network partition")
 
 
-def test_a_public_address_is_reported_once_unless_it_was_chosen(network: Network, tmp_path: Path) -> None:
-    for side, flags in enumerate(("", "--fault_tolerance.interface=eth0")):
-        add_interface(network.names[side], "eth0", "11.0.0.1/24")
-        (directory := tmp_path / str(side)).mkdir()
-        wait_for_line(launcher := launch(network, side, directory, flags), "lighthouse at 11.0.0.1:")
-        assert launcher.output().count("11.0.0.1 is a public address") == (not flags)
+def test_a_short_token_on_a_public_address_is_reported_once(network: Network, tmp_path: Path) -> None:
+    add_interface(network.names[0], "eth0", "11.0.0.1/24")
+    wait_for_line(launcher := launch(network, 0, tmp_path), "lighthouse at 11.0.0.1:")
+    assert launcher.output().count("11.0.0.1 is a public address, and OUTLAST_TOKEN has only 6 characters") == 1
 
 
 def test_all_listeners_stay_in_the_port_range(network: Network, tmp_path: Path) -> None:
-    """The first host has the kernel's default range, and the second follows the advice that the first is given."""
-
-    def outside(side: int) -> list[str]:
-        found = [address for address in network.listeners(side) if not address.startswith("127.")]
-        assert len(found) >= 4
-        return [address for address in found if not 30000 <= int(address.rpartition(":")[2]) <= 30999]
+    def open_ports(side: int) -> list[str]:
+        return sorted(address for address in network.listeners(side) if not address.startswith("127."))
 
     def has_trained_together() -> bool:
         events = [e for log in tmp_path.glob("1/runs/*/events") for e in read_events(log.parent)]
         return any(e["kind"] == "commit" and len(e["by"]) == 2 for e in events)
 
-    first = launch(network, 0, tmp_path, flag := "--fault_tolerance.port_range=30000-30999")
-    (advice,) = re.findall(r"ip_local_port_range='(.*)'", wait_for_line(first, "warning: Gloo"))
-    assert re.search(r"10\.0\.0\.1:30\d{3},", wait_for_line(first, "lighthouse at"))
-    inside(network.names[1], "sh", "-c", f"echo {advice} > /proc/sys/net/ipv4/ip_local_port_range")
-    second = launch(network, 1, tmp_path, flag)
+    flags = "--ranks-per-group=2 --fault_tolerance.port_range=40000-40002"
+    wait_for_line(launch(network, 0, tmp_path, flags), "lighthouse at")
+    second = launch(network, 1, tmp_path, flags)
     eventually(has_trained_together, "both hosts train")
-    assert not outside(1) and "warning: Gloo" not in second.output()
-    assert len(network.listeners(0)) - len(outside(0)) >= 5, "the relay, the lighthouse, two stores and the heals"
+    assert open_ports(0) == ["10.0.0.1:40000", "10.0.0.1:40001", "10.0.0.1:40002"]
+    assert open_ports(1) == ["10.0.0.2:40000", "10.0.0.2:40001"]
+    assert "warning:" not in second.output()
 
 
-@pytest.mark.parametrize("value", ["30000", "30999-30000", "30000-30005", "80-999", "65000-70000"])
-def test_a_malformed_port_range_is_rejected_in_one_line(tmp_path: Path, value: str) -> None:
+@pytest.mark.parametrize(("value", "message"), [("30000", "this host needs 4"), ("30999-30000", "like 30000-30002")])
+def test_an_unusable_port_range_is_rejected_in_one_line(tmp_path: Path, value: str, message: str) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     flags = "--with-others", "--run-dir=run", "--fault_tolerance.host=127.0.0.1"
     done = outlast("launch", "train.py", *flags, f"--fault_tolerance.port_range={value}", cwd=tmp_path)
     (line,) = done.stderr.splitlines()
-    assert done.returncode == 2 and "like 30000-30999" in line
+    assert done.returncode == 2 and message in line

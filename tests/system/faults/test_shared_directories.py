@@ -31,6 +31,7 @@ from outlast.launch.multinode import discovery
 from outlast.launch.multinode.discovery import Discovery, LighthouseRecord
 from outlast.launch.multinode.shared_files import DirectoryFiles
 from outlast.launch.run_directory import RunDirectory
+from outlast.network.addresses import Endpoint
 from outlast.replication.lighthouse.persistence import StateStore
 from outlast.state.storage import run_lock
 from outlast.state.storage.run_lock import LockHolder, RunLock, find_lock_holders
@@ -367,7 +368,7 @@ def test_lighthouses_on_two_hosts_do_not_share_a_state_file(tmp_path: Path, expi
 
 def join_run(run_dir: Path, port: int = 1) -> Discovery:
     """Return a new launcher's view of the other launchers."""
-    return Discovery(DirectoryFiles(run_dir), "127.0.0.1", lambda _: port)
+    return Discovery(DirectoryFiles(run_dir), "127.0.0.1", lambda _: Endpoint(("127.0.0.1", port)))
 
 
 def test_a_live_launch_with_a_late_clock_keeps_its_group_numbers(tmp_path: Path) -> None:
@@ -408,7 +409,7 @@ def test_a_cached_missing_name_does_not_hide_the_lighthouse(tmp_path: Path, monk
         missing.difference_update([name for name in missing if name.parent == path])
         return open_fd(path, *args, **kwargs)
 
-    with ThreadedLighthouse() as lighthouse, monkeypatch.context() as patch:
+    with ThreadedLighthouse(DirectoryFiles(tmp_path).open()) as lighthouse, monkeypatch.context() as patch:
         port = lighthouse.port
         patch.setattr(Path, "open", cached_open)
         patch.setattr(os, "open", revalidating_open)

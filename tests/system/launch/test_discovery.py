@@ -15,10 +15,11 @@ from outlast.launch.multinode.shared_files import DirectoryFiles
 
 def test_concurrent_launchers_elect_exactly_one_lighthouse(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     request.addfinalizer((cleanup := ExitStack()).close)
-    ports = [cleanup.enter_context(ThreadedLighthouse()).port for _ in range(8)]
+    token = DirectoryFiles(tmp_path).open()
+    endpoints = [cleanup.enter_context(ThreadedLighthouse(token)).endpoint for _ in range(8)]
 
     def start(index: int) -> Discovery:
-        discovery = Discovery(DirectoryFiles(tmp_path), "127.0.0.1", lambda _: ports[index])
+        discovery = Discovery(DirectoryFiles(tmp_path), "127.0.0.1", lambda _: endpoints[index])
         discovery.watch(lambda _: None)
         return discovery
 

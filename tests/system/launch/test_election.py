@@ -10,6 +10,7 @@ import pytest
 from runs import eventually
 from threaded_lighthouse import ThreadedLighthouse
 
+from outlast.errors import ConfigError
 from outlast.launch.multinode import discovery, election
 from outlast.launch.multinode.discovery import Discovery
 from outlast.launch.multinode.shared_files import DirectoryFiles
@@ -23,8 +24,8 @@ def host(tmp_path: Path) -> Iterator[Callable[[], Host]]:
     with contextlib.ExitStack() as cleanup:
 
         def add() -> Host:
-            server = cleanup.enter_context(ThreadedLighthouse())
-            found = Discovery(DirectoryFiles(tmp_path), "127.0.0.1", lambda _: server.port)
+            server = cleanup.enter_context(ThreadedLighthouse(DirectoryFiles(tmp_path).open()))
+            found = Discovery(DirectoryFiles(tmp_path), "127.0.0.1", lambda _: server.endpoint)
             return cleanup.enter_context(contextlib.closing(found)), server
 
         yield add
@@ -100,7 +101,8 @@ def test_a_host_that_wakes_to_new_files_does_not_publish_its_old_lighthouse(host
     shutil.rmtree(tmp_path / "machines")
     fresh, server = host()
     poll_until(lambda: published_port(tmp_path), fresh)
-    poll_until(lambda: stale.lighthouse == fresh.lighthouse, stale)
+    with pytest.raises(ConfigError, match="another run has replaced these files"):
+        poll_until(lambda: False, stale)
     assert not stale.serving and published_port(tmp_path) == server.port
 
 

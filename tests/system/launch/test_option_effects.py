@@ -234,6 +234,7 @@ ELSEWHERE = {
         "--with-others": "test_a_run_survives_the_lighthouses_host_all_hosts_and_an_outage_of_the_bucket",
         "--nodes-per-group": "test_a_group_that_spans_hosts_needs_only_the_bucket",
     },
+    "launch/test_nat.py": {f"{FT}public_address": "test_an_unreachable_host_and_a_wrong_token_disturb_nobody"},
     "launch/test_addresses.py": {f"{FT}port_range": "test_all_listeners_stay_in_the_port_range"},
     "launch/test_ray.py": {
         "--ray": "test_a_run_is_bitwise_identical_after_a_node_is_killed_and_another_added",

@@ -41,10 +41,11 @@ if run.is_leader:
 
 def test_concurrent_launchers_get_their_own_numbers_and_one_lighthouse(bucket, monkeypatch, tmp_path):  # noqa: F811
     monkeypatch.setenv("OUTLAST_TOKEN", "secret")
-    with ThreadedLighthouse() as lighthouse, ThreadPoolExecutor(4) as pool:
+    files = StoreFiles(f"{bucket}/elected", tmp_path)
+    with ThreadedLighthouse(files.open(), files.run_id) as lighthouse, ThreadPoolExecutor(4) as pool:
 
         def start(_):
-            discovery = Discovery(StoreFiles(f"{bucket}/elected", tmp_path), "127.0.0.1", lambda _: lighthouse.port)
+            discovery = Discovery(StoreFiles(f"{bucket}/elected", tmp_path), "127.0.0.1", lambda _: lighthouse.endpoint)
             discovery.watch(lambda _: None)
             return discovery
 

@@ -19,6 +19,7 @@ from outlast.launch.multinode.roster import PEER_FAILED, Group, Host, HostExit, 
 from outlast.launch.multinode.roster_file import KEPT_VERSIONS, RosterFile
 from outlast.launch.multinode.shared_files import DirectoryFiles
 from outlast.launch.restart_policy import MAX_FAILURES, FailureStreak, LaunchResult
+from outlast.network.keys import JobKey
 
 PAIRS = Layout(nodes=2, ranks=4, groups=2)
 STOPPED = LaunchResult(143, "stopped")
@@ -167,8 +168,9 @@ def test_a_host_is_lost_only_if_its_file_is_silent_too_while_the_observer_runs()
 
 
 def test_a_probe_recognizes_the_launcher(tmp_path: Path) -> None:
-    with contextlib.closing(LivenessMonitor(DirectoryFiles(tmp_path), "a", "127.0.0.1")) as monitor:
-        assert [answers(Host(name, "", "127.0.0.1", monitor.port, PAIRS)) for name in "ab"] == [True, False]
+    key = JobKey.generate()
+    with contextlib.closing(LivenessMonitor(DirectoryFiles(tmp_path), key, "a", "127.0.0.1")) as monitor:
+        assert [answers(key, Host(name, "", "127.0.0.1", monitor.port, PAIRS)) for name in "ab"] == [True, False]
 
 
 def test_no_concurrent_change_is_lost(tmp_path: Path) -> None:

@@ -4,6 +4,7 @@
     machines/place-P.after-X claimed by the launcher that replaces X, a dead holder of that slot
     machines/lighthouse      the current lighthouse's address and generation number, as JSON
     machines/lighthouse-N    claimed by the launcher that runs generation N, which touches it while that responds
+    machines/unreachable-N   the address of a new host that can't reach generation N, whose launcher then warns too
 
 The first launcher runs the lighthouse. If it stops responding, another launcher takes over and training continues.
 In a network partition with a shared directory, each side keeps its own lighthouse until it can reach the newest.
@@ -33,11 +34,16 @@ from outlast.launch.multinode.election import (
     decide_action,
     may_take_back,
 )
+from outlast.launch.multinode.reachability import describe_unreachable
 from outlast.launch.multinode.shared_files import SharedFiles
+from outlast.network.addresses import Endpoint
+from outlast.network.connections import Dialer
+from outlast.network.keys import JobKey
+from outlast.replication.lighthouse.gateway_client import GatewayAddress, GatewayClient
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import unique_suffix
 from outlast.utils.log import logger
-from outlast.utils.sockets import accepts_connections, address_towards, candidate_addresses, family_of
+from outlast.utils.sockets import address_towards, candidate_addresses, family_of
 
 POLL_INTERVAL_S = 0.5
 """Seconds between checks of the shared files and of the lighthouse."""
@@ -45,6 +51,8 @@ START_S = 15.0
 """Time that a new lighthouse has to start."""
 CONNECT_TIMEOUT_S = 1.0
 """Maximum wait for the lighthouse to accept a connection, and then for its response."""
+COMPLAINT_INTERVAL_S = 5.0
+"""How often the lighthouse's launcher looks for a host that can't reach it."""
 
 
 class Discovery:
@@ -52,9 +60,10 @@ class Discovery:
 
     Args:
         files: The files that all launchers share.
-        host: The address at which other hosts reach this one, or empty to detect it.
-        free_port: Returns a free port on an address, for the lighthouse.
+        host: The address on which this host listens, or empty to detect it.
+        free_endpoint: Returns the addresses of a free port on this host, for the lighthouse.
         clock: Returns the monotonic time.
+        public_host: The address that NAT or a proxy maps to this host, if any.
 
     Raises:
         UserError: The files can't be written, or belong to another job.
@@ -64,10 +73,15 @@ class Discovery:
         self,
         files: SharedFiles,
         host: str,
-        free_port: Callable[[str], int],
+        free_endpoint: Callable[[str], Endpoint],
         clock: Callable[[], float] = time.monotonic,
+        public_host: str = "",
     ) -> None:
-        self.files, self._free_port, self._clock = files, free_port, clock
+        self.files = files
+        self._free_endpoint = free_endpoint
+        self._clock = clock
+        self._public_host = public_host
+        self._complainants: set[str] = set()
         self.warning = ""
         """The last warning that was reported."""
         self._closed, self._lock = threading.Event(), threading.Lock()
@@ -95,7 +109,7 @@ class Discovery:
         published = None
         with contextlib.suppress(OSError):  # NFS reports ESTALE while another host replaces the file
             published = self._read_published()
-        self.host = host or address_towards(published.host if published else "")
+        self.host = host or address_towards(published.endpoint.advertised[0] if published and published.host else "")
         self._repeat(files.heartbeat_s, lambda: files.touch(f"place-{self._slot}", self.holder), files.heartbeat_s)
 
     @property
@@ -124,6 +138,11 @@ class Discovery:
 
     # The lighthouse --------------------------------------------------------------------------------
 
+    def gateway_of(self, lighthouse: LighthouseRecord) -> GatewayClient:
+        """Return the means by which this host connects to a lighthouse."""
+        dialer = Dialer(JobKey.from_token(self.token), self._public_host)
+        return GatewayClient(GatewayAddress(lighthouse.endpoint, self.files.run_id), dialer, self.host)
+
     def poll(self) -> str:
         """Check on the lighthouse, and take it over if needed. Return a message if it has moved, otherwise "".
 
@@ -151,6 +170,8 @@ class Discovery:
         if published and decision.is_partition and published != self._reported:
             self._reported = published
             self._warn(f"{decision.reason}: {_find_remedy(published)}")
+            if self.lighthouse is None:
+                self.files.write(f"unreachable-{published.number}", self._public_host or self.host)
         if decision.action in ("take", "take back"):
             has_won = self._claim_lighthouse(published, decision.action == "take" and bool(self._seen.silent_s))
             return decision.reason if has_won and not decision.is_partition else ""
@@ -160,7 +181,7 @@ class Discovery:
         assert published
         if is_first or decision.is_partition:
             return ""
-        return f"the lighthouse moved to {published.host}:{published.port}"
+        return f"the lighthouse moved to {published}"
 
     def _observe(self, published: LighthouseRecord | None) -> None:
         """Probe the published lighthouse, and read its launcher's heartbeat if it doesn't respond."""
@@ -195,9 +216,12 @@ class Discovery:
 
     def _probe(self, lighthouse: LighthouseRecord) -> tuple[float, bool]:
         """Call a lighthouse. Return the seconds for which it has failed in this way, or 0, and whether it listens."""
-        now, address = self._clock(), (lighthouse.host, lighthouse.port)
-        is_listening = accepts_connections(address, CONNECT_TIMEOUT_S)
-        if is_listening and _responds(address):
+        now = self._clock()
+        try:
+            self.gateway_of(lighthouse).check(CONNECT_TIMEOUT_S)
+        except OSError as e:
+            is_listening = isinstance(e, TimeoutError)
+        else:
             self._silent_since.pop(lighthouse, None)
             return 0.0, True
         return now - self._silent_since.setdefault(lighthouse, {}).setdefault(is_listening, now - 1e-3), is_listening
@@ -209,7 +233,11 @@ class Discovery:
             published: The record that the next lighthouse replaces.
             is_takeover: Whether this host takes that record's launcher for lost.
         """
-        number, port = published.number + 1 if published else 1, self._free_port(self.host)
+        if self._has_outdated_token():
+            raise ConfigError("another run has replaced these files, and has another token; restart this launcher")
+        number = published.number + 1 if published else 1
+        # This host may have no other port than that of the lighthouse which it already runs.
+        endpoint = self.lighthouse.endpoint if self.serving and self.lighthouse else self._free_endpoint(self.host)
         while not self.files.create(f"lighthouse-{number}", self.holder):
             if not self._claimant_failed(published):
                 return False
@@ -217,8 +245,15 @@ class Discovery:
         if is_takeover:
             self._took_over_at = self._clock()
         self.serving = number
-        self.lighthouse = LighthouseRecord(number, self.host, port, candidate_addresses())
+        public = host_port(*endpoint.public) if endpoint.public else ""
+        self.lighthouse = LighthouseRecord(number, *endpoint.private, candidate_addresses(), public)
         return True
+
+    def _has_outdated_token(self) -> bool:
+        """Return whether a shared directory was deleted and reused. Its new hosts couldn't use a lighthouse here."""
+        with contextlib.suppress(FileNotFoundError):
+            return not self.files.is_remote and self.files.read("token") != self.token
+        return False
 
     def _claimant_failed(self, published: LighthouseRecord | None) -> bool:
         """Wait for the launcher elected to run the next lighthouse to publish its address. Return True on timeout."""
@@ -237,7 +272,21 @@ class Discovery:
             return None
 
     def _publish(self, record: LighthouseRecord) -> None:
-        self.files.write("lighthouse", json.dumps(asdict(record)))
+        fields = asdict(record)
+        if not record.public:  # a host with release 0.5 would replace a record that it can't read
+            del fields["public"]
+        self.files.write("lighthouse", json.dumps(fields))
+
+    def _read_complaint(self) -> None:
+        """Warn if a new host can't reach this host's lighthouse."""
+        lighthouse = self.lighthouse
+        if not lighthouse or lighthouse.number != self.serving:
+            return
+        with contextlib.suppress(OSError):  # `poll` reports an outage
+            host = self.files.read(f"unreachable-{lighthouse.number}")
+            if host not in self._complainants:
+                self._complainants.add(host)
+                self._warn(describe_unreachable(host, [lighthouse.endpoint]))
 
     # Background polling ----------------------------------------------------------------------------
 
@@ -251,6 +300,7 @@ class Discovery:
 
         self._log = on_change
         self._repeat(POLL_INTERVAL_S, poll, delay_s=0.0)
+        self._repeat(COMPLAINT_INTERVAL_S, self._read_complaint, COMPLAINT_INTERVAL_S)
 
     def _warn(self, message: str) -> None:
         self.warning = message
@@ -300,6 +350,8 @@ class Discovery:
 
 def _find_remedy(lighthouse: LighthouseRecord) -> str:
     """Probe the other addresses of an unreachable lighthouse's host, and return what the user should do."""
+    if lighthouse.public:
+        return f"check the firewalls, and that this address is mapped to port {lighthouse.port} of its host"
     own = candidate_addresses()
     for address, interface in lighthouse.candidates.items():
         if address not in (*own, lighthouse.host) and not ipaddress.ip_address(address).is_link_local:
@@ -308,18 +360,8 @@ def _find_remedy(lighthouse: LighthouseRecord) -> str:
                 if probe.connect_ex((address, lighthouse.port)) == errno.ECONNREFUSED:  # it listens on one address
                     return f"its host answers at {address}, so start all with --fault_tolerance.interface={interface}"
     if lighthouse.host in own:
-        return "both hosts have that address, as containers on Docker's bridge do; run them with --network host"
-    return "check the network and firewalls"
-
-
-def _responds(address: tuple[str, int]) -> bool:
-    """Return whether a lighthouse answers a call. Each uses a new connection, which no earlier outage delays."""
-    from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError  # imports gRPC, which is slow
-
-    with (
-        contextlib.suppress(LighthouseError, ConfigError),
-        contextlib.closing(LighthouseClient(f"http://{host_port(*address)}")) as client,
-    ):
-        client.check(CONNECT_TIMEOUT_S)
-        return True
-    return False
+        return (
+            "both hosts have that address, as containers on Docker's bridge do; run them with --network host, or map "
+            "their ports and set --fault_tolerance.public_address"
+        )
+    return "check the network and firewalls; a host behind NAT needs --fault_tolerance.public_address"

@@ -8,6 +8,9 @@ network partition. If such a takeover was a mistake, the replaced host takes the
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
+from outlast.config import host_port
+from outlast.network.addresses import Endpoint
+
 UNRESPONSIVE_S = 3.0
 """A lighthouse that is unresponsive for this many seconds is replaced by one on another host.
 
@@ -53,12 +56,22 @@ class LighthouseRecord:
         host: The lighthouse's address, or empty after a graceful shutdown.
         port: Its port, or 0 after a graceful shutdown.
         candidates: Its host's addresses and their interfaces, which a host that can't reach it probes.
+        public: The `host:port` that NAT or a proxy maps to it, or empty.
     """
 
     number: int
     host: str
     port: int
     candidates: dict[str, str] = field(default_factory=dict, compare=False)
+    public: str = ""
+
+    @property
+    def endpoint(self) -> Endpoint:
+        """The addresses of a lighthouse that hasn't shut down."""
+        return Endpoint.parse(f"{host_port(self.host, self.port)},{self.public}")
+
+    def __str__(self) -> str:
+        return self.public or host_port(self.host, self.port)
 
 
 @dataclass(frozen=True)
@@ -139,7 +152,7 @@ def decide_action(
         return ElectionDecision("take", "the launcher that ran the lighthouse has exited")
     if not seen.silent_s:
         return ElectionDecision("follow", "the lighthouse is responding")
-    reason = f"the lighthouse at {published.host}:{published.port} has not responded for {seen.silent_s:.0f} s"
+    reason = f"the lighthouse at {published} has not responded for {seen.silent_s:.0f} s"
     if seen.silent_s <= (HUNG_S if seen.is_listening else UNRESPONSIVE_S):
         return ElectionDecision("wait", reason)
     if serving and has_older and can_take_back and not allows_partitions:

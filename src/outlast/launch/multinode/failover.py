@@ -1,7 +1,6 @@
 """Keeps this launcher's groups connected to the current lighthouse when it moves between hosts."""
 
-import dataclasses
-import ipaddress
+import os
 import shutil
 import tempfile
 import time
@@ -9,21 +8,25 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from outlast.config import FaultToleranceSettings, host_and_port, host_port
+from outlast.config import host_and_port
 from outlast.config.timeouts import Timeouts
 from outlast.errors import StoppedError, StorageError
 from outlast.launch.bucket import share_settings
-from outlast.launch.lighthouse import LighthouseAddress, ephemeral_ports, free_port
+from outlast.launch.host_ports import HostPorts
+from outlast.launch.lighthouse import LighthouseAddress
 from outlast.launch.lighthouse_monitor import LighthouseMonitor
 from outlast.launch.multinode.discovery import Discovery
 from outlast.launch.multinode.election import LighthouseRecord
+from outlast.launch.multinode.host_address import chosen_host, network_warnings, with_public_address
+from outlast.launch.multinode.reachability import check_reachable
 from outlast.launch.multinode.registration import Registration, register
 from outlast.launch.multinode.relay import Relay
 from outlast.launch.multinode.shared_files import DirectoryFiles, StoreFiles
 from outlast.launch.options import LaunchOptions
 from outlast.launch.run_directory import RunDirectory
+from outlast.utils.background import run_cancellable
 from outlast.utils.log import logger
-from outlast.utils.sockets import address_of, address_towards
+from outlast.utils.sockets import LOOPBACK, address_towards
 
 FIND_TIMEOUT_S = 60.0
 """Maximum wait for a lighthouse when a launcher starts."""
@@ -31,43 +34,39 @@ FIND_TIMEOUT_S = 60.0
 
 def discover_peers(
     options: LaunchOptions, run_dir: RunDirectory
-) -> tuple[LaunchOptions, Discovery | Registration | None]:
+) -> tuple[LaunchOptions, Discovery | Registration | None, HostPorts]:
     """Join a multi-host run, if the options ask for one.
 
     Returns:
-        The options with this host's address filled in, and the discovery or registration (None on a single host).
+        The options with this host's address filled in, the discovery or registration (None on a single host), and the
+        ports that are reserved for this host's processes.
     """
-    if not (options.with_others or options.lighthouse):
-        return options, None
     ft = options.config.fault_tolerance
-    has_host = options.has_host or ft.host != FaultToleranceSettings.host
-    host = address_of(ft.interface) if ft.interface else ft.host if has_host else ""
+    if not (options.with_others or options.lighthouse):
+        return options, None, HostPorts(options, ft.host)
+    if options.lighthouse and ft.bucket:  # nothing connects to this host, so its listeners stay on loopback
+        peers = register(options.lighthouse, run_dir.path, Timeouts.from_config(ft).lighthouse)
+        share_settings(options.config, run_dir.path, options.front_end)
+        return options, peers, HostPorts(options, ft.host)
+
+    options = with_public_address(options, os.environ)
+    ft = options.config.fault_tolerance
+    host = chosen_host(options)
+    ports = HostPorts(options, host or address_towards(""))
     if options.lighthouse:
         peers = register(options.lighthouse, run_dir.path, Timeouts.from_config(ft).lighthouse)
-        if ft.bucket:  # nothing connects to this host, so its listeners stay on loopback
-            share_settings(options.config, run_dir.path, options.front_end)
-            return options, peers
         host = host or address_towards(host_and_port(options.lighthouse)[0])
     else:
         store = options.config.checkpoint.store
         files = StoreFiles(store, run_dir.path) if options.uses_store else DirectoryFiles(run_dir.path)
-        peers = Discovery(files, host, partial(free_port, allowed=ft.ports))
+        peers = Discovery(files, host, ports.lighthouse_endpoint, public_host=ft.public_host)
         run_dir.name_files(peers.first, owns_groups=options.nodes == 1)
         host = peers.host
-    if not (ft.interface or has_host) and ipaddress.ip_address(host).is_global:
-        logger.warning(
-            f"outlast launch: warning: {host} is a public address, and the ports for gradients are unauthenticated: "
-            "choose a private network with --fault_tolerance.interface, or name this one if a firewall protects it; "
-            "a host that trains alone needs no --with-others"
-        )
-    if ft.ports and not ((used := ephemeral_ports())[0] in ft.ports and used[-1] in ft.ports):
-        logger.warning(
-            f"outlast launch: warning: Gloo and NCCL listen on the ports {used[0]}-{used[-1]}: expected {ft.port_range}"
-            f"; run sysctl -w net.ipv4.ip_local_port_range='{ft.ports[10]} {ft.ports[-1]}'"
-        )
+    for warning in network_warnings(options, host, peers.token):
+        logger.warning(f"outlast launch: warning: {warning}")
     if not ft.interface:
-        ft = dataclasses.replace(ft, host=host)
-    return dataclasses.replace(options, config=dataclasses.replace(options.config, fault_tolerance=ft)), peers
+        options = options.with_fault_tolerance(host=host)
+    return options, peers, ports
 
 
 class LighthouseFailover:
@@ -80,10 +79,12 @@ class LighthouseFailover:
         discovery: This launcher's part in the election.
         port: The port of the local address.
         monitor: Monitors the lighthouse while it runs on this host.
+        ports: The ports at which the other hosts must reach this one.
     """
 
-    def __init__(self, discovery: Discovery, port: int, monitor: LighthouseMonitor) -> None:
+    def __init__(self, discovery: Discovery, port: int, monitor: LighthouseMonitor, ports: HostPorts) -> None:
         self._discovery, self._monitor = discovery, monitor
+        self._ports = ports
         self._relay = Relay(port)
         self._record: LighthouseRecord | None = None
         self._state_dir = Path(tempfile.mkdtemp(prefix="outlast-"))  # SQLite isn't safe on a network file system
@@ -98,6 +99,7 @@ class LighthouseFailover:
         Raises:
             StoppedError: The launcher was asked to stop while waiting.
             StorageError: No lighthouse was found in time.
+            UnavailableError: The lighthouse's host can't reach this one.
         """
         discovery, deadline = self._discovery, time.monotonic() + FIND_TIMEOUT_S
         discovery.watch(on_change)
@@ -108,6 +110,10 @@ class LighthouseFailover:
                 reason = discovery.warning or "the launchers that were elected to start one haven't published it"
                 raise StorageError(f"no lighthouse after {FIND_TIMEOUT_S:g} s: {reason}")
             time.sleep(0.01)
+        if not discovery.serving:
+            check = partial(check_reachable, self._ports, discovery.gateway_of(discovery.lighthouse))
+            stopped = StoppedError("stopped as asked, while the lighthouse was checking this host's ports")
+            run_cancellable(check, lambda: stopped if stopping() else None)
         self.poll()
 
     def poll(self) -> None:
@@ -116,17 +122,17 @@ class LighthouseFailover:
         if record is None or record == self._record:
             return
         self._record = record
-        self._relay.redirect((record.host, record.port))
+        gateway = self._discovery.gateway_of(record)
+        self._relay.redirect(gateway)
         if record.number == self._discovery.serving:
-            url = f"http://{host_port(record.host, record.port)}"
-            address = LighthouseAddress(url, record.host, record.port, is_managed=True)
+            # Even this host's groups come through the gateway, so the plain port on loopback can be any.
+            address = LighthouseAddress(f"http://{record}", LOOPBACK, 0, is_managed=True, gateway=gateway.address)
             self._monitor.start(address, self._state_dir)
         else:
             self._monitor.stop()
 
     def __str__(self) -> str:
-        record = self._record
-        return f"at {host_port(record.host, record.port)}, shared by all hosts" if record else "not found yet"
+        return f"at {self._record}, shared by all hosts" if self._record else "not found yet"
 
     def close(self) -> None:
         """Stop taking part in the lighthouse election, and delete the local lighthouse's state."""

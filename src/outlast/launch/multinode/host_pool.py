@@ -17,6 +17,7 @@ from outlast.launch.multinode.roster_file import RosterFile
 from outlast.launch.multinode.shared_files import SharedFiles
 from outlast.launch.replica_pool import JobSpec, ReplicaPool
 from outlast.launch.replica_process import ReplicaGroup
+from outlast.network.keys import JobKey
 from outlast.state.storage import checkpoint_files
 from outlast.utils.rank_env import RENDEZVOUS_ID, torchrun_variables
 from outlast.utils.sockets import address_of, listen
@@ -39,16 +40,17 @@ class HostPool(ReplicaPool):
         loop: The launcher's event loop.
         job: What all groups share.
         files: The files that all launchers share.
+        key: The job's key.
     """
 
-    def __init__(self, loop: EventLoop, job: JobSpec, files: SharedFiles) -> None:
+    def __init__(self, loop: EventLoop, job: JobSpec, files: SharedFiles, key: JobKey) -> None:
         super().__init__(loop, job)
         ft, self._id = self.options.config.fault_tolerance, loop.events.path.stem
         layout = Layout(self.options.nodes, self.options.ranks, self.options.groups)
         self._lost_s = max(MIN_LOST_S, 2 * ft.detection_s)
         address = address_of(ft.interface) if ft.interface else ft.host
         try:
-            self._liveness = LivenessMonitor(files, self._id, address, ft.ports)
+            self._liveness = LivenessMonitor(files, key, self._id, address, ft.ports)
         except OSError as e:
             raise StorageError(f"cannot write {files.location}: {e.strerror or e}") from None
         self._files, self._file = files, RosterFile(files)

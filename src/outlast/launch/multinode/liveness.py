@@ -3,20 +3,24 @@
     machines/alive/ID     touched every second by the launcher with this id
 
 A host is lost only if both are silent. A checkpoint can stall a healthy host's file system client, and a host that is
-cut off from the network must not remove all the others. The probe's listener reads nothing, and only sends its id.
+cut off from the network must not remove all the others. A probe asks a `Listener` for its name, which is that id.
 """
 
 import contextlib
-import socket
 import threading
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 
 from outlast.errors import UserError
 from outlast.launch.multinode.roster import Host
 from outlast.launch.multinode.shared_files import SharedFiles
+from outlast.network.addresses import Endpoint
+from outlast.network.connections import PROBE, Dialer
+from outlast.network.keys import JobKey
+from outlast.network.listener import Listener
 from outlast.utils import file_heartbeat
 from outlast.utils.sockets import listen
 
@@ -48,13 +52,13 @@ class Liveness:
         return Liveness(self.unreachable_s + elapsed_s, silent_s, heartbeat)
 
 
-def answers(host: Host) -> bool:
+def answers(key: JobKey, host: Host) -> bool:
     """Return whether a host's launcher answers a probe."""
     try:
-        with socket.create_connection((host.address, host.port), PROBE_TIMEOUT_S) as connection:
-            return connection.recv(256) == host.id.encode()
+        Dialer(key).connect(Endpoint((host.address, host.port)), host.id, PROBE, PROBE_TIMEOUT_S).close()
     except OSError:
         return False
+    return True
 
 
 class LivenessMonitor:
@@ -62,22 +66,25 @@ class LivenessMonitor:
 
     Args:
         files: The files that all launchers share.
+        key: The job's key.
         host: This host's id.
         address: This host's address.
         ports: The ports to choose from. Default: any.
     """
 
-    def __init__(self, files: SharedFiles, host: str, address: str, ports: Sequence[int] = ()) -> None:
+    def __init__(self, files: SharedFiles, key: JobKey, host: str, address: str, ports: Sequence[int] = ()) -> None:
         self.watched: Sequence[Host] = ()
         """The hosts to observe. The caller replaces it."""
         self.observed: Mapping[str, Liveness] = {}
         """The result of the last round of probes, by host id."""
         self._id, self._files = host, files
         files.create(f"alive/{host}", "")
-        self._listener = listen(address, ports)
-        self.port: int = self._listener.getsockname()[1]
+        self._key = key
+        sock = listen(address, ports)
+        self.port: int = sock.getsockname()[1]
+        self._listener = Listener(sock, host, key)
         self._closed = threading.Event()
-        for target in (self._touch, self._answer, self._observe):
+        for target in (self._touch, self._observe):
             threading.Thread(target=target, name="liveness", daemon=True).start()
 
     def _touch(self) -> None:
@@ -85,20 +92,12 @@ class LivenessMonitor:
             with contextlib.suppress(OSError):  # the files may be briefly unavailable
                 self._files.touch(f"alive/{self._id}", "")
 
-    def _answer(self) -> None:
-        while not self._closed.is_set():
-            try:
-                with self._listener.accept()[0] as connection:
-                    connection.sendall(self._id.encode())
-            except OSError:  # possibly out of descriptors, which a busy loop wouldn't help
-                self._closed.wait(PROBE_INTERVAL_S / 10)
-
     def _observe(self) -> None:
         observed_at = time.monotonic()
         with ThreadPoolExecutor(_MAX_CONCURRENT_PROBES) as probes:
             while not self._closed.wait(PROBE_INTERVAL_S):
                 hosts = self.watched
-                answered = [*probes.map(answers, hosts)]
+                answered = [*probes.map(partial(answers, self._key), hosts)]
                 previous, observed_at = observed_at, time.monotonic()
                 self.observed = {
                     host.id: Liveness() if is_up else self._after_missed_probe(host.id, observed_at - previous)
@@ -115,7 +114,6 @@ class LivenessMonitor:
     def close(self) -> None:
         """Stop answering and observing, and remove the heartbeat file."""
         self._closed.set()
-        with contextlib.suppress(OSError), self._listener:
-            self._listener.shutdown(socket.SHUT_RDWR)  # wakes the thread in `accept`
+        self._listener.close()
         with contextlib.suppress(OSError):
             self._files.remove(f"alive/{self._id}")

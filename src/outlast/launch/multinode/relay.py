@@ -1,6 +1,7 @@
 """A TCP relay from a fixed local port to a lighthouse that may move between hosts.
 
-Groups keep the address that they were given, and a move looks like a restart to them.
+Groups keep the address that they were given, and a move looks like a restart to them. The relay also authenticates and
+encrypts their connections, for the lighthouse's `Gateway`.
 """
 
 import asyncio
@@ -8,76 +9,90 @@ import contextlib
 import socket
 import threading
 
+from outlast.network.connections import shut_down
+from outlast.network.forwarding import forward
+from outlast.replication.lighthouse.gateway_client import GatewayClient
+from outlast.utils.background import DaemonThreadPool
 from outlast.utils.log import logger
+from outlast.utils.sockets import LOOPBACK
 
 CONNECT_TIMEOUT_S = 2.0
 """Maximum wait for the lighthouse to accept a connection."""
 HOLD_S = 60.0
 """How long a group's connection waits for a lighthouse."""
 RETRY_INTERVAL_S = 0.05
-CHUNK = 1 << 16
 
 
 class Relay:
     """Forwards TCP connections from a fixed local port to the current lighthouse, in a daemon thread.
 
     Args:
-        port: The loopback port to listen on.
+        port: The loopback port to listen on, or 0 for any.
+
+    Attributes:
+        url: The lighthouse's URL for the processes of this host.
     """
 
     def __init__(self, port: int) -> None:
-        self._listener = socket.create_server(("127.0.0.1", port))
-        self._target: tuple[str, int] | None = None
-        self._writers = set[asyncio.StreamWriter]()
+        self._listener = socket.create_server((LOOPBACK, port))
+        self._listener.setblocking(False)
+        self._listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # its connections inherit this
+        self.url = f"http://{LOOPBACK}:{self._listener.getsockname()[1]}"
+        self._target: GatewayClient | None = None
+        self._upstreams = set[socket.socket]()
+        self._tasks = set[asyncio.Task[None]]()
+        self._threads = DaemonThreadPool("relay")
         self._loop = asyncio.new_event_loop()
         # When s3fs collects a client, it closes it in whichever loop is running, and that fails harmlessly.
         self._loop.set_exception_handler(lambda _, context: logger.debug(context["message"]))
         threading.Thread(target=self._run, name="relay", daemon=True).start()
 
-    def redirect(self, target: tuple[str, int]) -> None:
-        """Forward to this host and port from now on, closing existing connections if the target has changed."""
+    def redirect(self, target: GatewayClient) -> None:
+        """Forward to this lighthouse from now on, closing existing connections if the target has changed."""
         self._loop.call_soon_threadsafe(self._redirect, target)
 
-    def _redirect(self, target: tuple[str, int]) -> None:
+    def _redirect(self, target: GatewayClient) -> None:
         if target != self._target:
             self._target = target
-            for writer in self._writers:
-                writer.close()
+            for upstream in self._upstreams:
+                shut_down(upstream)
 
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)
-        self._loop.run_until_complete(asyncio.start_server(self._forward, sock=self._listener))
-        self._loop.run_forever()
+        self._loop.run_until_complete(self._accept())
 
-    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _accept(self) -> None:
+        while True:
+            try:
+                sock, _ = await self._loop.sock_accept(self._listener)
+            except OSError:  # possibly out of descriptors, which a busy loop wouldn't help
+                await asyncio.sleep(RETRY_INTERVAL_S)
+                continue
+            task = self._loop.create_task(self._forward(sock))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    async def _forward(self, sock: socket.socket) -> None:
         """Forward one connection in both directions until either end closes it."""
-        with contextlib.suppress(OSError):  # includes timeouts; the client retries
-            async with asyncio.timeout(HOLD_S):
-                upstream_reader, upstream_writer = await self._connect()
-            self._writers |= {writer, upstream_writer}
-            await asyncio.gather(_copy(reader, upstream_writer), _copy(upstream_reader, writer))
-            self._writers -= {writer, upstream_writer}
-        writer.close()
+        with sock:
+            if upstream := await self._connect():  # otherwise the client retries
+                with upstream:
+                    self._upstreams.add(upstream)
+                    await forward(sock, upstream)
+                    self._upstreams.remove(upstream)
 
-    async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Connect to the lighthouse, waiting while it moves.
+    async def _connect(self) -> socket.socket | None:
+        """Connect to the lighthouse, waiting while it moves. Return None after `HOLD_S`.
 
         A starting group would take a connection that is accepted and closed for a server that is no lighthouse.
         """
-        while True:
+        deadline = self._loop.time() + HOLD_S
+        while self._loop.time() < deadline:
             if target := self._target:
                 with contextlib.suppress(OSError):
-                    async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                        reader, writer = await asyncio.open_connection(*target)
+                    upstream = await asyncio.wrap_future(self._threads.submit(target.open_calls, CONNECT_TIMEOUT_S))
                     if target == self._target:
-                        return reader, writer
-                    writer.close()
+                        return upstream
+                    upstream.close()
             await asyncio.sleep(RETRY_INTERVAL_S)
-
-
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with contextlib.suppress(OSError):
-        while data := await reader.read(CHUNK):
-            writer.write(data)
-            await writer.drain()
-    writer.close()
+        return None

@@ -35,12 +35,14 @@ class SharedFiles(Protocol):
         heartbeat_s: How often a launcher touches the file with which it claims its group numbers.
         allows_partitions: Whether each side of a network partition may run a lighthouse.
         is_remote: Whether each request is slow and billed.
+        run_id: Tells the run from others with the same token. Empty if the token is the run's own.
     """
 
     location: str
     heartbeat_s: float
     allows_partitions: bool
     is_remote: bool
+    run_id: str
 
     def open(self) -> str:
         """Prepare the location, and return the job's token."""
@@ -84,6 +86,7 @@ class DirectoryFiles:
     """
 
     heartbeat_s, allows_partitions, is_remote = file_heartbeat.INTERVAL_S, True, False
+    run_id = ""
 
     def __init__(self, run_dir: Path) -> None:
         self._dir = run_dir / "machines"

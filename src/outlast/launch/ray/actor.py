@@ -17,19 +17,23 @@ from typing import Any
 import ray
 from ray._private.state import state as cluster_state
 
-from outlast.config import host_and_port, with_run_dir
+from outlast.config import with_run_dir
 from outlast.config.rank_plan import OutputLocation, RankPlan
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_STOPPED
 from outlast.events import event_files, iter_line_blocks
 from outlast.launch.forkserver_client import ForkServerClient
+from outlast.launch.multinode.relay import Relay
 from outlast.launch.outputs import OutputCopier
 from outlast.launch.preemption_notice import poll_for_notice
+from outlast.network.connections import Dialer
+from outlast.network.keys import JobKey
+from outlast.replication.lighthouse.gateway_client import GatewayAddress, GatewayClient
 from outlast.state.outputs.journal import Journal
 from outlast.utils.atomic_fs import refresh
 from outlast.utils.log import logger
 from outlast.utils.process_handle import ProcessHandle
 from outlast.utils.rank_env import torchrun_variables
-from outlast.utils.sockets import address_of, address_towards, listen
+from outlast.utils.sockets import LOOPBACK, address_of, address_towards, listen
 from outlast.utils.user_program import Program
 
 POLL_S = 0.1
@@ -53,6 +57,7 @@ class ActorSpec:
         store: The URL or directory whose `outputs/` receives the files that the ranks write.
         marker: A file that the driver has written there, and its text. None if `store` is a URL.
         shares_run_dir: Whether the ranks use the driver's run directory, rather than a temporary one.
+        gateway: Where the nodes reach the lighthouse.
     """
 
     fork_server: ForkServerClient
@@ -62,6 +67,7 @@ class ActorSpec:
     store: str
     marker: tuple[Path, str] | None
     shares_run_dir: bool
+    gateway: GatewayAddress
 
 
 class GroupActor:
@@ -78,7 +84,7 @@ class GroupActor:
     def start(self, spec: ActorSpec, plan: RankPlan) -> list[Message]:
         """Prepare this node's directories, and start the fork server."""
         config, program, ft = plan.config, plan.program, plan.config.fault_tolerance
-        self._host = address_of(ft.interface) if ft.interface else address_towards(host_and_port(ft.lighthouse)[0])
+        self._host = address_of(ft.interface) if ft.interface else address_towards(spec.gateway.endpoint.private[0])
         if spec.marker and not _has_text(*spec.marker):
             return [{"is": "unshared", "host": self._host}]
         root = Path(tempfile.mkdtemp(prefix="outlast-ray-"))
@@ -96,7 +102,11 @@ class GroupActor:
         self._prefix = os.fsencode(f"{Path.cwd()}/")
         outputs = OutputLocation(spec.store, str(self._run_dir), str(Path.cwd()), is_private=True)
         self._outputs = OutputCopier(Journal.at(outputs))
-        config = dataclasses.replace(config, fault_tolerance=dataclasses.replace(ft, host=self._host))
+        relay = Relay(port=0)
+        key = JobKey.from_token(spec.fork_server.rank_env["OUTLAST_TOKEN"])
+        relay.redirect(GatewayClient(spec.gateway, Dialer(key), self._host))
+        ft = dataclasses.replace(ft, host=self._host, lighthouse=relay.url)
+        config = dataclasses.replace(config, fault_tolerance=ft)
         self._config = config if spec.shares_run_dir else with_run_dir(config, str(self._run_dir))
         self._plan = dataclasses.replace(plan, config=self._config, program=program, outputs=outputs)
         self._fork_server, self._offsets, self._ranks = spec.fork_server, dict[Path, int](), dict[int, ProcessHandle]()
@@ -109,7 +119,7 @@ class GroupActor:
     def fork(self, incarnation: str, size: int) -> list[Message]:
         """Request the group's processes."""
         plan, self._outputs.is_paused = dataclasses.replace(self._plan, incarnation=incarnation), False
-        with listen(self._host, self._config.fault_tolerance.ports) as store:
+        with listen(LOOPBACK) as store:
             for rank in range(size):
                 read_end, write_end = os.pipe()
                 self._pipes[read_end] = rank

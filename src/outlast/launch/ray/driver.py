@@ -8,7 +8,7 @@ from pathlib import Path
 
 import ray
 
-from outlast.config import host_and_port, host_port, is_folder
+from outlast.config import host_and_port, is_folder
 from outlast.config.store_urls import absolute_location
 from outlast.errors import ConfigError, StorageError
 from outlast.launch.forkserver_client import ForkServerClient
@@ -16,6 +16,8 @@ from outlast.launch.lighthouse import LighthouseAddress, free_port
 from outlast.launch.options import LaunchOptions
 from outlast.launch.ray.actor import ActorSpec
 from outlast.launch.ray.settings import portable_variables
+from outlast.network.addresses import Endpoint
+from outlast.replication.lighthouse.gateway_client import GatewayAddress
 from outlast.utils.atomic_fs import write_atomic
 from outlast.utils.signals import exit_on_stop_signal
 from outlast.utils.sockets import address_of, wait_for_listener
@@ -26,11 +28,13 @@ _IN_JOB = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """Environment variable that Ray sets for the entry point of a submitted job."""
 
 
-def connect(options: LaunchOptions, run_dir: Path) -> tuple[LaunchOptions, LighthouseAddress]:
+def connect(
+    options: LaunchOptions, run_dir: Path, lighthouse: LighthouseAddress
+) -> tuple[LaunchOptions, LighthouseAddress]:
     """Connect to Ray, and upload the working directory, unless this is a submitted job, which has its own.
 
     Returns:
-        The options with each group's resources and threads, and the lighthouse's address on this node.
+        The options with each group's resources and threads, and the lighthouse's address with a gateway on this node.
 
     Raises:
         ConfigError: Ray can't be reached or rejects the directory.
@@ -63,12 +67,15 @@ def connect(options: LaunchOptions, run_dir: Path) -> tuple[LaunchOptions, Light
     settings = dataclasses.replace(settings, resources={**resources, **settings.resources})
     interface = config.fault_tolerance.interface
     host = address_of(interface) if interface else ray.util.get_node_ip_address()
-    port = free_port(host, config.fault_tolerance.ports)
-    lighthouse = LighthouseAddress(f"http://{host_port(host, port)}", host, port, is_managed=True)
+    ports = config.fault_tolerance.ports
+    port = free_port(host, ports[options.local_ranks :] or ports[-1:])  # ranks on this node take the first ones
+    lighthouse = dataclasses.replace(lighthouse, gateway=GatewayAddress(Endpoint((host, port))))
     return dataclasses.replace(options, config=config, ray=settings), lighthouse
 
 
-def actor_spec(options: LaunchOptions, run_dir: Path, fork_server: ForkServerClient) -> ActorSpec:
+def actor_spec(
+    options: LaunchOptions, run_dir: Path, fork_server: ForkServerClient, gateway: GatewayAddress
+) -> ActorSpec:
     """Return what the actors need, and mark the directory that all nodes must share, if there is one.
 
     Raises:
@@ -91,4 +98,6 @@ def actor_spec(options: LaunchOptions, run_dir: Path, fork_server: ForkServerCli
             raise StorageError(f"cannot write {marker[0]}: {e.strerror}") from None
     env = {name: value for name, value in os.environ.items() if name.startswith("OUTLAST_")}
     env |= {} if options.ray.resources["GPU"] else {"CUDA_VISIBLE_DEVICES": ""}
-    return ActorSpec(fork_server, env, portable_variables(os.environ), directory, root, marker, not options.uses_store)
+    return ActorSpec(
+        fork_server, env, portable_variables(os.environ), directory, root, marker, not options.uses_store, gateway
+    )

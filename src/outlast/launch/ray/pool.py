@@ -19,6 +19,7 @@ from outlast.launch.ray.driver import actor_spec
 from outlast.launch.replica_pool import JobSpec, ReplicaPool
 from outlast.launch.replica_process import MAX_CAUSE_CHARS, ReplicaGroup
 from outlast.launch.restart_policy import FailureStreak, LaunchResult, RestartDecision
+from outlast.replication.lighthouse.gateway_client import GatewayAddress
 from outlast.utils.process_handle import ProcessHandle
 
 PENDING_NOTICE_S = 20.0
@@ -53,11 +54,12 @@ class _RemoteProcess(ProcessHandle):
 class RayPool(ReplicaPool):
     """Restarts a failed group in its actor, and requests another actor if that is lost. See `ReplicaPool`."""
 
-    def __init__(self, loop: EventLoop, job: JobSpec) -> None:
+    def __init__(self, loop: EventLoop, job: JobSpec, gateway: GatewayAddress) -> None:
         super().__init__(loop, job)
         options = job.options
         assert options.ray
-        self._spec, self._actors = actor_spec(options, job.run_dir.path, job.fork_server), dict[int, _Actor]()
+        self._spec = actor_spec(options, job.run_dir.path, job.fork_server, gateway)
+        self._actors = dict[int, _Actor]()
         self._fork_server_due_s = None  # each actor has its own
         resources = {name: amount for name, amount in options.ray.resources.items() if amount}
         self._needs = ",".join(f"{name}={amount:g}" for name, amount in resources.items())

@@ -15,7 +15,7 @@ import grpc
 
 from outlast.config import host_and_port, host_port, lighthouse_ca
 from outlast.errors import ConfigError, UserError
-from outlast.network.keys import JobKey
+from outlast.network.keys import job_key
 from outlast.replication.lighthouse import messages
 from outlast.utils.process_state import pid_namespace_id
 
@@ -54,11 +54,6 @@ class LighthouseError(RuntimeError):
 
 class UnknownCallError(LighthouseError):
     """The lighthouse doesn't implement one of outlast's extra gRPC methods, so it must be torchft's lighthouse."""
-
-
-def job_key(token: str) -> str:
-    """Return the key that identifies a job to the lighthouse. It grants access to quorums, but not to weights."""
-    return JobKey.from_token(token).derive("lighthouse").hex() if token else ""
 
 
 class LighthouseClient:
@@ -201,7 +196,7 @@ class LighthouseClient:
 
         Args:
             name: This member's name.
-            probe: A host:port on which this process listens. If the stream breaks and the port is closed, the
+            probe: The `Endpoint` on which this process listens. If the stream breaks and the port is closed, the
                 lighthouse considers the process dead.
             peers: The other members of the last quorum, which may have come from another lighthouse. Those that this
                 one doesn't know count as having left.

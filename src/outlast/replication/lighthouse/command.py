@@ -11,6 +11,8 @@ from typing import Literal
 
 from outlast.config import host_port, job_token
 from outlast.errors import EXIT_OK, ConfigError, os_error_message
+from outlast.network.keys import job_key
+from outlast.replication.lighthouse.gateway import Gateway
 from outlast.replication.lighthouse.persistence import StateStore
 from outlast.replication.lighthouse.quorum import QuorumRules
 from outlast.replication.lighthouse.server import LighthouseServer, ServerSettings
@@ -22,8 +24,12 @@ from outlast.utils.sockets import is_loopback
 PORT = 29510
 
 
-def lighthouse_command(args: Sequence[str]) -> int:
+def lighthouse_command(args: Sequence[str], gateway: Gateway | None = None) -> int:
     """Run `outlast lighthouse` and return the exit code.
+
+    Args:
+        args: The command's arguments.
+        gateway: The port for other hosts, if a launcher runs this lighthouse for them.
 
     Raises:
         ConfigError: The server can't be started.
@@ -35,14 +41,12 @@ def lighthouse_command(args: Sequence[str]) -> int:
     binds = tuple(options.bind or [("127.0.0.1", PORT)])
     tls = _tls(options.tls_cert, options.tls_key) if options.tls_cert else None
     only_key = _own_key() if options.private else ""
-    settings = ServerSettings(binds, rules, options.require_token or options.private, tls, only_key)
+    settings = ServerSettings(binds, rules, options.require_token or options.private, tls, only_key, gateway)
     store = None if options.state == "none" else StateStore(Path(options.state or _state_file(binds[0][1])), _warn)
     return asyncio.run(_serve(LighthouseServer(settings, store, _log), store, options.http))
 
 
 def _own_key() -> str:
-    from outlast.replication.lighthouse.client import job_key  # imports gRPC, which is slow
-
     if not job_token():
         raise ConfigError("--private needs OUTLAST_TOKEN: set it to the secret of the job that may use this lighthouse")
     return job_key(job_token())
@@ -148,6 +152,8 @@ async def _serve(
             _log(f"listens on {'https' if settings.tls else 'http'}://{host_port(host, port)}")
             if not is_loopback(host) and not (settings.require_token and settings.tls):
                 _warn(_exposure_warning(settings))
+        if settings.gateway:
+            _log(f"listens for other hosts on {settings.gateway.address.endpoint}")
         if http != "none":
             host, port = http or ("127.0.0.1", min(ports[0] + 1, 65535))
             from outlast.replication.lighthouse import status_http

@@ -12,6 +12,7 @@ import struct
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection
+from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote
 
@@ -155,19 +156,37 @@ class Call:
         connection.write()
 
 
+@dataclass(frozen=True)
+class Caller:
+    """The client of a connection.
+
+    Attributes:
+        host: Its address.
+        sock: The TCP connection to its host. None if that may end at a proxy, whose ACKs say nothing about the host.
+    """
+
+    host: str
+    sock: socket.socket | None
+
+
 class Connection(asyncio.Protocol):
     """The server side of one HTTP/2 connection.
 
+    Args:
+        server: The server.
+        caller: The client, if its connection is forwarded to this one.
+
     Attributes:
-        peer: The client's address.
         calls: Stream ID -> open call.
         bodies: Stream ID -> the part of the request that has arrived, for calls whose request is incomplete.
         open_bytes: This connection's share of `MAX_OPEN`.
         is_full: Whether responses must wait, because the client reads them too slowly.
     """
 
-    def __init__(self, server: "GrpcServer") -> None:
-        self.server, self.h2, self.peer = server, _H2Connection(_CONFIG), ""
+    def __init__(self, server: "GrpcServer", caller: Caller | None = None) -> None:
+        self.server = server
+        self.h2 = _H2Connection(_CONFIG)
+        self._caller = caller
         self.calls: dict[int, Call] = {}
         self.bodies: dict[int, bytearray] = {}
         self.open_bytes = self._unparsed = 0
@@ -175,10 +194,17 @@ class Connection(asyncio.Protocol):
         self.received_at, self._pinged_at = time.monotonic(), 0.0
         self._transport: Any = None
 
+    @property
+    def peer(self) -> str:
+        """The client's address."""
+        return self._caller.host if self._caller else ""
+
     def connection_made(self, transport: Any) -> None:
         """Register the connection and send the server's settings, unless there are too many connections."""
         self._transport = transport
-        self.peer = (transport.get_extra_info("peername") or ("",))[0]
+        if self._caller is None:
+            host = (transport.get_extra_info("peername") or ("",))[0]
+            self._caller = Caller(host, transport.get_extra_info("socket"))
         if len(self.server.connections) >= self.server.max_connections:
             transport.abort()
             return
@@ -335,7 +361,9 @@ class Connection(asyncio.Protocol):
 
         The kernel sends ACKs even for a process that is starved of CPU.
         """
-        sock = self._transport.get_extra_info("socket")
+        sock = self._caller.sock if self._caller else None
+        if sock is None:
+            return time.monotonic() - self.received_at < within_s
         try:
             # `tcpi_last_data_recv` and `tcpi_last_ack_recv` of `struct tcp_info` (linux/tcp.h), in ms
             last = struct.unpack_from("<LL", sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 60), 52)
@@ -398,6 +426,10 @@ class GrpcServer:
         sock.listen(BACKLOG)  # asyncio uses one number for the backlog and the accept batch
         self._listeners.append(listener)
         return listener.sockets[0].getsockname()[1]
+
+    async def adopt(self, sock: socket.socket, caller: Caller) -> None:
+        """Serve a socket to which a client's connection is forwarded."""
+        await asyncio.get_running_loop().connect_accepted_socket(lambda: Connection(self, caller), sock)
 
     def enqueue(self, call: Call, message: bytes) -> None:
         """Queue a response message on a gRPC call, and drop slow clients if too many bytes are unsent."""

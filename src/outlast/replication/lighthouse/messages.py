@@ -71,7 +71,7 @@ _MESSAGES: dict[str, dict[str, tuple[int, str]]] = {
     },
     "outlast.AttendRequest": {
         "replica_id": (1, "string"),
-        "probe": (2, "string"),  # host:port on which this process listens until it exits
+        "probe": (2, "string"),  # the `Endpoint` on which this process listens until it exits
         "machine": (3, "string"),  # `pid_namespace_id()`; the lighthouse can inspect local processes
         "pid": (4, "int64"),
         "peers": (5, "repeated string"),  # the other members of the caller's last quorum

@@ -13,10 +13,11 @@ from typing import Any
 from outlast.config import host_port
 from outlast.errors import ConfigError, os_error_message
 from outlast.replication.lighthouse import messages
+from outlast.replication.lighthouse.gateway import Gateway
 from outlast.replication.lighthouse.grpc_server import CALL_BYTES, Call, GrpcServer, encode_message
 from outlast.replication.lighthouse.job_state import JobState, PendingRequest, RejectedError
 from outlast.replication.lighthouse.persistence import JobRecord, StateStore
-from outlast.replication.lighthouse.port_probe import has_closed, probe_address, probe_port
+from outlast.replication.lighthouse.port_probe import PortProbe, find_probe
 from outlast.replication.lighthouse.quorum import QuorumRules
 from outlast.utils.process_state import is_stopped, pid_namespace_id, state
 from outlast.utils.sockets import raise_open_file_limit
@@ -25,6 +26,7 @@ MAX_WAITING = 256 << 20
 """Maximum total bytes of pending quorum requests."""
 MAX_JOBS = 1000
 MAX_NAME = 256
+MAX_ENDPOINT = 600
 MAX_REASON = 300
 MAX_ATTENDING = 20_000
 """Maximum number of training processes that hold a stream open to the lighthouse, over all jobs."""
@@ -47,6 +49,7 @@ class ServerSettings:
         require_token: Whether to reject calls without a job key.
         tls: The TLS context, or None for plain text.
         only_key: The key of the only job that is admitted, or "" to admit any.
+        gateway: The port for other hosts, if a launcher runs this lighthouse for them.
     """
 
     binds: tuple[tuple[str, int], ...]
@@ -54,6 +57,7 @@ class ServerSettings:
     require_token: bool = False
     tls: ssl.SSLContext | None = None
     only_key: str = ""
+    gateway: Gateway | None = None
 
 
 class Clock:
@@ -81,12 +85,12 @@ class Attendee:
     Attributes:
         member: The member's name.
         pid: The process ID if the process is on this host, else 0.
-        probe: An address on which the process was confirmed to listen.
+        probe: A probe that was confirmed to reach the process.
     """
 
     member: str
     pid: int
-    probe: tuple[str, int] | None = None
+    probe: PortProbe | None = None
 
 
 @dataclass(eq=False)
@@ -124,7 +128,8 @@ class LighthouseServer:
         self._tasks: set[asyncio.Task[None]] = set()
         self._stopping = False
         self._last_response = (b"", _EMPTY)
-        max_connections = min(MAX_CONNECTIONS, raise_open_file_limit())  # each rank has a few
+        files_each = 3 if settings.gateway else 1  # it forwards a connection through a pair of sockets
+        max_connections = min(MAX_CONNECTIONS, raise_open_file_limit() // files_each)  # each rank has a few
         self.net = GrpcServer(self._dispatch, max_connections, metadata=(messages.JOB,))
         self._handlers: dict[str, Callable[[Call, bytes], None]] = {
             messages.QUORUM: self._quorum,
@@ -155,12 +160,16 @@ class LighthouseServer:
                 raise ConfigError(
                     f"can't listen on {host_port(host, port)}: {os_error_message(e)}; pass a different --bind"
                 ) from None
+        if self.settings.gateway:
+            self.settings.gateway.open(self.net, self._spawn)
         self._spawn(self._tick())
         return ports
 
     async def stop(self) -> None:
         """Close all connections and cancel background tasks."""
         self._stopping = True
+        if self.settings.gateway:
+            self.settings.gateway.close()
         for task in self._tasks:
             task.cancel()
         self.net.close()
@@ -255,16 +264,11 @@ class LighthouseServer:
         call.flush()
         if missed:
             call.send(_encode_departures(missed))
-        if probe := probe_address(request.probe, call.connection.peer):
-            self._spawn(self._try_probe(entry, call, probe))
+        self._spawn(self._find_probe(entry.attending[call], request.probe[:MAX_ENDPOINT], call.connection.peer))
 
-    async def _try_probe(self, entry: JobEntry, call: Call, probe: tuple[str, int]) -> None:
-        """Remember the port at which a process can be checked for liveness, but only if it accepts a connection now.
-
-        Otherwise a firewall or a wrong port would later look like the death of the process.
-        """
-        if await probe_port(probe) == "open" and call in entry.attending:
-            entry.attending[call].probe = probe
+    async def _find_probe(self, attendee: Attendee, endpoint: str, peer: str) -> None:
+        gateway = self.settings.gateway
+        attendee.probe = await find_probe(endpoint, attendee.member, peer, gateway.dialer if gateway else None)
 
     def _on_stream_lost(self, entry: JobEntry, name: str, call: Call) -> None:
         self._attending -= 1
@@ -272,11 +276,11 @@ class LighthouseServer:
         if attendee and attendee.probe and not self._stopping:
             self._spawn(self._check_process(entry, name, attendee.probe))
 
-    async def _check_process(self, entry: JobEntry, name: str, probe: tuple[str, int]) -> None:
+    async def _check_process(self, entry: JobEntry, name: str, probe: PortProbe) -> None:
         """Remove a group whose stream to the lighthouse broke, if a port probe shows that its process has exited."""
-        if await has_closed(probe):
+        if await probe.has_closed():
             self._remove_member(
-                entry, name, f"its process ended: nothing listens on port {probe[1]} any more", gone=True
+                entry, name, f"its process ended: nothing listens on port {probe.address[1]} any more", gone=True
             )
 
     def _vouch(self, call: Call, data: bytes) -> None:

@@ -28,8 +28,9 @@ from lighthouse_helpers import HELLO, request
 from outlast.cli import main
 from outlast.errors import ConfigError
 from outlast.launch.lighthouse import choose_address
+from outlast.network.keys import job_key
 from outlast.replication.lighthouse import messages
-from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError, job_key
+from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError
 from outlast.replication.lighthouse.http2_frames import (
     DATA,
     frame,

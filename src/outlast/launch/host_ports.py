@@ -1,0 +1,110 @@
+"""The ports of `fault_tolerance.port_range` that the processes of one launcher use.
+
+Each rank takes the first free port of the range, and the lighthouse gets one beyond those that the ranks need. So
+neither takes the other's port during a restart.
+"""
+
+import socket
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
+
+from outlast.errors import ConfigError
+from outlast.launch.lighthouse import free_port
+from outlast.launch.options import LaunchOptions
+from outlast.network.addresses import Endpoint, endpoint_of
+from outlast.utils.formatting import pluralize
+from outlast.utils.sockets import family_of, listen
+
+
+def port_needs(options: LaunchOptions) -> dict[str, int]:
+    """Return how many ports this host needs, by what they are for."""
+    ft = options.config.fault_tolerance
+    spans_hosts = options.nodes > 1
+    local_groups = 1 if spans_hosts else options.groups
+    needs = {
+        "its ranks": 0 if ft.bucket else options.local_ranks,
+        "the lighthouse": 1 if options.with_others else 0,
+        "its group's other hosts": 2 if spans_hosts else 0,  # the rendezvous store and the liveness probes
+        "NCCL's rendezvous": local_groups if ft.process_group == "nccl" else 0,
+    }
+    return {purpose: count for purpose, count in needs.items() if count}
+
+
+def free_ports(host: str, ports: Iterable[int]) -> Iterator[int]:
+    """Yield those of the given ports on which a process could listen."""
+    for port in ports:
+        with suppress(OSError):
+            _reserve(host, port).close()
+            yield port
+
+
+def _reserve(host: str, port: int) -> socket.socket:
+    """Return a socket that keeps the kernel from giving a port to an outgoing connection, but lets others listen."""
+    sock = socket.socket(family_of(host))
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.bind((host, port))
+    except OSError:
+        sock.close()
+        raise
+    return sock
+
+
+class HostPorts:
+    """Reserves the ports that a launcher's processes will listen on, if there is a range.
+
+    Args:
+        options: The launch options.
+        host: An address of this host.
+
+    Attributes:
+        reserved: Those ports. The lighthouse's is the last.
+
+    Raises:
+        ConfigError: The range has too few free ports.
+    """
+
+    def __init__(self, options: LaunchOptions, host: str) -> None:
+        self._settings = options.config.fault_tolerance
+        self.reserved = _choose_ports(options, host) if self._settings.ports and not options.ray else []
+        self._reservations: list[socket.socket] = []
+        for port in self.reserved:
+            with suppress(OSError):  # another launch on this host has just taken it
+                self._reservations.append(_reserve(host, port))
+
+    def endpoint(self, host: str, port: int) -> Endpoint:
+        """Return the addresses of one of this host's ports."""
+        return endpoint_of(self._settings, host, port)
+
+    def lighthouse_endpoint(self, host: str) -> Endpoint:
+        """Return the addresses of a free port for the lighthouse.
+
+        Raises:
+            ConfigError: No port is free.
+        """
+        if not self.reserved:
+            return self.endpoint(host, free_port(host))
+        with listen(host, [self.reserved[-1], *reversed(self._settings.ports)]) as sock:
+            return self.endpoint(host, sock.getsockname()[1])
+
+    def close(self) -> None:
+        """Release the ports."""
+        for sock in self._reservations:
+            sock.close()
+
+
+def _choose_ports(options: LaunchOptions, host: str) -> list[int]:
+    ft = options.config.fault_tolerance
+    needs = port_needs(options)
+    needed = sum(needs.values())
+    ports = list(islice(free_ports(host, ft.ports), needed))
+    if len(ports) < needed:
+        purposes = ", ".join(f"{count} for {purpose}" for purpose, count in needs.items())
+        raise ConfigError(
+            f"fault_tolerance.port_range = {ft.port_range!r} has {pluralize(len(ports), 'free port')}, but this host "
+            f"needs {needed} ({purposes}); widen the range"
+        )
+    if options.with_others:  # at random, because other launches on this host may have the same range
+        ports[-1] = free_port(host, ft.ports[ft.ports.index(ports[-1]) :])
+    return ports

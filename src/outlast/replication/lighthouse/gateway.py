@@ -1,0 +1,83 @@
+"""The port through which other hosts use a launcher's lighthouse.
+
+It is a `Listener`, like the port of a rank, so it encrypts, and admits only the holders of the job's token. A group
+speaks plain gRPC to a relay on its own host (`launch/multinode/relay.py`), which connects to this port.
+"""
+
+import asyncio
+import socket
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from outlast.network.addresses import Endpoint
+from outlast.network.connections import PROBE, Dialer
+from outlast.network.forwarding import forward
+from outlast.network.keys import JobKey
+from outlast.network.listener import Listener
+from outlast.replication.lighthouse.gateway_client import CALL_BACK, CALL_BACK_S, CALLS, HEALTH, NO, YES, GatewayAddress
+from outlast.replication.lighthouse.grpc_server import Caller, GrpcServer
+from outlast.utils.sockets import listen
+
+
+class Gateway:
+    """Passes authenticated connections to a gRPC server, and answers the launchers' checks.
+
+    Args:
+        address: Where to listen.
+        key: The job's key.
+
+    Attributes:
+        dialer: Connects to the listeners of the job's other processes.
+    """
+
+    def __init__(self, address: GatewayAddress, key: JobKey) -> None:
+        self.address = address
+        self.dialer = Dialer(key, address.endpoint.public_host)
+        self._listener: Listener | None = None
+
+    def open(self, server: GrpcServer, spawn: Callable[[Coroutine[Any, Any, None]], None]) -> None:
+        """Start listening. Call it in the server's event loop, in which `spawn` starts a task.
+
+        Raises:
+            ConfigError: The port can't be bound.
+        """
+        in_loop = partial(asyncio.get_running_loop().call_soon_threadsafe, spawn)
+        services = {
+            CALLS: lambda sock, arguments: in_loop(_carry_calls(server, sock, arguments)),
+            HEALTH: lambda sock, _: in_loop(_confirm_health(sock)),
+            CALL_BACK: self._call_back,
+        }
+        host, port = self.address.endpoint.private
+        self._listener = Listener(listen(host, [port]), self.address.name, self.dialer.key, services=services)
+
+    def close(self) -> None:
+        """Free the port."""
+        if self._listener:
+            self._listener.close()
+
+    def _call_back(self, sock: socket.socket, arguments: Mapping[str, Any]) -> None:
+        with sock:
+            endpoint = Endpoint.parse(arguments["target"])
+            try:
+                self.dialer.connect(endpoint, arguments["listener"], PROBE, CALL_BACK_S).close()
+            except OSError:
+                sock.sendall(NO)
+            else:
+                sock.sendall(YES)
+
+
+async def _carry_calls(server: GrpcServer, sock: socket.socket, arguments: Mapping[str, Any]) -> None:
+    with sock, suppress(OSError):
+        host = arguments["public_host"] or arguments["host"]
+        is_direct = sock.getpeername()[0] in (host, arguments["host"])
+        own_end, server_end = socket.socketpair()
+        with own_end:
+            await server.adopt(server_end, Caller(host, sock if is_direct else None))
+            await forward(sock, own_end)
+
+
+async def _confirm_health(sock: socket.socket) -> None:
+    with sock, suppress(OSError):
+        sock.sendall(YES)
