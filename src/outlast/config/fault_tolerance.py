@@ -33,8 +33,9 @@ class FaultToleranceSettings:
     min_replica_size: int = 1
     """Minimum number of replica groups required to commit a step."""
     process_group: Literal["gloo", "nccl"] = "gloo"
-    """Backend for communication between replica groups. "gloo" is tested against group failures, and also works with
-    models on GPUs. "nccl" is faster and needs one GPU per rank, but has not been tested on GPUs yet.
+    """Backend for communication between replica groups. "gloo" stands for TCP connections, which are tested against
+    group failures, and also work with models on GPUs. "nccl" is faster, needs one GPU per rank and a private network,
+    and has not been tested on GPUs yet.
     """
     process_group_timeout_ms: int | None = None
     """Timeout for each chunk of a cross-group all-reduce, once all groups have entered it. Default: 20 times

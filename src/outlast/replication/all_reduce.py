@@ -2,6 +2,7 @@
 
 import math
 import time
+from collections import ChainMap
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -97,7 +98,7 @@ class PeerCollectives:
         discard_exchange_time()
         if not error:
             return None
-        unreachable = {name: where for found in self._ranks.all(unreachable) for name, where in found.items()}
+        unreachable = dict(ChainMap(*self._ranks.all(dict(unreachable))))
         return Failed(error, unanswered=len(unreachable), unreachable=unreachable)
 
     @timed_as("exchanging")

@@ -93,8 +93,9 @@ def test_the_payload_server_requires_the_key_and_the_right_rank() -> None:
             plain.request("GET", f"/{NAME}/0")
             with pytest.raises((ConnectionError, http.client.BadStatusLine)):
                 plain.getresponse()
-        with pytest.raises(TransferError, match="another OUTLAST_TOKEN"):
+        with pytest.raises(TransferError, match="another OUTLAST_TOKEN") as raised:
             fetch_from(peer_at(port_of(server), "a", JobKey(b"other")))
+        assert raised.value.unreachable["a"].startswith(f"127.0.0.1:{port_of(server)} ")
         with pytest.raises(TransferError):
             fetch_from(dataclasses.replace(peer_of(server), rank=1))
         fetched = fetch_from(server)

@@ -24,7 +24,7 @@ class Failed:
         reason: A human-readable description.
         permanent: Whether retrying soon is pointless.
         unanswered: The number of other groups that stopped responding, or that this one couldn't connect to.
-        unreachable: The name of each of the latter -> its address, and what has happened there.
+        unreachable: Each group that this one couldn't connect to -> what has happened at which address.
     """
 
     reason: str

@@ -96,7 +96,7 @@ class MemberInfo:
         cached_from: The first step whose update it has cached, if any.
         catch_ups: Its heals and replays since its last commit.
         unresponsive: The ID of its last attempt -> the number of members that stopped responding.
-        unreachable: The members that it couldn't connect to in that attempt -> what has happened at which address.
+        unreachable: The members that it has just failed to connect to -> what has happened at which address.
         first_update: Whether its last update was a custom loop's first since a start or a heal.
         values: Values after that loop's last update, such as the learning rate.
         untried: Whether its custom loop has yet to make an update after a start or a heal.

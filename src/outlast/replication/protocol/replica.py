@@ -523,6 +523,7 @@ class Replica:
             result = yield effects.FetchState(action.donors, action.step, action.lineage, action.unsharded)
             if isinstance(result, Failed):
                 error = result.reason
+                p.unreachable = dict(result.unreachable)
             else:
                 progress.add_state(action.step, result)
         if not error:

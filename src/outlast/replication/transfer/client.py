@@ -42,7 +42,15 @@ _DONOR_ERRORS = (OSError, http.client.HTTPException, ValueError, KeyError, TypeE
 
 
 class TransferError(Exception):
-    """The training state couldn't be downloaded from any peer. No local state has changed."""
+    """The training state couldn't be downloaded from any peer. No local state has changed.
+
+    Attributes:
+        unreachable: Each donor that this rank couldn't connect to -> what has happened at which address.
+    """
+
+    def __init__(self, reason: str, unreachable: Mapping[str, str] = {}) -> None:
+        super().__init__(reason)
+        self.unreachable = unreachable
 
 
 @dataclass(frozen=True)
@@ -190,10 +198,7 @@ class DonorConnection(http.client.HTTPConnection):
         self._timeout_s = timeout_s
 
     def connect(self) -> None:
-        try:
-            self.sock = self._donor.connect(SERVICE, self._timeout_s)
-        except UnreachableError as e:
-            raise TransferError(f"can't connect to {e}; if that group is running, open or map its port") from None
+        self.sock = self._donor.connect(SERVICE, self._timeout_s)
 
 
 class _Download:
@@ -218,6 +223,7 @@ class _Download:
         self._writing: set[int] = set()  # chunks that a thread is writing in place
         self._duplicates: dict[int, memoryview] = {}  # chunks received while another thread wrote in place
         self._errors: dict[str, str] = {}  # donor -> error
+        self._unreachable: dict[str, str] = {}
         self._bytes_by_donor: dict[str, int] = {}
         self._connections: list[http.client.HTTPConnection] = []
         self._cancellation = ""  # the error with which `progress` has ended the download
@@ -249,7 +255,7 @@ class _Download:
             while self._manifest is None and not self._cancellation:
                 if not any(thread.is_alive() for thread in threads):
                     problems = "; ".join(f"{donor}: {problem}" for donor, problem in self._errors.items())
-                    raise TransferError(problems or "no peer is available to send the state")
+                    raise TransferError(problems or "no peer is available to send the state", self._unreachable)
                 remaining = [donor.name for donor in donors if donor.name not in self._errors]
                 are_gone = remaining and all(map(has_left, remaining))
                 limit_s = min(self._stall_s, _DONORS_GONE_WAIT_S) if are_gone else self._stall_s
@@ -303,6 +309,9 @@ class _Download:
             with self._changed:
                 if not self._done:
                     problem = str(e) if isinstance(e, TransferError) else f"{type(e).__name__}: {e}"
+                    if isinstance(e, UnreachableError):
+                        self._unreachable[donor.name] = str(e)
+                        problem = f"can't connect to {e}"
                     self._errors.setdefault(donor.name, problem)
                     self._scheduler.remove_donor(donor.name)
         finally:
