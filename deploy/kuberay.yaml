@@ -10,7 +10,7 @@ kind: NetworkPolicy
 metadata:
   name: outlast-ray
 spec:
-  # Ray and the ranks have unauthenticated ports. Admit only the cluster's own pods, and the operator.
+  # Ray has unauthenticated ports. Admit only the cluster's own pods, and the operator.
   podSelector:
     matchLabels: { outlast-run: first }
   policyTypes: [Ingress]

@@ -10,7 +10,7 @@ kind: NetworkPolicy
 metadata:
   name: outlast
 spec:
-  # Ranks exchange gradients on unauthenticated ephemeral ports. Admit only the job's own pods.
+  # Admit only the job's own pods. NCCL and --nodes-per-group, if you add them, open unauthenticated ports.
   podSelector:
     matchLabels: { app.kubernetes.io/name: outlast, app.kubernetes.io/instance: first }
   policyTypes: [Ingress]

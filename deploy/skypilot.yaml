@@ -2,7 +2,7 @@
 #
 #     sky jobs launch deploy/skypilot.yaml --env STORE=s3://bucket/mine --secret OUTLAST_TOKEN
 #
-# The instances find each other through the store, and must be in one private network.
+# The instances find each other through the store, and connect to each other's private addresses.
 name: outlast
 workdir: .
 resources:

@@ -148,16 +148,17 @@ def test_launch_on_one_host(reader: Reader, page: str, containing: str) -> None:
     reader.run(page, containing)
 
 
-@pytest.mark.parametrize("containing", ["--checkpoint.store", *in_full("--run-dir /shared")])
-def test_hosts_find_each_other(reader: Reader, containing: str) -> None:
+@pytest.mark.parametrize(
+    ("page", "containing"),
+    [("machines", "--checkpoint.store"), *in_full(("machines", "--run-dir /shared"), ("semi-sync", "--with-others"))],
+)
+def test_hosts_find_each_other(reader: Reader, page: str, containing: str) -> None:
     flags = "--fault_tolerance.interface=lo --fault_tolerance.min_replica_size=2"
-    hosts = [reader.start("machines", containing, flags) for _ in range(2)]
+    hosts = [reader.start(page, containing, flags) for _ in range(2)]
     assert [host.end() for host in hosts] == [0, 0], [host.output() for host in hosts]
 
 
-@pytest.mark.parametrize(
-    ("page", "has_bucket"), [("clusters", False), *in_full(("semi-sync", False), ("semi-sync", True))]
-)
+@pytest.mark.parametrize(("page", "has_bucket"), [("clusters", False), *in_full(("semi-sync", True))])
 def test_two_sites_train_with_a_lighthouse(reader: Reader, page: str, has_bucket: bool) -> None:
     if has_bucket:
         reader.run(page, "openssl")

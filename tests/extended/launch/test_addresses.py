@@ -22,9 +22,9 @@ if int(os.environ["WORLD_SIZE"]) > 1:
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 with outlast.run("unused", model, optimizer, steps=10**6, microbatches=4) as run:
     for step in run:
-        for _ in step:
+        for microbatch in step:
             time.sleep(0.3)
-            model(torch.randn(4, 8)).square().mean().backward()
+            microbatch.backward(model(torch.randn(4, 8)).square().mean(), 1)
         optimizer.step()
         optimizer.zero_grad()
 """
@@ -107,6 +107,14 @@ def test_all_listeners_stay_in_the_port_range(network: Network, tmp_path: Path) 
     assert open_ports(0) == ["10.0.0.1:40000", "10.0.0.1:40001", "10.0.0.1:40002"]
     assert open_ports(1) == ["10.0.0.2:40000", "10.0.0.2:40001"]
     assert "warning:" not in second.output()
+
+
+def test_no_outgoing_connection_takes_a_port_that_a_restart_or_the_lighthouse_needs(network, tmp_path) -> None:
+    wait_for_line(launch(network, 0, tmp_path), "lighthouse at")
+    wait_for_line(launch(network, 1, tmp_path, "--fault_tolerance.port_range=20000-20001"), "lighthouse at")
+    inside(network.names[1], "sh", "-c", "echo 20000 20001 > /proc/sys/net/ipv4/ip_local_port_range")
+    code = "import errno, socket; print(errno.errorcode[socket.socket().connect_ex(('10.0.0.1', 9))])"
+    assert inside(network.names[1], sys.executable, "-c", code).strip() == "EADDRNOTAVAIL"
 
 
 @pytest.mark.parametrize(("value", "message"), [("30000", "this host needs 4"), ("30999-30000", "like 30000-30002")])

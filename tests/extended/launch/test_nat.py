@@ -108,11 +108,12 @@ def test_diloco_needs_only_the_store_and_the_mapped_ports(pool: Pool) -> None:
 
 
 def test_restarts_get_their_ports_back_and_a_killed_host_is_noticed_without_heartbeats(pool: Pool) -> None:
+    line = f"{COMMAND} --fault_tolerance.min_replica_size=2"  # so that the survivor says why its peer is missing
     hosts: list[Shell] = []
     for number in (0, 1):
         pool.nat.map_port(number, 41000, 30000)
         pool.nat.map_port(number, 41005, 30001)
-        hosts.append(pool.start(number, f"{COMMAND} {MAPPED.format(pool.nat.hosts[number])}"))
+        hosts.append(pool.start(number, f"{line} {MAPPED.format(pool.nat.hosts[number])}"))
         wait_for_line(hosts[-1], "lighthouse at 198.18.0.1:41005")
     pool.wait_for_shared_step(1)
     for kind in ("spawn", "lighthouse"):

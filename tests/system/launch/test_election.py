@@ -91,7 +91,9 @@ def test_a_host_that_leaves_while_its_lighthouse_starts_is_not_waited_for(host, 
 
 
 @pytest.mark.parametrize("failovers", [0, 1])
-def test_a_host_that_wakes_to_new_files_does_not_publish_its_old_lighthouse(host, tmp_path, failovers) -> None:
+def test_a_host_that_wakes_to_new_files_does_not_publish_its_old_lighthouse(
+    host, tmp_path, monkeypatch, failovers
+) -> None:
     for _ in range(failovers):
         earlier, _ = host()
         earlier.poll()
@@ -101,6 +103,8 @@ def test_a_host_that_wakes_to_new_files_does_not_publish_its_old_lighthouse(host
     shutil.rmtree(tmp_path / "machines")
     fresh, server = host()
     poll_until(lambda: published_port(tmp_path), fresh)
+    for name in ("UNRESPONSIVE_S", "HEARTBEAT_TIMEOUT_S"):
+        monkeypatch.setattr(election, name, 0.2)
     with pytest.raises(ConfigError, match="another run has replaced these files"):
         poll_until(lambda: False, stale)
     assert not stale.serving and published_port(tmp_path) == server.port
