@@ -57,6 +57,11 @@ def test_the_advertised_ports(monkeypatch, env, settings, expected) -> None:
     assert ft.detection == ("wan" if expected else "lan")
 
 
+def test_a_mapped_address_is_not_stored_for_the_next_host() -> None:
+    ft = options_with("port_range=3000-3001 public_address=host:4000-4001").config.for_storage().fault_tolerance
+    assert not ft.public_address and not ft.port_range
+
+
 def test_a_chosen_detection_is_kept() -> None:
     options = with_public_address(options_with("public_address=[2001:db8::7] detection=lan"), {})
     assert options.config.fault_tolerance.detection == "lan"

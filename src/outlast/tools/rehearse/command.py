@@ -39,6 +39,7 @@ _SIZES = ("data_parallel", "batch_multiplier", "ranks_per_group")
 _ORIGINAL = {"different": "The port doesn't train like", "inconclusive": "The port can't be compared with"}
 _OVERRIDES = (
     *(f"--fault_tolerance.{each}" for each in ("lighthouse=", "bucket=", "interface=", "host=127.0.0.1")),
+    *("--fault_tolerance.port_range=", "--fault_tolerance.public_address="),
     *("--fault_tolerance.min_replica_size=1", "--checkpoint.store=", "--alerts.to=", "--page=off", "--chaos="),
     *("--checkpoint.enable", "--preemption-notice="),
 )
