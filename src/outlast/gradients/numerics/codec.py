@@ -24,8 +24,15 @@ _GPU_CHUNK = 1 << 24
 
 
 def _aligned_copy(chunk: Tensor) -> Tensor:
-    """Return a contiguous, aligned copy, which may be overwritten and viewed as any dtype."""
+    """Return a contiguous, aligned copy, which may be viewed as any dtype."""
     return chunk.clone(memory_format=torch.contiguous_format)
+
+
+def _as_rows(vector: Tensor, length: int) -> Tensor:
+    """Return a vector as rows of this length. It is copied only if the last row has to be padded with zeros."""
+    if missing := -len(vector) % length:
+        vector = pad(vector, (0, missing))
+    return vector.unflatten(0, (-1, length))
 
 
 class Codec:
@@ -70,7 +77,7 @@ class Codec:
         chunk = self.cpu_chunk if x.is_cpu else _GPU_CHUNK
         data = torch.empty(self.num_bytes(len(x)), dtype=torch.uint8, device=x.device)
         for part, out in zip(x.split(chunk), data.split(self.num_bytes(chunk)), strict=True):
-            out.copy_(self._encode(_aligned_copy(part))[: len(out)])
+            out.copy_(self._encode(part.contiguous())[: len(out)])
         return data
 
     def decode(self, data: Tensor, numel: int) -> Tensor:
@@ -79,16 +86,16 @@ class Codec:
         chunk = self.cpu_chunk if data.is_cpu else _GPU_CHUNK
         x = torch.empty(numel, dtype=torch.float32, device=data.device)
         for part, out in zip(data.split(self.num_bytes(chunk)), x.split(chunk), strict=True):
-            out.copy_(self._decode(_aligned_copy(part))[: len(out)])
+            out.copy_(self._decode(part.contiguous())[: len(out)])
         return x
 
     def _encode(self, x: Tensor) -> Tensor:
-        """Encode a chunk of fp32 elements as bytes. The result may end in padding."""
+        """Encode a chunk of fp32 elements as bytes, without changing it. The result may end in padding."""
         return x.view(torch.uint8)
 
     def _decode(self, data: Tensor) -> Tensor:
         """Decode a chunk of bytes into floating-point elements. The result may end in padding."""
-        return data.view(torch.float32)
+        return _aligned_copy(data).view(torch.float32)
 
 
 class _FP32(Codec):
@@ -104,10 +111,10 @@ class _FP32(Codec):
 
 class _BF16(Codec):
     def _encode(self, x: Tensor) -> Tensor:
-        return x.clamp_(-BF16_MAX, BF16_MAX).bfloat16().view(torch.uint8)  # the largest fp32 would round to infinity
+        return x.clamp(-BF16_MAX, BF16_MAX).bfloat16().view(torch.uint8)  # the largest fp32 would round to infinity
 
     def _decode(self, data: Tensor) -> Tensor:
-        return data.view(torch.bfloat16)
+        return _aligned_copy(data).view(torch.bfloat16)
 
 
 class _ScaledInt(Codec):
@@ -118,7 +125,7 @@ class _ScaledInt(Codec):
         self.max_value = max_value
 
     def _encode(self, x: Tensor) -> Tensor:
-        rows = pad(x, (0, -len(x) % self.block)).unflatten(0, (-1, self.block))
+        rows = _as_rows(x, self.block)
         scale = rows.abs().amax(1, keepdim=True).mul_(1 / self.max_value)
         is_finite = scale.isfinite()
         scale = scale.clamp_(MIN_SCALE, BF16_MAX / self.max_value).bfloat16().masked_fill_(~is_finite, torch.nan)
@@ -129,9 +136,8 @@ class _ScaledInt(Codec):
         return torch.cat((scale.view(torch.uint8), codes.view(torch.uint8)), 1).flatten()
 
     def _decode(self, data: Tensor) -> Tensor:
-        size = self.num_bytes(self.block)
-        rows = pad(data, (0, -len(data) % size)).unflatten(0, (-1, size))
-        scale, codes = rows[:, :SCALE_BYTES].contiguous().view(torch.bfloat16), rows[:, SCALE_BYTES:]
+        rows = _as_rows(data, self.num_bytes(self.block))
+        scale, codes = _aligned_copy(rows[:, :SCALE_BYTES]).view(torch.bfloat16), rows[:, SCALE_BYTES:]
         if self.bits == 4:
             pairs = codes.to(torch.int16)
             codes = (pairs | pairs << 4).bitwise_and_(0x0F0F).view(torch.int8) - 8
