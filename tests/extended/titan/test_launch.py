@@ -54,8 +54,10 @@ def test_unseeded_module_with_a_kill_equals_a_script(titan: Titan, tmp_path: Pat
     assert audited(tmp_path / "module").final_digest == audited(tmp_path / "script").final_digest
 
 
-def test_data_parallel_counts_groups_and_a_kill_changes_no_bit(titan: Titan, tmp_path: Path) -> None:
-    module, case = ("-m", "torchtitan.train", "--data-parallel=2"), "llama-tp2-accumulate1-steps6"
+@pytest.mark.parametrize("codec", ["fp32", *in_full("int8")])
+def test_data_parallel_counts_groups_and_a_kill_changes_no_bit(titan: Titan, tmp_path: Path, codec: str) -> None:
+    module = ("-m", "torchtitan.train", "--data-parallel=2", f"--fault_tolerance.codec={codec}")
+    case = "llama-tp2-accumulate1-steps6"
     assert "2 groups of 2 ranks" in launch(titan("0.3"), tmp_path, *module, "--run-dir=two", *KILL, *TINY, CASE=case)
     launch(titan("0.3"), tmp_path, *module, "--run-dir=one", "--groups=1", *TINY, CASE=case)
     two, one = audited(tmp_path / "two"), audited(tmp_path / "one")
