@@ -13,7 +13,7 @@ import xxhash
 from torch import Tensor
 
 from outlast.gradients.early_pieces import EarlyPieces, ReceivedPiece
-from outlast.gradients.exchange import AttemptInfo, Exchange, Wait
+from outlast.gradients.exchange import Exchange, Wait
 from outlast.gradients.microbatch_stats import COUNT
 from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges, OutOfRangeError
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
@@ -65,7 +65,6 @@ class TermReduction(Reduction):
         self._buffers = HostBuffer(layout.device), HostBuffer(layout.device)
         """The second is allocated only if the previous step's means are kept for peers while the next ones arrive."""
         self._early_pieces: EarlyPieces | None = None
-        """It outlives `clear`, because the peers expect this group to take part in all transfers of the attempt."""
         super().__init__(layout, ranges, num_microbatches, num_slots, num_targets)
 
     @property
@@ -85,13 +84,6 @@ class TermReduction(Reduction):
         """End a failed attempt, and release its tensors, because the device may be needed for a lost peer's term."""
         super().abort()
         self._opening_terms, self.means = list[Term](), None
-
-    def begin_attempt(self, attempt: AttemptInfo) -> None:
-        super().begin_attempt(attempt)
-        self._early_pieces = None
-
-    def end_attempt(self) -> None:
-        super().end_attempt()
         self._early_pieces = None
 
     def send_pieces_early(self, exchange: Exchange, transfers: Sequence[Transfer]) -> None:

@@ -107,7 +107,8 @@ class SynchronousDriver(ProtocolDriver):
         if effect.transfers and (exchange := self.connection.collectives.early_exchange(self.connection.plan)):
             accumulator.send_pieces_early(exchange, effect.transfers)
         durations_us = yield from self._compute(effect.units, overlaps, may_abandon=True)
-        if effect.hashed and accumulator.reduction.is_invalid:  # folding has made the hashes wrong
+        # Folding may have made the hashes wrong. Pieces that have left must stay until the all-reduce rejects them.
+        if effect.hashed and accumulator.reduction.is_invalid and not effect.transfers:
             accumulator.rescale(accumulator.ranges.limits)  # discards the sums, and keeps the ranges
             yield from plan.redo(self._compute(sorted({*self.connection.protocol.held, *effect.units})))
         if effect.checks_order:

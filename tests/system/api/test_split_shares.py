@@ -11,7 +11,7 @@ from outlast.events import read_events
 SCRIPT = """
 import time, torch, outlast
 torch.manual_seed(0)
-model, inputs = torch.nn.Linear(4, 4), torch.randn(32, 4)
+model, inputs = torch.nn.Linear(4, 4), torch.randn(96, 4)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 with outlast.run("run", model, optimizer, steps=8, microbatches=4) as run:
     for step in run:

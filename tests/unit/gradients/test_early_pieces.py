@@ -84,11 +84,20 @@ def test_all_pieces_but_the_last_have_left_when_that_is_computed_and_none_is_sen
     assert sent_bytes(is_early=False) == [0, 0, 0, 0, total]
 
 
-def test_a_piece_that_is_computed_again_after_it_has_left_fails_the_attempt():
-    group, exchange = PieceGroup(1, dense), FakeNetwork(2).exchange_of(1)
-    group.sums.send_pieces_early(exchange, [{1: range(10, 11)}])
-    group.compute([10, 11])
-    group.sums.clear()
-    group.compute([10, 11])
+def test_a_term_that_is_added_to_another_after_it_has_left_fails_the_attempt():
+    group, exchange = PieceGroup(6, dense), FakeNetwork(2).exchange_of(1)
+    group.sums.send_pieces_early(exchange, [{1: range(2)}])
+    group.compute(range(6))
     with pytest.raises(IncompleteStepError, match="pieces differ"):
         group.sums.settle(exchange)
+
+
+def test_a_group_that_has_left_an_attempt_can_compute_a_phase_alone():
+    """It does so if it has fallen behind, and begins no further attempt at that step."""
+    group = PieceGroup(1, dense)
+    group.sums.send_pieces_early(FakeNetwork(2).exchange_of(1), [{1: range(10, 11)}])
+    group.compute([10, 11])
+    group.sums.reduction.abort()
+    group.sums.clear()
+    expected, _ = alone(1, body=dense)
+    assert group.attempt(None, [*range(MICROBATCHES)]).hash == expected.hash
