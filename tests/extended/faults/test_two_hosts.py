@@ -87,7 +87,7 @@ def test_ranks_exchange_and_heal_through_different_interfaces(network: Network, 
     on_first_link = [
         address for address in listeners if address.startswith("10.0.0.1:") and rank1 in listeners[address]
     ]
-    assert len(on_first_link) == 1, "only rank 1's store is there, and not the server for heals"
+    assert not on_first_link
     job.groups[1] = job.start(1)
     job.same_bits()
     assert job.events(1, "heal")
