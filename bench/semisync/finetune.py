@@ -38,7 +38,6 @@ METHODS: dict[str, dict[str, Any]] = {
     "diloco-6": {"semi_sync_method": "diloco", "sync_steps": 6},
     "local-sgd-6": {"semi_sync_method": "local_sgd", "sync_steps": 6},
     "diloco-30": {"semi_sync_method": "diloco", "sync_steps": 30},
-    "local-sgd-30": {"semi_sync_method": "local_sgd", "sync_steps": 30},
 }
 """Each method's settings in the section `fault_tolerance`."""
 DETECTION_S = 15
