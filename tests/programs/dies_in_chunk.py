@@ -11,7 +11,6 @@ A group reaches `early` once a piece has left and its next microbatch is due, an
 At `fails`, the group doesn't die, but its exchange fails after its peers have received everything.
 """
 
-import os
 import sys
 import time
 from collections import Counter
@@ -32,6 +31,7 @@ from outlast.gradients.term_exchange import TermExchange
 from outlast.gradients.term_reduction import TermReduction
 from outlast.trainer import Trainer
 from outlast.utils.batch_multiplier import data_parallel
+from outlast.utils.rank_env import RankEnv
 
 STEPS = 12
 now = {"group": 0, "step": 0}
@@ -44,7 +44,8 @@ class DiesInChunk(Trainer):
 
 
 def reach(point: str) -> None:
-    if int(os.environ.get("RANK", 0)) == int(os.environ.get("WORLD_SIZE", 1)) - 1:
+    rank_env = RankEnv.from_env()
+    if rank_env.rank == rank_env.size - 1:
         inject_fault(now["group"], now["step"], point)
 
 
