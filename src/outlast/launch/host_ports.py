@@ -1,7 +1,7 @@
 """The ports of `fault_tolerance.port_range` that the processes of one launcher use.
 
-Each rank takes the first free port of the range, and the lighthouse gets one beyond those that the ranks need. So
-neither takes the other's port during a restart.
+Each rank takes the first free port of the range. In a pool, one further port is kept from the ranks, because any host
+may have to run the lighthouse.
 """
 
 import socket
@@ -12,7 +12,7 @@ from itertools import islice
 from outlast.errors import ConfigError
 from outlast.launch.lighthouse import free_port
 from outlast.launch.options import LaunchOptions
-from outlast.network.addresses import Endpoint, endpoint_of
+from outlast.network.addresses import LIGHTHOUSE_PORT, Endpoint, endpoint_of
 from outlast.utils.formatting import pluralize
 from outlast.utils.sockets import family_of, listen
 
@@ -59,7 +59,8 @@ class HostPorts:
         host: An address of this host.
 
     Attributes:
-        reserved: Those ports. The lighthouse's is the last.
+        reserved: Those ports. In a pool, the lighthouse's is the last.
+        rank_env: The environment variables that keep the ranks from taking that one.
 
     Raises:
         ConfigError: The range has too few free ports.
@@ -68,6 +69,7 @@ class HostPorts:
     def __init__(self, options: LaunchOptions, host: str) -> None:
         self._settings = options.config.fault_tolerance
         self.reserved = _choose_ports(options, host) if self._settings.ports and not options.ray else []
+        self.rank_env = {LIGHTHOUSE_PORT: str(self.reserved[-1])} if self.reserved and options.with_others else {}
         self._reservations: list[socket.socket] = []
         for port in self.reserved:
             with suppress(OSError):  # another launch on this host has just taken it

@@ -12,6 +12,8 @@ from outlast.utils.sockets import interfaces, listen
 
 RANK_INTERFACE = "OUTLAST_RANK_INTERFACE"
 """The environment variable in which a rank's setup leaves the interface of its listener, if the user has chosen one."""
+LIGHTHOUSE_PORT = "OUTLAST_RESERVED_PORT"
+"""The environment variable in which a pool's launcher names the port that its ranks must leave to a lighthouse."""
 PORT_WAIT_S = 10.0
 """How long a rank waits for a port of the range, which a process that is exiting may still hold."""
 
@@ -79,6 +81,12 @@ def endpoint_of(ft: FaultToleranceSettings, host: str, port: int) -> Endpoint:
     return Endpoint((host, port), (ft.public_host, public_port))
 
 
+def rank_ports(ft: FaultToleranceSettings) -> tuple[int, ...]:
+    """Return the ports on which a rank may listen. Empty if it may use any."""
+    reserved = os.environ.get(LIGHTHOUSE_PORT)
+    return tuple(port for port in ft.ports if str(port) != reserved)
+
+
 def open_rank_port(ft: FaultToleranceSettings, host: str) -> tuple[socket.socket, Endpoint]:
     """Return a listening socket for a rank, and the addresses that its peers use.
 
@@ -88,7 +96,7 @@ def open_rank_port(ft: FaultToleranceSettings, host: str) -> tuple[socket.socket
     addresses = interfaces().get(os.environ.get(RANK_INTERFACE, ""))
     if addresses and host not in addresses:
         host = addresses[0]
-    sock = _listen_when_free(host, ft.ports)
+    sock = _listen_when_free(host, rank_ports(ft))
     return sock, endpoint_of(ft, host, sock.getsockname()[1])
 
 

@@ -13,7 +13,7 @@ import os
 import socket
 import ssl
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -59,7 +59,7 @@ class Greeting:
 
     Attributes:
         listener: The listener's name.
-        service: What the connection is for.
+        service: What the connection is for. From the listener, it is empty if there is no such service.
         encrypts: From the caller, whether it wants the data encrypted. From the listener, whether it will be.
         is_local: Whether the connection stays on one host, and so is never encrypted. Only the caller can tell,
             because a proxy makes any connection look local to the listener.
@@ -123,7 +123,6 @@ class Dialer:
             UnreachableError: No address leads to that listener.
             TimeoutError: A connection was accepted but not answered, as by a process that is paused.
         """
-        *nearby, last = endpoint.addresses_from(self.public_host)
 
         def connect_to(address: Address, limit_s: float) -> socket.socket:
             sock = _connect_tcp(address, limit_s)
@@ -131,18 +130,10 @@ class Dialer:
             stays_here = address == endpoint.private and is_local(sock)  # a public one may be a tunnel's local end
             return self._greet(sock, address, Greeting(name, service, self.encrypts, stays_here, arguments))
 
-        is_silent = False
-        for address in nearby:
-            try:
-                return connect_to(address, min(_NEARBY_S, timeout_s))
-            except (UnreachableError, TimeoutError) as e:
-                is_silent = isinstance(e, TimeoutError)
-        try:
-            return connect_to(last, timeout_s)
-        except UnreachableError:
-            if is_silent:  # it may be paused behind a NAT that doesn't loop back
-                raise TimeoutError(f"{host_port(*endpoint.private)} {_SILENT}") from None
-            raise
+        addresses = endpoint.addresses_from(self.public_host)
+        if len(addresses) == 1:
+            return connect_to(addresses[0], timeout_s)
+        return _connect_behind_same_nat(connect_to, *addresses, timeout_s=timeout_s)
 
     def _greet(self, sock: socket.socket, address: Address, greeting: Greeting) -> socket.socket:
         try:
@@ -154,6 +145,8 @@ class Dialer:
             answer = Greeting.receive(sock)
             if answer.listener != greeting.listener:
                 raise ConnectionError(f"{answer.listener:.80} listens there instead of {greeting.listener}")
+            if answer.service != greeting.service:
+                raise ConnectionError(f"another rank or process of {greeting.listener} listens there")
             return sock if answer.encrypts else end_encryption(sock)
         except TimeoutError:
             sock.close()
@@ -164,6 +157,29 @@ class Dialer:
 
 
 _client_context = lru_cache(JobKey.client_context)
+
+
+def _connect_behind_same_nat(
+    connect_to: Callable[[Address, float], socket.socket], private: Address, public: Address, timeout_s: float
+) -> socket.socket:
+    """Connect to a host that has this host's public address. Either of its addresses may be the only one that works."""
+    is_paused = False
+    may_be_nearby = False
+    try:
+        return connect_to(private, min(_NEARBY_S, timeout_s))
+    except TimeoutError:
+        is_paused = True
+    except UnreachableError as e:
+        may_be_nearby = not e.is_absent
+    try:
+        return connect_to(public, timeout_s)
+    except UnreachableError:
+        if is_paused:
+            raise TimeoutError(f"{host_port(*private)} {_SILENT}") from None
+        if may_be_nearby:  # the first try was too short for the kernel to repeat a lost packet
+            with suppress(UnreachableError):
+                return connect_to(private, timeout_s)
+        raise
 
 
 def _connect_tcp(address: Address, timeout_s: float) -> socket.socket:

@@ -15,9 +15,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from outlast.network.connections import Greeting, close_in_children, end_encryption, set_options, shut_down
+from outlast.network.connections import PROBE, Greeting, close_in_children, end_encryption, set_options, shut_down
 from outlast.network.keys import JobKey
 from outlast.utils.background import DaemonThreadPool
+from outlast.utils.log import logger
 from outlast.utils.sockets import raise_open_file_limit
 
 HANDSHAKE_S = 10.0
@@ -66,7 +67,7 @@ class Listener:
         services: The services that even the first caller must find.
 
     Attributes:
-        services: The services by name. A connection for any other is closed after the greetings.
+        services: The services by name. A caller that asks for any other is told so.
     """
 
     def __init__(
@@ -78,7 +79,7 @@ class Listener:
         services: Mapping[str, Service] | None = None,
     ) -> None:
         self.name = name
-        self.services = dict(services or {})
+        self.services: dict[str, Service] = {PROBE: lambda sock, _: sock.close(), **(services or {})}
         self._sock = close_in_children(sock)
         self._context = key.server_context()
         self._encrypts = encrypts
@@ -162,14 +163,18 @@ class Listener:
     def _serve(self, authenticated: ssl.SSLSocket) -> None:
         """Answer a caller's greeting, and run its service."""
         sock = authenticated
-        with suppress(OSError):
+        try:
             sock.settimeout(HANDSHAKE_S)
             greeting = Greeting.receive(sock)
+            service = self.services.get(greeting.service) if greeting.listener == self.name else None
             encrypts = (self._encrypts or greeting.encrypts) and not greeting.is_local
-            Greeting(self.name, greeting.service, encrypts).send(sock)
-            if not encrypts:
-                sock = end_encryption(authenticated)
-            if greeting.listener == self.name and (service := self.services.get(greeting.service)):
+            Greeting(self.name, greeting.service if service else "", encrypts).send(sock)
+            if service:
+                sock = sock if encrypts else end_encryption(authenticated)
                 service(sock, greeting.arguments)
                 return
+        except OSError:
+            pass  # the caller has left, or reports the failure itself
+        except Exception:
+            logger.exception(f"{self.name} failed to serve a connection")
         sock.close()

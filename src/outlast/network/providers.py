@@ -1,6 +1,6 @@
 """The public address and the mapped ports that a GPU provider announces in a container's environment.
 
-https://docs.vast.ai/documentation/instances/connect/networking
+https://docs.vast.ai/guides/instances/connect/networking
 https://docs.runpod.io/pods/configuration/expose-ports
 """
 

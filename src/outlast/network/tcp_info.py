@@ -24,6 +24,12 @@ def has_received(sock: socket.socket, within_s: float) -> bool:
     return bool(fields) and fields[0] < 1000 * within_s
 
 
+def has_answered(sock: socket.socket, within_s: float) -> bool:
+    """Return whether data or an acknowledgment has arrived within the last `within_s` seconds."""
+    fields = _read(sock, "<LL", 52)  # tcpi_last_data_recv and tcpi_last_ack_recv, in ms
+    return bool(fields) and min(fields) < 1000 * within_s
+
+
 def is_unanswered(sock: socket.socket, silent_s: float) -> bool:
     """Return whether the other host hasn't acknowledged data for about `silent_s`, despite three retries.
 

@@ -128,7 +128,7 @@ class ReplicatedCoordinator(Coordinator):
         self.connection.links.close()
 
     def join(self) -> Connection:
-        """Start this group's servers, and set up the protocol."""
+        """Start this group's listeners, and set up the protocol."""
         return connect(
             self.engine, self.name, self.timeouts, self.heartbeat, self.lighthouse, self._bucket, self._history
         )

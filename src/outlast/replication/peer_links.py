@@ -9,7 +9,7 @@ from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
 from outlast.errors import ConfigError
 from outlast.events import describe_outage
-from outlast.network.addresses import open_rank_port
+from outlast.network.addresses import open_rank_port, rank_ports
 from outlast.network.keys import JobKey
 from outlast.replication.all_reduce import PeerCollectives
 from outlast.replication.item_sharing import ItemSharing
@@ -68,7 +68,7 @@ def direct_links(
     network = _open_network(engine, name)
     address = network.group_address(ranks.all(str(network.endpoint)))
     transport = CrossGroupTransport(network, timeouts, ft.process_group, ranks.device)
-    store = serve_store(listen(ft.host, ft.ports)) if transport.uses_nccl and ranks.rank == 0 else None
+    store = serve_store(listen(ft.host, rank_ports(ft))) if transport.uses_nccl and ranks.rank == 0 else None
     store_address = "" if store is None else host_port(ft.host, store.port)
     membership = MembershipWatcher(
         client, name, str(network.endpoint), timeouts.heartbeat_interval, transport.interrupt, transport.sending

@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from listeners import KEY
+from listeners import KEY, open_network, peer_at
 from runs import eventually
 
 from outlast.network import connections, keys, listener
@@ -110,6 +110,30 @@ def test_a_private_address_that_leads_to_another_listener_is_passed_over() -> No
         with pytest.raises(UnreachableError, match="b listens there instead of a") as raised:
             call(other)
         assert raised.value.is_absent
+
+
+def test_a_private_address_is_tried_again_if_the_nat_does_not_loop_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    connect_tcp, tried = connections._connect_tcp, []
+
+    def lose_first_packet(address: tuple[str, int], timeout_s: float) -> socket.socket:
+        tried.append(address)
+        if len(tried) == 1:
+            raise UnreachableError(address, "timed out", is_absent=False)
+        return connect_tcp(address, timeout_s)
+
+    monkeypatch.setattr(connections, "_connect_tcp", lose_first_packet)
+    with listening() as private, socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        public = closed.getsockname()
+        assert echoes(Dialer(KEY, "127.0.0.1").connect(Endpoint(private, public), "a", "echo", WAIT_S))
+    assert tried == [private, public, private]
+
+
+def test_a_port_that_leads_to_another_rank_of_the_group_is_named() -> None:
+    with closing(open_network("g0:a", rank=1)) as network:
+        network.offer("echo", echo)
+        with pytest.raises(UnreachableError, match="another rank or process of g0:a listens there"):
+            peer_at(network.endpoint.private[1], "g0:a").connect("echo", WAIT_S)
 
 
 def test_a_paused_listener_is_not_taken_for_an_absent_one() -> None:

@@ -12,9 +12,10 @@ from outlast.launch import rank_setup
 from outlast.launch.host_ports import HostPorts
 from outlast.launch.lighthouse import free_port
 from outlast.launch.multinode import host_address
-from outlast.launch.multinode.host_address import network_warnings, with_public_address
+from outlast.launch.multinode.host_address import network_warnings, with_default_detection, with_public_address
 from outlast.launch.options import LaunchOptions
 from outlast.launch.script import read_options
+from outlast.network import addresses
 from outlast.network.addresses import RANK_INTERFACE, endpoint_of, open_rank_port
 from outlast.utils.rank_env import RankEnv
 from outlast.utils.sockets import LOOPBACK
@@ -54,7 +55,6 @@ def test_the_advertised_ports(monkeypatch, env, settings, expected) -> None:
     ft = with_public_address(options_with(settings), env).config.fault_tolerance
     advertised = {port: endpoint_of(ft, "10.0.0.2", port).public for port in ft.ports}
     assert advertised == {port: ("203.0.113.7", public) for port, public in expected.items()}
-    assert ft.detection == ("wan" if expected else "lan")
 
 
 def test_a_mapped_address_is_not_stored_for_the_next_host() -> None:
@@ -62,9 +62,21 @@ def test_a_mapped_address_is_not_stored_for_the_next_host() -> None:
     assert not ft.public_address and not ft.port_range
 
 
-def test_a_chosen_detection_is_kept() -> None:
-    options = with_public_address(options_with("public_address=[2001:db8::7] detection=lan"), {})
-    assert options.config.fault_tolerance.detection == "lan"
+@pytest.mark.parametrize(
+    ("env", "settings", "host", "expected"),
+    [
+        (MAPPED, "", "10.0.0.2", "wan"),
+        (VAST, "", "10.0.0.2", "lan"),
+        ({}, "public_address=[2001:db8::7]", "10.0.0.2", "wan"),
+        ({}, "public_address=[2001:db8::7] detection=lan", "10.0.0.2", "lan"),
+        ({}, "", "11.0.0.1", "wan"),
+        ({}, "host=11.0.0.1", "11.0.0.1", "lan"),
+    ],
+)
+def test_a_public_address_changes_the_default_detection(monkeypatch, env, settings, host, expected) -> None:
+    monkeypatch.setattr(host_address, "free_ports", lambda _, ports: ports)
+    options = with_default_detection(with_public_address(options_with(settings), env), host)
+    assert options.config.fault_tolerance.detection == expected
 
 
 @pytest.mark.parametrize(
@@ -81,7 +93,7 @@ def test_malformed_settings_are_rejected(settings: str) -> None:
         options_with(settings)
 
 
-def test_a_rank_and_the_lighthouse_each_have_their_port_and_too_few_are_rejected() -> None:
+def test_a_rank_and_the_lighthouse_each_have_their_port_and_too_few_are_rejected(monkeypatch) -> None:
     first = free_port()
     second = free_port(LOOPBACK, range(first + 1, first + 100))
     options = options_with(f"port_range={first},{second}")
@@ -89,6 +101,10 @@ def test_a_rank_and_the_lighthouse_each_have_their_port_and_too_few_are_rejected
         assert ports.lighthouse_endpoint(LOOPBACK).private == (LOOPBACK, second)
         sock, endpoint = open_rank_port(options.config.fault_tolerance, LOOPBACK)
         assert endpoint.private == (LOOPBACK, first)
+        monkeypatch.setattr(os, "environ", ports.rank_env)
+        monkeypatch.setattr(addresses, "PORT_WAIT_S", 0.0)
+        with pytest.raises(ConfigError, match="no free port"):
+            open_rank_port(options.config.fault_tolerance, LOOPBACK)
     with sock, pytest.raises(ConfigError, match=r"has 1 free port, but this host needs 2 \(1 for its ranks"):
         HostPorts(options, LOOPBACK)
 

@@ -272,10 +272,7 @@ class Discovery:
             return None
 
     def _publish(self, record: LighthouseRecord) -> None:
-        fields = asdict(record)
-        if not record.public:  # a host with release 0.5 would replace a record that it can't read
-            del fields["public"]
-        self.files.write("lighthouse", json.dumps(fields))
+        self.files.write("lighthouse", json.dumps(asdict(record)))
 
     def _read_complaint(self) -> None:
         """Warn if a new host can't reach this host's lighthouse."""

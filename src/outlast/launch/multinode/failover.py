@@ -17,7 +17,12 @@ from outlast.launch.lighthouse import LighthouseAddress
 from outlast.launch.lighthouse_monitor import LighthouseMonitor
 from outlast.launch.multinode.discovery import Discovery
 from outlast.launch.multinode.election import LighthouseRecord
-from outlast.launch.multinode.host_address import chosen_host, network_warnings, with_public_address
+from outlast.launch.multinode.host_address import (
+    chosen_host,
+    network_warnings,
+    with_default_detection,
+    with_public_address,
+)
 from outlast.launch.multinode.reachability import check_reachable
 from outlast.launch.multinode.registration import Registration, register
 from outlast.launch.multinode.relay import Relay
@@ -64,6 +69,7 @@ def discover_peers(
         host = peers.host
     for warning in network_warnings(options, host, peers.token):
         logger.warning(f"outlast launch: warning: {warning}")
+    options = with_default_detection(options, host)
     if not ft.interface:
         options = options.with_fault_tolerance(host=host)
     return options, peers, ports

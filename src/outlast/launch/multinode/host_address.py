@@ -35,12 +35,21 @@ def with_public_address(options: LaunchOptions, env: Mapping[str, str]) -> Launc
         options = _with_provider_ports(options, mapped)
         source = f"{mapped.provider}'s variables"
     ft = options.config.fault_tolerance
-    if not ft.public_address:
-        return options
-    ports = f"the ports {ft.port_range}" if ft.port_range else "any port"
-    logger.info(f"outlast launch: this host listens on {ports}, and advertises {ft.public_address}, from {source}")
+    if ft.public_address:
+        ports = f"the ports {ft.port_range}" if ft.port_range else "any port"
+        logger.info(f"outlast launch: this host listens on {ports}, and advertises {ft.public_address}, from {source}")
+    return options
+
+
+def with_default_detection(options: LaunchOptions, host: str) -> LaunchOptions:
+    """Return the options with the timeouts of "wan" if the other hosts may be anywhere, unless the user has chosen.
+
+    That is so if this host has a mapped address, or if `host` is a public address that the user hasn't named.
+    """
+    ft = options.config.fault_tolerance
+    is_public = ft.public_address or (not chosen_host(options) and _is_global(host))
     origin = options.origins.get("fault_tolerance.detection")
-    if ft.detection == "lan" and not (origin and origin.is_explicit):
+    if is_public and ft.detection == "lan" and not (origin and origin.is_explicit):
         return options.with_fault_tolerance(detection="wan")
     return options
 

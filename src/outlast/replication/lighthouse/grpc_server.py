@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 import socket
 import ssl
-import struct
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection
@@ -22,6 +21,8 @@ from h2.connection import H2Connection
 from h2.exceptions import ProtocolError
 from h2.frame_buffer import FrameBuffer
 from h2.settings import SettingCodes, Settings
+
+from outlast.network.tcp_info import has_answered
 
 MAX_REQUEST = 4 << 20
 """Maximum bytes per request, as in torchft's lighthouse."""
@@ -364,12 +365,7 @@ class Connection(asyncio.Protocol):
         sock = self._caller.sock if self._caller else None
         if sock is None:
             return time.monotonic() - self.received_at < within_s
-        try:
-            # `tcpi_last_data_recv` and `tcpi_last_ack_recv` of `struct tcp_info` (linux/tcp.h), in ms
-            last = struct.unpack_from("<LL", sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 60), 52)
-        except (OSError, struct.error):
-            return False
-        return min(last) < 1000 * within_s
+        return has_answered(sock, within_s)
 
     def check(self, now: float) -> None:
         """Close the connection if it is idle, stalled or dead."""

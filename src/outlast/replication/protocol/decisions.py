@@ -123,7 +123,7 @@ class Attempt:
         connect: Whether a new process group is needed.
         exchange: Whether the attempt ends in an all-reduce. If not, the groups compute and request another quorum.
         joiners: The groups that fetch this group's state.
-        store: The address of the rendezvous store.
+        store: The address of NCCL's rendezvous store, if there is one.
         leader: The group that logs and writes checkpoints for the run.
         reason: A human-readable explanation.
         lanes: The number of ranks per group that all-reduce with their counterparts: all of them, or only rank 0 if the

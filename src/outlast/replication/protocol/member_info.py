@@ -29,8 +29,8 @@ class ProtocolRules:
     fingerprint: Mapping[str, str]  # fields that must be equal on all members
     run_id: str = ""  # members with another one are ignored; empty without a store
     floor: int = 0  # the highest step known to be committed when this incarnation started
-    address: str = ""  # where this group's snapshots are served
-    store: str = ""  # where its rendezvous store listens
+    address: str = ""  # where peers connect to this group's ranks
+    store: str = ""  # where its rendezvous store for NCCL listens, if it has one
     validation_units: int = 0  # extra microbatches, numbered from `units`, that validate the weights before a step
     validation_interval: int = 1  # steps between validations; the first step validates too
     ranks: int = 1  # number of ranks in this group
