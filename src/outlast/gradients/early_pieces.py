@@ -93,7 +93,7 @@ class EarlyPieces:
             give = self._encode(own, chunk, parts) if own else [nothing] * size
             take = [nothing] * size
             for sender in transfer.keys() - {rank}:
-                number_format = chunk.format if len(transfer[sender]) == self._term_size else NumberFormat(chunk.dtype)
+                number_format = chunk.format_for(is_piece=len(transfer[sender]) < self._term_size)
                 length = number_format.encoded_length(len(parts[rank]))
                 take[sender] = received[sender][chunk] = torch.empty(length, dtype=number_format.dtype, device="cpu")
             self._waits.append(self._exchange.swap(give, take))

@@ -119,7 +119,7 @@ class Accumulator(ABC):
     keeps_mean = False
     """Whether the result of `export_mean` stays unchanged while it is referenced, so that it needn't be copied."""
     codec = ""
-    """With float accumulation, the codec that rounds each term and the mean: "bf16", "int8" or none."""
+    """The codec that rounds each term of a float sum, and the mean: "bf16" or "int8". Empty if none does."""
     allows_pieces = False
     """Whether a microbatch that doesn't follow the last one may begin a piece of a share. The engine sets it."""
     adds_separately = False

@@ -6,10 +6,16 @@ Only chunks that are sent after all groups have finished computing are timed, so
 counts. A step that splits a share sends its last pieces and the mean that way. Other steps do so on request, and then
 don't overlap their all-reduce with the backward pass.
 
-Bytes are counted after a codec and before the transport packs them, so packing shows as a faster link.
+Bytes are counted after a codec and before the transport packs them, so packing shows as a faster link. A piece may
+shrink far more than the sums that were timed, so a sample of one microbatch's gradient shows its packed size.
 """
 
+import math
+import time
 from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple, Protocol
 
 UNMEASURED_RATE = 12.5e6
 """Bytes per second, or 100 Mbit/s, that a link is assumed to carry until it has been measured."""
@@ -21,34 +27,104 @@ REFRESH_REQUESTS = 50
 """For how many requests a measurement stays valid."""
 
 
+class Packing(Protocol):
+    """What the meter asks of the transport's lossless compression; see `replication/transport/packing.py`."""
+
+    offered_bytes: int
+    saved_bytes: int
+
+    @property
+    def has_link(self) -> bool: ...
+
+    def packed_fraction(self, sample: memoryview) -> float: ...
+
+    def would_pack(self, fraction: float) -> bool: ...
+
+
+class _Rates(NamedTuple):
+    """The bytes per second of one all-reduce, counted before and after packing."""
+
+    unpacked: float
+    packed: float
+
+
 class LinkMeter:
     """Keeps the rates of the last timed all-reduces.
 
+    Args:
+        packing: Packs this rank's messages. None if nothing does.
+
     Attributes:
         is_due: Whether the next all-reduce must be timed.
+        sampled_percent: What packing leaves of a piece that this group has sampled in this step, or 0.
     """
 
-    def __init__(self) -> None:
-        self._rates = deque[float](maxlen=NUM_SAMPLES)
-        self._num_requests, self.is_due = 0, False
+    def __init__(self, packing: Packing | None = None) -> None:
+        self.is_due = False
+        self.sampled_percent = 0
+        self._packing = packing
+        self._piece_percent = 0
+        self._rates = deque[_Rates](maxlen=NUM_SAMPLES)
+        self._num_requests = 0
 
     @property
     def rate(self) -> float:
-        """The bytes of gradients that a group can send per second."""
-        return max(self._rates, default=UNMEASURED_RATE)
+        """The bytes of complete terms and of means that a group can send per second."""
+        return max((each.unpacked for each in self._rates), default=UNMEASURED_RATE)
+
+    @property
+    def piece_rate(self) -> float:
+        """The bytes of pieces that a group can send per second."""
+        if not (self._packing and self._rates and self._piece_percent):
+            return self.rate
+        packed_rate = max(each.packed for each in self._rates)
+        fraction = self._piece_percent / 100
+        return packed_rate / fraction if self._packing.would_pack(fraction) else packed_rate
 
     @property
     def is_measured(self) -> bool:
         """Whether enough all-reduces have been timed, however long ago."""
         return len(self._rates) == NUM_SAMPLES
 
+    @property
+    def needs_sample(self) -> bool:
+        """Whether `sample_piece` should be called. On a GPU, that waits for the device."""
+        is_outdated = self.is_due or not self._piece_percent
+        return is_outdated and not self.sampled_percent and self._packing is not None and self._packing.has_link
+
     def request(self) -> None:
         """Have the next all-reduce timed, unless there are enough recent measurements."""
         self._num_requests += 1
         self.is_due = not self.is_measured or self._num_requests >= REFRESH_REQUESTS
 
-    def record(self, num_bytes: int, seconds: float) -> None:
+    def sample_piece(self, sample: memoryview) -> None:
+        """Find out what packing leaves of some bytes of one microbatch's gradient."""
+        assert self._packing is not None
+        self.sampled_percent = math.ceil(100 * self._packing.packed_fraction(sample))
+
+    def adopt_sample(self, percent: int) -> None:
+        """Take over the largest `sampled_percent` of all groups, because an idle group has no piece to sample."""
+        self._piece_percent = percent or self._piece_percent
+        self.sampled_percent = 0
+
+    @contextmanager
+    def timing(self, num_bytes: int) -> Iterator[None]:
+        """Context manager that records the all-reduce in its block, unless that fails; see `record`."""
+        offered_before, saved_before = self._packing_totals()
+        began_at = time.perf_counter()
+        yield
+        seconds = time.perf_counter() - began_at
+        offered, saved = self._packing_totals()
+        self.record(num_bytes, seconds, 1 - (saved - saved_before) / max(offered - offered_before, 1))
+
+    def record(self, num_bytes: int, seconds: float, packed_fraction: float = 1.0) -> None:
         """Record an all-reduce, with the total size of the mean and of the gradients of the group that had most."""
         rate = num_bytes / seconds
-        self._rates.append(rate if num_bytes >= MIN_TELLING_BYTES else max(rate, UNMEASURED_RATE))
-        self._num_requests, self.is_due = 0, False
+        if num_bytes < MIN_TELLING_BYTES:
+            rate = max(rate, UNMEASURED_RATE)
+        self._rates.append(_Rates(rate, rate * packed_fraction))
+        self._num_requests = 0
+        self.is_due = False
+
+    def _packing_totals(self) -> tuple[int, int]:
+        return (self._packing.offered_bytes, self._packing.saved_bytes) if self._packing else (0, 0)

@@ -65,7 +65,7 @@ class TermSchedule:
         """Return the format in which an entry of `owners` travels."""
         if index == 0 and self.starts_with_sum:
             return NumberFormat(sum_dtype(chunk.format.dtype))
-        return NumberFormat(chunk.dtype) if self.is_piece(index) else chunk.format
+        return chunk.format_for(self.is_piece(index))
 
     def complete_terms(self, encodings: Sequence[Tensor], chunk: Chunk) -> list[Tensor]:
         """Return some elements of each rounded term, given those of each term or piece as they travel."""

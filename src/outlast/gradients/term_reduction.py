@@ -1,8 +1,8 @@
 """One step's all-reduce of the terms of a float sum, over all attempts at it."""
 
 import math
-import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from enum import IntEnum
 from typing import NamedTuple
@@ -25,8 +25,8 @@ from outlast.gradients.term_exchange import TermExchange, TermSchedule, hash_chu
 from outlast.gradients.terms import Chunk, ChunkLayout, Term, add_in_order
 from outlast.state.checkpoint.host_buffer import HostBuffer, allocate_buffer
 
-_IS_STALE, _MUST_TIME = range(NUM_STATUS, NUM_STATUS + 2)
-"""The words that follow a group's status: `TermReduction.is_stale`, and `LinkMeter.is_due`."""
+_IS_STALE, _MUST_TIME, _SAMPLED_PERCENT = range(NUM_STATUS, NUM_STATUS + 3)
+"""The words that follow a group's status: `TermReduction.is_stale`, and `LinkMeter.is_due` and `sampled_percent`."""
 _Skipped = Mapping[int, frozenset[int]]
 
 
@@ -91,6 +91,11 @@ class TermReduction(Reduction):
         assert self.shares is not None
         self._early_pieces = EarlyPieces(exchange, transfers, self.layout, self.shares.term_size)
         self._early_pieces.send([])
+
+    def sample_piece(self, grads: Sequence[Tensor | None]) -> None:
+        """Show one microbatch's gradients to the meter, if that needs to know how well pieces can be packed."""
+        if (meter := self.attempt.meter) and meter.needs_sample:
+            meter.sample_piece(tensor_bytes(self.layout.sample(grads)))
 
     # Terms -----------------------------------------------------------------------------------------
 
@@ -157,9 +162,12 @@ class TermReduction(Reduction):
         self.status[IS_SEPARATE], self.is_stale = found[IS_SEPARATE], False
         if found[IS_INVALID] or (found[IS_SEPARATE] and found[HAS_ACCUMULATED]):
             raise OutOfRangeError(self.ranges.limits)
+        if meter := self.attempt.meter:
+            meter.adopt_sample(int(found[_SAMPLED_PERCENT]))
         skipped, plans = self._plan_split_shares(exchange, gathered)
-        early, self.schedule = self.schedule, self._schedule(gathered, plans)
-        is_complete = was_sent and early == self.schedule and not found[_IS_STALE]
+        opening_schedule = self.schedule
+        self.schedule = self._schedule(gathered, plans)
+        is_complete = was_sent and opening_schedule == self.schedule and not found[_IS_STALE]
         self._has_repeated |= was_sent and not is_complete  # a program that changes its gradients will do so again
         if self.means is not None and not is_complete and self.attempt.expected_seal in (None, gathered.seal):
             self._run_chunks(exchange, gathered, received, skipped)
@@ -181,12 +189,11 @@ class TermReduction(Reduction):
             for index, entry in enumerate(_entries(gathered))
             if entry.slot in received
         }
-        began_at = time.perf_counter()
         chunks = TermExchange(exchange, self.layout, terms, self.schedule, self.means, gathered, early)
-        chunks.run()
-        self._hashes = chunks.hashes()
-        if exchange.size > 1 and (meter := self.attempt.meter):
-            meter.record(chunks.num_bytes(), time.perf_counter() - began_at)
+        meter = self.attempt.meter
+        with meter.timing(chunks.num_bytes()) if meter and exchange.size > 1 else nullcontext():
+            chunks.run()
+            self._hashes = chunks.hashes()
 
     def _start_chunks(self, exchange: Exchange, opening: Gathered, wait: Callable[[int], None]) -> Wait | None:
         assert self.means is not None
@@ -210,8 +217,9 @@ class TermReduction(Reduction):
         for term in self.terms if is_complete else self._opening_terms:
             kind = _Kind.PIECE if self.is_piece(term.slots) else _Kind.SUM if term.is_sum else _Kind.TERM
             table[:, term.slots[0]] = (1 + rank) * len(_Kind) + kind, np.float64(term.factor).view(np.int64)
-        must_time = self.attempt.meter is not None and self.attempt.meter.is_due
-        return np.array([self.is_stale, must_time], np.int64), table.ravel()
+        meter = self.attempt.meter
+        meter_words = (meter.is_due, meter.sampled_percent) if meter else (0, 0)
+        return np.array([self.is_stale, *meter_words], np.int64), table.ravel()
 
     def is_piece(self, slots: list[int]) -> bool:
         """Return whether the sum of these consecutive microbatches is only a part of a share."""

@@ -2,6 +2,7 @@
 
 # pyright: reportPrivateImportUsage=false
 
+import math
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Sequence
@@ -18,6 +19,8 @@ from outlast.gradients.pieces import Piece
 from outlast.gradients.sum_buffer import chunk_size
 
 _ALIGNMENT = 16  # bytes
+_SAMPLED_RUNS = 32
+_RUN_LENGTH = 2048  # elements
 
 
 @dataclass(eq=False)
@@ -49,6 +52,10 @@ class Chunk:
     def is_rounded(self) -> bool:
         """Whether the format differs from the gradients' own."""
         return self.format.dtype is not self.dtype
+
+    def format_for(self, is_piece: bool) -> NumberFormat:
+        """Return the format in which a piece or a complete term travels."""
+        return NumberFormat(self.dtype) if is_piece else self.format
 
     def divide(self, elements: range, count: int) -> list[range]:
         """Divide some of the chunk's blocks into consecutive ranges of nearly equal lengths."""
@@ -169,6 +176,15 @@ class ChunkLayout:
     def chunks_of(self, index: int) -> range:
         """Return the positions in `own` of the chunks that hold elements of the parameter with this index."""
         return self._chunks_of[index]
+
+    def sample(self, grads: Sequence[Tensor | None]) -> Tensor:
+        """Return the bytes of a few evenly spaced runs of the gradients' elements, in host memory."""
+        chunks = self.own[:: math.ceil(len(self.own) / _SAMPLED_RUNS)]
+        runs = list[Tensor]()
+        for chunk in chunks:
+            for part in chunk.parts(_SAMPLED_RUNS // len(chunks)):
+                runs.append(torch.cat(chunk.views(grads, self.device, part[:_RUN_LENGTH])).view(torch.uint8))
+        return torch.cat(runs).cpu()
 
 
 @dataclass

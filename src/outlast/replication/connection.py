@@ -93,7 +93,7 @@ def connect(
     bucket: "BucketStore | None",
     history: History,
 ) -> Connection:
-    """Start this group's servers and set up the protocol. All ranks call this together.
+    """Start this group's listeners, and set up the protocol. All ranks call this together.
 
     Args:
         engine: The engine, after its resume.
@@ -119,7 +119,8 @@ def connect(
     )
     protocol.load_history(history, engine.last_changed_step, _logged_rollbacks(engine))
     sends_early = engine.config.fault_tolerance.process_group != "nccl"
-    splitting = ShareSplitting(engine.workload, engine.schedule, engine.shares, engine.log, sends_early)
+    packing = links.transport.packer if links.transport else None
+    splitting = ShareSplitting(engine.workload, engine.schedule, engine.shares, engine.log, sends_early, packing)
     protocol.split = splitting.describe()
     replica = Replica(protocol, timeouts.quorum_request)
     return Connection(timeouts, heartbeat, lighthouse, links, quorums, replica, splitting, warnings)

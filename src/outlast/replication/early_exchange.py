@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from torch import Tensor
 
 from outlast.gradients.exchange import Exchange, Wait
-from outlast.replication.transport.cross_group import TransportError
+from outlast.replication.transport.errors import TransportError
 
 
 class EarlyExchange(Exchange):

@@ -9,7 +9,7 @@ from outlast.engine.share_setup import ShareSetup
 from outlast.engine.step_plan import StepPlan
 from outlast.engine.tasks import Task, TaskKind
 from outlast.engine.workload import Workload
-from outlast.gradients.link_meter import LinkMeter
+from outlast.gradients.link_meter import LinkMeter, Packing
 from outlast.gradients.microbatch_stats import TOKENS
 from outlast.replication.protocol.decisions import Attempt
 from outlast.replication.protocol.effects import Compute
@@ -54,6 +54,7 @@ class ShareSplitting:
         shares: Records that the shares must stay whole.
         log: Logs a line for this group.
         sends_early: Whether the transport can send pieces while the next ones are computed, which NCCL can't.
+        packing: Packs this rank's messages, if anything does.
 
     Attributes:
         meter: Measures how fast gradients reach the peers.
@@ -66,11 +67,12 @@ class ShareSplitting:
         shares: ShareSetup,
         log: Callable[[str], None],
         sends_early: bool = True,
+        packing: Packing | None = None,
     ) -> None:
         self._sends_early = sends_early
         self._workload, self._schedule, self._shares, self._log = workload, schedule, shares, log
         self._obstacle, self._has_logged = "", False
-        self.meter = LinkMeter()
+        self.meter = LinkMeter(packing)
         self._idle_steps, self._has_logged_idle = 0, False
         self._has_trained = self._has_attempted = False
         self._is_checked = not workload.spec.is_user_program  # a trainer's microbatch gets only its samples
@@ -89,14 +91,14 @@ class ShareSplitting:
             self.reject(HAS_HOOKS)
         if time.monotonic() > self._memory_read_at + MEMORY_INTERVAL_S:
             self._memory_bytes, self._memory_read_at = available_memory(), time.monotonic()
-        sending_us = round(1e6 * num_bytes / self.meter.rate)
+        sending_us = round(1e6 * num_bytes / self.meter.piece_rate)
         return SplitInfo(
             piece_us=PIECE_LATENCY_US + round(1e6 * num_bytes / COPY_RATE) + sending_us,
             max_pieces=int(MEMORY_FRACTION * self._memory_bytes / max(num_bytes, 1)),
             is_checked=self._is_checked,
             obstacle=self._obstacle,
             overlap_us=max(1, sending_us) if self._sends_early else 0,
-            codec_saving_us=sending_us - round(1e6 * workload.accumulator.term_bytes / self.meter.rate),
+            term_saving_us=sending_us - round(1e6 * workload.accumulator.term_bytes / self.meter.rate),
         )
 
     def reject(self, obstacle: str) -> None:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
@@ -57,14 +58,19 @@ class DaemonThreadPool:
         self._calls, self._lock = SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None](), threading.Lock()
 
     def submit(self, call: Callable[..., T], *args: Any) -> Future[T]:
-        """Start a call, or queue it if the most threads are busy. Thread-safe."""
+        """Start a call, or queue it if the most threads are busy. Thread-safe.
+
+        Once the call has returned, the pool no longer refers to it or to its arguments.
+        """
         with self._lock:
             if self._idle:
                 self._idle.pop()
             elif self._num_threads < self._max_workers:
                 self._num_threads += 1
                 threading.Thread(target=self._work, name=self._name, daemon=True).start()
-        self._calls.put((future := Future[T](), lambda: call(*args)))
+        future = Future[T]()
+        pending = [partial(call, *args)]
+        self._calls.put((future, lambda: pending.pop()()))
         return future
 
     def shutdown(self, wait: bool = False) -> None:

@@ -22,16 +22,18 @@ def test_a_kill_changes_no_bit(tmp_path: Path, codec: str, ranks: int) -> None:
     run.wait_ready(0, 1)
     run.wait_step(3)
     run.wait_back(1, run.kill(1))
-    run.same_bits(**settings)
+    assert run.same_bits(**settings).final_digest != run.reference(**SHORT).final_digest, "the codec was applied"
     check_replay(tmp_path / "run")
 
 
-def test_the_built_in_trainer_replays_its_codec_and_rejects_a_resume_without_it(tmp_path: Path) -> None:
+def test_the_built_in_trainer_replays_its_codec_and_resumes_without_it_only_if_allowed(tmp_path: Path) -> None:
     assert Train(tmp_path / "run", **INT8, **FLOAT).end() == 0
     check_replay(tmp_path / "run")
     resumed = Train(tmp_path / "run", fault_tolerance__codec="fp32", **FLOAT)
     assert resumed.end() == 2
     assert "was trained with fault_tolerance.codec = 'int8'" in resumed.output()
+    changes = {"fault_tolerance__codec": "fp32", "checkpoint__allow_change": "fault_tolerance.codec"}
+    assert Train(tmp_path / "run", **changes, **FLOAT).end() == 0
 
 
 @pytest.mark.parametrize(("codec", "message"), [("int8", "with exact accumulation"), ("int4", "semi_sync_method")])

@@ -6,15 +6,18 @@ from types import SimpleNamespace
 import pytest
 from fake_network import FakeNetwork
 
-from outlast.gradients import link_meter, term_reduction
+from outlast.gradients import link_meter
 from outlast.gradients.exchange import AttemptInfo
 from outlast.gradients.link_meter import NUM_SAMPLES, REFRESH_REQUESTS, UNMEASURED_RATE, LinkMeter
+from outlast.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.replication import share_splitting
 from outlast.replication.protocol.decisions import Attempt
 from outlast.replication.protocol.effects import Compute
 from outlast.replication.protocol.splitting import divide_step
 from outlast.replication.share_splitting import IDLE_STEPS, ShareSplitting
+from outlast.replication.transport.packing import Packer
 from tests.unit.gradients.test_shares import Group, plain, small_chunks  # noqa: F401
+from tests.unit.replication.transport.test_packing import autocast_gradient
 
 GRADIENT_BYTES = 160_000_000
 
@@ -23,7 +26,7 @@ GRADIENT_BYTES = 160_000_000
 def test_the_wait_for_a_slower_peer_is_not_timed(is_requested: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The clock advances by an hour in each microbatch, and by a millisecond for each byte that is sent."""
     durations = list[float]()
-    monkeypatch.setattr(term_reduction, "time", SimpleNamespace(perf_counter=lambda: sum(durations)))
+    monkeypatch.setattr(link_meter, "time", SimpleNamespace(perf_counter=lambda: sum(durations)))
     monkeypatch.setattr(link_meter, "MIN_TELLING_BYTES", 0)
 
     def slow(model, number):
@@ -41,6 +44,30 @@ def test_the_wait_for_a_slower_peer_is_not_timed(is_requested: bool, monkeypatch
         list(pool.map(lambda i: groups[i].attempt(network.exchange_of(i), [0] * i), range(2)))
     for meter in meters:
         assert 1000 < meter.rate < 2000 if is_requested else meter.rate == UNMEASURED_RATE
+
+
+@pytest.mark.parametrize(("link_rate", "is_split"), [(30e6, True), (1e13, False)], ids=["packed", "not packed"])
+def test_pieces_cost_what_packing_leaves_of_them(link_rate: float, is_split: bool, monkeypatch) -> None:
+    """The spot guide's job, in which `int8` makes the timed sums incompressible, and gradients travel at 30 MB/s."""
+    monkeypatch.setattr(share_splitting, "available_memory", lambda: 1e12)
+    workload = SimpleNamespace(
+        spec=SimpleNamespace(is_user_program=False),
+        accumulator=SimpleNamespace(piece_bytes=GRADIENT_BYTES, term_bytes=GRADIENT_BYTES // 4, params=[]),
+        has_independent_microbatches=True,
+    )
+    packer, gradient = Packer(), tensor_bytes(autocast_gradient(1000))
+    packer.pack(gradient)
+    packer.record_link(int(link_rate), 1.0)
+    splitting = ShareSplitting(workload, None, None, print, packing=packer)
+    splitting.meter.record(30_000_000, 1.0)
+
+    def divide():
+        return divide_step(16, {}, dict.fromkeys("abcd", 1e6), 0, 16, [splitting.describe()] * 4)
+
+    assert not divide().is_split
+    splitting.meter.sample_piece(gradient)
+    splitting.meter.adopt_sample(splitting.meter.sampled_percent)
+    assert divide().is_split == is_split
 
 
 def test_latency_and_one_slow_step_do_not_make_the_link_look_slow() -> None:

@@ -63,5 +63,5 @@ def term_format(codec: str, dtype: torch.dtype) -> NumberFormat:
     if codec == "int8":
         return _Int8Format(torch.uint8, _INT8.block)
     if codec == "bf16" and dtype.itemsize > torch.bfloat16.itemsize:
-        return NumberFormat(torch.bfloat16)
+        return NumberFormat(torch.bfloat16)  # `CODECS["bf16"]` clamps infinities, which a GradScaler must see
     return NumberFormat(dtype)

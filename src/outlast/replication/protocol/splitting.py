@@ -34,7 +34,8 @@ class SplitInfo:
         is_checked: Whether the program is known to give a microbatch the same loss without those before it.
         obstacle: Why the program's shares must stay whole, or "".
         overlap_us: The part of `piece_us` that can pass while the group computes. 0 if it can't send pieces early.
-        codec_saving_us: How much sooner a complete term or the mean is sent, because a codec rounds those.
+        term_saving_us: How much sooner a complete term or the mean is sent, because a codec rounds those. It is
+            negative if they take longer, because packing shrinks them less.
     """
 
     piece_us: int
@@ -42,7 +43,7 @@ class SplitInfo:
     is_checked: bool = True
     obstacle: str = ""
     overlap_us: int = 0
-    codec_saving_us: int = 0
+    term_saving_us: int = 0
 
     def pays_at(self, pace: float) -> bool:
         """Return whether a piece is possible, and takes less time to send than `pace`, the time to compute it."""
@@ -153,7 +154,7 @@ def transfer_us(split: Division, units: int, size: int, infos: Sequence[SplitInf
         pieces = pieces_in_order(sorted(held), units, size) + pieces_in_order(sorted(own - held), units, size)
         early = set(early_pieces(pieces, size)[:max_early])
         longest_us = max(longest_us, _sending_us(pieces, early, size, slowest, compute_us / max(len(own), 1)))
-    return longest_us + slowest.piece_us - slowest.codec_saving_us
+    return longest_us + slowest.piece_us - slowest.term_saving_us
 
 
 def _sending_us(pieces: Sequence[range], early: Collection[range], size: int, info: SplitInfo, pace: float) -> float:
@@ -161,7 +162,7 @@ def _sending_us(pieces: Sequence[range], early: Collection[range], size: int, in
     total_us = backlog_us = 0.0
     for piece in pieces:
         hidden_us = min(backlog_us, len(piece) * pace)
-        saving_us = info.codec_saving_us if len(piece) == size else 0
+        saving_us = info.term_saving_us if len(piece) == size else 0
         total_us += info.piece_us - saving_us - hidden_us
         backlog_us -= hidden_us
         if piece in early:

@@ -58,14 +58,14 @@ def clamped(lowest: int, highest: int) -> Codec:
 
 
 def _decode_split(values: Sequence[Any]) -> SplitInfo:
-    piece_us, max_pieces, is_checked, obstacle, overlap_us, codec_saving_us = values
+    piece_us, max_pieces, is_checked, obstacle, overlap_us, term_saving_us = values
     return SplitInfo(
         MICROSECONDS.decode(piece_us),
         int(max_pieces),
         bool(is_checked),
         str(obstacle),
         MICROSECONDS.decode(overlap_us),
-        MICROSECONDS.decode(codec_saving_us),
+        _SIGNED_MICROSECONDS.decode(term_saving_us),
     )
 
 
@@ -80,6 +80,7 @@ STR = Codec(str, str)
 SIZE = clamped(1, 1 << 50)
 PACE = clamped(0, 1 << 40)
 MICROSECONDS = clamped(0, 1 << 50)
+_SIGNED_MICROSECONDS = clamped(-1 << 50, 1 << 50)
 MICROBATCHES = Codec(to_ranges, lambda text: frozenset(from_ranges(text, MAX_LEASED)))
 HASHES = mapping(int, tuple_of(INT))
 SUMMARIES = mapping(int, tuple_of(Codec(str, Summary.decode)))  # a group keeps its own summaries as text

@@ -73,7 +73,7 @@ class CrossGroupTransport:
         self._copies = PinnedCopies(self._device) if self._device.type == "cuda" else None
         self._threads = DaemonThreadPool(f"exchange of {network.name}")
         self._rendezvous = Rendezvous(network, times.connect)
-        self._packer = Packer()
+        self.packer = Packer()
         self._names: dict[int, str] = {}
         self._group: TcpGroup | None = None
         self._nccl: Nccl | None = None
@@ -114,7 +114,7 @@ class CrossGroupTransport:
         per_peer = 1 if needs_one else max(1, CONNECTIONS // (self.size - 1))
         others = {r: peers[r] for r in self._peers()}
         outgoing, incoming = self._rendezvous.connect(attempt, rank, others, per_peer, missing)
-        self._group = group = TcpGroup(outgoing, incoming, self._threads, self._packer)
+        self._group = group = TcpGroup(outgoing, incoming, self._threads, self.packer)
         if departure := missing():  # `interrupt` may have found neither the rendezvous nor the group
             raise TransportError(departure)
         if self.uses_nccl:
@@ -152,6 +152,7 @@ class CrossGroupTransport:
         self.cancel()
         self._rendezvous.close()
         self._threads.shutdown()
+        self.packer.close()
 
     # Collectives -----------------------------------------------------------------------------------
 
@@ -324,7 +325,7 @@ class CrossGroupTransport:
         """Record the rate at which the last messages have reached the peers. Call it once in each step."""
         if self.uses_nccl or (group := self._group) is None:
             return
-        self._packer.measure_link(group.remote_connections())
+        group.measure_link()
         if measured := group.delivery_rate():
             self._rates.append(measured)
 

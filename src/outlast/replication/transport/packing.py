@@ -5,19 +5,20 @@ once the bytes are sorted into *planes* by their position within a number. Eight
 needs no description.
 """
 
-import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
+from concurrent import futures
+from dataclasses import dataclass, replace
 from statistics import median_high
+from typing import TypeVar
 
 import numpy as np
 import zstandard
 
 from outlast.gradients.link_meter import UNMEASURED_RATE
-from outlast.network import tcp_info
+from outlast.utils.background import DaemonThreadPool
 from outlast.utils.cpu_cores import usable_cores
 
 BLOCK_BYTES = 1 << 20
@@ -33,6 +34,8 @@ _MAX_CORES = 4
 _DECAY = 0.95
 # Gradients have few repetitions other than runs. Hardly searching for them doubles the speed, and saves more bytes.
 _PARAMETERS = zstandard.ZstdCompressionParameters.from_level(1, min_match=7, hash_log=6, window_log=17)
+
+T = TypeVar("T")
 
 
 def pack_block(block: memoryview) -> bytes:
@@ -96,31 +99,47 @@ def should_pack(totals: PackingTotals, link_rate: float, cores: int, is_trial: b
 
 
 class Packer:
-    """Packs a rank's messages where its measurements say that this pays. Each sender decides alone."""
+    """Packs a rank's messages where its measurements say that this pays. Each sender decides alone.
+
+    Attributes:
+        offered_bytes: The size of all messages that `prepare` was given.
+        saved_bytes: How much smaller they have become.
+    """
 
     def __init__(self) -> None:
+        self.offered_bytes = 0
+        self.saved_bytes = 0
         self._cores = min(max(1, usable_cores() // 2), _MAX_CORES)
+        self._threads = DaemonThreadPool("packing", self._cores)
         self._totals = PackingTotals()
+        self._counting = threading.Lock()
         self._num_messages = 0
         self._rates = deque[float](maxlen=3)
-        self._sent: dict[socket.socket, tuple[int, float]] = {}
 
-    def measure_link(self, connections: Iterable[socket.socket]) -> None:
-        """Record the average rate of the connections to other hosts since the last call.
+    @property
+    def has_link(self) -> bool:
+        """Whether a link to another host has been measured. Messages that stay on this host are never packed."""
+        return bool(self._rates)
 
-        The sum of their latest rates would be too high, because the one that finishes last has the link to itself.
-        """
-        before, self._sent = self._sent, {each: tcp_info.sending_totals(each) for each in connections}
-        num_bytes, longest_s = 0, 1e-6
-        for connection, (total_bytes, total_s) in self._sent.items():
-            earlier_bytes, earlier_s = before.get(connection, (0, 0.0))
-            num_bytes += total_bytes - earlier_bytes
-            longest_s = max(longest_s, total_s - earlier_s)
+    def record_link(self, num_bytes: int, seconds: float) -> None:
+        """Record the time that the link has needed for some bytes."""
         if num_bytes >= MIN_BYTES:
-            self._rates.append(num_bytes / longest_s)
+            self._rates.append(num_bytes / max(seconds, 1e-6))
+
+    def packed_fraction(self, sample: memoryview) -> float:
+        """Return the fraction of some bytes that would remain if they were packed."""
+        block = sample[:BLOCK_BYTES]
+        return min(1.0, len(pack_block(block)) / len(block))
+
+    def would_pack(self, fraction: float) -> bool:
+        """Return whether it would pay to pack messages of which this fraction remains."""
+        totals = replace(self._totals, saved_bytes=(1 - fraction) * self._totals.num_bytes)
+        return self.has_link and should_pack(totals, median_high(self._rates), self._cores, is_trial=False)
 
     def prepare(self, message: memoryview, is_shared: bool) -> "PackedMessage | None":
         """Return the source of a message's packed blocks, or None if it should be sent as it is."""
+        with self._counting:
+            self.offered_bytes += len(message)
         if len(message) < MIN_BYTES:
             return None
         self._num_messages += 1
@@ -131,11 +150,38 @@ class Packer:
         return PackedMessage(message, self, is_shared)
 
     def pack(self, block: memoryview) -> bytes | memoryview:
-        """Return a block's packed form if that is shorter, or else the block."""
+        """Return a block's packed form if that is shorter, or else the block. Thread-safe."""
         began_at = time.thread_time()
         shorter = min(block, pack_block(block), key=len)
-        self._totals = self._totals.add(len(block), len(block) - len(shorter), time.thread_time() - began_at)
+        saved_bytes = len(block) - len(shorter)
+        with self._counting:
+            self.saved_bytes += saved_bytes
+            self._totals = self._totals.add(len(block), saved_bytes, time.thread_time() - began_at)
         return shorter
+
+    def run_in_parallel(self, calls: Iterable[Callable[[], T]], consume: Callable[[T], None] = lambda _: None) -> None:
+        """Run calls on the cores for packing, and consume their results in order. None is running once this has ended.
+
+        Only as many calls are started ahead as there are such cores, which bounds the memory for their results.
+        """
+        if self._cores == 1:  # another thread would only add its wake-ups
+            for call in calls:
+                consume(call())
+            return
+        running = deque[futures.Future[T]]()
+        try:
+            for call in calls:
+                running.append(self._threads.submit(call))
+                if len(running) > self._cores:
+                    consume(running.popleft().result())
+            while running:
+                consume(running.popleft().result())
+        finally:
+            futures.wait(running)
+
+    def close(self) -> None:
+        """Let the threads end."""
+        self._threads.shutdown()
 
 
 class PackedMessage:

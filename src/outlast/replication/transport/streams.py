@@ -16,8 +16,9 @@ from concurrent import futures
 from functools import partial
 from itertools import pairwise, starmap
 
+from outlast.network import tcp_info
 from outlast.network.connections import is_local, receive_exactly, receive_into, shut_down
-from outlast.replication.transport.packing import BLOCK_BYTES, PackedMessage, unpack_block
+from outlast.replication.transport.packing import BLOCK_BYTES, PackedMessage, Packer, unpack_block
 from outlast.utils.background import DaemonThreadPool
 
 HEADER = struct.Struct("<QQH?")
@@ -38,6 +39,7 @@ class Stream:
     Args:
         connections: The first carries all headers.
         threads: Run the stripes of the other connections.
+        packer: Has the threads that pack and unpack blocks.
 
     Attributes:
         num_bytes: The bytes that have passed.
@@ -45,14 +47,16 @@ class Stream:
         cpu_s: The CPU time of the calls that have sent or received such a message, which includes its encryption.
     """
 
-    def __init__(self, connections: Sequence[socket.socket], threads: DaemonThreadPool) -> None:
+    def __init__(self, connections: Sequence[socket.socket], threads: DaemonThreadPool, packer: Packer) -> None:
         self.connections = connections
         self.is_encrypted = isinstance(connections[0], ssl.SSLSocket)
         self.is_local = not self.is_encrypted and is_local(connections[0])
         self.num_bytes = 0
         self.busy_s = 0.0
         self.cpu_s = 0.0
+        self._writing_s = 0.0
         self._threads = threads
+        self._packer = packer
         self._counting = threading.Lock()
         for connection in connections:
             connection.settimeout(None)  # or a call would take the GIL each time that it has to wait
@@ -67,12 +71,11 @@ class Stream:
             return
 
         def send_stripe(connection: socket.socket, stripe: range) -> None:
-            if not packed:
+            if packed:
+                packings = (partial(packed.block, span) for span in _blocks(stripe))
+                self._packer.run_in_parallel(packings, partial(self._write_block, connection))
+            else:
                 self._write(connection, message[stripe.start : stripe.stop])
-                return
-            for span in _blocks(stripe):
-                block = packed.block(span)
-                self._write(connection, len(block).to_bytes(_LENGTH_BYTES) + block)
 
         self._write(self.connections[0], header)
         self._transfer_stripes(send_stripe, len(message), num_stripes)
@@ -97,13 +100,23 @@ class Stream:
             return
 
         def receive_stripe(connection: socket.socket, stripe: range) -> None:
-            if not is_packed:
+            if is_packed:
+                blocks = (buffer[span.start : span.stop] for span in _blocks(stripe))
+                self._packer.run_in_parallel(self._read_block(connection, block) for block in blocks)
+            else:
                 self._read(connection, buffer[stripe.start : stripe.stop])
-                return
-            for span in _blocks(stripe):
-                self._receive_block(connection, buffer[span.start : span.stop])
 
         self._transfer_stripes(receive_stripe, length, num_stripes)
+
+    def sending_totals(self) -> tuple[int, float]:
+        """Return the bytes that have been delivered, and the seconds for which they have waited for the network.
+
+        A sandbox such as gVisor doesn't measure that. The time in which a write has blocked then stands for it.
+        """
+        measured = [tcp_info.sending_totals(connection) for connection in self.connections]
+        if num_bytes := sum(each for each, _ in measured):
+            return num_bytes, max(seconds for _, seconds in measured)
+        return self.num_bytes, self._writing_s
 
     def shut_down(self) -> None:
         """Make the running call and all later ones fail. The peer's fail once it has read what was sent."""
@@ -113,12 +126,11 @@ class Stream:
     def _transfer_stripes(self, transfer: _Transfer, length: int, num_stripes: int) -> None:
         """Send or receive all stripes of a message at once. No thread refers to the message once this has ended."""
         began_at = time.perf_counter()
-        stripes = starmap(range, pairwise(length * i // num_stripes for i in range(num_stripes + 1)))
-        pending = {i: partial(transfer, self.connections[i], stripe) for i, stripe in enumerate(stripes)}
+        stripes = list(starmap(range, pairwise(length * i // num_stripes for i in range(num_stripes + 1))))
 
         def run(index: int) -> None:
             try:
-                pending.pop(index)()
+                transfer(self.connections[index], stripes[index])
             except Exception:
                 self.shut_down()  # the other stripes might wait forever
                 raise
@@ -133,7 +145,11 @@ class Stream:
             others.pop().result()
         self.busy_s += time.perf_counter() - began_at
 
-    def _receive_block(self, connection: socket.socket, block: memoryview) -> None:
+    def _write_block(self, connection: socket.socket, block: bytes | memoryview) -> None:
+        self._write(connection, len(block).to_bytes(_LENGTH_BYTES) + block)
+
+    def _read_block(self, connection: socket.socket, block: memoryview) -> Callable[[], None]:
+        """Receive the next block, and return the function that unpacks it."""
         prefix = bytearray(_LENGTH_BYTES)
         self._read(connection, memoryview(prefix))
         length = int.from_bytes(prefix)
@@ -141,20 +157,23 @@ class Stream:
             raise ValueError(f"a packed block has {length} bytes: expected at most {len(block)}")
         if length == len(block):
             self._read(connection, block)
-        else:
-            packed = bytearray(length)
-            self._read(connection, memoryview(packed))
-            unpack_block(packed, block)
+            return lambda: None
+        packed = bytearray(length)
+        self._read(connection, memoryview(packed))
+        return partial(unpack_block, packed, block)
 
     def _write(self, connection: socket.socket, data: bytes | memoryview) -> None:
-        began_at = time.thread_time()
+        began_at = time.perf_counter()
+        cpu_before_s = time.thread_time()
         connection.sendall(data)
-        self._count(len(data), time.thread_time() - began_at)
+        self._count(len(data), time.thread_time() - cpu_before_s)
+        if connection is self.connections[0]:  # the others write at the same time
+            self._writing_s += time.perf_counter() - began_at
 
     def _read(self, connection: socket.socket, buffer: memoryview) -> None:
-        began_at = time.thread_time()
+        cpu_before_s = time.thread_time()
         receive_into(connection, buffer)
-        self._count(len(buffer), time.thread_time() - began_at)
+        self._count(len(buffer), time.thread_time() - cpu_before_s)
 
     def _count(self, num_bytes: int, cpu_s: float) -> None:
         with self._counting:

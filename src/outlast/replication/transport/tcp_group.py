@@ -4,7 +4,6 @@ Its only operation is the *swap*, in which each member sends one message to each
 swaps in the same order. One thread sends to each peer, and one receives from it.
 """
 
-import socket
 import threading
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -57,10 +56,11 @@ class TcpGroup:
     """
 
     def __init__(self, outgoing: Connections, incoming: Connections, threads: DaemonThreadPool, packer: Packer) -> None:
-        self.outgoing = {peer: Stream(connections, threads) for peer, connections in outgoing.items()}
-        self.incoming = {peer: Stream(connections, threads) for peer, connections in incoming.items()}
+        self.outgoing = {peer: Stream(connections, threads, packer) for peer, connections in outgoing.items()}
+        self.incoming = {peer: Stream(connections, threads, packer) for peer, connections in incoming.items()}
         self._remote_peers = [peer for peer, stream in self.outgoing.items() if not stream.is_local]
         self._packer = packer
+        self._sending_totals = dict.fromkeys(self._remote_peers, (0, 0.0))
         self._num_swaps = 0
         self.error = ""
         """Why this group was aborted, if it was."""
@@ -172,9 +172,19 @@ class TcpGroup:
             if any(tcp_info.has_received(each, within_s) for each in self.incoming[peer].connections)
         ]
 
-    def remote_connections(self) -> list[socket.socket]:
-        """Return the connections on which this member sends to other hosts."""
-        return [each for peer in self._remote_peers for each in self.outgoing[peer].connections]
+    def measure_link(self) -> None:
+        """Tell the packer the average rate to other hosts since the last call.
+
+        The sum of the connections' latest rates would be too high, because the one that finishes last has the link to
+        itself.
+        """
+        num_bytes = 0
+        longest_s = 0.0
+        for peer, (earlier_bytes, earlier_s) in self._sending_totals.items():
+            total_bytes, total_s = self._sending_totals[peer] = self.outgoing[peer].sending_totals()
+            num_bytes += total_bytes - earlier_bytes
+            longest_s = max(longest_s, total_s - earlier_s)
+        self._packer.record_link(num_bytes, longest_s)
 
     def delivery_rate(self) -> int:
         """Return the bytes per second that have last reached all peers together, or 0 if that is unknown."""

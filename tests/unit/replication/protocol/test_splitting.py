@@ -175,7 +175,7 @@ def test_nothing_leaves_early_in_a_retry_or_if_the_transport_cannot_overlap():
         (SplitInfo(60, 100, overlap_us=50), 3 * 10 + 60 + 60),
         (SplitInfo(60, 5, overlap_us=50), 10 + 3 * 60 + 60),
         (SplitInfo(160, 100, overlap_us=150), 4 * 160 - 3 * 100 + 160),
-        (SplitInfo(60, 100, overlap_us=50, codec_saving_us=25), 3 * 10 + 60 + 35),
+        (SplitInfo(60, 100, overlap_us=50, term_saving_us=25), 3 * 10 + 60 + 35),
     ],
     ids=["no overlap", "overlap", "memory for one early piece", "a backlog", "a rounded mean"],
 )

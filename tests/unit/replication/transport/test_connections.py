@@ -24,6 +24,7 @@ from outlast.gradients.exchange import Wait
 from outlast.network import tcp_info
 from outlast.replication.transport.cross_group import FAST_RATE, MAX_DIRECT_BYTES, CrossGroupTransport
 from outlast.replication.transport.errors import TransportError
+from outlast.replication.transport.packing import Packer
 from outlast.replication.transport.streams import HEADER, Stream
 from outlast.replication.transport.streams import MIN_STRIPE_BYTES as STRIPE
 from outlast.utils.background import DaemonThreadPool
@@ -144,7 +145,7 @@ def test_any_header_is_rejected_unless_it_is_the_expected_one(number: int, lengt
         with socket.create_connection(server.getsockname()) as sender:
             sender.sendall(HEADER.pack(number, length, stripes, False) + body)
         with server.accept()[0] as receiver:
-            stream, buffer = Stream([receiver], DaemonThreadPool("stripes")), memoryview(bytearray(4))
+            stream, buffer = Stream([receiver], DaemonThreadPool("stripes"), Packer()), memoryview(bytearray(4))
             if number == stripes == 1 and length == len(buffer) <= len(body):
                 stream.receive(1, buffer)
                 assert buffer == body[:length]

@@ -1,5 +1,8 @@
 """Packing changes no bit, is used on a slow link, and isn't used where it wouldn't pay."""
 
+import threading
+import time
+
 import pytest
 import torch
 from hypothesis import given
@@ -7,7 +10,8 @@ from hypothesis import strategies as st
 from listeners import connected, treat_loopback_as_a_network
 from torch import Tensor
 
-from outlast.replication.transport import packing
+from outlast.network import tcp_info
+from outlast.replication.transport import packing, streams
 from outlast.replication.transport.packing import BLOCK_BYTES, PackingTotals, pack_block, should_pack, unpack_block
 from tests.unit.replication.transport.test_connections import FAST, NEVER_S, SLOW, noise
 
@@ -46,20 +50,61 @@ def test_a_block_that_is_cut_off_or_has_another_size_is_rejected(length: int, cu
             unpack_block(data, memoryview(bytearray(size)))
 
 
+@pytest.mark.parametrize("cores", [1, 8])
 @pytest.mark.parametrize("rate", [SLOW, FAST], ids=["one connection", "stripes"])
-def test_a_gradient_of_mixed_precision_takes_under_half_its_bytes(rate: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_gradient_of_mixed_precision_takes_under_half_its_bytes(rate: int, cores: int, monkeypatch) -> None:
     treat_loopback_as_a_network(monkeypatch)
+    monkeypatch.setattr(packing, "usable_cores", lambda: cores)
     packed_bytes = list[int]()
     monkeypatch.setattr(packing, "pack_block", lambda block: packed_bytes.append(len(block)) or pack_block(block))
     gradient = autocast_gradient(7001)
     with connected(3) as transports:
         for transport in transports:
             transport._rates.append(rate)
-            transport._packer._rates.append(1e3)
+            transport.packer._rates.append(1e3)
         assert sent_fraction(transports, gradient) < 0.4
         assert sum(packed_bytes) == 3 * gradient.nbytes, "once for both peers"
         mixture = torch.cat([noise(gradient.nbytes, 0), gradient.view(torch.uint8), noise(3, 0)])
         assert 0.6 < sent_fraction(transports, mixture) < 0.8
+
+
+@pytest.mark.parametrize("function", ["pack_block", "unpack_block"])
+def test_the_blocks_of_one_connection_are_packed_and_unpacked_on_several_cores(function: str, monkeypatch) -> None:
+    treat_loopback_as_a_network(monkeypatch)
+    monkeypatch.setattr(packing, "usable_cores", lambda: 8)
+    module = packing if function == "pack_block" else streams
+    original, together = getattr(module, function), threading.Barrier(4, timeout=60)
+
+    def wait_for_other_blocks(*args):
+        together.wait()
+        return original(*args)
+
+    monkeypatch.setattr(module, function, wait_for_other_blocks)
+    gradient = autocast_gradient(11000)[:BLOCK_BYTES]  # four blocks of float32
+    received, nothing = torch.zeros_like(gradient), torch.empty(0)
+    with connected(2) as (sender, receiver):
+        sending = sender.swap([nothing, gradient], [nothing, nothing], NEVER_S)
+        receiver.swap([nothing, nothing], [received, nothing], NEVER_S)()
+        sending()
+    assert received.equal(gradient)
+
+
+@pytest.mark.parametrize("has_statistics", [True, False], ids=["Linux", "gVisor"])
+def test_the_link_is_measured_by_what_was_sent(has_statistics: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    treat_loopback_as_a_network(monkeypatch)
+    if not has_statistics:
+        monkeypatch.setattr(tcp_info, "_read", lambda *_: ())
+    message, recorded = noise(1 << 22, 0), []
+    with connected(2) as transports:
+        monkeypatch.setattr(transports[0].packer, "record_link", lambda *args: recorded.append(args))
+        began_at = time.perf_counter()
+        for _ in range(2):
+            sent_fraction(transports, message)
+            sent_fraction(transports, noise(1, 0))  # whose answer acknowledges the message
+            transports[0].measure_rate()
+        elapsed_s = time.perf_counter() - began_at
+    assert [num_bytes for num_bytes, _ in recorded] == pytest.approx([message.nbytes] * 2, rel=0.05)
+    assert all(0 <= seconds < elapsed_s + 0.1 for _, seconds in recorded)
 
 
 @pytest.mark.parametrize("reason", ["loopback", "fast link", "noise"])
@@ -70,7 +115,7 @@ def test_nothing_is_packed_in_vain(reason: str, monkeypatch: pytest.MonkeyPatch)
     with connected(2) as transports:
         sent_fraction(transports, message)
         for transport in transports:
-            transport._packer._rates.append(1e13 if reason == "fast link" else 1e3)
+            transport.packer._rates.append(1e13 if reason == "fast link" else 1e3)
         monkeypatch.delattr(packing, "pack_block")
         assert sent_fraction(transports, message) == pytest.approx(1, rel=1e-3)
 
@@ -78,7 +123,7 @@ def test_nothing_is_packed_in_vain(reason: str, monkeypatch: pytest.MonkeyPatch)
 def test_packing_resumes_when_the_data_shrinks_again(monkeypatch: pytest.MonkeyPatch) -> None:
     treat_loopback_as_a_network(monkeypatch)
     with connected(2) as transports:
-        transports[0]._packer._rates.append(1e3)
+        transports[0].packer._rates.append(1e3)
         sent_fraction(transports, noise(1 << 15, 0))
         gradient = autocast_gradient(100)
         fractions = [sent_fraction(transports, gradient) for _ in range(packing.TRIAL_INTERVAL + 1)]
