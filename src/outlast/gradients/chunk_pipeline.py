@@ -1,6 +1,6 @@
 """The pipeline that all-reduces a gradient chunk by chunk, as a reduce-scatter and an all-gather.
 
-Each group sums its part of a chunk, divides, and sends the mean to all others, so all get identical results.
+Each group sums its part of a chunk, and sends the result to all others, so all get identical means.
 """
 
 from abc import ABC, abstractmethod

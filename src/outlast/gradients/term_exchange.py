@@ -1,9 +1,11 @@
 """The all-reduce of the terms of a float sum.
 
-Each group receives its part of a chunk from every term, adds those in the order of the terms, divides, and sends the
-mean to all others in the gradient's dtype. With one term per group, that is the traffic of DDP. The terms are only
-read, so a failed attempt loses nothing. The pieces of a split share travel like terms, and are added to one first.
-Those that have arrived before the all-reduce (`early_pieces.py`) aren't sent again.
+Each group receives its part of a chunk from every term, adds those in the order of the terms, and sends the mean to all
+others in the gradient's dtype. A float32 sum is divided only on arrival, if it then packs better. With one term per
+group, that is the traffic of DDP before packing. The terms are only read, so a failed attempt loses nothing.
+
+The pieces of a split share travel like terms, and are added to one first. Those that have arrived before the all-reduce
+(`early_pieces.py`) aren't sent again.
 
 If a group has several terms or pieces, each chunk travels in as many *sections*. The buffers in flight are then no
 larger than with one term.

@@ -186,7 +186,7 @@ class TermReduction(Reduction):
         terms = [replace(term, skipped=skipped.get(term.slots[0], frozenset())) for term in self.terms]
         early = {
             index: replace(received[entry.slot], skipped=skipped.get(entry.slot, frozenset()))
-            for index, entry in enumerate(_entries(gathered))
+            for index, entry in enumerate(_entries(gathered) if received else [])
             if entry.slot in received
         }
         chunks = TermExchange(exchange, self.layout, terms, self.schedule, self.means, gathered, early)

@@ -22,7 +22,7 @@ _HOST_WORDS = 1 << 12
 """The most words of a CPU tensor that are hashed on the host, rather than on a GPU that is in use."""
 _PINNED_BYTES = 64 << 20
 """The most that is pinned to copy a tensor. torch caches pinned memory, and never returns it."""
-_NUMPY_DTYPES = frozenset({torch.float64, torch.float32, torch.float16, torch.int64, torch.int32})
+_NUMPY_DTYPES = frozenset({torch.float64, torch.float32, torch.float16, torch.int64, torch.int32, torch.uint8})
 
 torch.library.define("outlast::mix_words", "(Tensor words, int first=0) -> Tensor")
 
