@@ -96,6 +96,11 @@ def _check_fault_tolerance(c: Settings) -> None:
     if not 0.1 <= f.detection_s <= 600:
         raise ConfigError(f'fault_tolerance.detection = {f.detection}: expected "lan", "wan", or 0.1 to 600 seconds')
     _check_ports(f)
+    check_timeouts(f)
+
+
+def check_timeouts(f: FaultToleranceSettings) -> None:
+    """Raise `ConfigError` if a timeout is too short for `detection`."""
     least_ms = round(2000 * f.detection_s)
     for name in ("process_group_timeout_ms", "join_timeout_ms", "microbatch_timeout_ms"):
         value = getattr(f, name)

@@ -25,16 +25,18 @@ NUM_SAMPLES = 3
 """The best of this many recent measurements counts, because a first use or a busy host can only add time."""
 REFRESH_REQUESTS = 50
 """For how many requests a measurement stays valid."""
+SAMPLE_INTERVAL = 10
+"""The all-reduces between two samples of a piece. A run's first gradients may be mostly zeros, or not finite."""
 
 
 class Packing(Protocol):
-    """What the meter asks of the transport's lossless compression; see `replication/transport/packing.py`."""
+    """What the meter asks of the transport's lossless compression. `Packer` implements and documents it."""
 
     offered_bytes: int
     saved_bytes: int
 
     @property
-    def has_link(self) -> bool: ...
+    def has_measured_link(self) -> bool: ...
 
     def packed_fraction(self, sample: memoryview) -> float: ...
 
@@ -56,14 +58,15 @@ class LinkMeter:
 
     Attributes:
         is_due: Whether the next all-reduce must be timed.
-        sampled_percent: What packing leaves of a piece that this group has sampled in this step, or 0.
+        sampled_packed_percent: What packing leaves of a piece that this group has recently sampled, or 0.
     """
 
     def __init__(self, packing: Packing | None = None) -> None:
         self.is_due = False
-        self.sampled_percent = 0
+        self.sampled_packed_percent = 0
         self._packing = packing
-        self._piece_percent = 0
+        self._packed_percent = 0
+        self._sample_age = SAMPLE_INTERVAL
         self._rates = deque[_Rates](maxlen=NUM_SAMPLES)
         self._num_requests = 0
 
@@ -75,10 +78,10 @@ class LinkMeter:
     @property
     def piece_rate(self) -> float:
         """The bytes of pieces that a group can send per second."""
-        if not (self._packing and self._rates and self._piece_percent):
+        if not (self._packing and self._rates and self._packed_percent):
             return self.rate
         packed_rate = max(each.packed for each in self._rates)
-        fraction = self._piece_percent / 100
+        fraction = self._packed_percent / 100
         return packed_rate / fraction if self._packing.would_pack(fraction) else packed_rate
 
     @property
@@ -89,8 +92,7 @@ class LinkMeter:
     @property
     def needs_sample(self) -> bool:
         """Whether `sample_piece` should be called. On a GPU, that waits for the device."""
-        is_outdated = self.is_due or not self._piece_percent
-        return is_outdated and not self.sampled_percent and self._packing is not None and self._packing.has_link
+        return self._sample_age >= SAMPLE_INTERVAL and self._packing is not None and self._packing.has_measured_link
 
     def request(self) -> None:
         """Have the next all-reduce timed, unless there are enough recent measurements."""
@@ -100,12 +102,15 @@ class LinkMeter:
     def sample_piece(self, sample: memoryview) -> None:
         """Find out what packing leaves of some bytes of one microbatch's gradient."""
         assert self._packing is not None
-        self.sampled_percent = math.ceil(100 * self._packing.packed_fraction(sample))
+        self.sampled_packed_percent = math.ceil(100 * self._packing.packed_fraction(sample))
+        self._sample_age = 0
 
     def adopt_sample(self, percent: int) -> None:
-        """Take over the largest `sampled_percent` of all groups, because an idle group has no piece to sample."""
-        self._piece_percent = percent or self._piece_percent
-        self.sampled_percent = 0
+        """Take over the largest `sampled_packed_percent` in an all-reduce, because an idle group has no piece."""
+        self._packed_percent = percent or self._packed_percent
+        self._sample_age += 1
+        if self._sample_age > SAMPLE_INTERVAL:  # this group has become idle
+            self.sampled_packed_percent = 0
 
     @contextmanager
     def timing(self, num_bytes: int) -> Iterator[None]:

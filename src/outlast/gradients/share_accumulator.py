@@ -202,7 +202,7 @@ class ShareAccumulator(Accumulator):
     ) -> tuple[int, int]:
         is_later_piece = self._begins_later_piece(microbatch)
         self._take(factor)
-        if self._share.count == 1 and self.piece_bytes:
+        if self._share.count == 1 and tokens and self.piece_bytes:
             self.reduction.sample_piece(self._share.grads)
         is_shared = self.ranks.size > 1 and not self.divides_microbatches
         layouts, encoded = self._describe(self._share.grads, values, is_shared)

@@ -26,7 +26,7 @@ from outlast.gradients.terms import Chunk, ChunkLayout, Term, add_in_order
 from outlast.state.checkpoint.host_buffer import HostBuffer, allocate_buffer
 
 _IS_STALE, _MUST_TIME, _SAMPLED_PERCENT = range(NUM_STATUS, NUM_STATUS + 3)
-"""The words that follow a group's status: `TermReduction.is_stale`, and `LinkMeter.is_due` and `sampled_percent`."""
+"""The words after a group's status: `TermReduction.is_stale`, and the meter's `is_due` and `sampled_packed_percent`."""
 _Skipped = Mapping[int, frozenset[int]]
 
 
@@ -218,7 +218,7 @@ class TermReduction(Reduction):
             kind = _Kind.PIECE if self.is_piece(term.slots) else _Kind.SUM if term.is_sum else _Kind.TERM
             table[:, term.slots[0]] = (1 + rank) * len(_Kind) + kind, np.float64(term.factor).view(np.int64)
         meter = self.attempt.meter
-        meter_words = (meter.is_due, meter.sampled_percent) if meter else (0, 0)
+        meter_words = (meter.is_due, meter.sampled_packed_percent) if meter else (0, 0)
         return np.array([self.is_stale, *meter_words], np.int64), table.ravel()
 
     def is_piece(self, slots: list[int]) -> bool:

@@ -31,6 +31,8 @@ KEEPALIVE_S = 15
 """The interval between TCP keepalive probes. A NAT forgets an idle connection, and a step may take minutes."""
 _NEARBY_S = 0.25
 """The time in which a private address must accept a connection if there is a public one to try next."""
+_SECOND_TRY_S = 1.5
+"""The time that it gets if the public one fails. The kernel repeats a lost packet after a second."""
 _LENGTH_BYTES = 4
 _SILENT = "accepts a connection, but doesn't answer"
 
@@ -176,9 +178,9 @@ def _connect_behind_same_nat(
     except UnreachableError:
         if is_paused:
             raise TimeoutError(f"{host_port(*private)} {_SILENT}") from None
-        if may_be_nearby:  # the first try was too short for the kernel to repeat a lost packet
+        if may_be_nearby:
             with suppress(UnreachableError):
-                return connect_to(private, timeout_s)
+                return connect_to(private, min(_SECOND_TRY_S, timeout_s))
         raise
 
 

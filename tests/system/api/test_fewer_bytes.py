@@ -34,7 +34,7 @@ with outlast.run("run", model, optimizer, scaler, steps=8, microbatches=4) as ru
         seen = dict(scale=scaler.get_scale(), early=sum(early))
         if connection := getattr(run._engine.coordinator, "connection", None):
             seen["saved"] = connection.links.transport.packer.saved_bytes
-            seen["percent"] = connection.splitting.meter._piece_percent
+            seen["percent"] = connection.splitting.meter._packed_percent
         pathlib.Path(f"{os.getpid()}.json").write_text(json.dumps(seen))
 """
 

@@ -70,6 +70,7 @@ def test_a_mapped_address_is_not_stored_for_the_next_host() -> None:
         ({}, "public_address=[2001:db8::7]", "10.0.0.2", "wan"),
         ({}, "public_address=[2001:db8::7] detection=lan", "10.0.0.2", "lan"),
         ({}, "", "11.0.0.1", "wan"),
+        ({}, "join_timeout_ms=3000", "11.0.0.1", "lan"),
         ({}, "host=11.0.0.1", "11.0.0.1", "lan"),
     ],
 )

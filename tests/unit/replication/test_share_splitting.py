@@ -8,7 +8,7 @@ from fake_network import FakeNetwork
 
 from outlast.gradients import link_meter
 from outlast.gradients.exchange import AttemptInfo
-from outlast.gradients.link_meter import NUM_SAMPLES, REFRESH_REQUESTS, UNMEASURED_RATE, LinkMeter
+from outlast.gradients.link_meter import NUM_SAMPLES, REFRESH_REQUESTS, SAMPLE_INTERVAL, UNMEASURED_RATE, LinkMeter
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.replication import share_splitting
 from outlast.replication.protocol.decisions import Attempt
@@ -66,8 +66,22 @@ def test_pieces_cost_what_packing_leaves_of_them(link_rate: float, is_split: boo
 
     assert not divide().is_split
     splitting.meter.sample_piece(gradient)
-    splitting.meter.adopt_sample(splitting.meter.sampled_percent)
+    splitting.meter.adopt_sample(splitting.meter.sampled_packed_percent)
     assert divide().is_split == is_split
+
+
+def test_a_sample_is_offered_to_joiners_until_it_is_renewed_or_its_group_is_idle() -> None:
+    packer = Packer()
+    meter = LinkMeter(packer)
+    assert not meter.needs_sample, "nothing is packed on loopback"
+    packer.record_link(10**6, 1.0)
+    meter.sample_piece(memoryview(bytes(10**5)))
+    for _ in range(SAMPLE_INTERVAL):
+        assert meter.sampled_packed_percent == 1 and not meter.needs_sample
+        meter.adopt_sample(1)
+    assert meter.needs_sample
+    meter.adopt_sample(1)
+    assert meter.sampled_packed_percent == 0
 
 
 def test_latency_and_one_slow_step_do_not_make_the_link_look_slow() -> None:

@@ -6,6 +6,8 @@ from contextlib import suppress
 
 from outlast.config import FaultToleranceSettings
 from outlast.config.ports import format_ports
+from outlast.config.validation import check_timeouts
+from outlast.errors import ConfigError
 from outlast.launch.host_ports import free_ports, port_needs
 from outlast.launch.lighthouse import ephemeral_ports
 from outlast.launch.options import LaunchOptions
@@ -44,14 +46,20 @@ def with_public_address(options: LaunchOptions, env: Mapping[str, str]) -> Launc
 def with_default_detection(options: LaunchOptions, host: str) -> LaunchOptions:
     """Return the options with the timeouts of "wan" if the other hosts may be anywhere, unless the user has chosen.
 
-    That is so if this host has a mapped address, or if `host` is a public address that the user hasn't named.
+    That is so if this host has a mapped address. It is also so if `host` is a public address that the user hasn't
+    named, unless the user's own lighthouse has a heartbeat timeout that was chosen for "lan".
     """
     ft = options.config.fault_tolerance
-    is_public = ft.public_address or (not chosen_host(options) and _is_global(host))
+    is_public = ft.public_address or (options.with_others and not chosen_host(options) and _is_global(host))
     origin = options.origins.get("fault_tolerance.detection")
-    if is_public and ft.detection == "lan" and not (origin and origin.is_explicit):
-        return options.with_fault_tolerance(detection="wan")
-    return options
+    if not is_public or ft.detection != "lan" or (origin and origin.is_explicit):
+        return options
+    distant = options.with_fault_tolerance(detection="wan")
+    try:
+        check_timeouts(distant.config.fault_tolerance)
+    except ConfigError:  # the user has chosen a timeout that is too short for "wan"
+        return options
+    return distant
 
 
 def _with_provider_ports(options: LaunchOptions, mapped: ProviderPorts) -> LaunchOptions:

@@ -117,7 +117,7 @@ class Packer:
         self._rates = deque[float](maxlen=3)
 
     @property
-    def has_link(self) -> bool:
+    def has_measured_link(self) -> bool:
         """Whether a link to another host has been measured. Messages that stay on this host are never packed."""
         return bool(self._rates)
 
@@ -134,7 +134,7 @@ class Packer:
     def would_pack(self, fraction: float) -> bool:
         """Return whether it would pay to pack messages of which this fraction remains."""
         totals = replace(self._totals, saved_bytes=(1 - fraction) * self._totals.num_bytes)
-        return self.has_link and should_pack(totals, median_high(self._rates), self._cores, is_trial=False)
+        return self.has_measured_link and should_pack(totals, median_high(self._rates), self._cores, is_trial=False)
 
     def prepare(self, message: memoryview, is_shared: bool) -> "PackedMessage | None":
         """Return the source of a message's packed blocks, or None if it should be sent as it is."""

@@ -28,6 +28,8 @@ SMALL_BYTES = 1 << 16
 """A message up to this size is copied behind its header, so that both take one system call."""
 
 _LENGTH_BYTES = 4
+_BUFFERED_BYTES = 1 << 22
+"""A shorter message may fit into a socket's send buffer, so the duration of its writes says nothing about the link."""
 
 _Transfer = Callable[[socket.socket, range], None]
 """Sends or receives a part of a message."""
@@ -55,6 +57,8 @@ class Stream:
         self.busy_s = 0.0
         self.cpu_s = 0.0
         self._writing_s = 0.0
+        self._timed_bytes = 0
+        self._timed_s = 0.0
         self._threads = threads
         self._packer = packer
         self._counting = threading.Lock()
@@ -77,8 +81,13 @@ class Stream:
             else:
                 self._write(connection, message[stripe.start : stripe.stop])
 
+        bytes_before = self.num_bytes
+        self._writing_s = 0.0
         self._write(self.connections[0], header)
         self._transfer_stripes(send_stripe, len(message), num_stripes)
+        if (num_sent := self.num_bytes - bytes_before) >= _BUFFERED_BYTES:
+            self._timed_bytes += num_sent
+            self._timed_s += self._writing_s
 
     def receive(self, number: int, buffer: memoryview) -> None:
         """Receive the next message into a buffer.
@@ -111,12 +120,12 @@ class Stream:
     def sending_totals(self) -> tuple[int, float]:
         """Return the bytes that have been delivered, and the seconds for which they have waited for the network.
 
-        A sandbox such as gVisor doesn't measure that. The time in which a write has blocked then stands for it.
+        A sandbox such as gVisor doesn't measure that. The writes of large messages then stand for it.
         """
         measured = [tcp_info.sending_totals(connection) for connection in self.connections]
         if num_bytes := sum(each for each, _ in measured):
             return num_bytes, max(seconds for _, seconds in measured)
-        return self.num_bytes, self._writing_s
+        return self._timed_bytes, self._timed_s
 
     def shut_down(self) -> None:
         """Make the running call and all later ones fail. The peer's fail once it has read what was sent."""

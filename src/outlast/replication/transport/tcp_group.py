@@ -184,7 +184,8 @@ class TcpGroup:
             total_bytes, total_s = self._sending_totals[peer] = self.outgoing[peer].sending_totals()
             num_bytes += total_bytes - earlier_bytes
             longest_s = max(longest_s, total_s - earlier_s)
-        self._packer.record_link(num_bytes, longest_s)
+        if not self.error:  # a closed connection has no totals
+            self._packer.record_link(num_bytes, longest_s)
 
     def delivery_rate(self) -> int:
         """Return the bytes per second that have last reached all peers together, or 0 if that is unknown."""

@@ -100,10 +100,10 @@ def test_the_link_is_measured_by_what_was_sent(has_statistics: bool, monkeypatch
         began_at = time.perf_counter()
         for _ in range(2):
             sent_fraction(transports, message)
-            sent_fraction(transports, noise(1, 0))  # whose answer acknowledges the message
             transports[0].measure_rate()
         elapsed_s = time.perf_counter() - began_at
-    assert [num_bytes for num_bytes, _ in recorded] == pytest.approx([message.nbytes] * 2, rel=0.05)
+    # Each of eight connections may have yet to acknowledge a segment of 64 KiB.
+    assert [num_bytes for num_bytes, _ in recorded] == pytest.approx([message.nbytes] * 2, abs=1 << 20)
     assert all(0 <= seconds < elapsed_s + 0.1 for _, seconds in recorded)
 
 
