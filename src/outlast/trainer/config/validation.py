@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from outlast.config.fault_tolerance import MAX_LEASED, MAX_UNITS
+from outlast.config.settings import leaf_fields
 from outlast.config.skipped_batches import SkippedBatches
 from outlast.config.store_urls import check_store
 from outlast.config.validation import (
@@ -111,7 +112,9 @@ def check_config(c: Config, ranks: int = 1) -> None:
 
 
 def _check_allowed_changes(c: Config) -> None:
-    known = trajectory_fields(c)
+    known = set(trajectory_fields(c))
+    # A setting that has returned to its default is no longer recorded, but the checkpoint may have it.
+    known |= {key for key, f, _ in leaf_fields(c) if f.metadata.get("trajectory") and not f.metadata.get("semi_sync")}
     for key in c.checkpoint.allow_change:
         if is_fixed(key):
             raise ConfigError(f"checkpoint.allow_change: {key} can't change when resuming; start a new run")
