@@ -13,14 +13,18 @@ import os
 import signal
 import sys
 import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
 BATCH_SIZE, NUM_SAMPLES, NUM_BATCHES, NUM_EVALUATIONS = 4, 94, 24, 3
+global_losses: list[Tensor] = []
 
 
 def note(*words: object) -> None:
@@ -71,28 +75,64 @@ class Net(nn.Module):
         super().__init__()
         self.layers = nn.Sequential(nn.Linear(8, 16), nn.GELU(), nn.Linear(16, 2))
         self.total = nn.Buffer(torch.zeros(()))
+        self.losses = list[Tensor]()
 
     def forward(self, x: Tensor, labels: Tensor, index: Tensor) -> dict[str, Tensor]:
         logits = self.layers(x)
         return {"loss": nn.functional.cross_entropy(logits, labels), "logits": logits}
 
 
-class Effects:
-    """Gives each dataset's batches their own kind of effect, on which the losses or the summary depend."""
+@dataclass(slots=True)
+class Slotted:
+    losses: list[Tensor]
 
-    def __init__(self, net: Net, names: list[str]) -> None:
+
+def enclose(losses: list[Tensor]) -> Callable[[], list[Tensor]]:
+    return lambda: losses
+
+
+class Effects:
+    """Gives each dataset's batches their own kind of effect, on which the losses or the summary depend.
+
+    Attributes:
+        owners: Objects that have a list named `losses`. Each framework adds its own.
+    """
+
+    class_losses: ClassVar[list[Tensor]] = []
+
+    def __init__(self, net: Net, names: list[str], local_losses: Callable[[], list[Tensor]]) -> None:
+        self.owners: list[Any] = [net, Slotted([])]
+        self.closures = [enclose([]), local_losses]
+        self.nested: list[Any] = [[], deque()]
+        self.alias: list[Tensor] | None = None
         self.net, self.count, self.lists = net, 0, {name: list[Tensor]() for name in names}
         self.bank = torch.zeros(NUM_BATCHES, 200_000 if {"bank", "rare-bank"} & {*names} else 1)
         self.table = Path(f"table-{os.getpid()}").open("a")  # noqa: SIM115
         self.rows = csv.writer(self.table)
 
+    def owned_lists(self) -> list[Any]:
+        """Return a list of each kind of owner."""
+        attributes = [owner.losses for owner in self.owners]
+        enclosed = [closure() for closure in self.closures]
+        return [global_losses, self.class_losses, *attributes, *enclosed, *self.nested]
+
     def apply(self, name: str, index: int, loss: Tensor) -> Tensor:
         collected = self.lists[name]
-        if name in ("append", "stack") or (name == "capped" and len(collected) < 5):
+        if name in ("append", "stack", "alias", "caught") or (name == "capped" and len(collected) < 5):
             collected.append(loss)
         match name:
             case "random":
                 return loss + torch.rand(())
+            case "owners":
+                for losses in self.owned_lists():
+                    losses.append(loss)
+            case "alias":
+                self.alias = collected
+            case "caught":
+                try:
+                    return loss + len(collected)
+                except BaseException:
+                    return loss
             case "stack":
                 return torch.stack(collected).mean()
             case "rare-append":
@@ -119,9 +159,14 @@ class Effects:
 
     def summarize(self) -> float:
         """Return a number that depends on all effects and on their order, and reset them."""
-        losses = [loss for collected in self.lists.values() for loss in collected]
+        losses = [loss for collected in (*self.lists.values(), *self.owned_lists()) for loss in collected]
+        if self.alias is not None:
+            losses.append(torch.stack(self.alias).mean())
         total = sum(i * loss for i, loss in enumerate(losses, 1)) + self.count + self.net.total + self.bank.sum()
         self.count, self.lists = 0, {name: [] for name in self.lists}
+        self.alias = None
+        for collected in self.owned_lists():
+            collected.clear()
         self.net.total.zero_()
         self.bank.zero_()
         return float(total)
@@ -143,6 +188,9 @@ def run_transformers(net: Net, effects: Effects, datasets: dict[str, Any]) -> li
         def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             if state.is_world_process_zero and control.should_evaluate:
                 trainer.predict(other, metric_key_prefix="eval_leader")
+
+    class Collects(TrainerCallback):
+        """Owns a list."""
 
     other = Samples("leader")
     args = TrainingArguments(
@@ -169,6 +217,10 @@ def run_transformers(net: Net, effects: Effects, datasets: dict[str, Any]) -> li
         preprocess_logits_for_metrics=lambda logits, _: logits.softmax(-1),
         compute_metrics=lambda p: {"score": float(p.predictions[:, 0] @ p.label_ids), "effects": effects.summarize()},
     )
+    trainer.add_callback(callback := Collects())
+    for owner in (trainer, callback):
+        owner.losses = []
+        effects.owners.append(owner)
     trainer.train()
     trainer.evaluate()
     lines = [line for line in trainer.state.log_history if any(key.endswith("_score") for key in line)]
@@ -236,13 +288,17 @@ def run_lightning(net: Net, effects: Effects, datasets: dict[str, Any]) -> list[
                 effects.lists["hook"].append(loss + batch["x"].sum())
 
     module, options = Module(), json.loads(os.environ.get("ARGUMENTS", "{}"))
+    callback = Collects()
+    for owner in (module, callback):
+        owner.losses = []
+        effects.owners.append(owner)
     loaders = [DataLoader(each, BATCH_SIZE, num_workers=2 * (name == "random")) for name, each in datasets.items()]
     trainer = lightning.Trainer(
         max_epochs=NUM_EVALUATIONS,
         accumulate_grad_batches=2,
         accelerator="cpu",
         logger=CSVLogger("."),
-        callbacks=[Collects()],
+        callbacks=[callback],
         num_sanity_val_steps=0,
         enable_checkpointing=False,
         enable_model_summary=False,
@@ -257,7 +313,9 @@ def main(framework: str, names: str, *_: str) -> None:
     torch.manual_seed(0)
     net, datasets = Net(), {name: Samples(name) for name in names.split(",")}
     train = run_lightning if framework == "lightning" else run_transformers
-    Path("results.json").write_text(json.dumps(train(net, Effects(net, [*datasets]), datasets)))
+    local_losses = list[Tensor]()
+    effects = Effects(net, [*datasets], lambda: local_losses)
+    Path("results.json").write_text(json.dumps(train(net, effects, datasets)))
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ import torch
 from lightning_utilities.core.rank_zero import rank_zero_only
 
 from outlast.api.evaluation.divider import ComputedBatch, EvaluationDivider, PendingBatch
-from outlast.api.evaluation.guards import Unavailable
+from outlast.api.evaluation.obstacles import Unavailable
 from outlast.api.evaluation.records import BatchRecord
 from outlast.api.evaluation.workload import EvaluationWork
 from outlast.lightning.attributes import UserAttributes, tracked_callbacks
@@ -91,6 +91,7 @@ class DividedValidation:
         trainer, loop, connector = self._trainer, self._loop, self._trainer._logger_connector
         progress = copy.deepcopy(loop.batch_progress)
         progress.is_last_batch = index + 1 == loop.max_batches[number] and not any(loop.max_batches[number + 1 :])
+        is_leader = Unavailable(trainer.strategy.is_leader, "a batch depends on trainer.is_global_zero")
         with ExitStack() as stack:
 
             def begin_recording(transferred: Any, *_: Any) -> None:
@@ -107,8 +108,8 @@ class DividedValidation:
                 (connector, "update_eval_step_metrics", _do_nothing),
                 *((callback, hook, _do_nothing) for callback in self._local_callbacks() for hook in _BATCH_HOOKS),
                 # Only the leader can write to the loggers, so any worker has to notice a batch that would.
-                (trainer, "_loggers", [Unavailable("a batch uses the logger") for _ in trainer.loggers]),
-                (trainer.strategy, "is_leader", Unavailable("a batch depends on trainer.is_global_zero")),
+                (trainer, "_loggers", [Unavailable(each, "a batch uses the logger") for each in trainer.loggers]),
+                (trainer.strategy, "is_leader", is_leader),
                 (type(trainer.strategy), "global_rank", 0),
                 (rank_zero_only, "rank", 0),
             ):

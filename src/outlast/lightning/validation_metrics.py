@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from outlast.api.evaluation.guards import Obstacle
+from outlast.api.evaluation.obstacles import interrupt
 from outlast.api.evaluation.records import BatchRecord
 from outlast.data.batch_contents import hash_batch
 from outlast.gradients.numerics.rng import generator_states, global_generators
@@ -34,7 +34,7 @@ class CallRecord:
 
     def add_obstacle(self, name: str) -> None:
         """Interrupt a batch that makes a call whose result depends on earlier batches."""
-        raise Obstacle(f"a batch calls {name}")
+        interrupt(f"a batch calls {name}")
 
 
 class FrozenMetrics:
@@ -59,7 +59,7 @@ class FrozenMetrics:
         with replaced(self, "_is_in_call", True), _with_empty_state(metric):
             result = method(*args, **kwargs)
         if _hash_rngs() != rng_hash:  # a replay would draw other numbers
-            raise Obstacle(f"{type(metric).__name__} draws random numbers")
+            interrupt(f"{type(metric).__name__} draws random numbers")
         return result
 
 

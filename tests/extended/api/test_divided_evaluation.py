@@ -9,10 +9,10 @@ from evaluating import NUM_BATCHES, NUM_EVALUATIONS, notes
 from holds import Hold, hold_env
 from trl_programs import save_models
 
-from tests.system.api.test_divided_evaluation import assert_equals_framework, evaluated, launch
+from tests.system.api.test_divided_evaluation import assert_divided, assert_equals_framework, evaluated, launch
 
 BOTH = ["transformers", "lightning"]
-EFFECTS = "plain,stack,capped,rare-append,counter,rare-counter,buffer,bank,file,csv,position"
+EFFECTS = "plain,append,stack,alias,caught,capped,rare-append,counter,rare-counter,buffer,bank,file,csv,position"
 
 
 @pytest.mark.parametrize(
@@ -26,13 +26,14 @@ def test_effects_happen_once_and_in_order(framework: str, names: str, tmp_path: 
     results, output = launch(tmp_path, framework, names, groups=2)
     assert_equals_framework(results)
     assert "warning:" not in output and "every group evaluates all batches, because a batch changes" in output
+    assert_divided(tmp_path, "plain", "append")
     counts = [NUM_EVALUATIONS, NUM_EVALUATIONS + 1]  # one group evaluates after training too
     assert sorted(path.read_text().split() for path in tmp_path.glob("file-*")) == [["10"] * n for n in counts]
     tables = sorted([*map(int, path.read_text().split())] for path in tmp_path.glob("table-*"))
     assert tables == [[*range(NUM_BATCHES)] * n for n in counts]
     if framework == "lightning":
         assert len(notes("logged", directory=tmp_path)) == NUM_EVALUATIONS + 1
-        assert evaluated(tmp_path, "hook", 3) == [*range(NUM_BATCHES)]
+        assert_divided(tmp_path, "hook")
         assert len(evaluated(tmp_path, "collection", 3)) < 1.3 * NUM_BATCHES
 
 
@@ -44,14 +45,15 @@ def test_a_fault_in_an_evaluation_changes_no_bit(framework: str, fault: str, tmp
     results, output = launch(tmp_path, framework, names, fault, groups=3, **holds)
     assert notes("fault", directory=tmp_path) and results == alone and "differs between" not in output
     assert len(evaluated(tmp_path, "plain", 3)) <= NUM_BATCHES + 1, "the restarted group takes part again"
+    assert len(evaluated(tmp_path, "append", 3)) < 2 * NUM_BATCHES, "a restarted group first has to find the list"
 
 
 @pytest.mark.parametrize("framework", BOTH)
 def test_ranks_divide_the_batches_too(framework: str, tmp_path: Path) -> None:
     arguments = json.dumps({"devices": 2, "precision": "bf16-mixed"} if framework == "lightning" else {})
-    results, _ = launch(tmp_path, framework, "plain,append,collective,leader", groups=2, ranks=2, ARGUMENTS=arguments)
+    results, _ = launch(tmp_path, framework, "plain,owners,collective,leader", groups=2, ranks=2, ARGUMENTS=arguments)
     assert_equals_framework(results)
-    assert evaluated(tmp_path, "plain", 2) == [*range(NUM_BATCHES)]
+    assert_divided(tmp_path, "plain", "owners")
 
 
 @pytest.mark.parametrize("framework", BOTH)
@@ -60,6 +62,7 @@ def test_turning_division_off_changes_no_metric(framework: str, tmp_path: Path) 
     divided, _ = launch(tmp_path / "divided", framework, names, groups=2)
     results, _ = launch(tmp_path, framework, names, groups=2, options=options)
     assert results == divided
+    assert_divided(tmp_path / "divided", "plain", "random", "append")
     assert evaluated(tmp_path, "plain", 3) == sorted([*range(NUM_BATCHES)] * 2)
 
 
@@ -69,7 +72,7 @@ def test_sharded_ranks_compute_each_batch_together(tmp_path: Path) -> None:
         tmp_path, "transformers", "plain,append,stack,rare-counter", groups=2, ranks=2, ARGUMENTS=arguments
     )
     assert_equals_framework(results)
-    assert evaluated(tmp_path, "plain", 3) == sorted([*range(NUM_BATCHES)] * 2)
+    assert_divided(tmp_path, "plain", "append", ranks_per_batch=2)
 
 
 @pytest.mark.parametrize("kind", ["GRPO", "Seq2Seq", "SFT", *in_full("DPO")])
@@ -86,7 +89,7 @@ def test_a_compiled_model_and_persistent_workers_are_divided(tmp_path: Path) -> 
     arguments = json.dumps({"torch_compile_backend": "eager", "eval_on_start": True, **workers})
     results, output = launch(tmp_path, "transformers", "plain,position", groups=2, ARGUMENTS=arguments)
     assert_equals_framework([{k: v for k, v in each.items() if "plain" in k} for each in results])
-    assert evaluated(tmp_path, "plain", 3) == [*range(NUM_BATCHES)]
+    assert_divided(tmp_path, "plain")
     assert "because reading a batch changes dataset.position" in output
 
 

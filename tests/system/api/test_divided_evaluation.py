@@ -48,16 +48,21 @@ def evaluated(directory: Path, name: str, evaluation: int) -> list[int]:
     return sorted(int(index) for index, _ in notes("batch", name, evaluation, directory=directory))
 
 
+def assert_divided(directory: Path, *names: str, ranks_per_batch: int = 1) -> None:
+    """Check that one worker has computed each batch of some datasets in the last evaluation during training."""
+    for name in names:
+        assert evaluated(directory, name, NUM_EVALUATIONS) == sorted([*range(NUM_BATCHES)] * ranks_per_batch), name
+
+
 @pytest.mark.parametrize("framework", ["transformers", "lightning"])
 def test_each_batch_is_read_and_computed_once(framework: str, tmp_path: Path) -> None:
-    results, output = launch(tmp_path, framework, "plain,append", groups=2)
+    results, output = launch(tmp_path, framework, "plain,owners", groups=2)
     assert_equals_framework(results)
     assert "every group evaluates" not in output and "warning:" not in output
     once = [*range(NUM_BATCHES)]
     assert evaluated(tmp_path, "plain", 1) == [0, *once], "each process tries the first batch of its first evaluation"
-    assert (
-        evaluated(tmp_path, "plain", 2) == evaluated(tmp_path, "plain", 3) == evaluated(tmp_path, "append", 3) == once
-    )
+    assert evaluated(tmp_path, "plain", 2) == once
+    assert_divided(tmp_path, "plain", "owners")
     assert len(notes("read", "plain", directory=tmp_path)) == (NUM_EVALUATIONS + 1) * NUM_SAMPLES + BATCH_SIZE
 
 

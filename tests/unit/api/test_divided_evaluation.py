@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -9,7 +10,8 @@ import pytest
 import torch
 
 from outlast.api.evaluation import records
-from outlast.api.evaluation.guards import Obstacle, OutputGuard
+from outlast.api.evaluation.guards import OutputGuard
+from outlast.api.evaluation.obstacles import AppendOnly, Obstacle, interruptible
 from outlast.api.evaluation.records import BatchRecord, decode_events
 from outlast.config.fault_tolerance import FaultToleranceSettings
 from outlast.config.timeouts import Timeouts
@@ -73,12 +75,26 @@ def test_a_result_that_cant_be_sent_is_an_obstacle(value: object, monkeypatch: p
 
 @pytest.mark.parametrize("write", [lambda path: path.write_text("x"), lambda path: torch.save(1, path)])
 def test_a_batch_is_interrupted_before_it_writes(write: Callable[[Path], None], tmp_path: Path) -> None:
-    with pytest.raises(Obstacle), OutputGuard({}, is_sharded=False).watching():
+    with pytest.raises(Obstacle), OutputGuard({}, is_sharded=False).watching(), interruptible():
         write(tmp_path / "file")
     assert not (tmp_path / "file").exists()
 
 
 def test_a_batch_is_interrupted_before_it_logs_to_wandb(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "wandb", wandb := SimpleNamespace(log=pytest.fail))
-    with pytest.raises(Obstacle), OutputGuard({}, is_sharded=False).watching():
+    with pytest.raises(Obstacle), OutputGuard({}, is_sharded=False).watching(), interruptible():
         wandb.log("images")
+
+
+def test_a_batch_that_catches_an_obstacle_is_still_interrupted() -> None:
+    with pytest.raises(Obstacle, match="reads losses"), interruptible(), suppress(BaseException):
+        len(AppendOnly([], "losses"))
+
+
+def test_a_stand_in_that_outlives_its_batch_acts_as_its_list() -> None:
+    stand_in = AppendOnly(losses := [1], "losses")
+    with stand_in.collecting() as appended, interruptible():
+        stand_in.append(2)
+    stand_in.append(3)
+    assert appended == [2]
+    assert isinstance(stand_in, list) and [*stand_in] == losses == [1, 3]

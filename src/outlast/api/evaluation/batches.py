@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from outlast.api.evaluation.guards import Obstacle
+from outlast.api.evaluation.obstacles import Obstacle
 from outlast.api.evaluation.reader import PlannedReader
 from outlast.data.batch_loading import BatchRequest
 from outlast.data.sample_orders import derive_seed

@@ -8,11 +8,12 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from outlast.api.evaluation.obstacles import interrupt
 from outlast.state.tracking.ownership import summarize
 from outlast.utils.patching import replaced
 
@@ -20,37 +21,6 @@ _CACHING_PACKAGES = ("torch", "triton", "tempfile")
 """The files that these packages open are compiled kernels or temporary, and so aren't a batch's output."""
 _COLLECTIVES = ("all", "_all", "reduce", "_reduce", "broadcast", "gather", "scatter", "barrier", "send", "recv")
 """The prefixes of the methods with which a `ProcessGroup` communicates."""
-
-
-class Obstacle(BaseException):
-    """A batch can't be computed ahead, for the reason in the message. A script's `except Exception` lets it pass."""
-
-
-class Unavailable:
-    """Stands in for an object that a batch can't use while it is computed ahead. Any use raises `Obstacle`."""
-
-    def __init__(self, obstacle: str) -> None:
-        self._obstacle = obstacle
-
-    def _interrupt(self, *_: Any) -> NoReturn:
-        raise Obstacle(self._obstacle)
-
-    __getattr__ = __len__ = __iter__ = __getitem__ = __eq__ = __repr__ = _interrupt
-    # `isinstance` reads it.
-    __class__ = property(_interrupt)  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
-
-
-class AppendOnly(Unavailable):
-    """Stands in for a list that lacks the items of earlier batches, and collects the new ones in `appended`."""
-
-    def __init__(self, name: str) -> None:
-        super().__init__(f"a batch reads {summarize([name])}, to which earlier ones have appended")
-        self.appended: list[Any] = []
-        self.append, self.extend = self.appended.append, self.appended.extend
-
-    def __iadd__(self, items: Any) -> "AppendOnly":
-        self.extend(items)
-        return self
 
 
 class OutputGuard:
@@ -82,11 +52,7 @@ class OutputGuard:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Context manager for one batch.
-
-        Raises:
-            Obstacle: The batch was about to make such a call.
-        """
+        """Context manager for one batch, which is interrupted before it makes such a call."""
         with replaced(self, "_thread", threading.current_thread()), ExitStack() as stack:
             for owner, method, obstacle in self._calls:
                 stack.enter_context(replaced(owner, method, self._guarded(getattr(owner, method), obstacle)))
@@ -126,7 +92,7 @@ class OutputGuard:
         if threading.current_thread() is not self._thread:
             return
         if not self._is_sharded:
-            raise Obstacle(obstacle)
+            interrupt(obstacle)
         self.output = obstacle
 
 

@@ -1,14 +1,14 @@
 """Finds and undoes what batches that are computed ahead change in the program."""
 
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
 from torch import Tensor, nn
 
-from outlast.api.evaluation.guards import AppendOnly
+from outlast.api.evaluation.obstacles import AppendOnly, Unavailable
 from outlast.api.evaluation.workload import EvaluationWork
 from outlast.parallel.shards import reshard
 from outlast.state.tracking.hook_flags import without_hook_flags
@@ -69,6 +69,12 @@ class ProgramWatch:
         is_equal = can_undo(change) and change.is_equal  # without a copy, only a sample of the elements is compared
         return not (belongs_to_process or is_equal or program.is_cache(change) or _is_shared_with_workers(change))
 
+    def has_stand_in(self, changes: Sequence[Change]) -> bool:
+        """Return whether some changes have stored a stand-in, where the plain program would store the object itself."""
+        values = dict(enumerate(change.value for change in changes))
+        reached = Snapshot(values, self._program.scope, Limits(hashed_bytes=None), skipped=self._tracked.entries)
+        return any(issubclass(type(entry.value), Unavailable) for entry in reached.entries.values())
+
     def undo(self, changes: Sequence[Change]) -> None:
         """Undo some changes, for all of which `can_undo` is true."""
         for change in changes:
@@ -86,14 +92,15 @@ class ProgramWatch:
     @contextmanager
     def hiding(self, names: Collection[str]) -> Iterator[dict[str, list[Any]]]:
         """Context manager in which some lists can't be read. It yields the items that each would have got."""
-        stand_ins = {name: AppendOnly(name) for name in sorted(names) if name in self.lists}
-        for name, stand_in in stand_ins.items():
-            self._redirect(name, self.lists[name].value, stand_in)
-        try:
-            yield {name: stand_in.appended for name, stand_in in stand_ins.items()}
-        finally:
-            for name, stand_in in stand_ins.items():
-                self._redirect(name, stand_in, self.lists[name].value)
+        appended = dict[str, list[Any]]()
+        with ExitStack() as stack:
+            for name in sorted(name for name in names if name in self.lists):
+                original = self.lists[name].value
+                stand_in = AppendOnly(original, name)
+                appended[name] = stack.enter_context(stand_in.collecting())
+                stack.callback(self._redirect, name, stand_in, original)
+                self._redirect(name, original, stand_in)
+            yield appended
 
     def extend(self, name: str, items: Sequence[Any]) -> None:
         """Append to the list that has a name now, which a callback may have replaced since the snapshot."""

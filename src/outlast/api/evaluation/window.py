@@ -6,7 +6,8 @@ from contextlib import closing
 from dataclasses import replace
 
 from outlast.api.evaluation.batches import EvaluationBatches, SequentialData
-from outlast.api.evaluation.guards import Obstacle, OutputGuard
+from outlast.api.evaluation.guards import OutputGuard
+from outlast.api.evaluation.obstacles import Obstacle, interruptible
 from outlast.api.evaluation.program_watch import ProgramWatch, can_undo
 from outlast.api.evaluation.records import BatchRecord, decode_block, encode_block
 from outlast.api.evaluation.workload import EvaluationWork
@@ -68,6 +69,9 @@ class Window:
         result, changes = self._attempt(self._blocks[0][:1])
         if not result.records:
             self._undo(changes)
+        elif self._ranks.any(self.watch.has_stand_in(changes)):
+            self._undo(changes)
+            return BlockResult((), self._describe(changes))
         elif obstacle := self._describe(changes):
             return BlockResult(result.records, obstacle)
         else:
@@ -138,9 +142,14 @@ class Window:
         planned = self._expected if index in self._expected or self._num_computed == 0 else block
         with self._coordinator.busy():  # the limit for hangs applies to each batch
             batch = self._batches.read_ahead(index, (later for later in planned if later > index))
-            with self.watch.hiding(self._hidden_lists) as appended, self._batches.seeded(index), self._guard.watching():
+            with (
+                self.watch.hiding(self._hidden_lists) as appended,
+                self._batches.seeded(index),
+                self._guard.watching(),
+                interruptible(),
+            ):
                 self._work.compute(index, batch, record)
-        record.add(f"what a batch appends to {summarize(appended)}", appended)
+                record.add(f"what a batch appends to {summarize(appended)}", appended)  # an item may be a stand-in
         if record.obstacle:
             raise Obstacle(record.obstacle)
         encoded = record.encode()
