@@ -87,6 +87,11 @@ def batch(number, has_equal_targets=False):
     return x * (1e4 if number == 7 else 1), x.argmax(2).masked_fill(ignored & (not has_equal_targets), -100)
 
 
+def is_skipped(number, row):
+    """Return whether a case with `omitting` omits a row: all of microbatch 4, and the first rank's in 0 and 8."""
+    return number == 4 or (number in (0, 8) and row < ROWS // 2)
+
+
 def loss_of(logits, labels, reduction="mean"):
     return F.cross_entropy(logits.flatten(0, 1), labels.flatten(), reduction=reduction)
 
@@ -175,6 +180,8 @@ def train(case):
                     if "unweighted" in options:
                         loss.backward()
                     (microbatch.count if "unweighted" in options else microbatch.backward)(loss, count)
+                elif "omitting" in options and is_skipped(microbatch.number, own[0]):
+                    microbatch.backward(loss_of(model(x), y), 0)
                 elif "plain" in options:
                     (loss_of(model(x), y) / MICROBATCHES).backward()
                 elif "unweighted" in options:
@@ -206,8 +213,15 @@ def compare(case, parts, oracle, expected, history):
         x, y = map(torch.cat, zip(*(batch(number, has_equal_targets) for number in numbers), strict=True))
         return loss_of(oracle(x), y)
 
+    def summed_loss(numbers):
+        rows = [(number, row) for number in numbers for row in range(ROWS) if not is_skipped(number, row)]
+        x, y = map(torch.stack, zip(*([t[row] for t in batch(number, True)] for number, row in rows), strict=True))
+        return loss_of(oracle(x), y) * len(rows) / (ROWS * MICROBATCHES)
+
     for first in range(0, STEPS * MICROBATCHES, MICROBATCHES):
-        (loss := mean_loss(range(first, first + MICROBATCHES), "plain" in options)).backward()
+        numbers = range(first, first + MICROBATCHES)
+        loss = summed_loss(numbers) if "omitting" in options else mean_loss(numbers, "plain" in options)
+        loss.backward()
         reference += [loss.item(), nn.utils.clip_grad_norm_(oracle.parameters(), CLIP).item()]
         optimizer.step()
         optimizer.zero_grad()

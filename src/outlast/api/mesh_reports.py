@@ -18,12 +18,14 @@ class Report(NamedTuple):
         loss: The loss, summed over the targets.
         weight: The number of targets.
         factor: The multiplier that this rank's loss needs for its gradients, if it ran a backward pass.
+        is_plain: Whether the loss is that of plain `backward()` calls, which the script hasn't reported.
     """
 
     part: int
     loss: float
     weight: int
     factor: float | None
+    is_plain: bool = False
 
 
 def combine(by_rank: Sequence[Report | None], own_rank: int, number: int) -> tuple[float, int, float]:
@@ -59,6 +61,12 @@ def combine(by_rank: Sequence[Report | None], own_rank: int, number: int) -> tup
         )
     counted = [] if own_rank else [report for _, (_, report) in sorted(parts.items())]
     return sum((r.loss for r in counted), 0.0), sum(r.weight for r in counted), factors[0] if factors else 0.0
+
+
+def count_plain_parts(by_rank: Sequence[Report | None]) -> int:
+    """Return the number of a microbatch's parts, even those without targets, if any has a plain loss, or else 0."""
+    reports = [Report(*each) for each in by_rank if each]
+    return len({report.part for report in reports}) if any(report.is_plain for report in reports) else 0
 
 
 def _is_same(a: Report, b: Report) -> bool:

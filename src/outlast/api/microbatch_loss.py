@@ -69,6 +69,8 @@ class MicrobatchLoss:
         total: The sum of the losses, each multiplied by its number of targets.
         weight: The number of targets.
         is_counted: Whether a loss has been added, even one without targets.
+        num_plain_parts: If the loss is that of plain `backward()` calls, the `weight` of a microbatch that skips
+            nothing, and otherwise 0. That weight is 1, except on a mesh whose ranks have different targets.
         factor: The multiplier applied to each `p.grad` when it is accumulated. None until a backward pass is declared.
         backward_pass: Returns the context manager with which an integration encloses its only backward pass, after
             `expect`. It may accumulate the gradients meanwhile, and with `accumulate_in_backward` frees them.
@@ -80,6 +82,7 @@ class MicrobatchLoss:
         self._number, self._scale, self._scaling = number, scale, scaling
         self._ranks, self._gradients = ranks, gradients
         self.total, self.weight, self.is_counted = 0.0, 0, False
+        self.num_plain_parts = 0
         self.factor: float | None = None
         self.backward_pass: Callable[[], AbstractContextManager[None]] = nullcontext
         self._expected_weight: int | None = None
@@ -239,6 +242,7 @@ class MicrobatchLoss:
         self._scaling.reports_losses = self.is_counted
         if not self.is_counted:
             self.count(sum(float(self._read_loss(loss)) for loss in losses) * multiplier, 1, scale)
+            self.num_plain_parts = 1
 
     # The result --------------------------------------------------------------------------------------
 
@@ -289,12 +293,10 @@ class MicrobatchLoss:
         """Combine the losses that the ranks of a mesh have counted for their parts, and complete their gradients."""
         from outlast.api import mesh_reports
 
-        report = (
-            mesh_reports.Report(self._target_part, self.total, self.weight, self.factor) if self.is_counted else None
-        )
-        self.total, self.weight, self.factor = mesh_reports.combine(
-            self._ranks.all(report), self._ranks.rank, self._number
-        )
+        report = mesh_reports.Report(self._target_part, self.total, self.weight, self.factor, self.num_plain_parts > 0)
+        reports = self._ranks.all(report if self.is_counted else None)
+        self.total, self.weight, self.factor = mesh_reports.combine(reports, self._ranks.rank, self._number)
+        self.num_plain_parts = mesh_reports.count_plain_parts(reports)
         self.is_counted = True
         if self._gradients:
             self._gradients.complete_microbatch()

@@ -43,8 +43,10 @@ FIRST_MICROBATCH_WAIT_S = 1.0
 """How long peers that are already training wait for a group's first microbatch."""
 CLEARED = "outlast.cleared"
 """The key in the first microbatch's `values` that lists the parameters on which it called `zero_grad`."""
-KIND, NO_BATCH, CONTINUED, SUMMED = "outlast.kind", "no batch", "continued", "summed"
-"""The side value that marks a microbatch without a batch, without a backward pass, or with a plain `backward()`."""
+KIND, NO_BATCH, CONTINUED = "outlast.kind", "no batch", "continued"
+"""The side value that marks a microbatch without a batch, or one that the script has left before a backward pass."""
+PLAIN_PARTS = "outlast.plain"
+"""The side value with `MicrobatchLoss.num_plain_parts`. A group that has only skipped batches can't know that."""
 
 Check = bool | Literal["buffers"]
 Result = tuple[float, int, int]
@@ -277,6 +279,9 @@ class MicrobatchRunner:
                 "step() after the loop over the microbatches"
             )
         factor = microbatch.losses.close()
+        num_parts = microbatch.losses.num_plain_parts
+        if num_parts * loop.microbatches > 1 and not self._front_end.marks_microbatches:
+            microbatch.records[PLAIN_PARTS] = num_parts
         loop.gradients.check_untrained(number)
         if not self._front_end.marks_microbatches and not slot and self._scalings[self.phase].reports_losses:
             self._warn_of_hooks(microbatch)
@@ -399,7 +404,6 @@ class MicrobatchRunner:
             losses.clear()
         reported = terms if self._omitted_divisor == 1 else 1.0  # the script's own loss is undivided then
         scaler_scale = self.loss_scaling.scale if losses else 1.0
-        is_summed = bool(losses) and not microbatch.losses.is_counted
         microbatch.losses.count_unreported(losses, reported / scaler_scale, 1 / terms)
         # Of several backward passes, some may start from activations, or compute the gradient of an input.
         if len(losses) == 1 and not (self._front_end.marks_microbatches or layout):
@@ -407,18 +411,13 @@ class MicrobatchRunner:
             if warning:
                 self._engine.log(warning)
         if not (self._front_end.marks_microbatches or layout or self._loop.accumulator.scatters_in_backward):
-            self._allow_continue(microbatch, is_summed)
+            self._allow_continue(microbatch)
 
-    def _allow_continue(self, microbatch: Microbatch, is_summed: bool) -> None:
-        """Count a microbatch as empty if the script has left it before a backward pass.
-
-        A group that has run no backward pass yet can't know whether the script sums its losses, so the others say so.
-        """
+    def _allow_continue(self, microbatch: Microbatch) -> None:
+        """Count a microbatch as empty if the script has left it before a backward pass."""
         if not (microbatch.losses.is_counted or self._loop.accumulator.has_gradients()):
             microbatch.count(0.0, 0)
             microbatch.records[KIND] = CONTINUED
-        elif is_summed and self._loop.microbatches > 1:
-            microbatch.records[KIND] = SUMMED
 
     def _expected(self, slot: int, microbatch: Microbatch, terms: float) -> Expected | None:
         """Return the weight of a microbatch whose backward pass is running, or None if its gradients must stay."""

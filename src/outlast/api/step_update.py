@@ -11,7 +11,7 @@ from typing import Any
 
 from outlast.api.built_in_objects import BuiltInObjects
 from outlast.api.microbatch_hook import MicrobatchHook
-from outlast.api.microbatch_runner import CLEARED, CONTINUED, KIND, NO_BATCH, SUMMED, MicrobatchRunner
+from outlast.api.microbatch_runner import CLEARED, CONTINUED, KIND, NO_BATCH, PLAIN_PARTS, MicrobatchRunner
 from outlast.api.phases import reduce_phase
 from outlast.api.seed_sections import TAIL
 from outlast.api.step import BATCH, Microbatch, Step
@@ -20,6 +20,7 @@ from outlast.api.variables import ScriptVariables
 from outlast.api.workload import CustomLoop
 from outlast.engine.step_plan import StepPlan
 from outlast.engine.tasks import Task
+from outlast.errors import UserError
 from outlast.gradients.accumulator import Totals
 from outlast.state.unregistered_optimizers import UnregisteredOptimizerCheck
 
@@ -65,14 +66,13 @@ class StepUpdate:
         sent = self._loop.accumulator.side_values()
         cleared, self._batch_hash = sent[0].get(CLEARED, {}), sent[0].get(BATCH)
         kinds = [values.get(KIND) for values in sent]
+        factor = _sum_factor(sent, totals.tokens)
         step.values = self._script_values(sent, self._runner.hooks)
         if is_first and CONTINUED in kinds and not totals.tokens:
             self._engine.log(
                 f"warning: a loop over step {step} ran no backward pass. Unless it has skipped its batches on purpose, "
                 "call backward inside `for batch in step`, and pass int(step) where a library expects a number"
             )
-        # The totals are a mean over the other microbatches, whereas in a sum of losses a skipped one is a zero.
-        factor = totals.tokens / (totals.tokens + kinds.count(CONTINUED)) if SUMMED in kinds else 1.0
         step.loss, step.weight = totals.loss * factor, totals.tokens
         self._assign_gradient(step, totals, cleared, factor)
 
@@ -141,6 +141,7 @@ class StepUpdate:
         for values in sent:
             values.pop(CLEARED, None)
             values.pop(BATCH, None)
+            values.pop(PLAIN_PARTS, None)
             if values.pop(KIND, None) not in (NO_BATCH, CONTINUED) or values:
                 kept.append(values)
         return kept
@@ -234,3 +235,27 @@ class StepUpdate:
         count = self._loop.spec.microbatches
         step.loss, step.weight, step.norm = result.loss, result.weight * count // result.num_computed, result.norm
         step.values = self._script_values(result.side_values(count), applied)
+
+
+def _sum_factor(sent: Sequence[dict[str, Any]], weight: int) -> float:
+    """Return the factor for a step's totals, which are a mean over the microbatches that have targets.
+
+    Plain `backward()` calls add up instead, so among them a microbatch without targets counts as a zero.
+
+    Args:
+        sent: The side values of the step's microbatches.
+        weight: The step's number of targets.
+
+    Raises:
+        UserError: Some processes have made plain calls, and others have reported losses with targets.
+    """
+    num_parts = [values[PLAIN_PARTS] for values in sent if PLAIN_PARTS in values]
+    if not num_parts:
+        return 1.0
+    if weight > sum(num_parts):
+        raise UserError(
+            "some microbatches of a step reported their loss, and others only called loss.backward(): call "
+            "microbatch.backward or microbatch.count for every microbatch or for none"
+        )
+    num_batches = sum(values.get(KIND) != NO_BATCH for values in sent)
+    return weight / (num_batches * max(num_parts))

@@ -17,6 +17,7 @@ TWO_RANKS = (
     "tp2",
     "dp2",
     "dp2-plain",
+    "dp2-plain-omitting",
     "dp2-fsdp-deferred",
     "pp2-plain",
     "dp2-dtensor",

@@ -170,6 +170,23 @@ def test_the_first_microbatch_may_have_no_targets(tmp_path, targets, expected):
     assert gradients == [expected, expected]
 
 
+@pytest.mark.parametrize("exact", [True, False])
+@pytest.mark.parametrize("actions", ["count continue plain", "plain backward plain", "plain count plain plain count"])
+def test_a_batch_without_targets_adds_nothing_to_plain_backward_calls(tmp_path, actions, exact):
+    model, actions, found = nn.Linear(1, 1, bias=False), actions.split(), []
+    with outlast.run(tmp_path, model, data=actions, epochs=1, microbatches=3, exact=exact) as run:
+        for step in run:
+            for action in step:
+                loss = 3.0 * model.weight.sum()
+                if action == "plain":
+                    loss.backward()
+                elif action != "continue":
+                    getattr(step.microbatch, action)(loss, 0)
+            found.append([model.weight.grad.item(), step.loss / model.weight.item()])
+    sums = [3.0 * actions[i : i + 3].count("plain") for i in range(0, len(actions), 3)]
+    assert_same(found, [[total, total] for total in sums], atol=1e-5)
+
+
 def test_values_of_a_short_step_are_those_of_its_batches(tmp_path):
     model, found = nn.Linear(1, 1), []
     with outlast.run(tmp_path, model, data=[1.0, 2.0, 3.0, 4.0, 5.0], epochs=1, microbatches=3) as run:
