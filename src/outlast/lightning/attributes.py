@@ -63,14 +63,28 @@ _NUM_THOROUGH = 8
 """How many snapshots are thorough at the start. All are, once a batch has made a change that a quick one may miss."""
 
 
+def stateful_callbacks(trainer: Any) -> dict[str, Any]:
+    """Return by name the callbacks whose own attributes can affect training."""
+    return _by_name(filter(_is_stateful, trainer.callbacks))
+
+
 def tracked_callbacks(trainer: Any) -> dict[str, Any]:
-    """Return by name the callbacks whose attributes can affect training."""
+    """Return by name the callbacks that have state, or hold the user's functions, whose closures may have some."""
+    stateful = [*filter(_is_stateful, trainer.callbacks)]
+    lambdas = [c for c in trainer.callbacks if is_builtin(type(c)) and inherits(c, ["LambdaCallback"])]
+    return _by_name([*stateful, *lambdas])  # stored runs know the former by their positions among themselves
+
+
+def _is_stateful(callback: Any) -> bool:
+    is_tracked = not is_builtin(type(callback)) or inherits(callback, _TRACKED_BUILTINS)
+    return is_tracked and not inherits(callback, _LOCAL_CALLBACKS)
+
+
+def _by_name(callbacks: Iterable[Any]) -> dict[str, Any]:
     found: dict[str, Any] = {}
-    for callback in trainer.callbacks:
-        is_tracked = not is_builtin(type(callback)) or inherits(callback, _TRACKED_BUILTINS)
-        if is_tracked and not inherits(callback, _LOCAL_CALLBACKS):
-            name = type(callback).__name__
-            found[f"{name}#{len(found)}" if name in found else name] = callback
+    for callback in callbacks:
+        name = type(callback).__name__
+        found[f"{name}#{len(found)}" if name in found else name] = callback
     return found
 
 

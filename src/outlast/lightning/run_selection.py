@@ -15,7 +15,7 @@ from outlast.api.integrations.starting_checkpoint import starting_checkpoint
 from outlast.api.integrations.starting_point import run_dir_in
 from outlast.config.training_context import TrainingContext
 from outlast.errors import ConfigError, exit_on_user_error
-from outlast.lightning.attributes import tracked_callbacks
+from outlast.lightning.attributes import stateful_callbacks
 from outlast.lightning.data import TrainingData
 from outlast.lightning.hooks import inherits, is_builtin
 from outlast.lightning.rank_strategy import has_rank_loop
@@ -76,7 +76,7 @@ def _program_entries(trainer: Any) -> dict[str, str]:
 
     Unlike the run's fingerprint, these may change while a run is unfinished.
     """
-    callbacks = tracked_callbacks(trainer)
+    callbacks = stateful_callbacks(trainer)
     callbacks |= {c.state_key: c for c in trainer.early_stopping_callbacks}
     entries = {"callbacks": ", ".join(sorted(callbacks)) or "none"}
     for name, callback in callbacks.items():

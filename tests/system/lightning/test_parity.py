@@ -12,7 +12,7 @@ import pytest
 import torch
 from cases import by_check
 from forked import FRAMEWORKS, OUTLAST
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from lightning.pytorch.cli import SaveConfigCallback
 from lightning.pytorch.utilities import rank_zero_only, rank_zero_warn
 from lightning_programs import PROGRAMS, Interrupts, ListLogger, Plain, Rows, fit, hook_recorder, outcome
@@ -95,6 +95,24 @@ def test_resumes_are_bitwise_identical(tmp_path: Path, name: str, k: int) -> Non
         with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
             fit(PROGRAMS[name], tmp_path / "stopped", k, extra=[Interrupts(step)])
     assert_same(outcome(fit(PROGRAMS[name], tmp_path / "stopped", k)), expected)
+
+
+def test_a_resume_restores_the_closure_of_a_lambda_callback(tmp_path: Path) -> None:
+    class Decays(Plain):
+        def configure_callbacks(self) -> Any:
+            count = 0
+
+            def decay(trainer: Any, module: Any, *_: Any) -> None:
+                nonlocal count
+                count += 1
+                module.weight = 0.9**count
+
+            return LambdaCallback(on_before_optimizer_step=decay)
+
+    train = partial(fit, Decays, tmp_path, 3, max_epochs=2)
+    with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
+        train(extra=[Interrupts(2)])
+    assert_same(outcome(train()), outcome(train(plain)), rtol=1e-3)
 
 
 @pytest.mark.parametrize("name", by_check(["HalfAdversarial"], full=HEALED))
