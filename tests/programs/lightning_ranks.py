@@ -201,11 +201,30 @@ class AveragesNormalized(Normalizes, programs.Averages):
     """Ends with the epoch in which weight averaging recomputes BatchNorm's statistics."""
 
 
+class AveragesSynced(AveragesNormalized):
+    """Also reduces values in that epoch."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.targets = MeanMetric()
+
+    def training_step(self, batch: Any, batch_idx: int) -> Any:
+        loss = super().training_step(batch, batch_idx)
+        self.targets.update(batch[1])
+        self.log("synced", loss, **SYNCED)
+        self.log("targets", self.targets, on_step=False, on_epoch=True)
+        return loss
+
+    def on_train_batch_end(self, outputs: Any, *_: Any) -> None:
+        self.log("output", outputs["loss"], **SYNCED)
+
+
 PROGRAMS: dict[str, Any] = {
     **programs.PROGRAMS,
     **{hook: type("Distills", (Distills,), {hook: Distills.advance}) for hook in BATCH_HOOKS},
     **{kind.__name__: kind for kind in (WritesInStep, LogsInHooks, EditsBatches, ReadsCounts, UsesMetrics)},
-    **{kind.__name__: kind for kind in (StacksLists, UsesProcessGroup, EndsEpochs, Normalizes, AveragesNormalized)},
+    **{kind.__name__: kind for kind in (StacksLists, UsesProcessGroup, EndsEpochs, Normalizes)},
+    **{kind.__name__: kind for kind in (AveragesNormalized, AveragesSynced)},
 }
 
 

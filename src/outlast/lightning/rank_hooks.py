@@ -63,6 +63,8 @@ class RankHooks:
 
     Attributes:
         batches: The current batch of each rank after the first.
+        covers_all_ranks: Whether the other ranks compute that batch. They needn't if it has no backward pass, as in
+            the last epoch of stochastic weight averaging, and the program has nothing else that DDP would combine.
         gradients: The ranks' gradients, while a sequential step accumulates them.
     """
 
@@ -75,6 +77,12 @@ class RankHooks:
     def begin_batch(self) -> None:
         """Forget the previous batch."""
         self.batches = {rank: RankBatch() for rank in range(1, self._trainer.strategy.num_ranks)}
+        self.covers_all_ranks = not self._trainer.fit_loop._skip_backward or self._has_synced_values()
+
+    def _has_synced_values(self) -> bool:
+        """Return whether the program has a torchmetrics object, or has logged a value with `sync_dist` in training."""
+        has_logged = any(result.meta.sync.should for result in self._results.values())
+        return has_logged or bool(self._context.attributes.snapshot().metrics)
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -88,7 +96,7 @@ class RankHooks:
 
     def _is_observed(self, trainer: Any, name: str, owners: Iterable[Any]) -> bool:
         is_per_rank = name in (_START, _END) or (name == _AFTER_BACKWARD and self.gradients is not None)
-        if not is_per_rank or trainer is not self._trainer or trainer.fit_loop._skip_backward:
+        if not is_per_rank or trainer is not self._trainer or not self.covers_all_ranks:
             return False
         return not all(is_passive(getattr(owner, name)) for owner in owners)
 

@@ -96,7 +96,8 @@ class RankWindow(DeviceWindow):
             result = run()
         if i == len(self.span.indices) - 1:
             self._rank_gradients.average()
-        self._after_backward(result.loss)
+        if not self._trainer.fit_loop._skip_backward:
+            self._after_backward(result.loss)
         return result
 
     @contextmanager

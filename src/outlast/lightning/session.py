@@ -398,7 +398,7 @@ class Session:
 
     def compute(self, closure: Any, run: Callable[[], Any], index: int, batch: Any) -> Any:
         """Process a batch as part of the current step, in place of Lightning's closure, which `run` calls."""
-        if self._rank_hooks and self._loop._skip_backward:  # BatchNorm's statistics are rank 0's
+        if self._rank_hooks and not self._rank_hooks.covers_all_ranks:
             reseed(self._trainer, self._number(index))
             with self._trainer.strategy.computing(is_alone=self._context.sharing.has_collectives):
                 return run()

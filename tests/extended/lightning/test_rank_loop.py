@@ -37,7 +37,8 @@ SCRIPT = str(PROGRAMS_DIR / "lightning_ranks.py")
 NAMES = (
     *BATCH_HOOKS,
     *("WritesInStep", "LogsInHooks", "EditsBatches", "ReadsCounts", "UsesMetrics", "StacksLists", "UsesProcessGroup"),
-    *("EndsEpochs", "Normalizes", "Clamps", "LateCounter", "LateSchedule", "EpochHooks", "AveragesNormalized"),
+    *("EndsEpochs", "Normalizes", "Clamps", "LateCounter", "LateSchedule", "EpochHooks"),
+    *("AveragesNormalized", "AveragesSynced"),
 )
 CASES = {2: [f"{name}-{k}" for name in NAMES for k in (1, 2)], 3: [f"{name}-3" for name in NAMES]}
 assert_close = partial(torch.testing.assert_close, rtol=1e-4, atol=1e-5)
@@ -122,7 +123,10 @@ class Gathers(Plain):
         return super().training_step(batch, batch_idx) + (own @ torch.cat(parts).T).logsumexp(1).mean()
 
 
-RESUMED = ("Streams", "Shards", "Overestimates", "EndsEpochs", "Closure", "Half", "AveragesNormalized")
+RESUMED = (
+    *("Streams", "Shards", "Overestimates", "EndsEpochs", "Closure", "Half"),
+    *("AveragesNormalized", "AveragesSynced"),
+)
 
 
 @pytest.mark.parametrize("kind", [Weighted, Gathers, *(PROGRAMS[name] for name in RESUMED)])
