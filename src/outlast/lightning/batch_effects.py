@@ -1,7 +1,12 @@
-"""The side effects of computing a batch, which one group records and all groups replay."""
+"""The side effects of computing a batch, which one group records and all groups replay.
+
+A compiled `training_step` calls the recorders, which `torch.compile` must not trace. So a metric's recorded call runs
+eagerly, as its replay does.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import Any, Protocol
 
 import torch
@@ -10,6 +15,7 @@ from torch import Tensor
 from outlast.data.batch_contents import tensors_in
 from outlast.lightning.attributes import UserAttributes, apply_change, as_events, changes_since, describe, is_in_metric
 from outlast.lightning.batch_snapshot import BatchSnapshot
+from outlast.lightning.compilation import run_eagerly
 from outlast.lightning.internals import import_for
 from outlast.lightning.watched_lists import watching_lists
 from outlast.state.tracking.objects import resolve
@@ -149,25 +155,32 @@ class BatchEffects:
         connector = self._trainer._logger_connector
         with ExitStack() as stack:
             stack.callback(setattr, connector, "_current_fx", connector._current_fx)
-            stack.enter_context(replaced(self._results, "log", self._log_recorder(recording, batch, metrics)))
+            stack.enter_context(replaced(self._results, "log", partial(self._record_log, recording, batch, metrics)))
             stack.enter_context(recording_metrics(recording, metrics, is_first))
             yield
 
-    def _log_recorder(
-        self, recording: CallRecorder, batch: Any, metrics: list[tuple[Path, Any]]
-    ) -> Callable[..., None]:
-        def log(hook: str, name: str, value: Any, *, sync_dist_fn: Any, **options: Any) -> None:
-            reduction = options.pop("reduce_fx")
-            for prefix, functions in (("", _TORCH_REDUCTIONS), ("builtin ", BUILTIN_REDUCTIONS)):
-                reduction = next((prefix + key for key, f in functions.items() if f is reduction), reduction)
-            path = None
-            if not isinstance(value, Tensor):
-                path, value = next(((p, None) for p, metric in metrics if metric is value), (None, value))
-            elif options["batch_size"] is None and options["on_epoch"] and str(reduction).lower() in ("mean", "avg"):
-                options["batch_size"] = self._batch_size_of(batch)
-            recording.add(f"self.log({name!r})", "log", hook, name, value, path, reduction, options)
-
-        return log
+    @run_eagerly
+    def _record_log(
+        self,
+        recording: CallRecorder,
+        batch: Any,
+        metrics: list[tuple[Path, Any]],
+        /,
+        hook: str,
+        name: str,
+        value: Any,
+        **options: Any,
+    ) -> None:
+        del options["sync_dist_fn"]
+        reduction = options.pop("reduce_fx")
+        for prefix, functions in (("", _TORCH_REDUCTIONS), ("builtin ", BUILTIN_REDUCTIONS)):
+            reduction = next((prefix + key for key, f in functions.items() if f is reduction), reduction)
+        path = None
+        if not isinstance(value, Tensor):
+            path, value = next(((p, None) for p, metric in metrics if metric is value), (None, value))
+        elif options["batch_size"] is None and options["on_epoch"] and str(reduction).lower() in ("mean", "avg"):
+            options["batch_size"] = self._batch_size_of(batch)
+        recording.add(f"self.log({name!r})", "log", hook, name, value, path, reduction, options)
 
     def obstacle(self, recorded: Mapping[str, Any], start: Snapshot) -> str:
         """Return the name of what prevents replaying a batch's recorded side effects, or an empty string.
@@ -211,34 +224,37 @@ class BatchEffects:
 @contextmanager
 def recording_metrics(recording: CallRecorder, metrics: list[tuple[Path, Any]], is_first: bool) -> Iterator[None]:
     """Context manager that executes and records the calls of torchmetrics objects."""
-    active: list[Path] = []
+    recorder = _MetricRecorder(recording, is_first)
     with ExitStack() as stack:
         for path, metric in metrics:
             for method in ("forward", "update", "reset", "compute"):
-                recorder = _metric_recorder(recording, path, metric, method, active, is_first)
-                stack.enter_context(replaced(metric, method, recorder))
+                call = partial(recorder.call, path, metric, method, getattr(metric, method))
+                stack.enter_context(replaced(metric, method, call))
         yield
 
 
-def _metric_recorder(
-    recording: CallRecorder, path: Path, metric: Any, method: str, active: list[Path], is_first: bool
-) -> Callable[..., Any]:
-    """Wrap a torchmetrics method so that its calls are recorded, except those made from within a metric."""
-    original = getattr(metric, method)
+class _MetricRecorder:
+    """Records the calls of torchmetrics objects, except those made from within a metric."""
 
-    def call(*args: Any, **kwargs: Any) -> Any:
-        if not active and method == "compute" and not is_first:  # the result depends on the preceding batches
+    def __init__(self, recording: CallRecorder, is_first: bool) -> None:
+        self._recording, self._is_first = recording, is_first
+        self._is_in_call = False
+
+    @run_eagerly
+    def call(
+        self, path: Path, metric: Any, method: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Record a call of a metric's method, and make it through `original`."""
+        if self._is_in_call:
+            return original(*args, **kwargs)
+        recording = self._recording
+        if method == "compute" and not self._is_first:  # the result depends on the preceding batches
             recording.add_obstacle(f"{describe(path)}.compute()")
-        elif not active:
+        else:
             recording.add(f"the input of {describe(path)}", "metric", path, method, args, kwargs)
-        active.append(path)
-        try:
+        with replaced(self, "_is_in_call", True):
             result = original(*args, **kwargs)
-        finally:
-            active.pop()
         is_reduced = method == "compute" or getattr(metric, "dist_sync_on_step", False)
-        if is_reduced and not active and isinstance(recording, Recording):
+        if is_reduced and isinstance(recording, Recording):
             recording.reduced_values += tensors_in(result)
         return result
-
-    return call

@@ -21,6 +21,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from outlast.lightning.compilation import run_eagerly
 from outlast.lightning.hooks import inherits
 from outlast.lightning.internals import import_for
 from outlast.utils.log import logger
@@ -86,6 +87,7 @@ def reducing_turns(trainer: Any, num_turns: int) -> Iterator[None]:
     logged = dict[str, tuple[int, dict[int, Tensor]]]()
     """Each key's last global batch, by the number of its first batch, and its values in that one by turn."""
 
+    @run_eagerly
     def log_and_reduce(hook: str, name: str, value: Any, **options: Any) -> None:
         log(hook, name, value, **options)
         if not (isinstance(value, Tensor) and options["on_step"]):

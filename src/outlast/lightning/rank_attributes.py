@@ -9,6 +9,7 @@ from outlast.api.collectives import warn_of_difference
 from outlast.data.batch_contents import hash_batch
 from outlast.lightning.attributes import describe
 from outlast.lightning.batch_effects import Event
+from outlast.lightning.compilation import run_eagerly
 from outlast.lightning.ddp_ranks import is_synced
 from outlast.state.tracking.objects import resolve
 
@@ -56,6 +57,7 @@ class RankAttributes:
                 "batch to batch, use --data-parallel 1"
             )
 
+    @run_eagerly
     def log(self, log: Callable[..., None], hook: str, name: str, value: Any, **options: Any) -> None:
         """Log a value. In a hook that has no batch, `sync_dist` reduces it as if all ranks had the same."""
         if hook not in _PER_RANK_HOOKS and isinstance(value, Tensor) and is_synced(options):

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from outlast.lightning.batch_effects import Event, Recording
+from outlast.lightning.compilation import run_eagerly
 from outlast.lightning.ddp_ranks import is_synced, reduce_logged
 from outlast.state.tracking.objects import resolve
 from outlast.state.tracking.snapshot import Path
@@ -77,6 +78,7 @@ class SyncedEffects:
             while inputs := _pop_first(queues):
                 _call_each(resolve(self._roots, path).update, inputs)
 
+    @run_eagerly
     def log(self, hook: str, name: str, value: Any, **options: Any) -> None:
         """Log a value of rank 0, reduced with those of the other ranks if it has `sync_dist`."""
         found = _pop_first(self._logged[hook, name]) if isinstance(value, Tensor) and is_synced(options) else []
@@ -90,6 +92,7 @@ class SyncedEffects:
         if options["on_step"] and options["on_epoch"]:  # only the epoch's mean is weighted by the batch sizes
             self._results[f"{hook}.{name}"]._forward_cache, _ = reduce_logged(logged, options["reduce_fx"], False)
 
+    @run_eagerly
     def _call(
         self, metric: Any, method: Callable[..., Any], queues: list[deque[Any]], /, *args: Any, **kwargs: Any
     ) -> Any:

@@ -13,6 +13,7 @@ from outlast.api.evaluation.records import BatchRecord
 from outlast.data.batch_contents import hash_batch
 from outlast.gradients.numerics.rng import generator_states, global_generators
 from outlast.lightning.batch_snapshot import METRICS
+from outlast.lightning.compilation import run_eagerly
 from outlast.utils.patching import replaced
 
 
@@ -52,6 +53,7 @@ class FrozenMetrics:
                     stack.enter_context(replaced(metric, name, partial(self._call, metric, getattr(metric, name))))
             yield
 
+    @run_eagerly
     def _call(self, metric: Any, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if self._is_in_call:
             return method(*args, **kwargs)

@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -16,11 +17,13 @@ from forked import FRAMEWORKS, OUTLAST
 from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import LearningRateFinder
 from lightning.pytorch.tuner import Tuner
+from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 from lightning_programs import Plain, Rows, RowStream
 from lightning_ranks import BATCH_HOOKS, PROGRAMS, DropsBatches, train, train_case
 from parity.healing import InProcessHeal
-from paths import PROGRAMS_DIR
+from paths import PROGRAMS_DIR, ROOT
 from shared_session import shared_directory
+from torch._dynamo import convert_frame
 from torch.distributed import all_gather, get_rank
 from torch.utils.data import DataLoader, Subset, WeightedRandomSampler
 
@@ -278,6 +281,21 @@ def test_a_compiled_module_fills_and_reads_its_lists(is_whole: bool, tmp_path: P
     kind, wrap = (Stacks, compiling) if is_whole else (CompilesPart, with_outlast)
     fit = partial(train, max_epochs=2, limit_val_batches=0)
     assert_close(fit(kind, 2, tmp_path / "compiled", wrap), fit(Stacks, 2, tmp_path / "eager", with_outlast))
+
+
+def test_torch_compile_doesnt_trace_the_recorders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Compiled(PROGRAMS["UsesMetrics"]):
+        def training_step(self, batch: Any, batch_idx: int) -> Any:
+            return torch.compile(super().training_step, backend="eager")(batch, batch_idx)
+
+    has_parameter = torch.compiler.disable(is_param_in_hook_signature)  # Dynamo fails to trace it in `self.log`
+    monkeypatch.setattr("lightning.pytorch.core.module.is_param_in_hook_signature", has_parameter)
+    monkeypatch.setattr(convert_frame, "_compile", compile_frame := Mock(wraps=convert_frame._compile))
+    torch.compiler.reset()
+    assert_close(train(Compiled, 2, tmp_path, with_outlast), under_ddp("UsesMetrics-2", 2))
+    traced = {Path(call.args[0].co_filename) for call in compile_frame.call_args_list}
+    assert PROGRAMS_DIR / "lightning_ranks.py" in traced
+    assert not [path for path in traced if path.is_relative_to(ROOT / "src")]
 
 
 def test_a_mean_over_a_skipped_collective_is_named(tmp_path: Path, differences: set[str]) -> None:
