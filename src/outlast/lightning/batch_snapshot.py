@@ -1,6 +1,6 @@
 """A snapshot that is compared several times for each batch."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import cached_property
 from typing import Any
 
@@ -67,7 +67,7 @@ class BatchSnapshot(Snapshot):
 
         return find
 
-    def _entries_to_compare(self) -> Iterable[Entry]:
+    def _entries_to_compare(self) -> Collection[Entry]:
         has_same_dicts = all(vars(layer) is attributes for layer, attributes in self._layers)
         if has_same_dicts and self._layer_contents.matches(self._layer_dicts):
             return self._other_entries

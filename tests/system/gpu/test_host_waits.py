@@ -8,9 +8,13 @@ import torch
 from runs import settings
 from simgpu.library import counters
 from simgpu.runner import Runner
+from torch.utils.data import DataLoader
 
 import outlast
+from outlast.api.evaluation.program_watch import ProgramWatch
+from outlast.api.evaluation.workload import EvaluationWork
 from outlast.errors import EXIT_OK
+from outlast.state.tracking.snapshot import array_hash
 
 STEPS = 5
 
@@ -59,3 +63,29 @@ def test_a_custom_loop_waits_once_per_microbatch(accumulate_in_backward: bool, g
     """That wait is for the loss. Accumulating the gradient adds none."""
     few, many = (gpu.call(count_waits, n, accumulate_in_backward, cwd=tmp_path / str(n)).value for n in (2, 5))
     assert many - few == 5 - 2
+
+
+def check_for_changes() -> tuple[int, list[str]]:
+    """Return the waits in an evaluation's check of an unchanged program, and what a check finds after some writes."""
+    model = torch.nn.Sequential(torch.nn.Linear(4, 100), torch.nn.BatchNorm1d(100), torch.nn.Linear(100, 100)).cuda()
+    values = [torch.randn(9000), torch.randn(3, 2).T.bfloat16(), torch.tensor(True), torch.randn(2) * 1j]
+    bank = [value.cuda() for value in values]
+    with outlast.run("run", model, steps=1) as run:
+        for step in run:
+            for _ in step:
+                model[0].weight.sum().backward()
+            watch = ProgramWatch(run._loop.tracker.program, [model], EvaluationWork("", DataLoader(values), print))
+            before = counters().host_waits
+            assert all(change.is_new_variable for change in watch.changes())
+            num_waits = counters().host_waits - before
+            bank[0].data[7] += 1
+            model[1].running_mean.data[3] += 1
+            names = sorted(change.name for change in watch.changes() if not change.is_new_variable)
+    assert [*map(array_hash, bank[1:])] == [*map(array_hash, values[1:])]
+    return num_waits, names
+
+
+def test_a_check_in_an_evaluation_waits_once(gpu: Runner, tmp_path: Path) -> None:
+    num_waits, names = gpu.call(check_for_changes, cwd=tmp_path).value
+    assert names == ["check_for_changes().bank[0]", "model.1._buffers['running_mean']"]
+    assert num_waits == 1

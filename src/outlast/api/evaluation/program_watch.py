@@ -60,7 +60,7 @@ class ProgramWatch:
         self._reshard()
         self._program.read_frames()
         self._tracked.compare_large_arrays()
-        found = [change for snapshot in self._snapshots for change in snapshot.changes(exact=True)]
+        found = Snapshot.exact_changes(self._snapshots)
         return [change for change in without_hook_flags(self._tracked, found) if self._matters(change)]
 
     def _matters(self, change: Change) -> bool:

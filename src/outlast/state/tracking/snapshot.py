@@ -22,7 +22,7 @@ from torch.utils.hooks import RemovableHandle
 
 from outlast.data.batch_contents import hash_batch
 from outlast.gradients.numerics.rng import generator_states
-from outlast.gradients.numerics.tensor_hash import device_hash
+from outlast.gradients.numerics.tensor_hash import device_hash, host_bytes, tensor_from_bytes
 from outlast.parallel.shards import local
 from outlast.state.tracking.objects import (
     MISSING,
@@ -224,14 +224,18 @@ class Snapshot:
         """The fields of all items of each long collection."""
         self._large_hashes: dict[Entry, int] | None = None
         self._spare_bytes = 4 * (limits.hashed_bytes or 0)
+        unhashed = list[Entry]()
         pending: deque[Any] = deque((None, name, value, None) for name, value in roots.items())
         while pending and len(self.entries) < limits.objects:
             parent, key, value, sample_of = pending.popleft()
             if id(value) in self.entries or kind_of_class(type(value)) is Kind.VALUE:
                 continue
-            read = reuse(value) or self.read(value)
+            reused = reuse(value)
+            read = reused or self._read_unhashed(value)
             entry = Entry(value, read.kind, read.contents, read.signature, parent, key, sample_of)
             self.entries[id(value)] = entry
+            if entry.kind is Kind.ARRAY and not reused:
+                unhashed.append(entry)
             children, is_sample = self._children(entry)
             if is_sample and not sample_of and limits.hashed_bytes and (fields := _fields_of_items(entry)):
                 self._fields[entry] = fields
@@ -243,6 +247,7 @@ class Snapshot:
             ]
             if entry.kind in _EXTENSIBLE and type(value).__dictoffset__ and scope.is_users(type(value).__module__):
                 pending.append((entry, "__dict__", attributes(value), entry.sample_of))
+        self._hash_arrays(unhashed)
 
     def _children(self, entry: Entry) -> tuple[Iterable[tuple[Any, Any]], bool]:
         """Return the members of an object to inspect, and whether they are only a sample."""
@@ -257,6 +262,13 @@ class Snapshot:
 
     def read(self, value: Any, kind: Kind | None = None, copies: bool = True) -> Entry:
         """Return the present state of one object. Unless `copies` is set, a list or tensor is its own contents."""
+        entry = self._read_unhashed(value, kind, copies)
+        if entry.kind is Kind.ARRAY:
+            self._hash_arrays([entry])
+        return entry
+
+    def _read_unhashed(self, value: Any, kind: Kind | None = None, copies: bool = True) -> Entry:
+        """Like `read`, but leave the signature of a tensor or array to `_hash_arrays`."""
         kind = kind or self.scope.kind_of(value)
         entry = Entry(value, kind)
         if kind is Kind.ARRAY:
@@ -275,17 +287,24 @@ class Snapshot:
         return entry
 
     def _read_array(self, entry: Entry, copies: bool) -> None:
-        """Fill in the hash of a tensor or array, and its contents if the limits allow."""
+        """Fill in the contents of a tensor or array, if the limits allow."""
         value = entry.value
         if not is_readable(value):
             return
-        entry.signature = array_hash(value, self.limits.hashed_bytes)
+        entry.signature = False  # until it is hashed
         if not copies:
             entry.contents = value
         elif self._reserve_copy(value):
             entry.contents = value.copy() if isinstance(value, np.ndarray) else value.detach().clone()
-        if isinstance(value, Tensor) and value.numel() > _SAMPLED_ELEMENTS and not value.is_inference():
-            entry.signature = entry.signature, value._version
+
+    def _hash_arrays(self, entries: Iterable[Entry]) -> None:
+        """Fill in the signatures of some tensors and arrays, with one wait for each GPU."""
+        readable = [entry for entry in entries if entry.signature is not None]
+        hashes = _array_hashes([entry.value for entry in readable], self.limits.hashed_bytes)
+        for entry, found in zip(readable, hashes, strict=True):
+            value = entry.value
+            has_version = isinstance(value, Tensor) and value.numel() > _SAMPLED_ELEMENTS and not value.is_inference()
+            entry.signature = (found, value._version) if has_version else found
 
     def _read_collection(self, entry: Entry, copies: bool) -> None:
         """Fill in the items of a collection, or only its length if it is too long to copy."""
@@ -344,14 +363,35 @@ class Snapshot:
             found[whole] = [Change(whole, "replace", MISSING, MISSING if type(whole.value) is tuple else whole.value)]
         return [change for changes in found.values() for change in changes]
 
+    @staticmethod
+    def exact_changes(snapshots: Sequence["Snapshot"]) -> list[Change]:
+        """Return the exact changes of some snapshots that have the same `hashed_bytes`, with one wait for each GPU."""
+        arrays = snapshots[0]._present_arrays(entry for each in snapshots for entry in each.entries.values())
+        found = (each._compare_entries(each.entries.values(), arrays, None) for each in snapshots)
+        return [change for _, changes in itertools.chain(*found) for change in changes]
+
     def _changes_by_entry(self, at: "Snapshot | None") -> Iterator[tuple[Entry, list[Change]]]:
-        for entry in self._entries_to_compare():
+        entries = self._entries_to_compare()
+        missing_later = (entry for entry in entries if id(entry.value) not in at.entries) if at else entries
+        return self._compare_entries(entries, self._present_arrays(missing_later), at)
+
+    def _present_arrays(self, entries: Iterable[Entry]) -> dict[Entry, Entry]:
+        """Return the present state of the tensors and arrays among some entries."""
+        arrays = (entry for entry in entries if entry.kind is Kind.ARRAY and entry.signature is not None)
+        present = {entry: self._read_unhashed(entry.value, Kind.ARRAY, copies=False) for entry in arrays}
+        self._hash_arrays(present.values())
+        return present
+
+    def _compare_entries(
+        self, entries: Iterable[Entry], arrays: Mapping[Entry, Entry], at: "Snapshot | None"
+    ) -> Iterator[tuple[Entry, list[Change]]]:
+        for entry in entries:
             if entry.contents is entry.value or (entry.contents is None and entry.signature is None):
                 continue
-            if changes := _compare(entry, self.view(entry.value, at, entry.kind)):
+            if changes := _compare(entry, arrays.get(entry) or self.view(entry.value, at, entry.kind)):
                 yield entry, changes
 
-    def _entries_to_compare(self) -> Iterable[Entry]:
+    def _entries_to_compare(self) -> Collection[Entry]:
         return self.entries.values()
 
     def compare_large_arrays(self) -> None:
@@ -465,16 +505,35 @@ def is_readable(array: Any) -> bool:
 
 def array_hash(array: Any, max_bytes: int | None = MAX_HASHED_BYTES) -> Any:
     """Return a hash of a tensor or array. For a parameter or a large one, it covers evenly spaced elements."""
-    if max_bytes is None or not is_readable(array):
-        return False
+    return is_readable(array) and _array_hashes([array], max_bytes)[0]
+
+
+def _array_hashes(arrays: Sequence[Any], max_bytes: int | None) -> list[Any]:
+    """Return `array_hash` of each of some readable tensors and arrays, with one copy from each GPU."""
+    if max_bytes is None:
+        return [False] * len(arrays)
+    parts = [_hashed_part(array, max_bytes) for array in arrays]
+    on_gpu = {i: part for i, part in enumerate(parts) if isinstance(part, Tensor) and not part.is_cpu}
+    for (i, part), data in zip(on_gpu.items(), host_bytes([*on_gpu.values()]), strict=True):
+        parts[i] = tensor_from_bytes(bytes(data), part.dtype, part.shape)
+    return [
+        hash_batch(part) if isinstance(part, Tensor) else (array.shape, xxhash.xxh3_64_intdigest(part.tobytes()))
+        for array, part in zip(arrays, parts, strict=True)
+    ]
+
+
+def _hashed_part(array: Any, max_bytes: int) -> Any:
+    """Return the elements that `array_hash` covers, or their `device_hash` if they are many and on a GPU."""
     if isinstance(array, np.ndarray):
-        sample = array if array.nbytes <= max_bytes else array.flat[:: array.size // _SAMPLED_ELEMENTS | 1]
-        return array.shape, xxhash.xxh3_64_intdigest(sample.tobytes())
+        return array if array.nbytes <= max_bytes else array.flat[:: array.size // _SAMPLED_ELEMENTS | 1]
     t = local(array.detach())
     if t.numel() > _SAMPLED_ELEMENTS and (t.nbytes > max_bytes or isinstance(array, nn.Parameter)):
         span = 1 + sum((size - 1) * stride for size, stride in zip(t.shape, t.stride(), strict=True))
         t = t.as_strided([span], [1])[:: span // _SAMPLED_ELEMENTS | 1]
-    return hash_batch(t if t.is_cpu or t.numel() <= _SAMPLED_ELEMENTS else device_hash(t.resolve_conj().resolve_neg()))
+    if t.is_cpu:
+        return t
+    t = t.resolve_conj().resolve_neg()
+    return t if t.numel() <= _SAMPLED_ELEMENTS else device_hash(t)
 
 
 def _opaque_signature(value: Any) -> Any:
