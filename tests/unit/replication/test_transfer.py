@@ -28,8 +28,9 @@ from outlast.replication.transfer.client import (
     fetch,
 )
 from outlast.replication.transfer.server import CHUNK, Payload, PayloadServer, pack
-from outlast.replication.transfer.snapshot_cache import state_name
+from outlast.replication.transfer.snapshot_cache import SnapshotCache, state_name, update_name
 from outlast.replication.transport.rank_network import Peer
+from outlast.state.checkpoint.host_buffer import HostBuffer
 
 NAME = state_name(7, "0123456789abcdef")
 
@@ -243,6 +244,17 @@ def test_a_closing_donor_and_a_client_waiting_for_a_missing_state_do_not_deadloc
     closing.join(60.0)
     assert not closing.is_alive()
     server.network.close()
+
+
+def test_a_joiner_does_not_wait_for_an_update_that_the_donor_has_evicted() -> None:
+    with donor() as server:
+        cache = SnapshotCache(server, HostBuffer(torch.device("cpu")), 30.0, HostBuffer(torch.device("cpu")))
+        for step in range(2):
+            cache.stage({"gradient": torch.ones(4)})
+            cache.add_update(step, "a", {})
+        assert fetch([peer_of(server)], update_name(1, "a"), io_s=30.0, stall_s=30.0).num_bytes == 16
+        with pytest.raises(TransferError, match="no longer keeps that update"):
+            fetch([peer_of(server)], update_name(0, "a"), io_s=30.0, stall_s=30.0)
 
 
 def test_equal_donors_share_the_work() -> None:

@@ -10,6 +10,7 @@ import json
 import socket
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
@@ -29,6 +30,7 @@ CHUNK = 8 << 20
 _METADATA = "/metadata/"
 """Separates a payload's name from a hash in the name of its large metadata."""
 _MAX_CLIENTS = 32
+_MAX_EVICTED = 1024
 _WRITE = 1 << 20
 _HASH_WAIT_S = 0.25
 """How long a request waits for a payload's hashes before the client is told to ask again."""
@@ -130,6 +132,7 @@ class PayloadServer:
         """The name of a payload whose state is being exported, before it is prepared. Requests for it get a 503 too."""
         self.last_request_at = time.monotonic()
         """When a request last started or finished."""
+        self._evicted = deque[str](maxlen=_MAX_EVICTED)
         self._timeout_s = timeout_s
         self._busy = threading.BoundedSemaphore(_MAX_CLIENTS)
         self._downloads = 0
@@ -141,6 +144,11 @@ class PayloadServer:
     def idle_s(self) -> float:
         """The seconds for which no request has been in progress."""
         return 0.0 if self._downloads else time.monotonic() - self.last_request_at
+
+    def evict(self, name: str) -> None:
+        """Drop a payload for good. A client is told so, whereas it would wait for one that is merely missing."""
+        self._evicted.append(name)
+        self.payloads.pop(name, None)
 
     def _serve(self, connection: socket.socket, _: Mapping[str, Any]) -> None:
         with connection:
@@ -176,6 +184,8 @@ class PayloadServer:
         if payload is None:
             if name in (self.preparing, self.announced):
                 request.respond(503, "the payload is being prepared")
+            elif name in self._evicted:
+                request.respond(410, "this group no longer keeps that update")
             elif self._closing:  # otherwise the client's retries would keep this server open
                 request.respond(410, "this group has finished and serves no new payloads")
             else:

@@ -233,7 +233,7 @@ class SnapshotCache:
         self._server.payloads.pop(name, None)
 
     def _drop_oldest_update(self) -> None:
-        self._server.payloads.pop(self._updates.popleft().name, None)
+        self._server.evict(self._updates.popleft().name)
         self._first_step = (self._first_step or 0) + 1
 
 
