@@ -10,6 +10,7 @@ from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
 from outlast.errors import EXIT_OK, ConfigError, UnavailableError
 from outlast.launch import ipc, restart_policy
 from outlast.launch.event_loop import EventLoop
+from outlast.launch.host_ports import check_enough_ports
 from outlast.launch.options import MAX_GROUPS, read_join_options, read_kill_options, read_leave_options
 from outlast.launch.replica_pool import ReplicaPool
 from outlast.launch.replica_process import ReplicaGroup
@@ -113,6 +114,7 @@ class ControlServer:
                 f"cannot add {requested!r} groups to the current {present}: "
                 f"at most {REPLICA_IDS_PER_LAUNCHER} per launch"
             )
+        check_enough_ports(self._options, present + len(numbers))
         self._loop.emit("join", groups=numbers)
         self._pool.add(numbers)
         config, total = self._options.config, present + len(numbers)

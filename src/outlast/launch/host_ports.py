@@ -5,8 +5,9 @@ may have to run the lighthouse.
 """
 
 import socket
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from itertools import islice
 
 from outlast.errors import ConfigError
@@ -29,6 +30,22 @@ def port_needs(options: LaunchOptions) -> dict[str, int]:
         "NCCL's rendezvous": local_groups if ft.process_group == "nccl" else 0,
     }
     return {purpose: count for purpose, count in needs.items() if count}
+
+
+def check_enough_ports(options: LaunchOptions, num_groups: int) -> None:
+    """Raise `ConfigError` if the range is too small for this many groups on this host."""
+    ft = options.config.fault_tolerance
+    needs = port_needs(replace(options, groups=num_groups))
+    if ft.ports and not options.ray and len(ft.ports) < sum(needs.values()):
+        raise ConfigError(
+            f"this host may listen only on the ports {ft.port_range}, but with {num_groups} groups it needs "
+            f"{_describe_needs(needs)}; launch it with more open ports"
+        )
+
+
+def _describe_needs(needs: Mapping[str, int]) -> str:
+    purposes = ", ".join(f"{count} for {purpose}" for purpose, count in needs.items())
+    return f"{sum(needs.values())} ({purposes})"
 
 
 def free_ports(host: str, ports: Iterable[int]) -> Iterator[int]:
@@ -102,10 +119,9 @@ def _choose_ports(options: LaunchOptions, host: str) -> list[int]:
     needed = sum(needs.values())
     ports = list(islice(free_ports(host, ft.ports), needed))
     if len(ports) < needed:
-        purposes = ", ".join(f"{count} for {purpose}" for purpose, count in needs.items())
         raise ConfigError(
             f"fault_tolerance.port_range = {ft.port_range!r} has {pluralize(len(ports), 'free port')}, but this host "
-            f"needs {needed} ({purposes}); widen the range"
+            f"needs {_describe_needs(needs)}; widen the range"
         )
     if options.with_others:  # at random, because other launches on this host may have the same range
         ports[-1] = free_port(host, ft.ports[ft.ports.index(ports[-1]) :])

@@ -120,6 +120,9 @@ def test_restarts_get_their_ports_back_and_a_killed_host_is_noticed_without_hear
     pool.wait_for_shared_step(1)
     assert pool.open_ports(0) == {"10.0.0.2:30000", "10.0.0.2:30001"}
     assert not pool.events(1, "lighthouse")
+    (run_dir,) = pool.directory.glob("0/runs/*/events/..")
+    join = Shell(pool.directory / "join.out", f"outlast join {run_dir.resolve()}", pool.directory, pool.env)
+    assert "with 2 groups it needs 3 (2 for its ranks, 1 for the lighthouse)" in join.refusal()
 
     hosts[1].popen.kill()
     wait_for_line(hosts[0], "nothing listens on port 41000 any more")
