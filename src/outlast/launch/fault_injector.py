@@ -59,8 +59,12 @@ class FaultInjector:
         )
         self._state, actions = chaos_schedule.advance(schedule, self._state, job)
         for action in actions:
-            self._inject(action)
-            self._loop.log(f"chaos: {action.verb} {action.target} ({action.reason})")
+            try:
+                self._inject(action)
+            except ConfigError as e:  # as for `outlast join`, the running groups continue
+                self._loop.log(f"chaos: warning: can't {action.verb} {action.target}: {e}")
+            else:
+                self._loop.log(f"chaos: {action.verb} {action.target} ({action.reason})")
 
     def log_unfired(self) -> None:
         """Log each `--chaos` statement that fired less often than requested."""

@@ -57,7 +57,8 @@ def with_default_detection(options: LaunchOptions, host: str) -> LaunchOptions:
     distant = options.with_fault_tolerance(detection="wan")
     try:
         check_timeouts(distant.config.fault_tolerance)
-    except ConfigError:  # the user has chosen a timeout that is too short for "wan"
+    except ConfigError as e:
+        logger.info(f'outlast launch: notice: this host has a public address, but keeps the timeouts of "lan": {e}')
         return options
     return distant
 

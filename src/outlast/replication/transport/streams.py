@@ -29,7 +29,7 @@ SMALL_BYTES = 1 << 16
 
 _LENGTH_BYTES = 4
 _BUFFERED_BYTES = 1 << 22
-"""A shorter message may fit into a socket's send buffer, so the duration of its writes says nothing about the link."""
+"""Fewer bytes may fit into a socket's send buffer, so the duration of their writes says nothing about the link."""
 
 _Transfer = Callable[[socket.socket, range], None]
 """Sends or receives a part of a message."""
@@ -57,8 +57,7 @@ class Stream:
         self.busy_s = 0.0
         self.cpu_s = 0.0
         self._writing_s = 0.0
-        self._timed_bytes = 0
-        self._timed_s = 0.0
+        self._measured_totals = (0, 0.0)
         self._threads = threads
         self._packer = packer
         self._counting = threading.Lock()
@@ -81,13 +80,8 @@ class Stream:
             else:
                 self._write(connection, message[stripe.start : stripe.stop])
 
-        bytes_before = self.num_bytes
-        self._writing_s = 0.0
         self._write(self.connections[0], header)
         self._transfer_stripes(send_stripe, len(message), num_stripes)
-        if (num_sent := self.num_bytes - bytes_before) >= _BUFFERED_BYTES:
-            self._timed_bytes += num_sent
-            self._timed_s += self._writing_s
 
     def receive(self, number: int, buffer: memoryview) -> None:
         """Receive the next message into a buffer.
@@ -117,15 +111,21 @@ class Stream:
 
         self._transfer_stripes(receive_stripe, length, num_stripes)
 
-    def sending_totals(self) -> tuple[int, float]:
-        """Return the bytes that have been delivered, and the seconds for which they have waited for the network.
+    def measure_sending(self) -> tuple[int, float]:
+        """Return the bytes delivered since the last call, and the seconds for which they have waited for the network.
 
-        A sandbox such as gVisor doesn't measure that. The writes of large messages then stand for it.
+        A sandbox such as gVisor doesn't measure that. The duration of the writes then stands for it.
         """
-        measured = [tcp_info.sending_totals(connection) for connection in self.connections]
-        if num_bytes := sum(each for each, _ in measured):
-            return num_bytes, max(seconds for _, seconds in measured)
-        return self._timed_bytes, self._timed_s
+        by_connection = [tcp_info.sending_totals(connection) for connection in self.connections]
+        delivered_bytes = sum(num_bytes for num_bytes, _ in by_connection)
+        if delivered_bytes:
+            totals = delivered_bytes, max(seconds for _, seconds in by_connection)
+        else:
+            totals = self.num_bytes, self._writing_s
+        num_bytes = totals[0] - self._measured_totals[0]
+        seconds = totals[1] - self._measured_totals[1]
+        self._measured_totals = totals
+        return (num_bytes, seconds) if delivered_bytes or num_bytes >= _BUFFERED_BYTES else (0, 0.0)
 
     def shut_down(self) -> None:
         """Make the running call and all later ones fail. The peer's fail once it has read what was sent."""

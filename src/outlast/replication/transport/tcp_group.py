@@ -60,7 +60,6 @@ class TcpGroup:
         self.incoming = {peer: Stream(connections, threads, packer) for peer, connections in incoming.items()}
         self._remote_peers = [peer for peer, stream in self.outgoing.items() if not stream.is_local]
         self._packer = packer
-        self._sending_totals = dict.fromkeys(self._remote_peers, (0, 0.0))
         self._num_swaps = 0
         self.error = ""
         """Why this group was aborted, if it was."""
@@ -178,14 +177,9 @@ class TcpGroup:
         The sum of the connections' latest rates would be too high, because the one that finishes last has the link to
         itself.
         """
-        num_bytes = 0
-        longest_s = 0.0
-        for peer, (earlier_bytes, earlier_s) in self._sending_totals.items():
-            total_bytes, total_s = self._sending_totals[peer] = self.outgoing[peer].sending_totals()
-            num_bytes += total_bytes - earlier_bytes
-            longest_s = max(longest_s, total_s - earlier_s)
-        if not self.error:  # a closed connection has no totals
-            self._packer.record_link(num_bytes, longest_s)
+        measured = [self.outgoing[peer].measure_sending() for peer in self._remote_peers]
+        if measured and not self.error:  # a closed connection has no totals
+            self._packer.record_link(sum(num_bytes for num_bytes, _ in measured), max(s for _, s in measured))
 
     def delivery_rate(self) -> int:
         """Return the bytes per second that have last reached all peers together, or 0 if that is unknown."""
