@@ -50,6 +50,15 @@ COMMANDS = {
     "kill": (*TWO_GROUPS, "--", "demanding_loop", "kill"),
     "kill_fsdp2": (*TWO_GROUPS, "--ranks-per-group=2", "--", "demanding_loop", "fsdp2", "in_backward", "kill"),
 }
+LIGHTNING_SCRIPT = str(PROGRAMS_DIR / "golden_lightning.py")
+ONE_LIGHTNING_GROUP = (*LAUNCH, LIGHTNING_SCRIPT, "--groups=1")
+DILOCO = ("--fault_tolerance.semi_sync_method=diloco", "--fault_tolerance.sync_steps=2")
+LIGHTNING_COMMANDS = {
+    "lightning_steps": (LIGHTNING_SCRIPT,),
+    "lightning_steps_launched": (*ONE_LIGHTNING_GROUP, "--"),
+    "lightning_steps_semi_sync": (*ONE_LIGHTNING_GROUP, *DILOCO, "--"),
+}
+"""Each trains all the cases that its recording lists, in one process."""
 CERTAIN_EVENTS = {"launch", "spawn", "start", "unit", "commit", "digest", "heal"}
 """The kinds of events that are compared for a launched run. Which others it has depends on timing."""
 SERVER = ForkServer(env=ANY_CPU | {"OMP_NUM_THREADS": "1"})
@@ -91,6 +100,15 @@ def assert_matches(name: str, directory: Path, code: int, output: str) -> None:
 @pytest.mark.parametrize("name", COMMANDS)
 def test_script(tmp_path: Path, name: str) -> None:
     assert_matches(name, tmp_path, *SERVER.run(tmp_path, COMMANDS[name]))
+
+
+@pytest.mark.parametrize("name", LIGHTNING_COMMANDS)
+def test_lightning_steps(tmp_path: Path, name: str) -> None:
+    code, output = SERVER.run(tmp_path, [*LIGHTNING_COMMANDS[name], *GOLDEN["runs"][name]])
+    assert code == 0, output[-5000:]
+    found = json.loads((tmp_path / "results.json").read_text())
+    (tmp_path / "found.json").write_text(json.dumps({name: found}, indent=1))
+    assert found == GOLDEN["runs"][name]
 
 
 def test_builtin_fsdp2(tmp_path: Path) -> None:
