@@ -7,7 +7,6 @@ from typing import Any
 
 from outlast.config.training_context import TrainingContext
 from outlast.errors import ConfigError, exit_on_user_error
-from outlast.lightning.accumulation_window import StateReplaced
 from outlast.lightning.hooks import Phase, has_hook, reseed
 from outlast.lightning.internals import Mixin, import_for
 from outlast.lightning.leader import LeaderRole
@@ -17,6 +16,7 @@ from outlast.lightning.multiplied_batches import set_up_multiplied
 from outlast.lightning.rank_strategy import own_view
 from outlast.lightning.session import Session
 from outlast.lightning.state import preserved
+from outlast.lightning.step.context import StateReplaced
 
 
 class FitLoop(Mixin):
@@ -181,7 +181,7 @@ class FitLoop(Mixin):
         """
         session = self.session
         if session and session.step is not None:
-            session.close_window()
+            session.leave_step()
             session.reader.release()
             is_stopping = self.trainer.should_stop and self._can_stop_early
             is_at_limit = 0 <= self.max_steps <= self.trainer.global_step

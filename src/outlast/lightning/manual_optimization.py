@@ -8,8 +8,8 @@ from typing import Any
 from torch import Tensor
 
 from outlast.api.step import Step
-from outlast.lightning.accumulation_window import StateReplaced, WindowContext
 from outlast.lightning.state import DeferredState
+from outlast.lightning.step.context import FitContext, StateReplaced
 from outlast.utils.patching import replaced
 
 NOTICE = (
@@ -56,7 +56,7 @@ class ManualSteps(DeferredState):
         with replaced(plugin, "pre_backward", pre_backward):
             yield
 
-    def exchange(self, context: WindowContext, step: Step, index: int) -> None:
+    def exchange(self, context: FitContext, step: Step, index: int) -> None:
         """Agree with the other groups on the step of the batch at `index`, before any hook has seen the batch.
 
         Raises:

@@ -40,9 +40,13 @@ class RankGradients:
             self._add(self._take())
         _assign(first)
 
+    def end_share(self) -> None:
+        """Move `p.grad` into the sum, because it is one rank's complete gradient."""
+        self._add(self._take())
+
     def average(self) -> None:
         """Set `p.grad` to the mean of all ranks' gradients."""
-        self._add(self._take())
+        self.end_share()
         for rank in sorted(self._separate):
             self._add(self._separate.pop(rank))
         _assign({p: total * (1 / self._num_ranks) for p, total in self._sum.items()})

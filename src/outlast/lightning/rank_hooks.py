@@ -18,7 +18,6 @@ from torch.overrides import TorchFunctionMode
 from outlast.api.collectives import warn_of_difference
 from outlast.data.batch_contents import copy_batch, hash_batch, tensors_in
 from outlast.gradients.numerics.rng import RngState
-from outlast.lightning.accumulation_window import WindowContext
 from outlast.lightning.attributes import apply_change
 from outlast.lightning.batch_effects import Event, Recording, recording_metrics
 from outlast.lightning.data import batch_signature
@@ -27,6 +26,7 @@ from outlast.lightning.hooks import is_passive
 from outlast.lightning.internals import import_for
 from outlast.lightning.rank_gradients import RankGradients
 from outlast.lightning.state import callback_models
+from outlast.lightning.step.context import FitContext
 from outlast.lightning.synced_effects import SyncedEffects, synced_events
 from outlast.lightning.weight_changes import StagedWeights, Weights
 from outlast.state.tracking.objects import Kind
@@ -68,7 +68,7 @@ class RankHooks:
         gradients: The ranks' gradients, while a sequential step accumulates them.
     """
 
-    def __init__(self, context: WindowContext, load: Callable[[], Any]) -> None:
+    def __init__(self, context: FitContext, load: Callable[[], Any]) -> None:
         self._context, self._trainer, self._load = context, context.trainer, load
         self._results = context.trainer.fit_loop.epoch_loop._results
         self.gradients: RankGradients | None = None
@@ -193,7 +193,7 @@ class _ObservedCall:
         written: If it differs between ranks, the weights to which the call has written.
     """
 
-    def __init__(self, context: WindowContext, method: Any) -> None:
+    def __init__(self, context: FitContext, method: Any) -> None:
         self._context, self._trainer, self._function = context, context.trainer, getattr(method, "__func__", method)
         self._models = nn.ModuleList([self._trainer.lightning_module, *callback_models(self._trainer)])
         self._attributes, self._rng = context.attributes.snapshot(), RngState()

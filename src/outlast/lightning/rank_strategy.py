@@ -2,7 +2,7 @@
 
 With `--data-parallel N`, every process runs Lightning's loop as rank 0 of DDP's N ranks. The other ranks have no
 process of their own: their batches are microbatches, which any process may compute. `rank_setup` chooses and prepares
-this loop, `rank_window` computes its steps, and `rank_hooks` calls the batch hooks for the other ranks.
+this loop, the package `step` computes its steps, and `rank_hooks` calls the batch hooks for the other ranks.
 """
 
 from abc import ABC

@@ -9,7 +9,6 @@ import os
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, nullcontext
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -20,7 +19,6 @@ from outlast.api.step import Step
 from outlast.config.training_context import TrainingContext
 from outlast.errors import ConfigError
 from outlast.events.phase_clock import timed_as
-from outlast.lightning.accumulation_window import LocalWindow, Span, StateReplaced, Window, WindowContext
 from outlast.lightning.attributes import UserAttributes
 from outlast.lightning.batch_buffers import BatchBuffers
 from outlast.lightning.batch_effects import BatchEffects
@@ -28,7 +26,6 @@ from outlast.lightning.batch_reader import BatchReader
 from outlast.lightning.batch_sharing import BatchSharingPolicy
 from outlast.lightning.data import TrainingData, UnreadBatch, batch_signature
 from outlast.lightning.ddp_ranks import describe_differences, honoring_sync_dist, reducing_turns
-from outlast.lightning.device_window import DeviceWindow
 from outlast.lightning.hooks import Phase, find_gradient_access, has_custom_transfer, has_hook, inherits, reseed
 from outlast.lightning.leader import LeaderRole
 from outlast.lightning.limits import count_steps, other_limits
@@ -40,11 +37,13 @@ from outlast.lightning.rank_attributes import RankAttributes
 from outlast.lightning.rank_hooks import RankHooks
 from outlast.lightning.rank_setup import why_no_rank_loop
 from outlast.lightning.rank_strategy import has_rank_loop, num_loop_ranks
-from outlast.lightning.rank_window import RankWindow
-from outlast.lightning.replicated_window import ReplicatedWindow
 from outlast.lightning.run_selection import choose_run_dir, fingerprint_entries, sampling_of
 from outlast.lightning.shared_clock import SharedClock
 from outlast.lightning.state import CallbackStates, KeptGradients, LoopProgress, callback_models
+from outlast.lightning.step.context import FitContext, Span, StateReplaced
+from outlast.lightning.step.executor import StepExecutor
+from outlast.lightning.step.plan import StepConditions
+from outlast.lightning.step.rank_effects import RankLoop
 from outlast.lightning.validation import DividedValidation
 from outlast.lightning.weight_changes import StagedWeights, Weights
 from outlast.state.outputs.trainer_checkpoints import is_missing
@@ -128,7 +127,7 @@ class Session:
         self._run.watch_data(data.source, data.loaders)
         cleanup.callback(self._run.tracker.close)
         effects, buffers = BatchEffects(trainer, self.attributes), BatchBuffers(self._run.take_buffer_recorder())
-        self._context = WindowContext(
+        self._context = FitContext(
             self._run, trainer, data, self.reader, self.attributes, effects, buffers, sharing, self.clock, self._notify
         )
         if self._manual:
@@ -144,7 +143,7 @@ class Session:
         self._staging, self._before_batch = StagedWeights(), dict[str, Any]()
         self._batch_signature: list[Any] | None = None
         self._defers_reads = not (self._manual or self._context.has_batch_hooks or has_custom_transfer(trainer))
-        self._rank_hooks: RankHooks | None = None
+        self._rank_loop: RankLoop | None = None
         self.step: Step | None = None
         """The open step, or None once the run has ended."""
         self._next_step()
@@ -162,10 +161,11 @@ class Session:
         if device_multiplier(trainer) > 1 and (line := why_no_rank_loop(trainer, sampling, self._training)):
             self._run.notify(line)
         if has_rank_loop(trainer):
-            self._rank_hooks = RankHooks(self._context, self._load_for_hook)
-            self._rank_attributes = RankAttributes(self.attributes.roots, self._num_ranks)
-            cleanup.enter_context(self._rank_hooks.installed())
-            cleanup.enter_context(replaced(results, "log", partial(self._rank_attributes.log, results.log)))
+            hooks = RankHooks(self._context, self._load_for_hook)
+            attributes = RankAttributes(self.attributes.roots, self._num_ranks)
+            self._rank_loop = RankLoop(hooks, attributes)
+            cleanup.enter_context(hooks.installed())
+            cleanup.enter_context(replaced(results, "log", partial(attributes.log, results.log)))
         elif sampling.num_ranks > self._num_ranks:
             cleanup.enter_context(reducing_turns(trainer, device_multiplier(trainer)))
         else:
@@ -235,8 +235,8 @@ class Session:
         return step + math.ceil((interval - done % interval) / self._num_microbatches)
 
     def _next_step(self) -> None:
-        self._window: Window | None = None
-        self._window_key: tuple[int, int] | None = None
+        self._executor: StepExecutor | None = None
+        self._executor_key: tuple[int, int] | None = None
         self._global_step = self._trainer.global_step
         self.step = next(self._steps, None)
         self.clock.begin_step()
@@ -253,8 +253,8 @@ class Session:
             StateReplaced: The loop has to continue from another state, or to end.
         """
         if self.step is not None and not self.step.settled:
-            self._window = self._window or self._new_window(range(0))
-            self.close_window()
+            self._executor = self._executor or self._new_executor(range(0))
+            self.leave_step()
         self.reader.release()
         for state in self._states:
             state.commit()
@@ -294,7 +294,7 @@ class Session:
         trainer, optimization = self._trainer, self._loop.epoch_loop.automatic_optimization
         while is_extra(self.step, self._num_counted):
             counters, self._batch_signature = optimization.optim_progress.state_dict(), None
-            self._window, self._window_key = self._new_window(range(1)), self._key(0)
+            self._executor, self._executor_key = self._new_executor(range(1)), self._key(0)
             kwargs = self._loop.epoch_loop._build_kwargs(OrderedDict(), self.data.transfer(self._load(0)), 0)
             with replaced(self._loop, "_should_accumulate", lambda: False):
                 optimization.run(trainer.optimizers[0], 0, kwargs)
@@ -334,15 +334,15 @@ class Session:
         self.reader.reach(index)
         self.reader.use(index)
         if self._loop._skip_backward and self.step is not None:  # the epoch in which SWA only updates BatchNorm
-            self._window = self._window or self._new_window(range(0))
-            self.close_window()
+            self._executor = self._executor or self._new_executor(range(0))
+            self.leave_step()
         batch = self._batch_for_loop(index)
-        if self._rank_hooks:
-            self._rank_hooks.begin_batch()
+        if self._rank_loop:
+            self._rank_loop.hooks.begin_batch()
         if self._manual and self.step is not None and not self.step.settled:
             self._notify(NOTICE)
             self._manual.exchange(self._context, self.step, index)
-        elif self._is_replicated and self._window is None and has_hook(trainer, "on_train_batch_start"):
+        elif self._is_replicated and self._executor is None and has_hook(trainer, "on_train_batch_start"):
             self._stage_weights()
         reseed(trainer, self._number(index), Phase.BEFORE_BATCH)
         return batch
@@ -352,12 +352,12 @@ class Session:
         if not self._defers_reads or self._loop._skip_backward:
             return self._load(index)
         unread = UnreadBatch(partial(self._load_to_device, index))
-        if self._rank_hooks:
+        if self._rank_loop:
             return unread
-        if self._window and self._window_key == self._key(index) and not self._window.needs_batch(index):
-            return unread if self._window.has_batch(index) else None
+        if self._executor and self._executor_key == self._key(index) and not self._executor.needs_batch(index):
+            return unread if self._executor.has_batch(index) else None
         # Lightning makes no update if a step's last batch is None, so the loop must know that of a step's only batch.
-        if self._window or self._training.is_semi_sync or len(self._indices_from(index)) == 1:
+        if self._executor or self._training.is_semi_sync or len(self._indices_from(index)) == 1:
             return self._load(index)
         return unread
 
@@ -379,7 +379,7 @@ class Session:
             is_complete = self._trainer.global_step != self._global_step
         if is_complete:
             self.commit()
-        if self._window is None:
+        if self._executor is None:
             self._make_extra_steps()
             if self.step is None:
                 raise StateReplaced
@@ -390,7 +390,7 @@ class Session:
         if not self._training.is_semi_sync:
             multiplier = device_multiplier(self._trainer) * self.data.num_ranks
             own = loss_factor(self._loop, reader.position(self._loop.batch_idx), reader.num_batches, multiplier)
-        return own * (self._window.num_shares if self._window else 1)
+        return own * (self._executor.state.num_shares if self._executor else 1)
 
     def note_batch(self, batch: Any) -> None:
         """Record the state of a batch's tensors, to detect whether `on_train_batch_start` modifies them."""
@@ -398,59 +398,66 @@ class Session:
 
     def compute(self, closure: Any, run: Callable[[], Any], index: int, batch: Any) -> Any:
         """Process a batch as part of the current step, in place of Lightning's closure, which `run` calls."""
-        if self._rank_hooks and not self._rank_hooks.covers_all_ranks:
+        if self._rank_loop and not self._rank_loop.hooks.covers_all_ranks:
             reseed(self._trainer, self._number(index))
             with self._trainer.strategy.computing(is_alone=self._context.sharing.has_collectives):
                 return run()
-        is_unplanned = self._window is not None and self._window_key != self._key(index)
-        if self.step is not None and (self._window is None or (is_unplanned and self._rank_hooks)):
-            self.close_window()
-            self._window = self._new_window(self._indices_from(index), is_local=is_unplanned)
-            self._window_key = self._key(index)
-        if self._window is None or self._window_key != self._key(index):
+        is_unplanned = self._executor is not None and self._executor_key != self._key(index)
+        if self.step is not None and (self._executor is None or (is_unplanned and self._rank_loop)):
+            self.leave_step()
+            self._executor = self._new_executor(self._indices_from(index), is_local=is_unplanned)
+            self._executor_key = self._key(index)
+        if self._executor is None or self._executor_key != self._key(index):
             if self._num_ranks > 1:
                 raise ConfigError(
                     f"batch {index} of epoch {self._trainer.current_epoch} is outside the planned steps: with several "
                     "devices, expected epochs of equal length that on_train_batch_start doesn't end; use devices=1"
                 )
-            self.close_window()
+            self.leave_step()
             reseed(self._trainer, self._number(index))
             return run()
         is_edited = self._batch_signature is not None and self._batch_signature != batch_signature(batch)
-        return self._window.compute(closure, run, index, batch, is_edited)
+        return self._executor.compute(closure, run, index, batch, is_edited)
 
     def _before_update(self, hooks: Callable[..., None], *args: Any) -> None:
         """Run `on_before_optimizer_step` and gradient clipping, unless the step is idle and so has no gradient."""
         if self.step and self.step.is_idle:
             return
-        with self._window.zeros_if_skipped() if self._window else nullcontext():
+        with self._executor.gradients.zeros_if_skipped() if self._executor else nullcontext():
             hooks(*args)
 
-    def close_window(self) -> None:
+    def leave_step(self) -> None:
         """Finish the current step's all-reduce, if Lightning's loop left the step before its last batch."""
-        if self._window:
-            self._window.close()
+        if self._executor:
+            self._executor.close()
 
     def _indices_from(self, index: int) -> range:
         """Return the indices of a step's batches, from one of them on."""
         end = min(index - index % self._num_microbatches + self._num_microbatches, self.reader.length)
         return range(index, int(end))
 
-    def _new_window(self, indices: range, is_local: bool = False) -> Window:
+    def _new_executor(self, indices: range, is_local: bool = False) -> StepExecutor:
         assert self.step is not None
         load = partial(self._load, epoch=self._trainer.current_epoch)
-        span = Span(indices, self._number(indices.start), load, is_local=is_local)
-        if self._training.is_semi_sync:
-            span = replace(span, leased=self._load_leased)
-        if not self._is_replicated:
-            return LocalWindow(self._context, self.step, span)
+        leased = self._load_leased if self._training.is_semi_sync else None
+        span = Span(indices, self._number(indices.start), load, leased, is_local)
         if self._before_batch:
             changed = Weights(self._trainer.lightning_module).changed(self._before_batch)
             self._staged_names, self._before_batch = sorted({*self._staged_names, *changed}), {}
-        if self._rank_hooks:
-            return RankWindow(self._context, self.step, span, self._staging, self._rank_hooks, self._rank_attributes)
-        kind = DeviceWindow if self._num_ranks > 1 else ReplicatedWindow
-        return kind(self._context, self.step, span, self._staging)
+        conditions = StepConditions(
+            num_batches=len(indices),
+            accumulation=self._num_microbatches,
+            is_replicated=self._is_replicated,
+            num_ranks=self._num_ranks,
+            has_rank_loop=self._rank_loop is not None,
+            multiplier=device_multiplier(self._trainer),
+            is_data_parallel=bool(self._training.ddp_ranks),
+            is_exact=self._run.is_exact,
+            is_semi_sync=self._training.is_semi_sync,
+            is_sequential=self._context.sharing.is_sequential,
+            is_reduced=is_local,
+        )
+        return StepExecutor(self._context, self.step, span, conditions, self._staging, self._rank_loop)
 
     def _stage_weights(self) -> None:
         """Point the weights that `on_train_batch_start` modifies at copies, so that peers fetch committed values.
@@ -484,10 +491,11 @@ class Session:
 
     def _load_for_hook(self) -> Any:
         """Return the loop's current batch of the rank for which this process is working, as its microbatch gets it."""
-        index, window = self._loop.batch_idx, self._window
+        index = self._loop.batch_idx
         number = self._number(index)
-        if window and self._window_key == self._key(index):  # the optimizer may have stepped since
-            number = window.span.first_number + index - window.span.indices.start
+        if self._executor and self._executor_key == self._key(index):  # the optimizer may have stepped since
+            span = self._executor.state.span
+            number = span.first_number + index - span.indices.start
         reseed(self._trainer, number, Phase.BEFORE_BATCH)
         return self._load_to_device(index)
 

@@ -1,0 +1,143 @@
+"""Computes a batch that Lightning's loop isn't at, or another rank's, and undoes its side effects."""
+
+import math
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from outlast.data.batch_contents import copy_batch
+from outlast.lightning.attributes import apply_change
+from outlast.lightning.batch_effects import Event, Recording
+from outlast.lightning.data import UnreadBatch
+from outlast.lightning.hooks import Phase, has_hook
+from outlast.lightning.rank_hooks import RankBatch
+from outlast.lightning.rank_strategy import has_rank_loop
+from outlast.lightning.step.context import StepState
+from outlast.lightning.step.weight_writes import WRITTEN_WEIGHTS, recording_weight_writes
+from outlast.utils.patching import replaced
+
+Recordings = Mapping[str, Recording]
+"""The side effects of a batch's "forward" and "backward" passes. A batch that is None has neither."""
+
+
+class OutOfTurnRunner:
+    """Computes the step's batches for the rank for which this process is working.
+
+    Attributes:
+        rank_batches: By batch and rank, what `on_train_batch_start` has done for the rank loop's other ranks.
+    """
+
+    def __init__(self, state: StepState) -> None:
+        self._state, self._context, self._trainer = state, state.context, state.context.trainer
+        self.rank_batches: dict[int, Mapping[int, RankBatch]] = {}
+
+    def compute(
+        self, i: int, is_present: bool = False, backward: bool = True, on_batch: Callable[[Any], None] | None = None
+    ) -> tuple[Tensor | None, Recordings]:
+        """Compute batch `i`, keep its gradient, and return its loss and its other side effects, which are undone.
+
+        Args:
+            i: The batch.
+            is_present: Whether it sees the attributes as they are, and not as at the beginning of the step.
+            backward: Whether to run its backward pass.
+            on_batch: Receives the batch before `training_step` does.
+        """
+        attributes = self._context.attributes
+        present = attributes.snapshot()
+        if not is_present and present is not self._state.start:
+            attributes.restore(self._state.start)
+        with self._progress_at(self._state.span.indices[i]), torch.enable_grad():
+            batch = self.prepare(i)
+            if on_batch:
+                on_batch(batch)
+            loss, recordings = (None, {}) if batch is None else self._forward_backward(i, batch, backward)
+        attributes.restore(present)
+        return loss, recordings
+
+    def changes_loss(self, i: int, assignments: Sequence[Event]) -> bool:
+        """Return whether the loss of rank 1's batch `i` depends on some assignments to attributes."""
+        present, losses = self._context.attributes.snapshot(), set[str]()
+        self._assign(assignments)
+        with self._trainer.strategy.as_device(1):
+            losses.add(loss_repr(self.compute(i, is_present=True, backward=False)[0]))
+            self._context.attributes.restore(present)
+            losses.add(loss_repr(self.compute(i, is_present=True, backward=False)[0]))
+        return len(losses) > 1
+
+    def prepare(self, i: int) -> Any:
+        """Return batch `i` as `training_step` receives it."""
+        span = self._state.span
+        if (edited := self._after_start_hooks(i).edited) is not None:
+            return copy_batch(edited)
+        if i == 0 and not self._rank and not isinstance(span.first_batch, UnreadBatch):
+            return copy_batch(span.first_batch)
+        self._state.reseed(i, Phase.BEFORE_BATCH)
+        batch = span.load(span.indices[i])
+        return None if batch is None else self._context.data.transfer(batch)
+
+    @property
+    def _rank(self) -> int:
+        return getattr(self._trainer.strategy, "device_index", None) or 0
+
+    def _after_start_hooks(self, i: int) -> RankBatch:
+        return self.rank_batches.get(i, {}).get(self._rank, RankBatch())
+
+    def _assign(self, assignments: Sequence[Event]) -> None:
+        for assignment in assignments:
+            apply_change(self._context.attributes.roots, *assignment)
+
+    def _forward_backward(self, i: int, batch: Any, backward: bool) -> tuple[Tensor | None, Recordings]:
+        context, trainer, effects = self._context, self._trainer, self._context.effects
+        written: dict[str, Any] = {}
+        with ExitStack() as stack:
+            if has_rank_loop(trainer):
+                self._assign(copy_batch(self._after_start_hooks(i).assignments))
+                stack.enter_context(trainer.strategy.computing(is_alone=context.sharing.has_collectives))
+            if self._state.plan.num_ranks > 1:
+                stack.enter_context(without_after_backward(trainer))
+            kwargs = trainer.fit_loop.epoch_loop._build_kwargs(OrderedDict(), batch, self._state.span.indices[i])
+            self._state.reseed(i)
+            stack.enter_context(context.buffers.recording(written))
+            weights = stack.enter_context(recording_weight_writes(self._state))
+            with effects.record(batch, is_first=i == 0) as forward:
+                result = context.optimization._training_step(kwargs)
+            extra = result.extra if context.has_batch_hooks else {}
+            forward.add("the output of training_step", "result", (result.loss, extra))
+            backward_fn = context.optimization._make_backward_fn(trainer.optimizers[0])
+            with effects.record(batch, is_first=i == 0, before=forward.unchanged_attributes) as backward_recording:
+                if backward and backward_fn and result.closure_loss is not None:
+                    backward_fn(result.closure_loss)
+        forward.buffers = written
+        if weights:
+            forward.obstacle = WRITTEN_WEIGHTS
+            if has_hook(trainer, "on_before_backward", "backward", "on_after_backward"):  # one may have written them
+                backward_recording.obstacle = WRITTEN_WEIGHTS
+        return result.loss, {"forward": forward, "backward": backward_recording}
+
+    @contextmanager
+    def _progress_at(self, index: int) -> Iterator[None]:
+        """Context manager that temporarily sets Lightning's batch progress counters to the batch at `index`."""
+        progress = self._trainer.fit_loop.epoch_loop.batch_progress
+        saved, offset = progress.state_dict(), index + 1 - progress.current.ready
+        for counters in (progress.current, progress.total):
+            counters.ready = counters.started = counters.ready + offset
+            counters.processed = counters.completed = counters.ready - 1
+        progress.is_last_batch = self._context.reader.is_last(index)
+        try:
+            yield
+        finally:
+            progress.load_state_dict(saved)
+
+
+def without_after_backward(trainer: Any) -> AbstractContextManager[None]:
+    """Return a context manager that holds back `on_after_backward`, which under DDP sees the reduced gradient."""
+    return replaced(trainer.precision_plugin, "post_backward", lambda loss, _: loss.detach())
+
+
+def loss_repr(loss: Tensor | None) -> str:
+    """Return a text that is equal for equal losses, including NaN."""
+    return "none" if loss is None else "nan" if math.isnan(value := float(loss)) else repr(value)
