@@ -94,7 +94,8 @@ class GroupExchange:
 
     def _serve_leased(self, microbatch: Microbatch) -> None:
         """Compute a batch assigned to this group in semi-synchronous training, as if it were the step's first."""
-        span, first = self._state.span, self._state.plan.contents(0)
+        span = self._state.span
+        first = self._state.plan.contents(0)
         assert span.leased
         batch = span.leased(microbatch.number)
         span.first_number = microbatch.number

@@ -54,10 +54,10 @@ class StepExecutor:
         self.gradients = StepGradients(state)
         self._runner = OutOfTurnRunner(state)
         self._replayer = BatchReplayer(state, self._runner)
-        self._effects = effects = RankEffects(state, rank_loop)
-        self._others = OtherRanks(state, self._runner, effects, rank_loop) if conditions.num_ranks > 1 else None
+        self._effects = RankEffects(state, rank_loop)
+        self._others = OtherRanks(state, self._runner, self._effects, rank_loop) if plan.num_ranks > 1 else None
         if conditions.is_replicated:
-            self._microbatches = GroupExchange(state, self._runner, effects, staging)
+            self._microbatches = GroupExchange(state, self._runner, self._effects, staging)
         else:
             self._microbatches = LocalMicrobatches(state, self._runner)
 
@@ -79,7 +79,8 @@ class StepExecutor:
             batch: The argument of `training_step`.
             is_edited: Whether `on_train_batch_start` has changed the batch in place.
         """
-        state, i = self.state, index - self.state.span.indices.start
+        state = self.state
+        i = index - state.span.indices.start
         if self._others:
             is_edited = self._others.begin_batch(i, is_edited)
         if i == 0:

@@ -19,7 +19,8 @@ def serve(
 
     With `folds`, the run may accumulate the gradients as the backward pass produces them.
     """
-    context, is_unread = state.context, isinstance(state.span.first_batch, UnreadBatch)
+    context = state.context
+    is_unread = isinstance(state.span.first_batch, UnreadBatch)
     if not is_unread:
         microbatch.report_batch(state.span.first_batch)
     make_backward = context.optimization._make_backward_fn

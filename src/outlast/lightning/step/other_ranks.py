@@ -139,7 +139,7 @@ class OtherRanks:
         """Call `on_after_backward`. While each rank has its own gradient, `RankHooks` may repeat it for all."""
         if loss is None:
             return
-        plan, hooks = self._state.plan, self._rank_loop and self._rank_loop.hooks
-        is_accumulating = plan.sums_by_rank and not plan.batches[i].averages
+        is_accumulating = self._state.plan.sums_by_rank and not self._state.plan.batches[i].averages
+        hooks = self._rank_loop and self._rank_loop.hooks
         with replaced(hooks, "gradients", self._sums) if is_accumulating else nullcontext():
             self._trainer.precision_plugin.post_backward(loss, self._trainer.lightning_module)

@@ -60,13 +60,13 @@ class OutOfTurnRunner:
 
     def changes_loss(self, i: int, assignments: Sequence[Event]) -> bool:
         """Return whether the loss of rank 1's batch `i` depends on some assignments to attributes."""
-        present, losses = self._context.attributes.snapshot(), set[str]()
+        present = self._context.attributes.snapshot()
         self._assign(assignments)
         with self._trainer.strategy.as_device(1):
-            losses.add(loss_repr(self.compute(i, is_present=True, backward=False)[0]))
+            changed, _ = self.compute(i, is_present=True, backward=False)
             self._context.attributes.restore(present)
-            losses.add(loss_repr(self.compute(i, is_present=True, backward=False)[0]))
-        return len(losses) > 1
+            unchanged, _ = self.compute(i, is_present=True, backward=False)
+        return loss_repr(changed) != loss_repr(unchanged)
 
     def prepare(self, i: int) -> Any:
         """Return batch `i` as `training_step` receives it."""

@@ -4,6 +4,7 @@ If the record has an *obstacle*, which is an effect that can't be sent, every gr
 """
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from torch import Tensor
@@ -48,13 +49,17 @@ class BatchReplayer:
             return _run_with(closure, run, lambda: self._replay_forward(forward), backward_fn)
 
         context.notify(f"{obstacle} can't be sent to other groups, so every group runs training_step")
-        step_fn, written = closure._step_fn, dict[str, Any]()
+        written: dict[str, Any] = {}
         with context.buffers.recording(written):
-            result = _run_with(closure, run, lambda: state.reseed(i) or step_fn(), backward_fn)
+            result = _run_with(closure, run, partial(self._run_forward, i, closure._step_fn), backward_fn)
         if not state.span.leased:  # only this group's record has what the hooks for zeroing the gradient wrote
             context.buffers.apply(written if i == 0 and state.has_zero_grad_hook else forward["buffers"])
         self._check_loss(i, result.loss, obstacle)
         return result
+
+    def _run_forward(self, i: int, step_fn: Callable[[], Any]) -> Any:
+        self._state.reseed(i)
+        return step_fn()
 
     def _replay_forward(self, recorded: Mapping[str, Any]) -> Any:
         """Apply the recorded effects of `training_step`, and return its recorded result."""
