@@ -1,0 +1,1 @@
+"""Tests every kind of state at every place where outlast runs a user's code and then undoes or repeats it."""
