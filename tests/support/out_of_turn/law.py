@@ -8,7 +8,7 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from out_of_turn.outcomes import Outcome, Result, outcome_of
+from out_of_turn.outcomes import ABORTED, Outcome, Result, outcome_of
 from out_of_turn.places import PLACES, Place
 from out_of_turn.states import State
 
@@ -41,7 +41,7 @@ def judge(name: str, state: State, candidates: Sequence[State]) -> tuple[Verdict
         if len(states) == 1 or not _may_be_due_to_others(place, verdict, outcome):
             break
         states = _fewer(state, outcome)
-    if verdict.kind == "right" and place.is_disturbed:
+    if verdict.kind == "right" and place.is_disturbed and place.is_exact:
         undisturbed = outcome_of(name, states, "undisturbed")
         assert undisturbed.is_finished, undisturbed.output
         if (found := outcome.results[0][state.id]) != (expected := undisturbed.results[0][state.id]):
@@ -82,6 +82,8 @@ def _warnings(place: Place, outcome: Outcome) -> list[str]:
 
 def _verdict(place: Place, state: State, outcome: Outcome, expected: Result) -> Verdict:
     may_object = (place.is_in_batch and not place.is_divided(state)) or not state.kind.is_restorable
+    if outcome.code == ABORTED:
+        return Verdict("GROUPS DIVERGE OR CRASH", "\n".join(re.findall(r".*exit code 1.*", outcome.output)[:1]))
     if not outcome.is_finished:
         for line in outcome.errors:
             if state.is_named_in(line) or (place.excuse and re.search(place.excuse, line)):
@@ -104,7 +106,7 @@ def _verdict(place: Place, state: State, outcome: Outcome, expected: Result) -> 
 
 def _difference(place: Place, found: Result, expected: Result) -> str:
     """Describe how a result differs from the plain program's by more than rounding, or return an empty string."""
-    for part in ("value", "logged", "weights") if place.has_plain_weights else ("value",):
+    for part in ("value", "logged", "weights") if place.is_exact else ("value",):
         ours, theirs = found[part], expected[part]
         is_close = (math.isclose(a, b, rel_tol=1e-4, abs_tol=1e-5) for a, b in zip(ours, theirs, strict=True))
         if len(ours) != len(theirs) or not all(is_close):
@@ -113,10 +115,9 @@ def _difference(place: Place, found: Result, expected: Result) -> str:
 
 
 def _was_divided(place: Place, state: State, outcome: Outcome) -> bool:
-    """Return whether some batch was computed less often than if two groups had each computed all."""
+    """Return whether only one of two groups has computed some batch."""
     numbers = [visit.number for visit in outcome.visits(state)]
-    num_passes = 2 if "evaluation" in place.parts else 1
-    return any(numbers.count(number) < 2 * num_passes for number in place.shared_numbers)
+    return any(numbers.count(number) == 1 for number in place.shared_numbers)
 
 
 def _was_repeated(place: Place, state: State, outcome: Outcome) -> bool:

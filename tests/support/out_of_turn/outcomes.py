@@ -1,22 +1,27 @@
 """Runs a generated script, and collects what a user would see of it."""
 
 import json
+import os
 import re
+import signal
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from forked import FRAMEWORKS, OUTLAST
+from forked import FRAMEWORKS, OUTLAST, Forked
 from holds import Hold, hold_env
 from out_of_turn.places import PLACES, Place
 from out_of_turn.scripts import script_source
 from out_of_turn.states import State
+from runs import TIMEOUT_S, eventually
 from shared_session import shared_directory
 
 from outlast.errors import EXIT_STOPPED
 
+ABORTED = -signal.SIGKILL
+"""The exit code of a launch that the test has ended, because its groups kept failing."""
 Mode = Literal["plain", "undisturbed", "disturbed"]
 Result = dict[str, list[float]]
 """The final `value` of a state, the `weights` that depend on it, and what was `logged` of it."""
@@ -79,19 +84,29 @@ def outcome_of(place: str, states: Sequence[State], mode: Mode) -> Outcome:
 
 def _run(place: Place, states: Sequence[State], mode: Mode, directory: Path) -> None:
     (directory / "train.py").write_text(script_source(place.frontend, place.parts, states, mode == "plain"))
+    fault = place.fault if mode == "disturbed" else ""
     if mode != "plain" and place.launch:
-        _launch(place, mode, directory)
-    elif mode == "disturbed":
-        if FRAMEWORKS.record(directory, ["train.py"], STOPS="1") == EXIT_STOPPED:
-            FRAMEWORKS.record(directory, ["train.py", "again"])  # another command has its data checked
-    else:
-        FRAMEWORKS.record(directory, ["train.py"])
+        _launch(place, mode, directory, fault)
+    elif FRAMEWORKS.record(directory, ["train.py"], FAULT=fault) == EXIT_STOPPED:
+        FRAMEWORKS.record(directory, ["train.py", "again"])  # another command has its data checked
 
 
-def _launch(place: Place, mode: Mode, directory: Path) -> None:
+def _launch(place: Place, mode: Mode, directory: Path, fault: str) -> None:
     words = [*OUTLAST, "launch", "train.py", "--run-dir=run", "--page=off", *place.launch]
-    holds = [Hold(0, groups=2)] if "--groups=2" in place.launch else []
+    holds = [Hold(0, groups=2)] if "--groups=2" in place.launch and place.is_exact else []
     if mode == "disturbed":
         words.append(f"--chaos={place.chaos}")
         holds += place.holds
-    FRAMEWORKS.record(directory, words, **hold_env(*holds))
+    env = {**os.environ, **FRAMEWORKS.env, **hold_env(*holds), "FAULT": fault}
+    launcher = Forked(words, directory / "out0.txt", None, env, directory, server=FRAMEWORKS)
+    try:
+        eventually(lambda: launcher.poll() is not None or _keeps_failing(directory), f"the end of {directory}")
+    finally:
+        launcher.kill()
+    (directory / "code").write_text(str(launcher.wait(TIMEOUT_S)))
+
+
+def _keeps_failing(directory: Path) -> bool:
+    """Return whether a launch's groups have diverged, or have failed more than once each. It would go on for long."""
+    failures = re.findall(r"outlast launch: g\d: exit code 1\b.*", (directory / "out0.txt").read_text())
+    return len(failures) > 2 or any("diverged" in line for line in failures)

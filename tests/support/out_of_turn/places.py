@@ -2,10 +2,10 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from holds import Hold
-from out_of_turn.scripts import EPOCH_STEPS, EVALUATION_BATCHES, STEPS
+from out_of_turn.scripts import EPOCH_STEPS, EVALUATION_BATCHES, FAULT_STEP, STEPS
 from out_of_turn.states import State
 
 Selection = Callable[[State], bool]
@@ -35,18 +35,19 @@ class Place:
         parts: The source text that calls `visit` there; see `scripts.script_source`.
         launch: The options of `outlast launch`. Without any, the script runs under plain `python`.
         chaos: The launch's fault.
-        holds: The launch's holds, apart from the one at the start.
-        is_stopped: Whether the run is stopped in mid-epoch, and then resumed.
+        holds: The launch's holds, apart from the one in which an exact run waits for both groups.
+        fault: The fault that the script brings about itself; see `scripts.FAULT_STEP`. A stopped run is resumed.
         repetition: The calls that show that code was repeated.
         shared_numbers: The numbers of batches, of which two groups that divide the work don't both compute all.
         is_divided: Selects the states that must not keep the groups from dividing the work.
         is_in_batch: Whether the place is in a batch, where outlast may reject any change, or warn of it. Elsewhere it
             may do that only if it can't save the state.
         applies_to: Selects the states for which the manual promises the plain program's result.
-        needs_own_run: Selects the states that would hide the faults of others, by making outlast take a safer path.
+        needs_own_run: Selects the states that would hide the faults of others, by making outlast take a safer path,
+            or by ending the run.
         no_excuse: A pattern for warnings that don't concern this run.
         excuse: A pattern for a documented error that doesn't name the state.
-        has_plain_weights: Whether the run should compute the plain program's weights.
+        is_exact: Whether the run computes the plain program's weights. One with extra steps doesn't.
     """
 
     frontend: str
@@ -54,7 +55,7 @@ class Place:
     launch: Sequence[str] = ()
     chaos: str = ""
     holds: Sequence[Hold] = ()
-    is_stopped: bool = False
+    fault: Literal["", "stop", "pause"] = ""
     repetition: Repetition | None = None
     shared_numbers: range = range(0)
     is_divided: Selection = _none
@@ -63,12 +64,12 @@ class Place:
     needs_own_run: Selection = _none
     no_excuse: str = ""
     excuse: str = ""
-    has_plain_weights: bool = True
+    is_exact: bool = True
 
     @property
     def is_disturbed(self) -> bool:
-        """Whether the run meets a fault, and so must equal one that doesn't bitwise."""
-        return self.is_stopped or bool(self.chaos)
+        """Whether the run meets a fault."""
+        return bool(self.fault or self.chaos)
 
 
 _ONE_GROUP = ("--groups=1", "--data-parallel=1")
@@ -81,7 +82,7 @@ _AFTER_FIRST_STEP = {"update": "if step == 1: change(7)"}
 _WITHOUT_DATA = {
     "run": f"outlast.run('run', model, optimizer, scheduler{{options}}, steps={STEPS})",
     "epochs": "range(1)",
-    "steps": "enumerate(run)",
+    "steps": "step in run",
 }
 _IN_MICROBATCH = {"batch": "visit(int(step) - 1)"}
 _ONLY_WITH_PEERS = "with several groups|several groups will"
@@ -109,7 +110,7 @@ def _evaluation(frontend: str, first: int) -> Place:
         shared_numbers=range(first, EVALUATION_BATCHES),
         is_divided=_is_collected_or_summed if frontend == "lightning" else lambda state: state.is_collected,
         is_in_batch=True,
-        needs_own_run=lambda state: first > 0 and not state.is_copyable,  # it turns off all division
+        needs_own_run=lambda state: state.is_optimized or (first > 0 and not state.is_copyable),
     )
 
 
@@ -164,33 +165,34 @@ PLACES = {
         no_excuse=_ONLY_WITH_PEERS,
     ),
     "loop_head": Place(
-        "loop", {"head": "visit(int(epoch))"} | _AFTER_FIRST_STEP, is_stopped=True, repetition=Repetition(1)
+        "loop", {"head": "visit(int(epoch))"} | _AFTER_FIRST_STEP, fault="stop", repetition=Repetition(1)
     ),
     "loop_tail": Place(
         "loop",
         {"tail": "visit(int(epoch))"} | _AFTER_FIRST_STEP,
         _TWO_GROUPS,
-        chaos="kill g1 at step 1",
-        holds=[Hold(1, groups=1, deaths=1), Hold(EPOCH_STEPS + 1, groups=2, deaths=1)],
+        holds=[Hold(FAULT_STEP, groups=2)],
+        fault="pause",
         repetition=Repetition(0),
     ),
     "loop_data_check": Place(
-        "loop", {"update": "visit(step)"} | _WITHOUT_DATA, is_stopped=True, repetition=Repetition(1)
+        "loop", {"update": "visit(step)"} | _WITHOUT_DATA, fault="stop", repetition=Repetition(1)
     ),
     "loop_extra_step": Place(
         "loop",
         {"before_run": "helper.optimizer = optimizer", "options": ", helper", "update": "helper.step(1)"}
         | _WITHOUT_DATA,
-        (*_TWO_RANKS, *_SEMI_SYNC),
+        ("--groups=2", "--data-parallel=2", *_SEMI_SYNC),
+        chaos="leave g1 at 1ms",
         repetition=Repetition(1, times=STEPS + 1),
         applies_to=_is_in_custom_scheduler,
-        has_plain_weights=False,
+        is_exact=False,
     ),
     "transformers_train_begin": Place(
-        "transformers", {"begin": "visit(0)"} | _AFTER_FIRST_STEP, is_stopped=True, repetition=Repetition(0)
+        "transformers", {"begin": "visit(0)"} | _AFTER_FIRST_STEP, fault="stop", repetition=Repetition(0)
     ),
     "transformers_epoch_begin": Place(
-        "transformers", {"head": "visit(epoch)"} | _AFTER_FIRST_STEP, is_stopped=True, repetition=Repetition(1)
+        "transformers", {"head": "visit(epoch)"} | _AFTER_FIRST_STEP, fault="stop", repetition=Repetition(1)
     ),
     "transformers_new_leader": Place(
         "transformers",
@@ -212,13 +214,13 @@ PLACES = {
     "lightning_train_start": Place(
         "lightning",
         _lightning_hook("callback", "on_train_start(self, trainer, module)", "visit(0)") | _AFTER_FIRST_STEP,
-        is_stopped=True,
+        fault="stop",
         repetition=Repetition(0),
     ),
     "lightning_epoch_start": Place(
         "lightning",
         _lightning_hook("module", "on_train_epoch_start(self)", "visit(self.current_epoch)") | _AFTER_FIRST_STEP,
-        is_stopped=True,
+        fault="stop",
         repetition=Repetition(1),
     ),
     "lightning_setup": Place(

@@ -13,11 +13,15 @@ from out_of_turn.states import State
 EPOCH_STEPS = 3
 STEPS = 2 * EPOCH_STEPS
 EVALUATION_BATCHES = 5
-STOP_STEP = 4
-"""The step after which a script stops itself if the variable `STOPS` is set. It is in the middle of the second epoch."""
+FAULT_STEP = 4
+"""A step in the middle of the second epoch.
+
+If the variable `FAULT` is "stop", a script stops itself after that step. If it is "pause", group 1 pauses in step 1
+until its peer has got there.
+"""
 
 _DEFINITIONS = """\
-import collections, itertools, json, os, random, signal, threading, time
+import collections, itertools, json, os, random, signal, threading
 import numpy as np, torch, torchmetrics
 from torch.utils.data import DataLoader, SequentialSampler
 {imports}
@@ -36,11 +40,16 @@ def change(number, only=None):
 
 def after_step(step):
     {update}
-    if step == {stop_step} and os.environ.get("STOPS"):
+    fault = os.environ.get("FAULT")
+    if fault == "stop" and step == {fault_step}:
         os.kill(os.getpid(), signal.SIGTERM)
+    if fault == "pause" and (step, os.environ["OUTLAST_GROUP"]) == (1, "1"):
+        os.symlink(str(os.getpid()), "paused")
+        os.kill(os.getpid(), signal.SIGSTOP)
+    if fault == "pause" and (step, os.environ["OUTLAST_GROUP"]) == ({fault_step}, "0"):
+        os.kill(int(os.readlink("paused")), signal.SIGCONT)
 
 def evaluate(number, index):
-    time.sleep({evaluation_s}[index])
     return ({evaluation})[index]
 
 def group_of(parameter):
@@ -71,8 +80,8 @@ class Network(Module):
         self.layer = torch.nn.Linear(1, 1)
         self.uses = torch.nn.Parameter(torch.zeros(len(NAMES)))
     def loss(self, readings=0):
-        others = [p for name, p in self.named_parameters(recurse=False) if name != "uses"]
-        return (self.layer(torch.ones(1)) - 2).square().sum() + (self.uses * readings).sum() + sum(p.sum() for p in others)
+        others = [p - p.detach() for name, p in self.named_parameters(recurse=False) if name != "uses"]
+        return sum(map(torch.sum, [(self.layer(torch.ones(1)) - 2).square(), self.uses * readings, *others]))
 
 {classes}
 DEVICE, model, helper, callback = "cpu", Model(), Helper(), Hooks()
@@ -115,7 +124,7 @@ _LOOP = {
 with {run} as run:
     for epoch in {epochs}:
         {head}
-        for _, step in {steps}:
+        for {steps}:
             for _ in {batches}:
                 model.loss({batch}).backward()
             optimizer.step()
@@ -155,7 +164,8 @@ def logged(name):
     "trainer": """\
 args = TrainingArguments(
     "out", num_train_epochs=2, per_device_train_batch_size=1, per_device_eval_batch_size=1, max_grad_norm=0,
-    eval_strategy="epoch" if {evaluates} else "no", save_strategy="no", report_to=[], use_cpu=True, disable_tqdm=True,
+    eval_strategy="steps" if {evaluates} else "no", eval_steps=2 * {epoch_steps}, save_strategy="no", report_to=[],
+    use_cpu=True, disable_tqdm=True,
 )
 held_out = {{name: rows({evaluation_batches}, index) for index, name in enumerate(NAMES)}} if {evaluates} else None
 trainer = CustomTrainer(
@@ -195,7 +205,7 @@ def logged(name):
 trainer = CustomTrainer(
     accelerator="cpu", max_epochs=2, limit_train_batches={epoch_batches}, accumulate_grad_batches={accumulation},
     num_sanity_val_steps=0, callbacks=[callback], logger=False, enable_checkpointing=False, enable_progress_bar=False,
-    enable_model_summary=False,
+    enable_model_summary=False, check_val_every_n_epoch=2,
 )
 held_out = [DataLoader(torch.ones({evaluation_batches})) for _ in NAMES] if {evaluates} else None""",
     "train": "{survive}.fit(model, DataLoader(torch.ones(2 * {epoch_batches})), held_out)",
@@ -209,7 +219,7 @@ _DEFAULTS = {
     "accumulation": "1",
     "run": "outlast.run('run', model, optimizer, scheduler, data=[*torch.ones(3, 1)], epochs=2{options})",
     "epochs": "run.epochs()",
-    "steps": "epoch.steps()",
+    "steps": "_, step in epoch.steps()",
     "batches": "step",
     **dict.fromkeys(("options", "before_run", "module_hooks", "callback_hooks"), ""),
     **dict.fromkeys(("update", "begin", "head", "tail"), "pass"),
@@ -218,7 +228,7 @@ _DEFAULTS = {
 _PLAIN = {
     "run": "open(os.devnull)",
     "epochs": "range(2)",
-    "steps": f"enumerate(range({EPOCH_STEPS} * epoch + 1, {EPOCH_STEPS} * (epoch + 1) + 1))",
+    "steps": f"step in range({EPOCH_STEPS} * epoch + 1, {EPOCH_STEPS} * (epoch + 1) + 1)",
     "batches": "range(1)",
     "survive": "trainer",
 }
@@ -246,17 +256,15 @@ def script_source(frontend: str, parts: Mapping[str, str], states: Sequence[Stat
         names=[state.id for state in states],
         read_names=[state.id for state in states if state.is_read and "batch" in parts],
         evaluates=is_evaluating,
-        # A batch that should be divided must take longer than outlast's checks, or that wouldn't be worthwhile.
-        evaluation_s=[0.05 * (state.is_collected or "metric" in state.label) for state in states],
         evaluation_batches=EVALUATION_BATCHES,
         epoch_steps=EPOCH_STEPS,
         epoch_batches=EPOCH_STEPS * int(str(fields["accumulation"])),
-        stop_step=STOP_STEP,
+        fault_step=FAULT_STEP,
         changes="\n".join(
             f"    if only in (None, {i}): change_{state.id}(number, readings[{i}].fill_)"
             for i, state in enumerate(states)
         ),
-        values=", ".join(f"read_{state.id}()" for state in states),
+        values=", ".join(f"value_of_{state.id}()" for state in states),
         model_states="".join(state.source() for state in states if state.is_in_model),
         other_states="".join(state.source() for state in states if not state.is_in_model),
     )

@@ -61,7 +61,7 @@ _FUNCTIONS = """\
 def change_{name}(number, perturb):
     {declaration}
     {change}
-def read_{name}():
+def value_of_{name}():
     return {value}
 """
 
@@ -101,6 +101,11 @@ class State:
         return self.label in _COLLECTED
 
     @property
+    def is_optimized(self) -> bool:
+        """Whether the state is a parameter that the optimizer trains, or what the optimizer keeps for one."""
+        return self.kind.initial == _PARAMETER
+
+    @property
     def is_in_model(self) -> bool:
         """Whether the state must exist before the optimizer does."""
         return self.owner in ("model", "layer", "item")
@@ -110,7 +115,7 @@ class State:
         return bool(re.search("|".join(filter(None, [rf"\b{self.id}\b", _ALIASES.get(self.label)])), message))
 
     def source(self) -> str:
-        """Return the statements that create the state, and the functions `change_ID` and `read_ID`."""
+        """Return the statements that create the state, and the functions `change_ID` and `value_of_ID`."""
         name, variable = self.id, _VARIABLES[self.owner].format(self.id)
         creation = f"{variable} = {self.kind.initial}\n"
         if self.owner == "item":
@@ -123,7 +128,7 @@ class State:
         )
         if self.owner != "closure":
             return source
-        functions = f"change_{name}, read_{name}"
+        functions = f"change_{name}, value_of_{name}"
         return f"def enclose():\n{indent(source, '    ')}    return {functions}\n{functions} = enclose()\n"
 
 
