@@ -55,7 +55,7 @@ class Place:
     launch: Sequence[str] = ()
     chaos: str = ""
     holds: Sequence[Hold] = ()
-    fault: Literal["", "stop", "pause"] = ""
+    fault: Literal["", "stop", "pause", "leave"] = ""
     repetition: Repetition | None = None
     shared_numbers: range = range(0)
     is_divided: Selection = _none
@@ -83,6 +83,11 @@ _WITHOUT_DATA = {
     "run": f"outlast.run('run', model, optimizer, scheduler{{options}}, steps={STEPS})",
     "epochs": "range(1)",
     "steps": "step in run",
+}
+_WITH_CUSTOM_SCHEDULER = {
+    "before_run": "helper.optimizer = optimizer",
+    "options": ", helper",
+    "end_of_step": "helper.step(int(getattr(step, 'is_extra', False)))",
 }
 _IN_MICROBATCH = {"batch": "visit(int(step) - 1)"}
 _ONLY_WITH_PEERS = "with several groups|several groups will"
@@ -137,7 +142,7 @@ def _for_other_ranks(signature: str) -> Place:
         _TWO_RANKS,
         repetition=Repetition(STEPS - 1),
         is_in_batch=True,
-        applies_to=lambda state: state.label != "summed metric",  # it covers all ranks
+        applies_to=lambda state: "metric" not in state.label,  # those cover all ranks, unlike the plain program's
     )
 
 
@@ -180,11 +185,10 @@ PLACES = {
     ),
     "loop_extra_step": Place(
         "loop",
-        {"before_run": "helper.optimizer = optimizer", "options": ", helper", "update": "helper.step(1)"}
-        | _WITHOUT_DATA,
+        _WITH_CUSTOM_SCHEDULER | _WITHOUT_DATA,
         ("--groups=2", "--data-parallel=2", *_SEMI_SYNC),
-        chaos="leave g1 at 1ms",
-        repetition=Repetition(1, times=STEPS + 1),
+        fault="leave",
+        repetition=Repetition(1, times=1),
         applies_to=_is_in_custom_scheduler,
         is_exact=False,
     ),

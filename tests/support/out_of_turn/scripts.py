@@ -17,7 +17,7 @@ FAULT_STEP = 4
 """A step in the middle of the second epoch.
 
 If the variable `FAULT` is "stop", a script stops itself after that step. If it is "pause", group 1 pauses in step 1
-until its peer has got there.
+until its peer has got there. If it is "leave", group 1 stops after step 1.
 """
 
 _DEFINITIONS = """\
@@ -42,6 +42,8 @@ def after_step(step):
     {update}
     fault = os.environ.get("FAULT")
     if fault == "stop" and step == {fault_step}:
+        os.kill(os.getpid(), signal.SIGTERM)
+    if fault == "leave" and (step, os.environ["OUTLAST_GROUP"]) == (1, "1"):
         os.kill(os.getpid(), signal.SIGTERM)
     if fault == "pause" and (step, os.environ["OUTLAST_GROUP"]) == (1, "1"):
         os.symlink(str(os.getpid()), "paused")
@@ -105,7 +107,7 @@ def report():
     return {{
         name: dict(
             value=flatten([values[i], last[i]]),
-            weights=flatten([model.uses[i], *model.layer.parameters()]),
+            weights=flatten([model.uses[i], trained.get(name, []), *model.layer.parameters()]),
             logged=flatten(logged(name)),
         )
         for i, name in enumerate(NAMES)
@@ -131,6 +133,7 @@ with {run} as run:
             optimizer.zero_grad()
             scheduler.step()
             after_step(int(step))
+            {end_of_step}
         {tail}
 """,
 }
@@ -222,7 +225,7 @@ _DEFAULTS = {
     "steps": "_, step in epoch.steps()",
     "batches": "step",
     **dict.fromkeys(("options", "before_run", "module_hooks", "callback_hooks"), ""),
-    **dict.fromkeys(("update", "begin", "head", "tail"), "pass"),
+    **dict.fromkeys(("update", "begin", "head", "end_of_step", "tail"), "pass"),
 }
 """The parts of a script that a place may replace."""
 _PLAIN = {

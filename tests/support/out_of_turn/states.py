@@ -7,15 +7,13 @@ from textwrap import indent
 from parity.hidden_state import KINDS, Kind
 
 _PARAMETER = "torch.nn.Parameter(torch.zeros(1))"
-_COLLECTED = {"list": Kind("[]", "@.append(number + 1)", "[*@]")}
-_COLLECTED["deque"] = _COLLECTED["list"]._replace(initial="collections.deque(maxlen=7)")
 _ON_EVERY_OWNER = {
     "int": KINDS["int"],
-    "list": _COLLECTED["list"],
+    "list": Kind("[]", "@.append(number + 1)", "[*@]"),
     "read list": Kind("[]", "@.append(number + 1); perturb(sum(@))", "[*@]"),
 }
 _ON_SOME_OWNERS = {
-    "deque": _COLLECTED["deque"],
+    "deque": Kind("collections.deque(maxlen=7)", "@.append(number + 1)", "[*@]"),
     "read deque": Kind("collections.deque(maxlen=2)", "@.append(number + 1); perturb(@[0])", "[*@]"),
     "read counter": Kind("0", "@ += 1; perturb(@)", "@"),
     "tensor": KINDS["tensor"],
@@ -27,11 +25,11 @@ _ON_THE_MODEL = KINDS | {
     "persistent buffer": Kind("torch.nn.Buffer(torch.zeros(1))", "@.add_(0.5)", "@"),
     "replaced buffer": Kind("torch.nn.Buffer(torch.zeros(1))", "@ = @ + 0.5", "@"),
     "non-persistent buffer": Kind("torch.nn.Buffer(torch.zeros(1), persistent=False)", "@.add_(0.5)", "@"),
-    "requires_grad": Kind(_PARAMETER, "@.requires_grad = not @.requires_grad", "[@, @.requires_grad]"),
+    "requires_grad": Kind(_PARAMETER, "@.requires_grad = not @.requires_grad", "@.requires_grad"),
     "train mode": Kind("torch.nn.Dropout()", "@.train(not @.training)", "@.training"),
-    "learning rate": Kind(_PARAMETER, "group_of(@)['lr'] *= 0.75", "[@, group_of(@)['lr']]"),
-    "optimizer state": Kind(_PARAMETER, "momentum_of(@).add_(0.5)", "[@, momentum_of(@)]"),
-    "scheduler": Kind(_PARAMETER, "scheduler.step()", "[@, scheduler.last_epoch, group_of(@)['lr']]"),
+    "learning rate": Kind(_PARAMETER, "group_of(@)['lr'] *= 0.75", "group_of(@)['lr']"),
+    "optimizer state": Kind(_PARAMETER, "momentum_of(@).add_(0.5)", "momentum_of(@)"),
+    "scheduler": Kind(_PARAMETER, "scheduler.step()", "[scheduler.last_epoch, group_of(@)['lr']]"),
     "summed metric": Kind("torchmetrics.SumMetric()", "@.update(number + 1.0)", "@.compute()"),
     "called metric": Kind("torchmetrics.MeanMetric()", "perturb(@(number + 1.0))", "@.compute()"),
     "metric with a history": Kind(
@@ -41,10 +39,11 @@ _ON_THE_MODEL = KINDS | {
     ),
 }
 _ALIASES = {
-    "learning rate": r"learning rate|\blr\b|param_groups",
+    "learning rate": r"\blr\b|param_groups",
     "optimizer state": "optimizer's state|optimizer.state|momentum_buffer",
     "scheduler": r"\bscheduler\b",
 }
+"""Patterns for the states that have no variable of their own."""
 _VARIABLES = {
     "model": "model.{}",
     "layer": "model.layer.{}",
@@ -98,7 +97,7 @@ class State:
     @property
     def is_collected(self) -> bool:
         """Whether the state is a list or a deque that is only appended to."""
-        return self.label in _COLLECTED
+        return self.label in ("list", "deque")
 
     @property
     def is_optimized(self) -> bool:
@@ -112,7 +111,7 @@ class State:
 
     def is_named_in(self, message: str) -> bool:
         """Return whether a message of outlast names the state."""
-        return bool(re.search("|".join(filter(None, [rf"\b{self.id}\b", _ALIASES.get(self.label)])), message))
+        return bool(re.search(_ALIASES.get(self.label, rf"\b{self.id}\b"), message))
 
     def source(self) -> str:
         """Return the statements that create the state, and the functions `change_ID` and `value_of_ID`."""
