@@ -12,12 +12,12 @@ from typing import Literal, NamedTuple
 
 from forked import FRAMEWORKS, OUTLAST, Forked
 from holds import Hold, hold_env
-from out_of_turn.places import PLACES, Place
-from out_of_turn.scripts import script_source
-from out_of_turn.states import State
 from runs import TIMEOUT_S, eventually
 from shared_session import shared_directory
 
+from out_of_turn.places import PLACES, Place
+from out_of_turn.scripts import script_source
+from out_of_turn.states import State
 from outlast.errors import EXIT_STOPPED
 
 ABORTED = -signal.SIGKILL

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from holds import Hold
+
 from out_of_turn.scripts import EPOCH_STEPS, EVALUATION_BATCHES, FAULT_STEP, STEPS
 from out_of_turn.states import State
 
@@ -180,9 +181,7 @@ PLACES = {
         fault="pause",
         repetition=Repetition(0),
     ),
-    "loop_data_check": Place(
-        "loop", {"update": "visit(step)"} | _WITHOUT_DATA, fault="stop", repetition=Repetition(1)
-    ),
+    "loop_data_check": Place("loop", {"update": "visit(step)"} | _WITHOUT_DATA, fault="stop", repetition=Repetition(1)),
     "loop_extra_step": Place(
         "loop",
         _WITH_CUSTOM_SCHEDULER | _WITHOUT_DATA,
