@@ -8,6 +8,8 @@ batches and the number of ranks don't matter.
 import collections
 from collections.abc import Mapping, Sequence
 
+from parity.hidden_state import KIND_CLASSES
+
 from out_of_turn.states import State
 
 EPOCH_STEPS = 3
@@ -68,13 +70,7 @@ class Helper:
     def load_state_dict(self, values):
         vars(self).update(values)
 
-class Dice(random.Random):
-    pass
-
-class Installed:
-    __module__ = "numpy"
-    def __init__(self, **attributes):
-        vars(self).update(attributes)
+{kind_classes}
 
 class Network(Module):
     def __init__(self):
@@ -258,6 +254,7 @@ def script_source(frontend: str, parts: Mapping[str, str], states: Sequence[Stat
         survive=fields.get("survive", f"survive(trainer{fields['options']})"),
         names=[state.id for state in states],
         read_names=[state.id for state in states if state.is_read and "batch" in parts],
+        kind_classes=KIND_CLASSES,
         evaluates=is_evaluating,
         evaluation_batches=EVALUATION_BATCHES,
         epoch_steps=EPOCH_STEPS,

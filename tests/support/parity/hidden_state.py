@@ -47,6 +47,15 @@ KINDS = {
     "iterator": Kind("itertools.count()", "perturb(next(@))", is_restorable=False),
     "generator expression": Kind("(i / 2 for i in range(99))", "perturb(next(@))", is_restorable=False),
 }
+KIND_CLASSES = """\
+class Dice(random.Random):
+    pass
+
+class Installed:
+    __module__ = "numpy"
+    def __init__(self, **attributes):
+        vars(self).update(attributes)"""
+"""The classes to which `KINDS` refers."""
 STATELESS = Kind("1", "perturb(number + 1)", "@")
 OWNERS = {name: name for name in ("helper", "model", "dataset", "collator", "sampler", "callback")} | {
     "class": "Helper"
@@ -93,13 +102,7 @@ class Order(Sampler):
 class Helper:
     pass
 
-class Dice(random.Random):
-    pass
-
-class Installed:
-    __module__ = "numpy"
-    def __init__(self, **attributes):
-        vars(self).update(attributes)
+{kind_classes}
 
 class Model(Module):
     def __init__(self):
@@ -269,7 +272,8 @@ class Script:
             parts[place] = kind.value.replace("@", f"self.{name}")
         else:
             parts["model" if frontend.train else "loop"] = value
-        definitions = _DEFINITIONS.format(imports=frontend.imports, hooks=frontend.hooks.format(**parts), **parts)
+        hooks = frontend.hooks.format(**parts)
+        definitions = _DEFINITIONS.format(imports=frontend.imports, hooks=hooks, kind_classes=KIND_CLASSES, **parts)
         return definitions + (f"{create}\n{frontend.train}" if frontend.train else self._loop(create, parts))
 
     def _loop(self, create: str, parts: dict[str, str]) -> str:
