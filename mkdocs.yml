@@ -49,6 +49,7 @@ nav:
       - internals/architecture.md
       - internals/protocol.md
       - internals/gradients.md
+      - internals/effects.md
       - internals/design.md
       - internals/patches.md
       - internals/libraries.md

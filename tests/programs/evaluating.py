@@ -148,6 +148,10 @@ class Effects:
             case "file" if index == 10:
                 with Path(f"file-{os.getpid()}").open("a") as file:
                     print(index, file=file)
+            case "flag":
+                if index == 10:
+                    self.net.layers[1].train()
+                return loss + self.net.layers[1].training
             case "csv":
                 self.rows.writerow([index])
                 self.table.flush()
@@ -168,6 +172,7 @@ class Effects:
         for collected in self.owned_lists():
             collected.clear()
         self.net.total.zero_()
+        self.net.layers[1].eval()
         self.bank.zero_()
         return float(total)
 
@@ -247,6 +252,7 @@ def run_lightning(net: Net, effects: Effects, datasets: dict[str, Any]) -> list[
             self.accuracy, self.auroc = torchmetrics.Accuracy("binary"), torchmetrics.AUROC("binary")
             self.both = torchmetrics.MetricCollection([torchmetrics.Precision("binary"), torchmetrics.Recall("binary")])
             self.bootstrap = torchmetrics.BootStrapper(torchmetrics.MeanSquaredError(), 2, std=False)
+            self.extremes = torchmetrics.MinMaxMetric(torchmetrics.MeanMetric())
 
         def training_step(self, batch: Any) -> Tensor:
             return self.net(**batch)["loss"]
@@ -263,6 +269,8 @@ def run_lightning(net: Net, effects: Effects, datasets: dict[str, Any]) -> list[
             elif name == "collection":
                 self.both.update(*pair)
                 self.log_dict(self.both)
+            elif name == "history":  # the largest value so far changes in two batches
+                self.log("largest", self.extremes(torch.tensor({0: 5.0, 7: 9.0}.get(batch_idx, 1.0)))["max"])
             elif name == "bootstrap":
                 self.bootstrap.update(*pair)
             elif name == "logger" and batch_idx == 10 and self.trainer.is_global_zero:
@@ -271,6 +279,7 @@ def run_lightning(net: Net, effects: Effects, datasets: dict[str, Any]) -> list[
 
         def on_validation_epoch_end(self) -> None:
             self.log("effects", effects.summarize(), sync_dist=True)
+            self.extremes.max_val = torch.tensor(-1.0)  # which `reset` doesn't touch
             if "bootstrap" in datasets:
                 self.log("random bootstrap", self.bootstrap.compute()["mean"], sync_dist=True)
 

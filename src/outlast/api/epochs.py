@@ -19,7 +19,6 @@ from outlast.api.step_sequence import StepSequence
 from outlast.api.variables import ScriptVariables
 from outlast.api.workload import CustomLoop
 from outlast.errors import UserError
-from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.tracking.objects import LoopNumber
 
 
@@ -71,7 +70,7 @@ class EpochLoop:
     ) -> None:
         self._loop, self._sequence, self._driver, self._feed = loop, sequence, driver, feed
         self._variables, self.is_leader = variables, is_leader
-        self._saved: StoredState | None = None
+        self._until_restored = ExitStack()
         self._until_steps = ExitStack()
         self._number, self._has_jumped, self._has_steps = -1, False, False
 
@@ -120,7 +119,7 @@ class EpochLoop:
         self._loop.side_effects.watch_loop()
         tracker.program.skip_variables(variables)
         self._until_steps.close()
-        if self._saved is not None:
+        if sequence.is_repeating:
             self.restore()
             feed.enter(self._number)
             tracker.restore()
@@ -148,13 +147,14 @@ class EpochLoop:
         return self._sequence.advance() if step is None else step
 
     def _save(self) -> None:
-        if self._saved is None:
-            self._saved, self._sequence.is_repeating = self._loop.state.snapshot(), True
+        if not self._sequence.is_repeating:
+            # The epoch's variables are held until the script names them again, even if it hasn't changed them.
+            self._until_restored.enter_context(self._loop.state.repeating(loads_all=True))
+            self._sequence.is_repeating = True
 
     def restore(self) -> None:
         """Undo the changes of a head or tail that the loaded state already included, if the script has run one."""
-        saved, self._saved = self._saved, None
-        if saved is not None:
-            self._loop.state.load_objects(saved)
+        if self._sequence.is_repeating:
+            self._until_restored.close()
             self._sequence.is_repeating = False
             self._driver.assign_loaded(in_step=self._sequence.current is not None)

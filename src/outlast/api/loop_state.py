@@ -19,6 +19,7 @@ from outlast.api.resume_verification import ResumeVerifier
 from outlast.api.round_verification import RoundVerifier
 from outlast.api.step_results import RecentResults
 from outlast.api.unseeded_resume import UnseededResume, unseeded_draw_notices
+from outlast.effects.state_copy import StateCopy
 from outlast.engine.core import Engine
 from outlast.engine.step_plan import StepPlan
 from outlast.errors import StorageError, UserError
@@ -351,6 +352,13 @@ class CustomLoopState:
         return group_digest(engine.replicated_tensors(), self._ranks, num_ranks, device_independent=True, is_fast=True)
 
     # Snapshots -------------------------------------------------------------------------------------
+
+    @contextmanager
+    def repeating(self, loads_all: bool = False) -> Iterator[None]:
+        """Context manager for code whose effects the state already includes. It undoes them; see `StateCopy`."""
+        saved = StateCopy(self.objects)
+        yield
+        self._captured = saved.restore(loads_all)
 
     def snapshot(self, also: Collection[str] = ()) -> StoredState:
         """Return a copy of this rank's training state as of the last commit, in host memory.

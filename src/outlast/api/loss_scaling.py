@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
 from outlast.api.workload import CustomLoop
+from outlast.effects.program_watch import ProgramWatch
 from outlast.state.unregistered_optimizers import holds_reference
 from outlast.utils.patching import replaced
 
@@ -42,7 +43,7 @@ class LossScaling:
         if self._has_searched:
             return
         self._has_searched, loop = True, self._loop
-        for o in (entry.value for entry in loop.tracker.program.snapshot().entries.values()):
+        for o in (entry.value for entry in ProgramWatch(loop.tracker.program).entries):
             if issubclass(type(o), GradScaler) and o.is_enabled() and not holds_reference([loop.objects.others], o):
                 loop.engine.log(
                     f"warning: the script uses a {type(o).__name__} that wasn't passed to outlast.run, so it "

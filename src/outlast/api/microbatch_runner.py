@@ -20,6 +20,7 @@ from outlast.api.plain_backward import BackwardWatcher, hook_name
 from outlast.api.step import BATCH, Microbatch
 from outlast.api.workload import CustomLoop
 from outlast.config import remedies
+from outlast.effects.buffers.recorder import BufferRecorder
 from outlast.engine.interfaces import FIRST_MICROBATCH
 from outlast.engine.tasks import Task
 from outlast.errors import UserError
@@ -34,7 +35,6 @@ from outlast.gradients.numerics.rounding import (
 )
 from outlast.gradients.watcher import PADDING, Expected
 from outlast.parallel.determinism import nondeterministic_operation
-from outlast.state.forward_buffers import BufferRecorder
 from outlast.state.tracking.ownership import summarize
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.startup_notices import StartupNotice
@@ -155,7 +155,7 @@ class MicrobatchRunner:
     def _explain_difference(self, number: int, first: Result, second: Result, summary: Summary) -> None:
         """Reject a microbatch that had two results, unless rounding explains them. `summary` is the first one's."""
         changed, losses = (
-            summarize(sorted(self._loop.side_effects.accumulated)),
+            summarize(sorted(self._loop.microbatch_effects.accumulated)),
             (summary.loss, self.trial_summary.loss),
         )
         if nondeterministic_operation():
@@ -163,7 +163,7 @@ class MicrobatchRunner:
         else:  # a changed value may explain a slightly different loss too, as in a slow warm-up by a counter
             is_near = first[0] == second[0] if changed else is_loss_rounding(*losses, summary.epsilon)
         if not (is_near and is_gradient_rounding(summary, self.trial_summary, at_least=1e-2)):
-            effects = self._loop.side_effects
+            effects = self._loop.microbatch_effects
             raise impure_error(number, first, second, changed or summarize(sorted(effects.edited)), effects.new_layers)
         if not self._engine.reproducibility.allows_rounding:
             raise UserError(f"microbatch {number} was computed twice, and gave two results{required_error_suffix()}")
@@ -375,7 +375,7 @@ class MicrobatchRunner:
         loop = self._loop
         # An integration's callbacks may run while a microbatch is open, so it encloses less.
         if not self._front_end.marks_microbatches:
-            stack.enter_context(loop.side_effects.computing(microbatch.is_repeat, self.phase, microbatch))
+            stack.enter_context(loop.microbatch_effects.computing(microbatch.is_repeat, self.phase, microbatch))
             stack.enter_context(self.watching_collectives(nullcontext))
         if self.phase not in self._observed_phases:
             self._observed_phases.add(self.phase)

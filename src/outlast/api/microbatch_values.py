@@ -12,12 +12,13 @@ import torch
 from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
+from outlast.effects.watch import watch_objects
 from outlast.state.fingerprint.initial_state import leaves
 from outlast.state.tracking.frames import Frames, user_frames
 from outlast.state.tracking.objects import Kind
 from outlast.state.tracking.ownership import summarize
 from outlast.state.tracking.program import TrackedProgram
-from outlast.state.tracking.snapshot import KEYED, Limits, Snapshot, is_readable
+from outlast.state.tracking.snapshot import KEYED, Limits, is_readable
 
 _LIMITS = Limits(objects=5000, items=16, length=100_000, elements=0, hashed_bytes=None)
 _MAX_NUMBERS = 1024
@@ -79,7 +80,7 @@ class MicrobatchValues:
         """Yield the name and value of each number and tensor in the places that microbatches change."""
         program, frames = self._program, Frames(self._program.scope)
         frames.read(ignored=())
-        for entry in Snapshot(program.roots | frames.mirrors | frames.globals, program.scope, _LIMITS).entries.values():
+        for entry in watch_objects(program.roots | frames.mirrors | frames.globals, program.scope, _LIMITS).entries:
             if entry.contents is None or entry.kind not in (*KEYED, Kind.SEQUENCE):
                 continue
             for key, value in entry.contents.items() if entry.kind in KEYED else enumerate(entry.contents):

@@ -49,7 +49,7 @@ def compute_probe(loop: CustomLoop, runner: MicrobatchRunner, step: Step) -> Ite
 
 def _is_repeatable(loop: CustomLoop, runner: MicrobatchRunner) -> bool:
     """Return whether microbatches are known not to affect later ones, as one that advances an iterator would."""
-    return runner.check is True or (loop.tracker.num_commits >= 2 and not loop.side_effects.accumulated)
+    return runner.check is True or (loop.tracker.num_commits >= 2 and not loop.microbatch_effects.accumulated)
 
 
 def _mean_loss(runner: MicrobatchRunner, number: int) -> Generator[Microbatch, None, float | None]:

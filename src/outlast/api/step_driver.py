@@ -139,7 +139,7 @@ class StepDriver:
             if self._feed:
                 batch = self._feed.read(microbatch.number)
                 microbatch.report_batch(batch)
-                self._loop.side_effects.batch_id = id(batch)
+                self._loop.microbatch_effects.batch_id = id(batch)
                 yield batch
             else:
                 yield microbatch

@@ -10,6 +10,8 @@ from outlast.api.loop_state import CustomLoopState
 from outlast.api.shared_weights import SharedWeights
 from outlast.config import Settings
 from outlast.data.sample_orders import derive_seed
+from outlast.effects.buffers.recorder import running_statistics
+from outlast.effects.microbatches import MicrobatchEffects
 from outlast.engine.core import Engine
 from outlast.engine.factory import make_coordinator, make_strategy
 from outlast.engine.workload import Workload, WorkSpec
@@ -18,7 +20,6 @@ from outlast.gradients.interface import Accumulator, Totals
 from outlast.gradients.numerics.rng import seed_all
 from outlast.parallel import Ranks
 from outlast.parallel.mesh import SAMPLE_DIMS
-from outlast.state.forward_buffers import running_statistics
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.tracking.side_effects import SideEffects
 from outlast.state.unsaved_tensors import UNSAVED_TENSORS
@@ -103,6 +104,7 @@ class CustomLoop(Workload):
         self.state = CustomLoopState(self.engine, objects, microbatches, seed, may_reopen, frees)
         self.gradients, self.tracker, self.verifier = self.state.gradients, self.state.tracker, self.state.verifier
         self.side_effects = SideEffects(self.tracker)
+        self.microbatch_effects = MicrobatchEffects(self.tracker, self.side_effects)
         self.engine.attach(
             self.state,
             self,

@@ -60,7 +60,8 @@ def hash_batch(batch: Any) -> int:
 def _tensor_bytes(t: Tensor) -> memoryview:
     if t.layout != torch.strided:
         t = t.to_sparse_coo().coalesce().values()
-    return tensor_bytes(t.detach().cpu().resolve_conj().resolve_neg())
+    is_plain = t.is_cpu and not (t.requires_grad or t.is_conj() or t.is_neg())  # which saves four operator calls
+    return tensor_bytes(t if is_plain else t.detach().cpu().resolve_conj().resolve_neg())
 
 
 def _leaves(value: Any, parents: set[int]) -> Iterator[Any]:

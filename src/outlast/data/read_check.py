@@ -4,6 +4,7 @@ If loading a batch changes one of them, the batch is loaded again. A cache gives
 """
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -11,10 +12,11 @@ from torch import Tensor, nn
 from torch.utils.data import get_worker_info
 
 from outlast.data.batch_contents import copy_batch, hash_batch
+from outlast.effects.watch import Watch, watch_objects
 from outlast.gradients.numerics.rng import GENERATORS
 from outlast.state.tracking.objects import Kind, Scope, c_memory
 from outlast.state.tracking.ownership import summarize
-from outlast.state.tracking.snapshot import Change, Limits, Snapshot
+from outlast.state.tracking.snapshot import Change, Limits
 
 NUM_FIRST_READS = 8
 """How many of a process's reads are observed thoroughly."""
@@ -55,8 +57,8 @@ class ReadCheck:
         self._num_reads, self._epoch = 0, -1
         self._checked = set[str]()
         """The attributes for which a batch has been loaded again in this epoch."""
-        self._unchanged: Snapshot | None = None
-        """The snapshot from before a worker's last read, if that changed nothing. It serves the next read too."""
+        self._unchanged: Watch | None = None
+        """The watch from before a worker's last read, if that changed nothing. It serves the next read too."""
 
     def read(
         self, load: Callable[[], Any], roots: Mapping[str, Any], epoch: int
@@ -72,10 +74,11 @@ class ReadCheck:
             return load(), None
 
         scope = _OwnMemory(follows_code=False, opaque_types=(nn.Module, *GENERATORS))
-        before = self._unchanged or Snapshot(roots, scope, _THOROUGH if is_thorough else _QUICK)
+        watch = partial(watch_objects, roots, scope, _THOROUGH if is_thorough else _QUICK)
+        before = self._unchanged or watch()
         self._unchanged = None
         batch = load()
-        changes = before.changes(exact=True)
+        changes = before.changes()
         if in_worker and not is_thorough and not changes:
             self._unchanged = before
         if not (in_worker or all(change.dataset for change in changes)):
@@ -86,7 +89,7 @@ class ReadCheck:
             return batch, None
         self._checked |= names
         original = copy_batch(batch)  # the next read may edit the same samples
-        if not _changes_batch(load, hash_batch(batch), before):
+        if not _changes_batch(load, hash_batch(batch), before, watch()):
             return batch, None
         return original, UnrepeatableRead(sorted(names), any(map(_is_position, changes)))
 
@@ -100,21 +103,21 @@ class _OwnMemory(Scope):
         return super().kind_of(value) if c_memory(value) is None else Kind.RESOURCE
 
 
-def _changes_batch(load: Callable[[], Any], batch_hash: int, before: Snapshot) -> bool:
-    """Return whether the changes since `before` make `load` give another batch. Counters don't count these reads."""
-    counters = {change.name for change in before.changes(exact=True) if type(change.value) is int}
-    between = Snapshot(before.roots, before.scope, before.limits)
+def _changes_batch(load: Callable[[], Any], batch_hash: int, before: Watch, between: Watch) -> bool:
+    """Return whether the changes from `before` to `between` make `load` give another batch.
+
+    Counters don't count these reads.
+    """
+    counters = {change.name for change in before.changes() if type(change.value) is int}
     try:
         if (second_hash := hash_batch(load())) == batch_hash:
             return False
         # Batches that keep differing without any further change have another cause, such as a timestamp.
-        return bool(between.changes()) or hash_batch(load()) == second_hash
+        return bool(between.collection_changes()) or hash_batch(load()) == second_hash
     except Exception:  # training may never need this batch again
         return False
     finally:
-        for change in between.changes(exact=True):
-            if change.name in counters:
-                change.undo()
+        between.undo(change for change in between.changes() if change.name in counters)
 
 
 def _is_position(change: Change) -> bool:

@@ -8,9 +8,10 @@ import numpy as np
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from outlast.effects.watch import watch_members, watch_objects
 from outlast.gradients.numerics.rng import GENERATORS
 from outlast.state.tracking.objects import MISSING, Scope
-from outlast.state.tracking.snapshot import MAX_OBJECTS, Limits, Snapshot
+from outlast.state.tracking.snapshot import MAX_OBJECTS, Limits
 
 _MAX_INDICES_PER_SAMPLE = 16
 """Bounds the size of the arrays that are copied. A larger one holds data, and not indices."""
@@ -25,10 +26,10 @@ class SamplerSnapshot:
 
     def __init__(self, sampler: Any, dataset: Any) -> None:
         scope = Scope(follows_code=False, opaque_types=(nn.Module, Optimizer, *GENERATORS))
-        of_dataset = Snapshot({"dataset": dataset}, scope, _DATASET_LIMITS, skipped=[id(sampler)]).entries
+        of_dataset = watch_objects({"dataset": dataset}, scope, _DATASET_LIMITS, outside=watch_members({"": sampler}))
         num_samples = len(dataset) if isinstance(dataset, Sized) else 0
         limits = Limits(items=MAX_OBJECTS, elements=_MAX_INDICES_PER_SAMPLE * num_samples)
-        self._snapshot = Snapshot({"sampler": sampler}, scope, limits, skipped=of_dataset)
+        self._watch = watch_objects({"sampler": sampler}, scope, limits, outside=of_dataset)
 
     def undo_shuffles(self) -> dict[str, int]:
         """Restore each sequence that has only been reordered. Return a hash of the order that it had, by name.
@@ -37,12 +38,11 @@ class SamplerSnapshot:
         """
         shuffles = [
             change
-            for change in self._snapshot.changes(exact=True)
+            for change in self._watch.changes()
             if _has_same_items(change.entry.contents if change.key is MISSING else change.old, change.value)
         ]
         orders = {change.name: hash(tuple(_items(change.value))) for change in shuffles if not change.is_equal}
-        for change in shuffles:
-            change.undo()
+        self._watch.undo(shuffles)
         return orders
 
 

@@ -5,11 +5,11 @@ from collections.abc import Callable, Mapping
 from torch import Tensor, nn
 
 from outlast.config.launch_context import launch_context
+from outlast.effects.buffers.recorder import running_statistics
 from outlast.engine.core import Engine
 from outlast.engine.interfaces import Coordinator, SyncStrategy
 from outlast.engine.local_coordinator import LocalCoordinator
 from outlast.engine.synchronous import Synchronous
-from outlast.state.forward_buffers import running_statistics
 
 
 def make_coordinator(engine: Engine) -> Coordinator:

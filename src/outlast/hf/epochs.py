@@ -1,21 +1,20 @@
 """The start of a `Trainer`'s epochs, whose hooks a process repeats if it resumes or rejoins in mid-epoch."""
 
 import copy
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import xxhash
-from torch import Tensor, nn
 from transformers import TrainerCallback
 
+from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.step import Step
 from outlast.config import remedies
 from outlast.errors import DataError
 from outlast.gradients.numerics.rng import RngState, seed_all
 from outlast.hf.attributes import TrainerAttributes
 from outlast.hf.data import Leftover, StepLoader, batch_digest
-from outlast.parallel.shards import local
 
 
 class EpochPosition:
@@ -51,20 +50,16 @@ class EpochHooks:
         trainer: The trainer that was passed to `survive`.
         steps: The trainer's data.
         attributes: The attributes that user code changes.
-        counters: Small stateful objects, besides the scheduler, that a repeated hook must not change.
         notify: Calls the callbacks' hook of a given name.
     """
 
+    run: IntegrationRun
+
     def __init__(
-        self,
-        trainer: Any,
-        steps: StepLoader,
-        attributes: TrainerAttributes,
-        counters: Sequence[Any],
-        notify: Callable[[str], Any],
+        self, trainer: Any, steps: StepLoader, attributes: TrainerAttributes, notify: Callable[[str], Any]
     ) -> None:
         self._trainer, self._steps, self._attributes = trainer, steps, attributes
-        self._counters, self._notify = counters, notify
+        self._notify = notify
         self.position = EpochPosition(steps)
         self._epoch: int | None = None
         """The epoch whose `on_epoch_begin` this process has called last."""
@@ -89,11 +84,23 @@ class EpochHooks:
         start["parameter groups"] = len(t.optimizer.param_groups)
         self.position.epoch_start = start | {"first batch": self._call(epoch)}
 
-    def repeating(self, event: str, num_groups: int) -> AbstractContextManager[None]:
-        """Return a context manager for rerunning a callback hook, which undoes its changes to the training state."""
-        t = self._trainer
-        others = [t.lr_scheduler, *self._counters]
-        return _preserved(t.model, t.optimizer, others, num_groups) if self.has_hook(event) else nullcontext()
+    @contextmanager
+    def repeating(self, event: str, num_groups: int) -> Iterator[None]:
+        """Context manager for rerunning a callback hook, which undoes its changes to the stateful objects.
+
+        Args:
+            event: The name of the hook.
+            num_groups: The number of parameter groups left within the block, so that the hook can add the others again.
+        """
+        if not self.run.ranks.any(self.has_hook(event)):
+            yield
+            return
+        with self.run.repeating():
+            optimizer = self._trainer.optimizer
+            groups = [*optimizer.param_groups]
+            del optimizer.param_groups[num_groups:]
+            yield
+            optimizer.param_groups[:] = groups
 
     def has_hook(self, event: str) -> bool:
         """Return whether any user-defined callback overrides the hook named `event`."""
@@ -137,36 +144,3 @@ class EpochHooks:
         if may_change and steps.source.is_indexed and steps.available(epoch, range(1)):
             return batch_digest(steps.source.read(epoch, 0, {}))
         return None
-
-
-@contextmanager
-def _preserved(model: nn.Module, optimizer: Any, others: Sequence[Any], num_groups: int) -> Iterator[None]:
-    """Context manager that undoes all changes to the training state, from a copy that it keeps in host memory.
-
-    Args:
-        model: The model whose trained parameters, buffers and `requires_grad` flags are preserved.
-        optimizer: The model's optimizer.
-        others: Small objects with `state_dict` and `load_state_dict`.
-        num_groups: The number of parameter groups left within the block, so that a hook can add the others again.
-    """
-    flags = [(p, p.requires_grad) for p in model.parameters()]
-    groups = [(group, {**group, "params": [*group["params"]]}) for group in optimizer.param_groups]
-    state = {p: dict(values) for p, values in optimizer.state.items()}
-    tensors = [*(p for p, is_trained in flags if is_trained or p in state), *model.buffers()]
-    tensors += [value for values in state.values() for value in values.values() if isinstance(value, Tensor)]
-    copies = [local(t.detach()).to("cpu", copy=True) for t in tensors]
-    states = [copy.deepcopy(other.state_dict()) for other in others]
-    del optimizer.param_groups[num_groups:]
-    yield
-    for t, values in zip(tensors, copies, strict=True):
-        local(t.detach()).copy_(values)
-    for p, is_trained in flags:
-        p.requires_grad_(is_trained)
-    for group, values in groups:
-        group.clear()
-        group.update(values)
-    optimizer.param_groups[:] = [group for group, _ in groups]
-    optimizer.state.clear()
-    optimizer.state.update(state)
-    for other, values in zip(others, states, strict=True):
-        other.load_state_dict(values)

@@ -13,9 +13,9 @@ from transformers.trainer_pt_utils import find_batch_size
 from transformers.trainer_utils import has_length
 
 from outlast.api.evaluation.divider import ComputedBatch, EvaluationDivider, PendingBatch
-from outlast.api.evaluation.records import BatchRecord
 from outlast.api.evaluation.workload import EvaluationWork
 from outlast.data.prepared_loader import PreparedLoader
+from outlast.effects.record import Call, EffectRecord, Output, outputs_in
 from outlast.hf.trl_items import add_evaluation_logs, recording_evaluation_logs
 from outlast.utils.patching import assigned, replaced
 
@@ -122,22 +122,26 @@ class PredictedLoader:
 
     # On the worker that computes a batch -------------------------------------------------------------
 
-    def _compute_ahead(self, model: Any, index: int, batch: Any, record: BatchRecord) -> None:
+    def _compute_ahead(self, model: Any, index: int, batch: Any, record: EffectRecord) -> None:
         t, inputs = self._trainer, self._prepared.to_device(batch)
         size, is_loss_only = find_batch_size(inputs), self._arguments.get("prediction_loss_only")
         is_loss_only = t.args.prediction_loss_only if is_loss_only is None else is_loss_only
+
+        def record_log(*args: Any, **kwargs: Any) -> None:
+            record.add("a value that a batch logs", Call((), "log", args, kwargs))
+
         self._move_to(index)
         with (
-            replaced(t, "log", lambda *args, **kwargs: record.add("a value that a batch logs", args, kwargs)),
+            replaced(t, "log", record_log),
             assigned(t.state, "is_world_process_zero", True),  # so that the leader's output is noticed
             assigned(t.state, "is_local_process_zero", True),
             recording_evaluation_logs(t) as trl_logs,
         ):
             prediction = self._predict(model, inputs, is_loss_only, ignore_keys=self._arguments.get("ignore_keys"))
         self._move_to(-1)
-        record.add("what TRL logs for a batch", trl_logs)
-        record.add("a batch's input", size, self._inputs_for_metrics(inputs))
-        record.add("a batch's prediction", *prediction)
+        record.add("what TRL logs for a batch", Output("trl logs", trl_logs))
+        record.add("a batch's input", Output("input", (size, self._inputs_for_metrics(inputs))))
+        record.add("a batch's prediction", Output("prediction", prediction))
 
     def _inputs_for_metrics(self, inputs: Any) -> Any:
         """Return the part of a batch that the loop passes to `compute_metrics`, if any."""
@@ -152,7 +156,7 @@ class PredictedLoader:
         """Return a batch, or as much of it as the loop uses besides its prediction."""
         if isinstance(current, PendingBatch):
             return self._prepared.to_device(current.batch)
-        *_, (size, inputs), _ = current.events
+        size, inputs = outputs_in(current.effects)["input"]
         if inputs is not None:
             return inputs
         return {} if size is None else {"size": torch.empty(size, 0, device="cpu")}
@@ -162,9 +166,10 @@ class PredictedLoader:
         if isinstance(current, PendingBatch):
             with current.seeded():
                 return self._predict(*args, **kwargs)
-        *log_calls, (trl_logs,), _, prediction = current.events
-        add_evaluation_logs(t, trl_logs)
-        for log_args, log_kwargs in log_calls:
+        current.accept()
+        outputs = outputs_in(current.effects)
+        add_evaluation_logs(t, outputs["trl logs"])
+        for call in (effect for effect in current.effects if isinstance(effect, Call)):
             with t._as_main_process():
-                t.log(*log_args, **log_kwargs)
-        return prediction
+                t.log(*call.args, **call.kwargs)
+        return outputs["prediction"]

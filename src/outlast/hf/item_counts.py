@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from outlast.data.batch_contents import hash_batch
+from outlast.effects.program_watch import ProgramWatch
 from outlast.state.tracking.tracker import StateTracker
 
 _MAX_EXACT = 2**24
@@ -36,9 +37,10 @@ class ItemCounter:
 
     def check(self, batches: list[Any], count_step: Callable[[list[Any]], Any], tracker: StateTracker) -> Any:
         """Return the result of `count_step` for all batches of a step, and set `is_additive`."""
-        state, batches_hash = tracker.program.snapshot(), hash_batch(batches)
+        watch = ProgramWatch(tracker.program)
+        batches_hash = hash_batch(batches)
         items = self._example = count_step(batches)
-        has_effects = bool(tracker.program.changes(state)) or hash_batch(batches) != batches_hash
+        has_effects = bool(watch.changes()) or hash_batch(batches) != batches_hash
         total = _as_integer(items)
         counts = [None] if has_effects or total is None else [*map(self.count_one, batches)]
         self.is_additive = None not in counts and sum(filter(None, counts)) == total

@@ -10,6 +10,8 @@ from torch.utils.hooks import RemovableHandle
 from outlast.api.integrations.callback_setup import RECORDS, SetupHook
 from outlast.api.integrations.interface import IntegrationRun
 from outlast.config.launch_context import launch_context
+from outlast.effects.program_watch import ProgramWatch
+from outlast.effects.watch import ONCE
 from outlast.gradients.numerics.rng import RngState
 from outlast.state.tracking.objects import holds_resource
 from outlast.utils.patching import replaced
@@ -60,8 +62,10 @@ class LeaderSetup:
     @contextmanager
     def _undone(self, kept: Collection[str]) -> Iterator[None]:
         """Context manager that removes new torch hooks, and undoes changes except to resources and the `kept` names."""
-        t, program, initialize = self._trainer, self._run.tracker.program, RemovableHandle.__init__
-        before, rng = program.snapshot(), RngState()
+        t = self._trainer
+        initialize = RemovableHandle.__init__
+        watch = ProgramWatch(self._run.tracker.program, limits=ONCE, reads_large_arrays=True)
+        rng = RngState()
 
         def remove_later(handle: RemovableHandle, *args: Any, **kwargs: Any) -> None:
             initialize(handle, *args, **kwargs)
@@ -70,8 +74,10 @@ class LeaderSetup:
         with ExitStack() as stack, replaced(RemovableHandle, "__init__", remove_later):
             with replaced(t, "control", copy.copy(t.control)):
                 yield
-        for change in program.changes(before):
-            if change.key not in kept and not holds_resource(change.value):
-                change.undo()
-        program.frames.write()
+        lasting = watch.undo(c for c in watch.changes() if c.key not in kept and not holds_resource(c.value))
+        self._run.tracker.report(
+            [change.name for change in lasting],
+            "warning: on_train_begin has run again in a new leader and has changed {}, which can't be undone. If "
+            "training depends on it, change it in a callback that sets up nothing for the main process",
+        )
         rng.restore()

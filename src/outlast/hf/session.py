@@ -189,7 +189,7 @@ class Session:
             run_dir = skip_finished_runs(run_dir, options, lambda path: experiment().differences(path))
         run = IntegrationRun.open(run_dir, t.model, objects, options, find_obstacle)
         self._attributes.attach(run.tracker)  # first, because a resume already looks for changes
-        self.run = self.microbatches.run = self._run_context.enter_context(run)
+        self.run = self.microbatches.run = self._epochs.run = self._run_context.enter_context(run)
         self._stack.callback(run.tracker.close)
         run.watch_data(steps.source, [steps.loader])
         run.expect_evaluations(self._next_evaluation)
@@ -250,7 +250,7 @@ class Session:
         self._fresh_callbacks = copy.deepcopy(self._counters.state_dict()["callbacks"])
         history = LogHistory(t)
         self._replace(transformers.trainer, "speed_metrics", history.speed_metrics)
-        self._epochs = EpochHooks(t, self.steps, self._attributes, [self._counters, history], self._notify)
+        self._epochs = EpochHooks(t, self.steps, self._attributes, self._notify)
         objects = [t.optimizer, t.lr_scheduler, self._counters, history, entries]
         if t.args.load_best_model_at_end:
             self.best = BestWeights(t.model)

@@ -12,9 +12,9 @@ from transformers.trainer_callback import ExportableState, TrainerControl
 from transformers.trainer_utils import speed_metrics
 
 from outlast.api.integrations.relocation import WORKING_DIR, relocate, replace_dirs, working_dir
+from outlast.effects.buffers.recorder import running_statistics
 from outlast.hf.microbatches import MicrobatchRunner
 from outlast.hf.trl import TrlMetrics
-from outlast.state.forward_buffers import running_statistics
 from outlast.state.object_keys import unique_labels
 from outlast.state.stateful_objects import SummarizedState
 

@@ -1,39 +1,30 @@
-"""The attributes of the module, the data module and the callbacks, as training state and as side effects of batches."""
+"""The attributes of the module, the data module and the callbacks, as training state."""
 
-import dataclasses
-import math
+import sys
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import cache
 from typing import Any
 
-import numpy as np
-from torch import Tensor
-from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from outlast.errors import UserError
-from outlast.lightning.batch_snapshot import METRICS, BatchSnapshot
+from outlast.api.integrations.subclasses import assigned_in_module
+from outlast.effects.batch_watch import BatchScope, BatchWatcher
+from outlast.effects.record import Write, describe
 from outlast.lightning.hooks import inherits, is_builtin
-from outlast.lightning.internals import import_for
+from outlast.lightning.internals import import_for, package_of
+from outlast.lightning.metric_calls import METRICS, is_metric_state
 from outlast.lightning.state import DeferredState
-from outlast.state.tracking.hook_flags import without_hook_flags
 from outlast.state.tracking.migration import TRANSFORMERS_HOOK_FLAG
 from outlast.state.tracking.objects import (
     MISSING,
-    Kind,
     Scope,
-    assign,
-    attributes,
-    fill,
-    holds_resource,
-    kind_of_class,
     resolve,
 )
-from outlast.state.tracking.snapshot import Change, Limits, Path, Snapshot
 from outlast.state.tracking.tracker import StateTracker
 from outlast.state.value_encoding import decode, encode
+from outlast.utils.user_sources import is_user_module
 
 _LOCAL_CALLBACKS = ("ProgressBar", "Checkpoint", "LearningRateMonitor", "ModelSummary", "ThroughputMonitor")
 _TRACKED_BUILTINS = ("StochasticWeightAveraging", "WeightAveraging", "BaseFinetuning", "SpikeDetection")
@@ -47,20 +38,6 @@ _INTERNALS = {
     "log",
     "log_dict",
 }
-_METRIC_INTERNALS = {
-    "update",
-    "compute",
-    "forward",
-    "reset",
-    "_defaults",
-    "_reductions",
-    "_persistent",
-    "_update_signature",
-}
-_THOROUGH = Limits(length=1_000_000, elements=2**24)
-_QUICK = _THOROUGH._replace(items=16, hashed_bytes=0)
-_NUM_THOROUGH = 8
-"""How many snapshots are thorough at the start. All are, once a batch has made a change that a quick one may miss."""
 
 
 def stateful_callbacks(trainer: Any) -> dict[str, Any]:
@@ -88,15 +65,38 @@ def _by_name(callbacks: Iterable[Any]) -> dict[str, Any]:
     return found
 
 
-class _BatchScope(Scope):
-    """What is compared after every batch: of libraries' objects, only those that hold plain values, such as meters."""
+def program_roots(trainer: Any) -> dict[str, Any]:
+    """Return the user's objects that take part in a `fit`, by name."""
+    roots = {"module": trainer.lightning_module, "datamodule": trainer.datamodule, **tracked_callbacks(trainer)}
+    return roots | ({"trainer": trainer} if _is_users(trainer) else {})
 
-    def kind_in_library(self, value: Any) -> Kind:
-        held = attributes(value).values()
-        is_plain = all(kind_of_class(type(v)) or callable(v) or dataclasses.is_dataclass(type(v)) for v in held)
-        is_small = is_plain or hasattr(type(value), "state_dict") or isinstance(value, Mapping) or callable(value)
-        is_skipped = type(value).__module__.startswith(("datasets.", "transformers.tokenization")) or not is_small
-        return Kind.OPAQUE if is_skipped or holds_resource(value) else super().kind_in_library(value)
+
+def limit_to_program(scope: Scope, trainer: Any) -> None:
+    """Keep a scope out of the loggers, and out of Lightning's own attributes of the trainer and the user's objects."""
+    lightning = import_for(trainer)
+    scope.opaque_types = (lightning.loggers.Logger, *([] if _is_users(trainer) else [lightning.Trainer]))
+    owners = (lightning.LightningModule, lightning.LightningDataModule, lightning.Callback)
+    scope.filters = {owners: lambda _, name: name not in _INTERNALS, METRICS: is_metric_state}
+    if _is_users(trainer):
+        scope.filters |= {lightning.Trainer: _is_added_to_trainer}
+
+
+def _is_users(trainer: Any) -> bool:
+    return is_user_module(type(trainer).__module__)
+
+
+def _is_added_to_trainer(trainer: Any, name: str) -> bool:
+    """Return whether an attribute of a trainer is neither Lightning's, nor a method that has been replaced."""
+    return not (name in _assigned_by_lightning(package_of(trainer)) or hasattr(type(trainer), name))
+
+
+@cache
+def _assigned_by_lightning(package: str) -> set[str]:
+    """Return the attributes that the trainer, its connectors, its loops and its tuners give the trainer."""
+    prefixes = tuple(f"{package}.{part}." for part in ("trainer", "loops", "tuner"))
+    modules = [name for name in [*sys.modules] if name.startswith(prefixes)]
+    by_others = (assigned_in_module(name, "trainer") for name in modules)
+    return assigned_in_module(f"{package}.trainer.trainer", "self").union(*by_others)
 
 
 class UserAttributes(DeferredState):
@@ -113,72 +113,28 @@ class UserAttributes(DeferredState):
     _outlast_label = "Attributes"
     compared = followed = False
     tracker: StateTracker
+    watcher: BatchWatcher
+    """Watches what a batch may change of those attributes."""
 
     def __init__(self, trainer: Any, loader: Any) -> None:
         self._trainer, self._loader, self._created_in = trainer, loader, dict[Any, int]()
-        self.roots = {
-            "module": trainer.lightning_module,
-            "datamodule": trainer.datamodule,
-            **tracked_callbacks(trainer),
-        }
-        self._latest: BatchSnapshot | None = None
-        self._thorough_left: float = _NUM_THOROUGH
+        self.roots = program_roots(trainer)
         super().__init__()
 
     def attach(self, tracker: StateTracker) -> None:
         """Have a run's tracker cover the `fit`."""
-        self.tracker, scope, lightning = tracker, tracker.program.scope, import_for(self._trainer)
+        self.tracker = tracker
         tracker.program.roots = self.roots | {"schedulers": self._trainer.lr_scheduler_configs} | tracker.program.roots
-        tracker.restores_itself, scope.tracks_modes, scope.inspected = False, True, set(map(id, self.roots.values()))
+        tracker.restores_itself = False
+        scope = tracker.program.scope
+        scope.tracks_modes = True
+        scope.inspected = set(map(id, self.roots.values()))
         scope.skip(callback for callback in self._trainer.callbacks if id(callback) not in scope.inspected)
-        scope.opaque_types = (lightning.Trainer, lightning.loggers.Logger)
-        owners = (lightning.LightningModule, lightning.LightningDataModule, lightning.Callback)
-        scope.filters = {
-            owners: lambda _, name: name not in _INTERNALS,
-            METRICS: lambda _, name: name not in _METRIC_INTERNALS,
-        }
+        limit_to_program(scope, self._trainer)
         opaque_types = (*scope.opaque_types, DataLoader, Dataset, Sampler)
-        self._batch_scope = _BatchScope(**vars(scope) | {"opaque_types": opaque_types, "follows_code": False})
-        self._batch_scope.skip([getattr(self._loader, "dataset", self._loader), *self._trainer.optimizers])
-
-    def snapshot(self, is_new_step: bool = False) -> BatchSnapshot:
-        """Return a snapshot of what a batch may change.
-
-        Within a step, that is the last one if nothing has changed. A new one reuses its unchanged parts.
-        """
-        limits = _THOROUGH if self._thorough_left > 0 else _QUICK
-        self._thorough_left -= 1
-        latest = self._latest if self._latest and self._latest.limits is limits else None
-        if latest and not is_new_step and latest.is_current():
-            return latest
-        self._latest = BatchSnapshot(self.roots, self._batch_scope, limits, latest)
-        return self._latest
-
-    def keep_watching(self, changes: Iterable[Change]) -> None:
-        """Make sure that all later snapshots show changes like these."""
-        if any(map(_needs_thorough_snapshot, changes)):
-            self._thorough_left = math.inf
-
-    def after_replays(self, start: Snapshot) -> None:
-        """Learn what batches change from a process's first steps, even if other groups have computed all of them."""
-        if 0 < self._thorough_left < math.inf:
-            self.keep_watching(changes_since(start))
-
-    def restore(self, snapshot: BatchSnapshot) -> None:
-        """Undo the changes since a snapshot. New hooks stay, and so do their flags.
-
-        Raises:
-            UserError: A tensor that is too large to be copied has changed in place.
-        """
-        changes = changes_since(snapshot, exact=True)
-        self.keep_watching(changes)
-        for change in changes:
-            if not change.undo() and change.entry.kind is Kind.ARRAY:
-                raise UserError(
-                    f"{change.name} is changed in place while a batch is computed, and is too large to be sent to "
-                    "other groups: change it in on_train_batch_end, which every group runs"
-                )
-        self._latest = snapshot
+        batch_scope = BatchScope(**vars(scope) | {"opaque_types": opaque_types, "follows_code": False})
+        batch_scope.skip([getattr(self._loader, "dataset", self._loader), *self._trainer.optimizers])
+        self.watcher = BatchWatcher(tracker, self.roots, batch_scope, METRICS)
 
     @contextmanager
     def starting_epoch(self, epoch: int) -> Iterator[None]:
@@ -225,57 +181,7 @@ class UserAttributes(DeferredState):
                     [*getattr(self.tracker.program.initial.entries.get(id(present)), "contents", ()), *value],
                 )
             if not (isinstance(value, bool) and path[:-1] in incomplete):  # it may mean that the missing object exists
-                apply_change(roots, path, action, value)
+                Write(path, action, value).apply(roots)
 
     def _decode(self, text: str, tensors: Any = ()) -> Any:
         return decode((text, tensors))
-
-
-def _needs_thorough_snapshot(change: Change) -> bool:
-    *owners, entry = change.entry.owners
-    is_item = any(o.kind in (Kind.SEQUENCE, Kind.DICT) and len(o.contents) > _QUICK.items for o in owners)
-    return is_item or isinstance(entry.value, np.ndarray)  # which has no version counter
-
-
-def changes_since(snapshot: Snapshot, exact: bool = False) -> Sequence[Change]:
-    """Return `snapshot.changes`, except for the flags of new hooks."""
-    return without_hook_flags(snapshot, snapshot.changes(exact=exact))
-
-
-def is_in_metric(change: Change) -> bool:
-    """Return whether a change is inside a torchmetrics object, whose calls are recorded instead of its changes."""
-    return any(isinstance(owner.value, METRICS) for owner in change.entry.owners)
-
-
-def as_events(changes: Iterable[Change]) -> Iterator[tuple[Path, str, Any]]:
-    """Yield the arguments of `apply_change` for each change, except for metrics and activations."""
-    for change in changes:
-        if not (is_in_metric(change) or change.is_activation or (change.action != "replace" and change.is_equal)):
-            yield change.path, *_action(change)
-
-
-def _action(change: Change) -> tuple[str, Any]:
-    value, old = change.value, [] if change.old is MISSING and change.entry.kind is Kind.DICT else change.old
-    if change.action == "set" and type(old) is type(value) is list and [*map(id, value[: len(old)])] == [*map(id, old)]:
-        return "append", value[len(old) :]
-    if change.action in ("fill", "replace"):
-        return "fill", value.detach() if isinstance(value, Tensor) else value
-    return change.action, value
-
-
-def apply_change(roots: dict[str, Any], path: Path, action: str, value: Any) -> None:
-    """Set, fill, append to or delete the value at an attribute path. Do nothing if its owner doesn't exist."""
-    owner, present = resolve(roots, path[:-1]), resolve(roots, path)
-    if action == "append" and isinstance(present, list | deque):
-        present.extend(value)
-    elif action == "fill" and isinstance(present, Optimizer | LRScheduler):
-        present.load_state_dict(value)
-    elif action == "fill" and not (present is MISSING or present is None):
-        fill(present, value)
-    elif action != "fill" and not (owner is MISSING or owner is None):
-        assign(owner, path[-1], MISSING if action == "delete" else value)
-
-
-def describe(path: Path) -> str:
-    """Format an attribute path as a dotted name, such as `module.losses`."""
-    return ".".join(map(str, path))

@@ -1,216 +1,210 @@
-"""The side effects of computing a batch, which one group records and all groups replay.
+"""The side effects of a batch in Lightning, which one process records and all replay. Uses private names of Lightning.
 
-A compiled `training_step` calls the recorders, which `torch.compile` must not trace. So a metric's recorded call runs
-eagerly, as its replay does.
+They are its calls of `self.log` and of torchmetrics objects, and its changes to attributes.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from outlast.data.batch_contents import tensors_in
-from outlast.lightning.attributes import UserAttributes, apply_change, as_events, changes_since, describe, is_in_metric
-from outlast.lightning.batch_snapshot import BatchSnapshot
-from outlast.lightning.compilation import run_eagerly
+from outlast.effects.batch_watch import BatchWatch, BatchWatcher
+from outlast.effects.compilation import run_eagerly
+from outlast.effects.obstacles import Obstacle
+from outlast.effects.record import CALL_RESULT, Call, Effect, EffectRecord, Output, Write, describe
+from outlast.effects.training_watch import FLAGS
 from outlast.lightning.internals import import_for
-from outlast.lightning.watched_lists import watching_lists
+from outlast.lightning.metric_calls import MetricRecorder, is_same_result, replay_call, watch_metrics
 from outlast.state.tracking.objects import resolve
-from outlast.state.tracking.snapshot import Path, Snapshot
-from outlast.state.value_encoding import Encoded, UnsupportedValue, decode, encode, join
-from outlast.utils.patching import replaced
+from outlast.state.tracking.snapshot import Path
+from outlast.utils.patching import assigned, replaced
 
 MAX_BYTES = 2**24
-"""The size limit of a batch's recorded side effects. Above it, every group recomputes the batch instead."""
+"""The size limit of a training batch's recorded side effects. Above it, every group recomputes the batch instead."""
 
 BUILTIN_REDUCTIONS: dict[str, Any] = {"min": min, "max": max, "sum": sum}
 _TORCH_REDUCTIONS: dict[str, Any] = {name: getattr(torch, name) for name in ("min", "max", "sum", "mean")}
-
-Event = tuple[Any, ...]
-"""One side effect. Its first item is its kind, or the path of an attribute that has changed."""
-
-
-class CallRecorder(Protocol):
-    """Receives a batch's calls of `self.log` and of metrics, as a `Recording` does."""
-
-    def add(self, name: str, *event: Any) -> None:
-        """Record a call."""
-
-    def add_obstacle(self, name: str) -> None:
-        """Note a call that can't be replayed."""
+STEP_OUTPUT = "output of training_step"
+"""The name of the `Output` with the loss and the other values that `training_step` has returned."""
 
 
-class Recording:
-    """The ordered side effects of one forward or backward pass: logging, metric updates and attribute changes.
+class Recording(EffectRecord):
+    """The record of a training batch's forward or backward pass, or of a batch hook.
 
     Attributes:
-        obstacle: Why they can't be replayed, or an empty string.
         reduced_values: The results of torchmetrics objects that DDP would compute from all ranks' batches.
-        reads: The names of the module's lists that were read, and not only appended to.
+        reads: The names of the lists that were read, and not only appended to.
         buffers: For a forward pass, the batch's writes to buffers, which `BatchBuffers` applies.
-        unchanged_attributes: The snapshot from before the pass, if the pass has changed nothing in it but metrics.
+        unchanged: The watch from before the pass, if the pass has changed nothing in it but metrics.
     """
 
     def __init__(self) -> None:
-        self._events: list[Encoded | Event] = []
-        """Copies of the events. Those that can't be sent are kept as they are."""
-        self.obstacle = ""
+        super().__init__(MAX_BYTES)
         self.reduced_values: list[Tensor] = []
         self.reads: set[str] = set()
         self.buffers: dict[str, Any] = {}
-        self.unchanged_attributes: BatchSnapshot | None = None
+        self.unchanged: BatchWatch | None = None
 
-    def add(self, name: str, *event: Any) -> None:
-        """Record one side effect of a batch, such as a `self.log` call, for other groups to repeat.
-
-        If it can't be serialized or is too large, `name` describes it as the obstacle.
-        """
-        encoded = encode_to_send(event)
-        self._events.append(encoded or event)
-        if not encoded:
-            self.add_obstacle(name)
-
-    def add_obstacle(self, name: str) -> None:
-        """Note an effect that can't be replayed, so that every group has to run the batch itself."""
-        self.obstacle = self.obstacle or name
-
-    def events(self) -> list[Event]:
-        """Return the side effects in their order, including those that can't be sent."""
-        return [decode(event) if isinstance(event, Encoded) else event for event in self._events]
-
-    def assignments(self) -> list[Event]:
-        """Return the arguments of `apply_change` for the attributes that have got a new value which can be sent."""
-        events = map(decode, self._encoded())
-        return [event for event in events if isinstance(event[0], tuple) and event[1] in ("set", "fill")]
-
-    def _encoded(self) -> list[Encoded]:
-        return [event for event in self._events if isinstance(event, Encoded)]
+    def assignments(self) -> list[Write]:
+        """Return the changes that have given an attribute a new value which can be sent."""
+        writes = (effect for effect in self.effects(only_copies=True) if isinstance(effect, Write))
+        return [write for write in writes if write.action in ("set", "fill")]
 
     def side_values(self) -> dict[str, Any]:
-        """Return the recorded side effects as a dict that is sent to other groups for `BatchEffects.replay`."""
-        events = join([] if self.obstacle else self._encoded())
+        """Return the record as a dictionary that is sent to other groups."""
         return {
-            "events": tuple(events),
+            "effects": self.encode(),
             "obstacle": self.obstacle,
             "reads": sorted(self.reads),
             "buffers": self.buffers,
         }
 
 
-def encode_to_send(value: Any) -> Encoded | None:
-    """Return a serialized copy of a value, or None if it can't be serialized or is too large."""
-    with suppress(UnsupportedValue):
-        encoded = encode(value)
-        if sum(t.nbytes for t in encoded.tensors) <= MAX_BYTES:
-            return encoded
-    return None
-
-
 class BatchEffects:
-    """Records and replays calls of `self.log`, calls of torchmetrics objects, and changes to attributes.
+    """Records and replays the side effects of the batches of one of Lightning's loops.
 
     Args:
         trainer: Lightning's trainer.
-        attributes: The tracked attributes.
-        results: The logged values of the loop that runs the batches. By default, that is the training loop.
+        watcher: Watches the attributes.
+        results: The values that are logged in that loop.
+        allows_rounding: Returns whether another process may have rounded a metric's result differently.
     """
 
-    def __init__(self, trainer: Any, attributes: UserAttributes, results: Any = None) -> None:
-        self._trainer, self._attributes = trainer, attributes
-        self._results = trainer.fit_loop.epoch_loop._results if results is None else results
+    def __init__(self, trainer: Any, watcher: BatchWatcher, results: Any, allows_rounding: Callable[[], bool]) -> None:
+        self._trainer = trainer
+        self._watcher = watcher
+        self._results = results
+        self._allows_rounding = allows_rounding
         self._batch_size_of = import_for(trainer, "utilities.data").extract_batch_size
+        self._device_type = trainer.strategy.root_device.type
+
+    # Recording ---------------------------------------------------------------------------------------
 
     @contextmanager
-    def record(self, batch: Any, is_first: bool, before: BatchSnapshot | None = None) -> Iterator[Recording]:
-        """Context manager that records the side effects of a forward or backward pass, for replay on every group.
+    def record(
+        self, batch: Any, is_first: bool, before: BatchWatch | None = None, is_backward: bool = False
+    ) -> Iterator[Recording]:
+        """Context manager that records the side effects of a pass or a hook, for replay on every group.
 
         Calls of `self.log` are recorded without being executed. The caller must undo the other effects.
 
         Args:
             batch: The batch from which Lightning infers the batch size.
             is_first: Whether this is the step's first batch, so that the attributes have their true values.
-            before: The `unchanged_attributes` of the pass that has just ended, which save taking a new snapshot.
+            before: A watch that is known to have the present state, which saves a comparison.
+            is_backward: Whether this is a backward pass.
         """
-        recording, before = Recording(), before or self._attributes.snapshot()
-        with self.recording_calls(recording, batch, before.metrics, is_first), ExitStack() as stack:
-            if not is_first:
-                stack.enter_context(watching_lists(before, recording.reads))
-            yield recording
-        changes = changes_since(before)
-        if not before.has_new_hooks() and all(map(is_in_metric, changes)):
-            recording.unchanged_attributes = before
-        for path, action, value in as_events(changes):
-            recording.add(describe(path), path, action, value)
-            if not is_first and action != "append":
-                recording.add_obstacle(describe(path))
+        recording = Recording()
+        before = before or self._watcher.watch()
+        with self.recording_calls(recording, batch, before.metrics, is_first) as metric_calls:
+            with nullcontext() if is_first else self._watcher.noting_reads(before, recording.reads):
+                yield recording
+        recording.reduced_values = metric_calls.reduced_values
+        if is_backward and metric_calls.has_results:  # at its replay, it is too late to run the forward pass
+            recording.add_obstacle("a metric's result in the backward pass")
+        changes = before.collection_changes()
+        if not before.objects.has_new_hooks() and all(map(before.is_in_metric, changes)):
+            recording.unchanged = before
+        for write in before.writes(changes):
+            recording.add(describe(write.path), write)
+            if write.path[0] == FLAGS:
+                recording.add_obstacle(write.path[1])
+            elif not is_first and write.action != "append":
+                recording.add_obstacle(describe(write.path))
 
     @contextmanager
     def recording_calls(
-        self, recording: CallRecorder, batch: Any, metrics: list[tuple[Path, Any]], is_first: bool
-    ) -> Iterator[None]:
-        """Context manager that records only the calls of `self.log` and of some metrics; see `record`."""
+        self,
+        record: EffectRecord,
+        batch: Any,
+        metrics: Sequence[tuple[Path, Any]],
+        is_first: bool,
+        undoes: bool = False,
+    ) -> Iterator[MetricRecorder]:
+        """Context manager that records only the calls of `self.log` and of some metrics; see `MetricRecorder`."""
         connector = self._trainer._logger_connector
+        recorder = MetricRecorder(record, metrics, is_first, self._device_type)
         with ExitStack() as stack:
             stack.callback(setattr, connector, "_current_fx", connector._current_fx)
-            stack.enter_context(replaced(self._results, "log", partial(self._record_log, recording, batch, metrics)))
-            stack.enter_context(recording_metrics(recording, metrics, is_first))
-            yield
+            stack.enter_context(replaced(self._results, "log", partial(self._record_log, record, batch, metrics)))
+            stack.enter_context(recorder.installed(undoes))
+            yield recorder
 
     @run_eagerly
     def _record_log(
         self,
-        recording: CallRecorder,
+        record: EffectRecord,
         batch: Any,
-        metrics: list[tuple[Path, Any]],
+        metrics: Sequence[tuple[Path, Any]],
         /,
         hook: str,
         name: str,
         value: Any,
         **options: Any,
     ) -> None:
+        """Record a call of `self.log`. A metric is recorded as its path, and a reduction as its name."""
         del options["sync_dist_fn"]
-        reduction = options.pop("reduce_fx")
+        reduction = options["reduce_fx"]
         for prefix, functions in (("", _TORCH_REDUCTIONS), ("builtin ", BUILTIN_REDUCTIONS)):
             reduction = next((prefix + key for key, f in functions.items() if f is reduction), reduction)
-        path = None
+        options["reduce_fx"] = reduction
         if not isinstance(value, Tensor):
-            path, value = next(((p, None) for p, metric in metrics if metric is value), (None, value))
+            value = next((path for path, metric in metrics if metric is value), value)
         elif options["batch_size"] is None and options["on_epoch"] and str(reduction).lower() in ("mean", "avg"):
             options["batch_size"] = self._batch_size_of(batch)
-        recording.add(f"self.log({name!r})", "log", hook, name, value, path, reduction, options)
+        record.add(f"self.log({name!r})", Call((), "log", (hook, name, value), options))
 
-    def obstacle(self, recorded: Mapping[str, Any], start: Snapshot) -> str:
-        """Return the name of what prevents replaying a batch's recorded side effects, or an empty string.
+    # Replaying ---------------------------------------------------------------------------------------
 
-        `start` is the attribute snapshot from which the batch was computed.
+    def obstacle(self, recorded: Mapping[str, Any], start: BatchWatch) -> str:
+        """Return the name of what prevents replaying the `side_values` of a pass, or an empty string.
+
+        `start` has the attributes from which the batch was computed.
         """
         if recorded["obstacle"] or not recorded["reads"]:
             return recorded["obstacle"]
-        changed = {describe(path[: i + 1]) for path, *_ in as_events(changes_since(start)) for i in range(len(path))}
+        changed = {describe(write.path[: i + 1]) for write in start.writes() for i in range(len(write.path))}
         return next((name for name in recorded["reads"] if name in changed), "")
 
-    def replay(self, recorded: Mapping[str, Any]) -> Any:
-        """Apply a batch's recorded side effects, and return the output of `training_step` if it was recorded."""
-        return self.replay_events(decode(recorded["events"]))
+    def begin_replay(self, effects: Sequence[Effect], checks_results: bool = True) -> Callable[[], None]:
+        """Repeat a record's calls of metrics, and return a function that applies its other effects.
 
-    def replay_events(self, events: Iterable[Any]) -> Any:
-        """Like `replay`, for decoded events."""
-        roots, result = self._attributes.roots, None
-        for event in events:
-            match event:
-                case ("log", hook, name, value, path, reduction, options):
-                    reduce_fx = BUILTIN_REDUCTIONS.get(reduction.partition(" ")[2], reduction)
-                    self._log(hook, name, resolve(roots, path) if path else value, reduce_fx=reduce_fx, **options)
-                case ("metric", path, method, args, kwargs):
-                    getattr(resolve(roots, path), method)(*args, **kwargs)
-                case ("result", value):
-                    result = value
-                case _:
-                    apply_change(roots, *event)
-        return result
+        Raises:
+            Obstacle: A call has returned something else than it did out of turn. Nothing has changed then. The message
+                names what the result depends on.
+        """
+        roots = self._watcher.roots
+        calls = (effect for effect in effects if isinstance(effect, Call) and effect.path)
+        metrics = {call.path: resolve(roots, call.path) for call in calls}
+        has_results = any(isinstance(effect, Output) and effect.name == CALL_RESULT for effect in effects)
+        watch = watch_metrics(metrics.values()) if checks_results and has_results else None
+        remaining = list[Callable[[], None]]()
+        path, result = (), None
+        for effect in effects:
+            match effect:
+                case Call(path=()):
+                    remaining.append(self._prepare_log(*effect.args, **effect.kwargs))
+                case Call():
+                    path, result = effect.path, replay_call(metrics[effect.path], effect, self._device_type)
+                case Write():
+                    remaining.append(partial(effect.apply, roots))
+                case Output(name, recorded):
+                    if watch and name == CALL_RESULT and not is_same_result(recorded, result, self._allows_rounding()):
+                        watch.undo()
+                        raise Obstacle(f"the history of {describe(path)}")
+        return partial(_call_all, remaining)
+
+    def _prepare_log(self, hook: str, name: str, value: Any, reduce_fx: str, **options: Any) -> Callable[[], None]:
+        """Return a function that repeats a call of `self.log`. For a metric, it logs the present value of its batch."""
+        options["reduce_fx"] = BUILTIN_REDUCTIONS.get(reduce_fx.partition(" ")[2], reduce_fx)
+        if isinstance(value, Tensor):
+            return partial(self._log, hook, name, value, **options)
+        metric = resolve(self._watcher.roots, value)
+        with_batch_value = assigned(metric, "_forward_cache", metric._forward_cache)
+        return partial(with_batch_value(self._log), hook, name, metric, **options)
 
     def _log(self, hook: str, name: str, value: Any, **options: Any) -> None:
         """Do what `LightningModule.log` does after validating its arguments."""
@@ -221,40 +215,6 @@ class BatchEffects:
         connector._current_fx = hook
 
 
-@contextmanager
-def recording_metrics(recording: CallRecorder, metrics: list[tuple[Path, Any]], is_first: bool) -> Iterator[None]:
-    """Context manager that executes and records the calls of torchmetrics objects."""
-    recorder = _MetricRecorder(recording, is_first)
-    with ExitStack() as stack:
-        for path, metric in metrics:
-            for method in ("forward", "update", "reset", "compute"):
-                call = partial(recorder.call, path, metric, method, getattr(metric, method))
-                stack.enter_context(replaced(metric, method, call))
-        yield
-
-
-class _MetricRecorder:
-    """Records the calls of torchmetrics objects, except those made from within a metric."""
-
-    def __init__(self, recording: CallRecorder, is_first: bool) -> None:
-        self._recording, self._is_first = recording, is_first
-        self._is_in_call = False
-
-    @run_eagerly
-    def call(
-        self, path: Path, metric: Any, method: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any
-    ) -> Any:
-        """Record a call of a metric's method, and make it through `original`."""
-        if self._is_in_call:
-            return original(*args, **kwargs)
-        recording = self._recording
-        if method == "compute" and not self._is_first:  # the result depends on the preceding batches
-            recording.add_obstacle(f"{describe(path)}.compute()")
-        else:
-            recording.add(f"the input of {describe(path)}", "metric", path, method, args, kwargs)
-        with replaced(self, "_is_in_call", True):
-            result = original(*args, **kwargs)
-        is_reduced = method == "compute" or getattr(metric, "dist_sync_on_step", False)
-        if is_reduced and isinstance(recording, Recording):
-            recording.reduced_values += tensors_in(result)
-        return result
+def _call_all(functions: Sequence[Callable[[], None]]) -> None:
+    for function in functions:
+        function()

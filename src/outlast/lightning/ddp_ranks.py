@@ -21,7 +21,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from outlast.lightning.compilation import run_eagerly
+from outlast.effects.compilation import run_eagerly
 from outlast.lightning.hooks import inherits
 from outlast.lightning.internals import import_for
 from outlast.utils.log import logger

@@ -7,7 +7,7 @@ from typing import Any
 
 from outlast.config.training_context import TrainingContext
 from outlast.errors import ConfigError, exit_on_user_error
-from outlast.lightning.hooks import Phase, has_hook, reseed
+from outlast.lightning.hooks import Phase, reseed
 from outlast.lightning.internals import Mixin, import_for
 from outlast.lightning.leader import LeaderRole
 from outlast.lightning.loader_sources import snapshot_unseeded_samplers
@@ -15,7 +15,6 @@ from outlast.lightning.loop_mixins import Fetcher
 from outlast.lightning.multiplied_batches import set_up_multiplied
 from outlast.lightning.rank_strategy import own_view
 from outlast.lightning.session import Session
-from outlast.lightning.state import preserved
 from outlast.lightning.step.context import StateReplaced
 
 
@@ -131,8 +130,7 @@ class FitLoop(Mixin):
         current = progress.processed
         epochs = {*attributes.epochs_to_replay(), *([current] if self.continues_epoch else [])}
         epochs -= self._started_epochs
-        has_hooks = has_hook(trainer, "on_train_start", "on_train_epoch_start")
-        with preserved(trainer) if has_hooks and (epochs or not self._has_started) else nullcontext():
+        with session.repeating_hooks() if epochs or not self._has_started else nullcontext():
             with self.leader_role.muted():
                 self._start()
                 for epoch in sorted(epochs):

@@ -9,9 +9,10 @@ from collections import Counter
 from functools import cache
 from typing import Any
 
+from outlast.effects.watch import watch_objects
 from outlast.lightning.internals import import_for
 from outlast.state.tracking.objects import Kind, is_table
-from outlast.state.tracking.snapshot import Entry, Snapshot
+from outlast.state.tracking.snapshot import Entry
 from outlast.state.tracking.tracker import PER_STEP, StateTracker
 
 _PACKAGES = ("lightning", "pytorch_lightning", "lightning_fabric")
@@ -55,7 +56,7 @@ class LoggerHistories:
             filters={lightning.loggers.Logger: lambda logger, name: name not in _inherited_attributes(type(logger))},
             follows_code=False,
         )
-        for entry in Snapshot(self._loggers, scope, PER_STEP, skipped=program.initial.entries).entries.values():
+        for entry in watch_objects(self._loggers, scope, PER_STEP, outside=program.initial).entries:
             length = self._length(entry)
             self._times_grown[entry.name] += length > self._lengths.get(entry.name, 0)
             self._lengths[entry.name] = length

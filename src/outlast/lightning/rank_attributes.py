@@ -1,15 +1,15 @@
 """Warnings about attributes of which each of DDP's ranks would have its own value. The rank loop keeps rank 0's."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from torch import Tensor
 
 from outlast.api.collectives import warn_of_difference
 from outlast.data.batch_contents import hash_batch
-from outlast.lightning.attributes import describe
-from outlast.lightning.batch_effects import Event
-from outlast.lightning.compilation import run_eagerly
+from outlast.effects.batch_watch import BatchWatcher
+from outlast.effects.compilation import run_eagerly
+from outlast.effects.record import Write, describe
 from outlast.lightning.ddp_ranks import is_synced
 from outlast.state.tracking.objects import resolve
 
@@ -23,35 +23,37 @@ class RankAttributes:
     """Finds out whether the attributes that differ between ranks reach a loss or a value that DDP would reduce.
 
     Args:
-        roots: The objects at which the attributes' paths begin.
+        watcher: Has the objects at which the attributes' paths begin.
         num_ranks: The number of DDP's ranks.
     """
 
-    def __init__(self, roots: Mapping[str, Any], num_ranks: int) -> None:
-        self._roots, self._num_ranks = roots, num_ranks
+    def __init__(self, watcher: BatchWatcher, num_ranks: int) -> None:
+        self._watcher, self._num_ranks = watcher, num_ranks
         self._example = ""
         """The name of an attribute that differs between ranks."""
         self._num_batches = 0
         """The number of batches with assignments. They are examined whenever it has doubled."""
-        self._differing: list[tuple[Event, int]] = []
+        self._differing: list[tuple[Write, int]] = []
         """Rank 1's assignments in the previous batch, each with the hash of rank 0's other value."""
 
-    def after_batch(self, events: Sequence[Event]) -> None:
+    def after_batch(self, writes: Sequence[Write]) -> None:
         """Compare the changes that rank 1's batch has made to attributes with rank 0's present values."""
-        assignments = [event[1] for event in events if event[0] == "assign"]
+        assignments = [write for write in writes if write.action != "append"]
         self._num_batches += bool(assignments)
         if self._num_batches.bit_count() == 1:
             hashed = [(each, self._hash(each)) for each in assignments]
-            self._differing = [(each, own) for each, own in hashed if own != hash_batch(each[2])]
-        paths = [event[1] for event in events if event[0] == "append"] + [each[0] for each, _ in self._differing]
+            self._differing = [(each, own) for each, own in hashed if own != hash_batch(each.value)]
+        paths = [write.path for write in writes if write.action == "append"] + [
+            each.path for each, _ in self._differing
+        ]
         self._example = self._example or next(map(describe, paths), "")
 
-    def check_loss(self, changes_loss: Callable[[list[Event]], bool]) -> None:
+    def check_loss(self, changes_loss: Callable[[list[Write]], bool]) -> None:
         """Warn if rank 1's next batch has another loss with its own values, unless a hook reset them."""
         assignments = [each for each, own in self._differing if own == self._hash(each)]
         self._differing = []
         if assignments and changes_loss(assignments):
-            names = " or ".join(describe(each[0]) for each in assignments)
+            names = " or ".join(describe(each.path) for each in assignments)
             warn_of_difference(
                 f"the loss depends on {names}, of which every rank's next batch sees rank 0's value: to carry it from "
                 "batch to batch, use --data-parallel 1"
@@ -70,5 +72,5 @@ class RankAttributes:
                 )
         log(hook, name, value, **options)
 
-    def _hash(self, assignment: Event) -> int:
-        return hash_batch(resolve(self._roots, assignment[0]))
+    def _hash(self, assignment: Write) -> int:
+        return hash_batch(resolve(self._watcher.roots, assignment.path))

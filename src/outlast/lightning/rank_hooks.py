@@ -17,24 +17,25 @@ from torch.overrides import TorchFunctionMode
 
 from outlast.api.collectives import warn_of_difference
 from outlast.data.batch_contents import copy_batch, hash_batch, tensors_in
+from outlast.effects.record import Call, Write
+from outlast.effects.training_watch import tensor_dicts
+from outlast.effects.watch import can_undo, watch_members
+from outlast.effects.weights import StagedWeights, Weights
 from outlast.gradients.numerics.rng import RngState
-from outlast.lightning.attributes import apply_change
-from outlast.lightning.batch_effects import Event, Recording, recording_metrics
+from outlast.lightning.batch_effects import Recording
 from outlast.lightning.data import batch_signature
 from outlast.lightning.ddp_ranks import is_synced
 from outlast.lightning.hooks import is_passive
 from outlast.lightning.internals import import_for
+from outlast.lightning.metric_calls import MetricRecorder
 from outlast.lightning.rank_gradients import RankGradients
 from outlast.lightning.state import callback_models
 from outlast.lightning.step.context import FitContext
-from outlast.lightning.synced_effects import SyncedEffects, synced_events
-from outlast.lightning.weight_changes import StagedWeights, Weights
+from outlast.lightning.synced_effects import SyncedEffects, as_rank_zeros, synced_calls
 from outlast.state.tracking.objects import Kind
-from outlast.state.tracking.snapshot import Limits, Snapshot
 from outlast.utils.patching import replaced
 
 _START, _END, _AFTER_BACKWARD = "on_train_batch_start", "on_train_batch_end", "on_after_backward"
-_VARIABLE_LIMITS = Limits(objects=1000, items=4, length=1_000_000, hashed_bytes=0)
 
 
 @dataclass
@@ -43,14 +44,14 @@ class RankBatch:
 
     Attributes:
         edited: The batch, if `on_train_batch_start` has changed it.
-        assignments: What the rank's `on_train_batch_start` has assigned to attributes, for `apply_change`.
+        assignments: What the rank's `on_train_batch_start` has assigned to attributes.
         step_assignments: The same for its `training_step`.
         output: The output of its `training_step`, as `on_train_batch_end` receives it.
     """
 
     edited: Any = None
-    assignments: list[Event] = field(default_factory=list)
-    step_assignments: list[Event] = field(default_factory=list)
+    assignments: list[Write] = field(default_factory=list)
+    step_assignments: list[Write] = field(default_factory=list)
     output: dict[str, Any] = field(default_factory=dict)
 
 
@@ -82,7 +83,7 @@ class RankHooks:
     def _has_synced_values(self) -> bool:
         """Return whether the program has a torchmetrics object, or has logged a value with `sync_dist` in training."""
         has_logged = any(result.meta.sync.should for result in self._results.values())
-        return has_logged or bool(self._context.attributes.snapshot().metrics)
+        return has_logged or bool(self._context.watcher.watch().metrics)
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -122,7 +123,7 @@ class RankHooks:
 
     def _call_for_all(self, owner: Any, name: str, hook: Callable[..., Any], args: Sequence[Any]) -> Any:
         """Call one object's hook for rank 0 and, if necessary, for the others. Return rank 0's result."""
-        call = _ObservedCall(self._context, getattr(owner, name))
+        call = _ObservedCall(self._context)
         with call.observing(self._inputs(name, args)):
             result = hook(*args)
         if not call.differs_between_ranks:
@@ -133,7 +134,7 @@ class RankHooks:
                 "the two parts to a separate callback"
             )
         others = [] if obstacle else self._repeat_all(call, name, hook, args)
-        synced = SyncedEffects(self._results, self._context.attributes.roots, others)
+        synced = SyncedEffects(self._results, self._context.watcher.roots, others)
         synced.update_metrics()
         for log_args, options in call.synced_logs:
             synced.log(*log_args, **options)
@@ -147,9 +148,9 @@ class RankHooks:
 
     def _repeat_all(
         self, call: "_ObservedCall", name: str, hook: Callable[..., Any], args: Sequence[Any]
-    ) -> list[list[Event]]:
-        """Repeat a hook for the other ranks, and return the `synced_events` of each."""
-        others, rng = list[list[Event]](), RngState()
+    ) -> list[list[Call]]:
+        """Repeat a hook for the other ranks, and return the `synced_calls` of each."""
+        others, rng = list[list[Call]](), RngState()
         for rank, own in self.batches.items():
             with self._trainer.strategy.as_device(rank), ExitStack() as stack:
                 batch = self._load() if own.edited is None else own.edited
@@ -164,20 +165,20 @@ class RankHooks:
                 own.assignments += recording.assignments()
                 if signature != batch_signature(batch):
                     own.edited = batch
-            others.append(synced_events([recording]))
+            others.append(synced_calls([recording]))
         if call.written and call.synced_logs and name != _AFTER_BACKWARD:
             # The repetitions have started from the written weights. One on rank 0's data shows what depends on no data.
             with self._trainer.strategy.as_device(1):
-                control = synced_events([call.repeat(partial(hook, *copy_batch(args)), args[-2], [])])
-            others = [_without_common_values(events, control) for events in others]
+                control = synced_calls([call.repeat(partial(hook, *copy_batch(args)), args[-2], [])])
+            others = [_without_common_values(calls, control) for calls in others]
         rng.restore()
         return others
 
 
-def _without_common_values(events: list[Event], control: list[Event]) -> list[Event]:
-    """Mark the logged values that both lists of `synced_events` have as the same as rank 0's."""
-    common = {hash_batch(event) for event in control if event[0] == "log"}
-    return [(*event[:3], None, event[4]) if hash_batch(event) in common else event for event in events]
+def _without_common_values(calls: list[Call], control: list[Call]) -> list[Call]:
+    """Mark the logged values that both lists of `synced_calls` have as the same as rank 0's."""
+    common = {hash_batch(call) for call in control if not call.path}
+    return [as_rank_zeros(call) if hash_batch(call) in common else call for call in calls]
 
 
 class _ObservedCall:
@@ -185,7 +186,6 @@ class _ObservedCall:
 
     Args:
         context: The objects shared across the `fit`.
-        method: The hook.
 
     Attributes:
         differs_between_ranks: Whether the call has used its inputs, updated a metric or logged with `sync_dist`.
@@ -193,11 +193,14 @@ class _ObservedCall:
         written: If it differs between ranks, the weights to which the call has written.
     """
 
-    def __init__(self, context: FitContext, method: Any) -> None:
-        self._context, self._trainer, self._function = context, context.trainer, getattr(method, "__func__", method)
+    def __init__(self, context: FitContext) -> None:
+        self._context, self._trainer = context, context.trainer
         self._models = nn.ModuleList([self._trainer.lightning_module, *callback_models(self._trainer)])
-        self._attributes, self._rng = context.attributes.snapshot(), RngState()
-        self._metric_calls, self._stepped = Recording(), list[Any]()
+        self._before = context.watcher.watch()
+        self._rng = RngState()
+        self._metric_calls = Recording()
+        self._stepped = list[Any]()
+        self._optimizer_versions = _state_versions(self._trainer)
         self.differs_between_ranks = False
         self.synced_logs: list[tuple[tuple[str, str, Tensor], dict[str, Any]]] = []
         self.written: list[Tensor] = []
@@ -207,15 +210,19 @@ class _ObservedCall:
         """Context manager for the call."""
         results, use = self._trainer.fit_loop.epoch_loop._results, _TensorUse(tensors_in(inputs))
         signature, signatures = batch_signature(inputs), Weights(self._models).signatures()
+        recorder = MetricRecorder(
+            self._metric_calls, self._before.metrics, True, self._trainer.strategy.root_device.type
+        )
         with ExitStack() as stack:
             stack.enter_context(replaced(results, "log", partial(self._log, results.log)))
-            stack.enter_context(recording_metrics(self._metric_calls, self._attributes.metrics, is_first=True))
+            stack.enter_context(recorder.installed())
             stack.enter_context(register_optimizer_step_pre_hook(lambda optimizer, *_: self._stepped.append(optimizer)))
             if signature:
                 stack.enter_context(use)
             yield
+        self._metric_calls.reduced_values = recorder.reduced_values
         has_used_inputs = use.is_used or signature != batch_signature(inputs)
-        self.differs_between_ranks = bool(has_used_inputs or self.synced_logs or synced_events([self._metric_calls]))
+        self.differs_between_ranks = bool(has_used_inputs or self.synced_logs or synced_calls([self._metric_calls]))
         if self.differs_between_ranks:
             weights = Weights(self._models)
             self.written = [weights.tensors[name] for name in weights.changed(signatures)]
@@ -230,46 +237,44 @@ class _ObservedCall:
         """Return a clause that says why the hook can't be repeated, or an empty string."""
         if self._stepped:
             return "steps an optimizer"
-        if self._metric_calls.reduced_values and synced_events([self._metric_calls]):
+        if self._optimizer_versions != _state_versions(self._trainer):
+            return "changes an optimizer's state"
+        if self._metric_calls.reduced_values and synced_calls([self._metric_calls]):
             return "computes a metric over all ranks"
-        changes = self._attributes.changes()
-        lost = (change.name for change in changes if change.entry.kind is Kind.ARRAY and change.entry.contents is None)
+        lost = (
+            change.name for change in self._before.changes() if change.entry.kind is Kind.ARRAY and not can_undo(change)
+        )
         return next((f"changes {name}, which is too large to copy" for name in lost), "")
 
-    def repeat(self, hook: Callable[[], Any], batch: Any, assignments: Sequence[Event]) -> Recording:
+    def repeat(self, hook: Callable[[], Any], batch: Any, assignments: Sequence[Write]) -> Recording:
         """Run the hook for another rank, given that rank's assignments to attributes. Return its effects, undone.
 
         It draws rank 0's random numbers, as DDP's ranks do after `seed_everything`.
         """
-        attributes = self._context.attributes
-        present = attributes.snapshot()
-        attributes.restore(self._attributes)
-        for assignment in assignments:
-            apply_change(attributes.roots, *assignment)
-        self._rng.restore()
-        with self._keeping_state(), self._context.effects.record(batch, is_first=True) as recording:
-            hook()
-        attributes.restore(present)
+        watcher = self._context.watcher
+        with watcher.out_of_turn(self._before):
+            for assignment in assignments:
+                assignment.apply(watcher.roots)
+            self._rng.restore()
+            with self._keeping_weights(), self._context.effects.record(batch, is_first=True) as recording:
+                hook()
         return recording
 
     @contextmanager
-    def _keeping_state(self) -> Iterator[None]:
-        """Context manager that undoes changes to weights, learning rates, schedulers and the hook's variables."""
-        trainer, scope = self._trainer, self._context.run.tracker.program.scope
-        dictionaries = [group for optimizer in trainer.optimizers for group in optimizer.param_groups]
-        dictionaries += [layer._buffers for layer in self._models.modules() if type(layer._buffers) is dict]
-        copies = [dict(each) for each in dictionaries]
-        schedulers = [(config.scheduler, config.scheduler.state_dict()) for config in trainer.lr_scheduler_configs]
-        variables = Snapshot({"hook": self._function}, scope, _VARIABLE_LIMITS, skipped=self._attributes.entries)
-        staged = StagedWeights(self.written)
-        yield
-        staged.discard()
-        for change in variables.changes(exact=True):
-            change.undo()
-        for scheduler, state in schedulers:
-            scheduler.load_state_dict(state)
-        for dictionary, copy in zip(dictionaries, copies, strict=True):
-            dictionary.update(copy)
+    def _keeping_weights(self) -> Iterator[None]:
+        """Context manager that undoes the hook's changes to parameters and buffers."""
+        with watch_members(tensor_dicts([self._models], "_buffers")).undoing():
+            staged = StagedWeights(self.written)
+            yield
+            staged.discard()
+
+
+def _state_versions(trainer: Any) -> list[int]:
+    """Return numbers that change when a tensor in an optimizer's state is written."""
+    states = (
+        state for optimizer in trainer.optimizers for state in optimizer.state.values() if isinstance(state, dict)
+    )
+    return [value._version for state in states for value in state.values() if isinstance(value, Tensor)]
 
 
 class _TensorUse(TorchFunctionMode):

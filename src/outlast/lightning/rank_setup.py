@@ -10,8 +10,11 @@ from outlast.api.collectives import warn_of_difference
 from outlast.api.integrations.ddp_sampling import DdpSampling
 from outlast.api.integrations.mixins import mix_in, remove_mixin
 from outlast.config.training_context import TrainingContext
+from outlast.effects.training_watch import watch_flags
+from outlast.effects.watch import ONCE, Watch, combine, watch_objects
 from outlast.errors import ConfigError, exit_for_error
 from outlast.gradients.numerics.rng import RngState
+from outlast.lightning.attributes import limit_to_program, program_roots
 from outlast.lightning.ddp_ranks import with_distributed_sampler
 from outlast.lightning.hooks import inherits
 from outlast.lightning.internals import import_for
@@ -19,6 +22,8 @@ from outlast.lightning.loader_sources import count_shards, has_readable_shards, 
 from outlast.lightning.rank_collectives import emulating_collectives
 from outlast.lightning.rank_strategy import RANK, WORLD_SIZE, RankStrategy, call_in_own_view
 from outlast.state.storage.run_identity import LIGHTNING_LOOP
+from outlast.state.tracking.objects import Scope
+from outlast.state.tracking.ownership import summarize
 from outlast.utils.batch_multiplier import data_parallel
 from outlast.utils.patching import replaced
 from outlast.utils.startup_notices import StartupNotice
@@ -81,6 +86,14 @@ def _count_devices(trainer: Any) -> int:
     return max(1, trainer.world_size // trainer.num_nodes)
 
 
+def _watch_program(trainer: Any) -> Watch:
+    """Watch the user's objects and the variables of their code, before the run tracks them."""
+    roots = program_roots(trainer)
+    scope = Scope(inspected=set(map(id, roots.values())))
+    limit_to_program(scope, trainer)
+    return combine(watch_objects(roots, scope, ONCE), watch_flags(dict(trainer.lightning_module.named_parameters())))
+
+
 class _RankAndSizeRead(BaseException):
     """Raised to leave `setup` before it can select one rank's data."""
 
@@ -112,8 +125,7 @@ class _DataSetup:
 
     def _call_for_all_data(self, hook: Callable[[], Any], name: str) -> Any:
         trainer, reads, rng = self._trainer, set[str](), RngState()
-        owners = [owner for owner in (trainer.lightning_module, trainer.datamodule) if owner is not None]
-        earlier = [dict(vars(owner)) for owner in owners]
+        watch = _watch_program(trainer)
 
         def note_read(attribute: str) -> None:
             reads.add(attribute)
@@ -130,9 +142,8 @@ class _DataSetup:
             "samples: leave their division to outlast"
         )
         rng.restore()
-        for owner, members in zip(owners, earlier, strict=True):  # or the hook might find its work done
-            vars(owner).clear()
-            vars(owner).update(members)
+        if lasting := summarize(change.name for change in watch.undo()):  # or the hook might find its work done
+            warn_of_difference(f"{name} changes {lasting} twice, because its first call can't be undone")
         return call_in_own_view(trainer, hook)
 
     def _has_shards(self, loaders: Any) -> bool:

@@ -8,7 +8,7 @@ import math
 import os
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -17,10 +17,11 @@ from outlast.api.integrations.interface import IntegrationRun, is_extra
 from outlast.api.integrations.reopening import may_reopen
 from outlast.api.step import Step
 from outlast.config.training_context import TrainingContext
+from outlast.effects.buffers.batch_buffers import BatchBuffers
+from outlast.effects.weights import StagedWeights, Weights
 from outlast.errors import ConfigError
 from outlast.events.phase_clock import timed_as
 from outlast.lightning.attributes import UserAttributes
-from outlast.lightning.batch_buffers import BatchBuffers
 from outlast.lightning.batch_effects import BatchEffects
 from outlast.lightning.batch_reader import BatchReader
 from outlast.lightning.batch_sharing import BatchSharingPolicy
@@ -45,7 +46,6 @@ from outlast.lightning.step.executor import StepExecutor
 from outlast.lightning.step.plan import StepConditions
 from outlast.lightning.step.rank_effects import RankLoop
 from outlast.lightning.validation import DividedValidation
-from outlast.lightning.weight_changes import StagedWeights, Weights
 from outlast.state.outputs.trainer_checkpoints import is_missing
 from outlast.utils.log import logger
 from outlast.utils.patching import replaced
@@ -126,9 +126,11 @@ class Session:
         self._histories = LoggerHistories(trainer, self._run.tracker)
         self._run.watch_data(data.source, data.loaders)
         cleanup.callback(self._run.tracker.close)
-        effects, buffers = BatchEffects(trainer, self.attributes), BatchBuffers(self._run.take_buffer_recorder())
+        watcher = self.attributes.watcher
+        effects = BatchEffects(trainer, watcher, loop.epoch_loop._results, self._run.may_round_differently)
+        buffers = BatchBuffers(self._run.take_buffer_recorder())
         self._context = FitContext(
-            self._run, trainer, data, self.reader, self.attributes, effects, buffers, sharing, self.clock, self._notify
+            self._run, trainer, data, self.reader, watcher, effects, buffers, sharing, self.clock, self._notify
         )
         if self._manual:
             cleanup.enter_context(self._manual.watching_losses())
@@ -162,7 +164,7 @@ class Session:
             self._run.notify(line)
         if has_rank_loop(trainer):
             hooks = RankHooks(self._context, self._load_for_hook)
-            attributes = RankAttributes(self.attributes.roots, self._num_ranks)
+            attributes = RankAttributes(self.attributes.watcher, self._num_ranks)
             self._rank_loop = RankLoop(hooks, attributes)
             cleanup.enter_context(hooks.installed())
             cleanup.enter_context(replaced(results, "log", partial(attributes.log, results.log)))
@@ -186,6 +188,17 @@ class Session:
         for state in self._states:
             if attributes or state is not self.attributes:
                 state.apply()
+
+    @contextmanager
+    def repeating_hooks(self) -> Iterator[None]:
+        """Context manager for start hooks that run again, which undoes their changes to the stateful objects."""
+        if not self._run.ranks.any(has_hook(self._trainer, "on_train_start", "on_train_epoch_start")):
+            yield
+            return
+        with self._run.repeating(), ExitStack() as stack:
+            for optimizer in self._trainer.optimizers:  # the loaded state has the groups that the hooks have added
+                stack.enter_context(replaced(optimizer, "add_param_group", lambda _: None))
+            yield
 
     def accept_state(self) -> None:
         """Finish resuming: drop the loaded values, now that Lightning's objects hold them."""
@@ -213,7 +226,7 @@ class Session:
         """Run Lightning's validation loop, and report the metrics of its loaders to the run."""
         trainer = self._trainer
         self._run.forbid_abandoning()  # it may come between two batches of a step, and its hooks can't be undone
-        with DividedValidation(trainer, self.attributes, self._run.evaluations).installed():
+        with DividedValidation(trainer, self.attributes.watcher, self._run).installed():
             results = validate()
         metrics = {name: value for result in results for name, value in result.items()}
         if metrics and self.step is not None and not trainer.sanity_checking:

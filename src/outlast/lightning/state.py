@@ -1,8 +1,7 @@
 """Lightning's own state, as stateful objects for `outlast.run`."""
 
 import copy
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from math import inf
 from typing import Any
 
@@ -195,36 +194,3 @@ def callback_models(trainer: Any) -> list[nn.Module]:
     """Return the models that callbacks keep, such as averaged weights."""
     kept = [value for callback in trainer.callbacks for value in vars(callback).values()]
     return [m for m in kept if isinstance(m, nn.Module) and m is not trainer.lightning_module and [*m.parameters()]]
-
-
-@contextmanager
-def preserved(trainer: Any) -> Iterator[None]:
-    """Context manager that undoes what the enclosed hooks do to weights, optimizers and schedulers."""
-    models = [trainer.lightning_module, *callback_models(trainer)]
-    weights = [
-        {name: (t.detach().to("cpu", copy=True), t.requires_grad) for name, t in _tensors(model)} for model in models
-    ]
-    stateful = [*trainer.optimizers, *(config.scheduler for config in trainer.lr_scheduler_configs)]
-    states = [copy.deepcopy(o.state_dict()) for o in stateful]
-    groups = [[(group, group["params"][:]) for group in o.param_groups] for o in trainer.optimizers]
-    for optimizer in trainer.optimizers:
-        optimizer.add_param_group = lambda _: None  # the loaded state has the groups that hooks added
-    try:
-        yield
-    finally:
-        for optimizer in trainer.optimizers:
-            del optimizer.add_param_group
-    for model, saved in zip(models, weights, strict=True):
-        for name, tensor in _tensors(model):
-            if name in saved and tensor.shape == saved[name][0].shape:
-                tensor.data.copy_(saved[name][0])
-                if tensor.is_leaf:
-                    tensor.requires_grad_(saved[name][1])
-    for optimizer, saved_groups in zip(trainer.optimizers, groups, strict=False):
-        optimizer.param_groups[:] = [group | {"params": params} for group, params in saved_groups]
-    for o, state in zip(stateful, states, strict=True):
-        o.load_state_dict(state)
-
-
-def _tensors(model: nn.Module) -> list[tuple[str, Tensor]]:
-    return [(name, t) for name, t in model.state_dict(keep_vars=True).items() if isinstance(t, Tensor)]

@@ -9,32 +9,38 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.lightning.batch_effects import Event, Recording
-from outlast.lightning.compilation import run_eagerly
+from outlast.effects.compilation import run_eagerly
+from outlast.effects.record import Call, Effect
+from outlast.lightning.batch_effects import Recording
 from outlast.lightning.ddp_ranks import is_synced, reduce_logged
 from outlast.state.tracking.objects import resolve
 from outlast.state.tracking.snapshot import Path
 from outlast.utils.patching import replaced
 
 
-def synced_events(recordings: Iterable[Recording]) -> list[Event]:
-    """Return the events of one rank that `SyncedEffects` combines with rank 0's.
+def synced_calls(recordings: Iterable[Recording]) -> list[Call]:
+    """Return the calls of one rank that `SyncedEffects` combines with rank 0's.
 
-    They are `("update", path, args, kwargs)` and `("log", hook, name, value, batch_size)`. A value of None means that
-    it is the same as rank 0's.
+    A logged value of None means that it is the same as rank 0's.
     """
-    events = list[Event]()
+    calls = list[Call]()
     for recording in recordings:
-        for event in recording.events():
-            match event:
-                case ("metric", path, "forward" | "update", args, kwargs):
-                    events.append(("update", path, args, kwargs))
-                case ("log", hook, name, Tensor() as value, _, _, options) if is_synced(options):
+        for effect in recording.effects():
+            match effect:
+                case Call(path, "forward" | "update") if path:
+                    calls.append(effect)
+                case Call((), "log", (_, _, Tensor() as value), options) if is_synced(options):
                     is_shared = any(torch.equal(value, t.to(value).squeeze()) for t in recording.reduced_values)
-                    events.append(("log", hook, name, None if is_shared else value, options["batch_size"]))
+                    calls.append(as_rank_zeros(effect) if is_shared else effect)
                 case _:
                     pass
-    return events
+    return calls
+
+
+def as_rank_zeros(log: Call) -> Call:
+    """Return a call of `self.log` with the mark that its value is the same as rank 0's."""
+    hook, name, _ = log.args
+    return log._replace(args=(hook, name, None))
 
 
 class SyncedEffects:
@@ -43,20 +49,21 @@ class SyncedEffects:
     Args:
         results: Lightning's collection of the values that are logged in training.
         roots: The objects at which the metrics' paths begin.
-        others: The `synced_events` of each rank after the first. Other events are ignored.
+        others: The `synced_calls` of each rank after the first. Other effects are ignored.
     """
 
-    def __init__(self, results: Any, roots: Mapping[str, Any], others: Sequence[Sequence[Event]]) -> None:
+    def __init__(self, results: Any, roots: Mapping[str, Any], others: Sequence[Sequence[Effect]]) -> None:
         self._results, self._roots, self._log = results, roots, results.log
         self._updates = defaultdict[Path, list[deque[Any]]](lambda: [deque() for _ in others])
         self._logged = defaultdict[tuple[str, str], list[deque[Any]]](lambda: [deque() for _ in others])
         self._is_updating = False
-        for rank, events in enumerate(others):
-            for event in events:
-                if event[0] == "update":
-                    self._updates[event[1]][rank].append(event[2:])
-                elif event[0] == "log":
-                    self._logged[event[1:3]][rank].append(event[3:])
+        for rank, effects in enumerate(others):
+            for call in (effect for effect in effects if isinstance(effect, Call)):
+                if call.path:
+                    self._updates[call.path][rank].append((call.args, call.kwargs))
+                else:
+                    hook, name, value = call.args
+                    self._logged[hook, name][rank].append((value, call.kwargs["batch_size"]))
 
     @contextmanager
     def merging(self) -> Iterator[None]:

@@ -5,23 +5,23 @@ and `validation_step`. Every process then takes Lightning's step without that co
 """
 
 import copy
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from typing import Any
 
-import torch
 from lightning_utilities.core.rank_zero import rank_zero_only
 
-from outlast.api.evaluation.divider import ComputedBatch, EvaluationDivider, PendingBatch
-from outlast.api.evaluation.obstacles import Unavailable
-from outlast.api.evaluation.records import BatchRecord
+from outlast.api.evaluation.divider import ComputedBatch, PendingBatch
 from outlast.api.evaluation.workload import EvaluationWork
-from outlast.lightning.attributes import UserAttributes, tracked_callbacks
+from outlast.api.integrations.interface import IntegrationRun
+from outlast.effects.batch_watch import BatchWatcher
+from outlast.effects.obstacles import Obstacle, Unavailable
+from outlast.effects.record import EffectRecord
+from outlast.lightning.attributes import tracked_callbacks
 from outlast.lightning.batch_effects import BatchEffects
 from outlast.lightning.hooks import is_passive
 from outlast.lightning.internals import import_for
-from outlast.lightning.validation_metrics import CallRecord, FrozenMetrics
 from outlast.state.tracking.snapshot import Path
 from outlast.utils.patching import replaced
 
@@ -33,15 +33,16 @@ class DividedValidation:
 
     Args:
         trainer: Lightning's trainer.
-        attributes: The tracked attributes.
-        divider: Divides the batches.
+        watcher: Watches the attributes.
+        run: The run, which divides the batches.
     """
 
-    def __init__(self, trainer: Any, attributes: UserAttributes, divider: EvaluationDivider) -> None:
-        self._trainer, self._attributes, self._divider = trainer, attributes, divider
+    def __init__(self, trainer: Any, watcher: BatchWatcher, run: IntegrationRun) -> None:
+        self._trainer, self._watcher, self._divider = trainer, watcher, run.evaluations
         self._loop = loop = trainer.fit_loop.epoch_loop.val_loop
         self._reset, self._evaluation_step = loop.reset, loop._evaluation_step
-        self._effects, self._cleanup = BatchEffects(trainer, attributes, loop._results), ExitStack()
+        self._effects = BatchEffects(trainer, watcher, loop._results, run.may_round_differently)
+        self._cleanup = ExitStack()
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -67,7 +68,7 @@ class DividedValidation:
         work = EvaluationWork(
             f"loader {number}",
             loader,
-            partial(self._compute_ahead, number, self._attributes.snapshot().metrics),
+            partial(self._compute_ahead, number, self._watcher.watch().metrics),
             limit=self._loop.max_batches[number],
             roots={"val_dataset": loader.dataset, "val_collate_fn": loader.collate_fn},
             owners={"trainer": self._trainer},
@@ -85,7 +86,7 @@ class DividedValidation:
     # On the worker that computes a batch -------------------------------------------------------------
 
     def _compute_ahead(
-        self, number: int, metrics: list[tuple[Path, Any]], index: int, batch: Any, record: BatchRecord
+        self, number: int, metrics: list[tuple[Path, Any]], index: int, batch: Any, record: EffectRecord
     ) -> None:
         """Take Lightning's step for a batch, without its counters, its logs and the local callbacks."""
         trainer, loop, connector = self._trainer, self._loop, self._trainer._logger_connector
@@ -95,9 +96,8 @@ class DividedValidation:
         with ExitStack() as stack:
 
             def begin_recording(transferred: Any, *_: Any) -> None:
-                calls = CallRecord(record, trainer.strategy.root_device.type)
-                stack.enter_context(FrozenMetrics([metric for _, metric in metrics]).installed())
-                stack.enter_context(self._effects.recording_calls(calls, transferred, metrics, is_first=False))
+                calls = self._effects.recording_calls(record, transferred, metrics, is_first=False, undoes=True)
+                stack.enter_context(calls)
 
             for owner, name, value in (
                 (loop, "batch_progress", progress),
@@ -120,16 +120,26 @@ class DividedValidation:
 
     def _step(self, batch: Any, *args: Any) -> None:
         if isinstance(batch, ComputedBatch):
-            with self._replaying(batch):
-                self._evaluation_step(None, *args)
+            self._replay(batch, *args)
         elif isinstance(batch, PendingBatch):
             with batch.seeded():
                 self._evaluation_step(batch.batch, *args)
         else:
             self._evaluation_step(batch, *args)
 
+    def _replay(self, batch: ComputedBatch, *args: Any) -> None:
+        """Take Lightning's step with a batch's record, or compute the batch if that turns out to be invalid."""
+        try:
+            apply_effects = self._effects.begin_replay(batch.effects, checks_results=batch.is_out_of_turn)
+        except Obstacle as e:
+            self._step(batch.discard(f"a batch depends on {e}"), *args)
+            return
+        batch.accept()
+        with self._replacing_program(apply_effects):
+            self._evaluation_step(None, *args)
+
     @contextmanager
-    def _replaying(self, batch: ComputedBatch) -> Iterator[None]:
+    def _replacing_program(self, apply_effects: Callable[[], None]) -> Iterator[None]:
         """Context manager in which a batch's recorded effects take the place of the program's code."""
         trainer, module = self._trainer, self._trainer.lightning_module
         with ExitStack() as stack:
@@ -139,16 +149,10 @@ class DividedValidation:
                 (trainer.strategy, "batch_to_device", _do_nothing),
                 (trainer, "callbacks", self._local_callbacks()),
                 *((module, hook, _do_nothing) for hook in _BATCH_HOOKS),
-                (trainer.strategy, "validation_step", lambda *_: self._replay(batch)),
+                (trainer.strategy, "validation_step", lambda *_: apply_effects()),
             ):
                 stack.enter_context(replaced(owner, name, value))
             yield
-
-    def _replay(self, batch: ComputedBatch) -> None:
-        device = self._trainer.strategy.root_device.type
-        for autocast_dtype, *event in batch.events:
-            with torch.autocast(device, autocast_dtype, enabled=autocast_dtype is not None):
-                self._effects.replay_events([event])
 
 
 class _LoaderStandIn:

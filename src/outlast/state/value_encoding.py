@@ -65,11 +65,6 @@ def decode(encoded: Sequence[Any]) -> Any:
     return Decoder(tensors).decode(json.loads(text))
 
 
-def join(items: Sequence[Encoded]) -> Encoded:
-    """Combine encoded items into an encoded list."""
-    return Encoded(f'["list",[{",".join(item.text for item in items)}]]', [t for item in items for t in item.tensors])
-
-
 class Encoder:
     """Converts values to JSON, and collects their large tensors in `tensors`, without copying them."""
 

@@ -6,9 +6,9 @@ from typing import Any
 
 from torch import nn
 
+from outlast.effects.buffers.recorder import BufferRecorder
 from outlast.engine.run_context import RunContext
 from outlast.gradients import side_values
-from outlast.state.forward_buffers import BufferRecorder
 from outlast.state.tensor_inventory import ModuleTree, buffers, submodules
 
 _KEY = "outlast.buffers"

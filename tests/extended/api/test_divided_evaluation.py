@@ -12,7 +12,7 @@ from trl_programs import save_models
 from tests.system.api.test_divided_evaluation import assert_divided, assert_equals_framework, evaluated, launch
 
 BOTH = ["transformers", "lightning"]
-EFFECTS = "plain,append,stack,alias,caught,capped,rare-append,counter,rare-counter,buffer,bank,file,csv,position"
+EFFECTS = "plain,append,stack,alias,caught,capped,rare-append,counter,rare-counter,buffer,bank,flag,file,csv,position"
 
 
 @pytest.mark.parametrize(

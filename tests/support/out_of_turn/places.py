@@ -107,6 +107,11 @@ def _is_collected_or_summed(state: State) -> bool:
     return state.is_collected or state.label == "summed metric"
 
 
+def _is_compared_in_each_batch(state: State) -> bool:
+    """Omit what the manual says that Lightning's training batches and batch hooks mustn't change."""
+    return state.label not in ("large array", "library's object")
+
+
 def _evaluation(frontend: str, first: int) -> Place:
     """Return the place in an evaluation's batches. Each state has a dataset of its own, which is divided by itself."""
     return Place(
@@ -129,6 +134,7 @@ def _accumulated(parts: Mapping[str, str], is_divided: Selection) -> Place:
         shared_numbers=range(2 * STEPS - 2, 2 * STEPS),
         is_divided=is_divided,
         is_in_batch=True,
+        applies_to=lambda state: _is_compared_in_each_batch(state) and state.label != "optimizer state",
         needs_own_run=lambda state: not is_divided(state),
         excuse="training_step depends on .* Make the batches independent",
     )
@@ -143,7 +149,8 @@ def _for_other_ranks(signature: str) -> Place:
         _TWO_RANKS,
         repetition=Repetition(STEPS - 1),
         is_in_batch=True,
-        applies_to=lambda state: "metric" not in state.label,  # those cover all ranks, unlike the plain program's
+        # Metrics cover all ranks, unlike the plain program's.
+        applies_to=lambda state: _is_compared_in_each_batch(state) and "metric" not in state.label,
     )
 
 

@@ -56,13 +56,15 @@ def assert_divided(directory: Path, *names: str, ranks_per_batch: int = 1) -> No
 
 @pytest.mark.parametrize("framework", ["transformers", "lightning"])
 def test_each_batch_is_read_and_computed_once(framework: str, tmp_path: Path) -> None:
-    results, output = launch(tmp_path, framework, "plain,owners", groups=2)
+    results, output = launch(tmp_path, framework, "plain,owners" + ",history" * (framework == "lightning"), groups=2)
     assert_equals_framework(results)
     assert "every group evaluates" not in output and "warning:" not in output
     once = [*range(NUM_BATCHES)]
     assert evaluated(tmp_path, "plain", 1) == [0, *once], "each process tries the first batch of its first evaluation"
     assert evaluated(tmp_path, "plain", 2) == once
     assert_divided(tmp_path, "plain", "owners")
+    if framework == "lightning":  # a new maximum makes the records after it invalid, but the last ones are used
+        assert evaluated(tmp_path, "history", NUM_EVALUATIONS).count(NUM_BATCHES - 1) == 3
     assert len(notes("read", "plain", directory=tmp_path)) == (NUM_EVALUATIONS + 1) * NUM_SAMPLES + BATCH_SIZE
 
 

@@ -8,11 +8,9 @@ import torch
 from runs import settings
 from simgpu.library import counters
 from simgpu.runner import Runner
-from torch.utils.data import DataLoader
 
 import outlast
-from outlast.api.evaluation.program_watch import ProgramWatch
-from outlast.api.evaluation.workload import EvaluationWork
+from outlast.effects.program_watch import StateWatch
 from outlast.errors import EXIT_OK
 from outlast.state.tracking.snapshot import array_hash
 
@@ -74,7 +72,7 @@ def check_for_changes() -> tuple[int, list[str]]:
         for step in run:
             for _ in step:
                 model[0].weight.sum().backward()
-            watch = ProgramWatch(run._loop.tracker.program, [model], EvaluationWork("", DataLoader(values), print))
+            watch = StateWatch(run._loop.tracker.program, {}, {})
             before = counters().host_waits
             assert all(change.is_new_variable for change in watch.changes())
             num_waits = counters().host_waits - before

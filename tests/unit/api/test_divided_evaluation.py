@@ -1,18 +1,7 @@
-"""The parts of a divided evaluation: its windows, its queues and its records."""
-
-import sys
-from collections.abc import Callable
-from contextlib import suppress
-from pathlib import Path
-from types import SimpleNamespace
+"""The parts of a divided evaluation: its windows and its queues."""
 
 import pytest
-import torch
 
-from outlast.api.evaluation import records
-from outlast.api.evaluation.guards import OutputGuard
-from outlast.api.evaluation.obstacles import AppendOnly, Obstacle, interruptible
-from outlast.api.evaluation.records import BatchRecord, decode_events
 from outlast.config.fault_tolerance import FaultToleranceSettings
 from outlast.config.timeouts import Timeouts
 from outlast.replication import item_sharing
@@ -54,47 +43,3 @@ def test_an_evaluation_is_divided_only_if_that_saves_time() -> None:
     assert not find_excessive_cost(4, compute_s=100, send_s=10, check_s=1)
     assert "sending" in find_excessive_cost(4, compute_s=100, send_s=20, check_s=1)
     assert "checking" in find_excessive_cost(4, compute_s=1, send_s=0, check_s=1)
-
-
-def test_a_record_keeps_the_values_and_strides_that_tensors_had() -> None:
-    base, record = torch.randn(40, 30), BatchRecord()
-    views = [base.T, base[:, 3], base[:1].expand(20, 30)]
-    expected = [view.clone() for view in views]
-    record.add("views", *views)
-    base.zero_()
-    (decoded,) = decode_events(record.encode())
-    assert all(map(torch.equal, decoded, expected)) and [t.stride() for t in decoded] == [t.stride() for t in views]
-
-
-@pytest.mark.parametrize("value", [object(), torch.zeros(1000)], ids=["unsupported", "large"])
-def test_a_result_that_cant_be_sent_is_an_obstacle(value: object, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(records, "MAX_RECORD_BYTES", 2000)
-    (record := BatchRecord()).add("the logits", value)
-    assert record.obstacle.startswith("the logits")
-
-
-@pytest.mark.parametrize("write", [lambda path: path.write_text("x"), lambda path: torch.save(1, path)])
-def test_a_batch_is_interrupted_before_it_writes(write: Callable[[Path], None], tmp_path: Path) -> None:
-    with pytest.raises(Obstacle), OutputGuard({}, is_sharded=False).watching(), interruptible():
-        write(tmp_path / "file")
-    assert not (tmp_path / "file").exists()
-
-
-def test_a_batch_is_interrupted_before_it_logs_to_wandb(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "wandb", wandb := SimpleNamespace(log=pytest.fail))
-    with pytest.raises(Obstacle), OutputGuard({}, is_sharded=False).watching(), interruptible():
-        wandb.log("images")
-
-
-def test_a_batch_that_catches_an_obstacle_is_still_interrupted() -> None:
-    with pytest.raises(Obstacle, match="reads losses"), interruptible(), suppress(BaseException):
-        len(AppendOnly([], "losses"))
-
-
-def test_a_stand_in_that_outlives_its_batch_acts_as_its_list() -> None:
-    stand_in = AppendOnly(losses := [1], "losses")
-    with stand_in.collecting() as appended, interruptible():
-        stand_in.append(2)
-    stand_in.append(3)
-    assert appended == [2]
-    assert isinstance(stand_in, list) and [*stand_in] == losses == [1, 3]

@@ -69,7 +69,7 @@ Meter.__call__, loader.collate_fn = collate, Meter()"""
 
 def test_a_worker_keeps_one_snapshot_until_a_read_changes_something(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(read_check, "get_worker_info", object)
-    monkeypatch.setattr(read_check, "Snapshot", snapshot := mock.Mock(wraps=read_check.Snapshot))
+    monkeypatch.setattr(read_check, "watch_objects", snapshot := mock.Mock(wraps=read_check.watch_objects))
     check, dataset = read_check.ReadCheck(), SimpleNamespace(position=0)
 
     def advance() -> int:

@@ -27,10 +27,11 @@ LAYERS = (
     ("gradients.numerics", "state.outputs"),
     ("state.value_encoding", "data.batch_contents", "state.tracking.objects", "state.tracking.ownership"),
     ("state.tracking.snapshot",),
+    ("effects.watch",),
     ("data",),
     ("state.checkpoint",),
     ("gradients", "state", "lifecycle.last_checkpoint"),
-    ("state.fingerprint", "replication.protocol", "replication.lighthouse"),
+    ("effects", "state.fingerprint", "replication.protocol", "replication.lighthouse"),
     ("replication.transport",),
     ("engine",),
     ("semisync",),
@@ -70,6 +71,7 @@ LAZY_PUBLIC_IMPORTS = {
 """The imports behind `outlast.run`, `outlast.batches` and `outlast.shards`."""
 ENTRY_POINT_IMPORTS = {("outlast.titan.train", "outlast.script")}
 """The drop-in for `torchtitan.train`, which nothing imports, is named after it and so lives in a lower package."""
+SNAPSHOT_CLASSES = ("tracking.snapshot.Snapshot", "bulk_snapshot.BulkSnapshot")
 DISTRIBUTED = ("replication.protocol", "replication.transport", "replication", "semisync")
 """The packages that coordinate replica groups."""
 
@@ -137,6 +139,20 @@ async def f():
     importlib.import_module("e"), import_module(name="f"), import_module(variable)
 """
     assert sorted(imported_names(ast.parse(source))) == ["a", "b.c", "d", "e", "f"]
+
+
+def test_only_the_effects_package_and_the_tracker_take_snapshots() -> None:
+    """Other code uses a watch, so that whatever runs out of turn is undone by the same rules."""
+    owners = ("outlast.effects", "outlast.state.tracking", "outlast.state.unsaved_tensors")
+    found = []
+    for module, file in module_files().items():
+        if module.startswith(owners):
+            continue
+        names = imported_names(sources()[file])
+        found += [f"{module} imports {name}" for name in names if name.endswith(SNAPSHOT_CLASSES)]
+        calls = re.findall(r"program\.snapshot\(|change\.undo\(", file.read_text(encoding="utf-8"))
+        found += [f"{module} calls {call})" for call in calls]
+    assert not found
 
 
 def test_every_component_has_exactly_one_layer() -> None:

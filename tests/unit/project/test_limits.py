@@ -41,8 +41,14 @@ CONSTANTS = {
     "New values in one variable; a tensor counts as 20": "state/tracking/records.py:MAX_VALUES",
     "Changed arrays of one dataset": "state/tracking/program.py:MAX_DATASET_BYTES",
     "Side effects of a Lightning batch": "lightning/batch_effects.py:MAX_BYTES",
+    "A global collection that is compared for each Lightning batch, by its items at the start": (
+        "effects/code_snapshots.py:MAX_INITIAL_ITEMS"
+    ),
+    "Objects that are compared for each Lightning batch, among those of global variables": (
+        "effects/code_snapshots.py:MAX_OBJECTS"
+    ),
     "A dataset that is hashed whole": "state/fingerprint/dataset.py:MAX_COST",
-    "The result of an evaluation's batch": "api/evaluation/records.py:MAX_RECORD_BYTES",
+    "The result of an evaluation's batch": "api/evaluation/results.py:MAX_RECORD_BYTES",
     "Unsaved tensors that hosts compare": "state/unsaved_tensors.py:MAX_TENSORS",
     "Outputs that a replay copies in advance": "tools/replay/mirror_tree.py:MAX_COPIED_BYTES",
     "Files searched for those outputs": "tools/replay/mirror_tree.py:MAX_SEARCHED_FILES",

@@ -4,10 +4,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from outlast.api.evaluation.obstacles import Obstacle
 from outlast.api.evaluation.reader import PlannedReader
 from outlast.data.batch_loading import BatchRequest
 from outlast.data.sample_orders import derive_seed
+from outlast.effects.obstacles import Obstacle
 from outlast.gradients.numerics.rng import RngState, seed_all
 from outlast.state.tracking.ownership import summarize
 

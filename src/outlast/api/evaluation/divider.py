@@ -8,7 +8,7 @@ an evaluation, so one that only the leader starts needs no special care.
 
 import traceback
 from collections import defaultdict
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -17,14 +17,15 @@ from typing import Any
 import torch
 
 from outlast.api.evaluation.batches import EvaluationBatches
-from outlast.api.evaluation.program_watch import ProgramWatch
+from outlast.api.evaluation.lists import ResultLists
 from outlast.api.evaluation.reader import PlannedReader, draw_order, is_indexed
-from outlast.api.evaluation.records import decode_events
+from outlast.api.evaluation.results import decode_batch
 from outlast.api.evaluation.window import UNDIVIDED_MARKER, Window
 from outlast.api.evaluation.workload import EvaluationWork
 from outlast.api.step_sequence import StepSequence
 from outlast.api.workload import CustomLoop
 from outlast.data.batch_contents import hash_batch
+from outlast.effects.record import Effect, Write
 from outlast.engine.interfaces import Workers
 from outlast.parallel import Ranks
 from outlast.parallel.shards import is_sharded
@@ -33,18 +34,50 @@ from outlast.state.tracking.ownership import summarize
 
 
 @dataclass(frozen=True)
-class ComputedBatch:
-    """A batch that has been computed ahead, with the events of its record for the framework to replay."""
-
-    events: Sequence[Any]
-
-
-@dataclass(frozen=True)
 class PendingBatch:
     """A batch that the framework has to compute now, inside the context manager that `seeded` returns."""
 
     batch: Any
     seeded: Callable[[], AbstractContextManager[None]]
+
+
+class ComputedBatch:
+    """A batch that has been computed ahead. When it is its turn, the framework calls `accept` or `discard`.
+
+    Args:
+        recorded: Its effects.
+        lists: The lists to which it may have appended.
+        read: Returns the batch for computing it again, or is None if it has been computed in its turn.
+
+    Attributes:
+        effects: The calls and outputs among those, for the framework to replay.
+        appends: The others.
+        obstacle: Why the record was discarded, if it was.
+    """
+
+    def __init__(self, recorded: Sequence[Effect], lists: ResultLists, read: Callable[[], PendingBatch] | None) -> None:
+        self.effects = [effect for effect in recorded if not isinstance(effect, Write)]
+        self.appends = [effect for effect in recorded if isinstance(effect, Write)]
+        self._lists = lists
+        self._read = read
+        self.obstacle = ""
+
+    @property
+    def is_out_of_turn(self) -> bool:
+        """Whether it hasn't seen the effects of the batches before it, so that its calls may have other results."""
+        return self._read is not None
+
+    def accept(self) -> None:
+        """Make its appends to the program's lists."""
+        for write in self.appends:
+            if write.value:
+                self._lists.apply(write)
+
+    def discard(self, obstacle: str) -> PendingBatch:
+        """Give up a record that `is_out_of_turn`, and those after it. Return the batch, for computing it now."""
+        assert self._read
+        self.obstacle = obstacle
+        return self._read()
 
 
 @dataclass
@@ -156,8 +189,10 @@ class EvaluationDivider:
             experience.is_independent = not result.obstacle and (experience.is_independent or not windows.start)
             experience.lasting_obstacle = result.obstacle if result.is_lasting else ""
 
-            result = yield from _replay(result, window.watch, experience.hidden_lists, ranks)
-            next_batch = windows.start + len(result.records)
+            read = None if first.obstacle else partial(_pending, batches)
+            replay = _replay(result, windows.start, window.lists, experience.hidden_lists, ranks, read)
+            result, next_batch = yield from replay
+            experience.is_independent &= not result.obstacle
             windows.advance(replace(result, records=()) if first.obstacle else result)  # that has one batch either way
             yield from _in_order(batches, range(next_batch, windows.start))
             is_trusted = not result.obstacle
@@ -166,28 +201,37 @@ class EvaluationDivider:
         self._notify(f"notice: every group evaluates all batches, because {obstacle}; see `outlast docs integrations`")
 
 
+def _pending(batches: EvaluationBatches, index: int, following: Iterable[int] = ()) -> PendingBatch:
+    return PendingBatch(batches.read(index, following), partial(batches.seeded, index))
+
+
 def _in_order(batches: EvaluationBatches, indices: range) -> Iterator[PendingBatch]:
     for index in indices:
-        yield PendingBatch(batches.read(index, range(index + 1, indices.stop)), partial(batches.seeded, index))
+        yield _pending(batches, index, range(index + 1, indices.stop))
 
 
 def _replay(
-    window: BlockResult, watch: ProgramWatch, hidden_lists: set[str], ranks: Ranks
-) -> Generator[ComputedBatch, None, BlockResult]:
-    """Yield a window's batches, each after making its appends. Return the part of the window that was valid.
+    window: BlockResult,
+    start: int,
+    lists: ResultLists,
+    hidden_lists: set[str],
+    ranks: Ranks,
+    read: Callable[[int], PendingBatch] | None,
+) -> Generator[ComputedBatch, None, tuple[BlockResult, int]]:
+    """Yield the batches of a window that begins at `start`. Return its valid part, and the next batch to yield.
 
     A worker hides a list only once it has seen a batch append to it. If it hasn't, its batches may have read the list.
     """
     extended = set[str]()
-    for count, record in enumerate(window.records):
-        *events, (appended,) = decode_events(record)
-        hidden_lists.update(appended)
-        unknown = (extended - appended.keys()) | {name for name in appended if name not in watch.lists}
+    for index, record in enumerate(window.records, start):
+        batch = ComputedBatch(decode_batch(record), lists, read and partial(read, index))
+        hidden = {write.path[0] for write in batch.appends}
+        hidden_lists |= hidden
+        unknown = (extended - hidden) | {name for name in hidden if name not in lists.by_name}
         if names := max(ranks.all(summarize(sorted(unknown)))):
-            return BlockResult(window.records[:count], f"a batch appends to {names}")
-        for name, items in appended.items():
-            if items:
-                watch.extend(name, items)
-                extended.add(name)
-        yield ComputedBatch(events)
-    return window
+            return BlockResult(window.records[: index - start], f"a batch appends to {names}"), index
+        extended |= {write.path[0] for write in batch.appends if write.value}
+        yield batch
+        if batch.obstacle:
+            return BlockResult(window.records[: index - start], batch.obstacle), index + 1
+    return window, start + len(window.records)

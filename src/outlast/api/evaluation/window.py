@@ -6,12 +6,15 @@ from contextlib import closing
 from dataclasses import replace
 
 from outlast.api.evaluation.batches import EvaluationBatches, SequentialData
-from outlast.api.evaluation.guards import OutputGuard
-from outlast.api.evaluation.obstacles import Obstacle, interruptible
-from outlast.api.evaluation.program_watch import ProgramWatch, can_undo
-from outlast.api.evaluation.records import BatchRecord, decode_block, encode_block
+from outlast.api.evaluation.lists import ResultLists
+from outlast.api.evaluation.results import MAX_RECORD_BYTES, decode_block, encode_batch, encode_block
 from outlast.api.evaluation.workload import EvaluationWork
 from outlast.api.workload import CustomLoop
+from outlast.effects.obstacles import Obstacle, interruptible
+from outlast.effects.output_guard import OutputGuard
+from outlast.effects.program_watch import StateWatch
+from outlast.effects.record import EffectRecord
+from outlast.effects.watch import can_undo
 from outlast.engine.interfaces import Workers
 from outlast.errors import StorageError
 from outlast.parallel import Ranks
@@ -37,7 +40,7 @@ class Window:
         hidden_lists: The names of the lists to which batches have been seen to append. New ones are added.
 
     Attributes:
-        watch: Has the state of the program with which the window begins.
+        lists: The program's lists when the window begins.
     """
 
     def __init__(
@@ -55,8 +58,9 @@ class Window:
         """The ranks that run each batch together."""
         self._expected = [index for block in blocks[workers.position :: workers.count] for index in block]
         """The batches that this worker computes if all are equally fast."""
-        self.watch = ProgramWatch(loop.tracker.program, loop.objects.modules(), work)
-        self._guard = OutputGuard(self.watch.resources, is_sharded=self._ranks.size > 1)
+        self._watch = StateWatch(loop.tracker.program, work.roots, work.owners)
+        self.lists = ResultLists(self._watch)
+        self._guard = OutputGuard(self._watch.resources, is_sharded=self._ranks.size > 1)
         self._marker = loop.engine.run_dir / UNDIVIDED_MARKER
         self._first_record: bytes | None = None
         self._num_computed, self._num_bytes, self._compute_s, self._check_s = 0, 0, 0.0, 0.0
@@ -69,7 +73,7 @@ class Window:
         result, changes = self._attempt(self._blocks[0][:1])
         if not result.records:
             self._undo(changes)
-        elif self._ranks.any(self.watch.has_stand_in(changes)):
+        elif self._ranks.any(self._watch.has_stand_in(changes)):
             self._undo(changes)
             return BlockResult((), self._describe(changes))
         elif obstacle := self._describe(changes):
@@ -105,14 +109,14 @@ class Window:
         """Compute a block, and return its changes too. If those are appends to new lists, hide these and start over."""
         result = self._compute_batches(block)
         started_at = time.thread_time()
-        changes = self.watch.changes()
+        changes = self._watch.changes()
         self._check_s = time.thread_time() - started_at
         appended = {change.name for change in changes if change.action == "append"} - self._hidden_lists
         self._hidden_lists |= appended
         has_other_effects = bool(self._guard.output) or any(change.name not in appended for change in changes)
         if self._ranks.any(has_other_effects or not appended):
             return result, changes
-        self.watch.undo(changes)
+        self._watch.undo(changes)
         return self._attempt(block)
 
     def _compute_batches(self, block: range) -> BlockResult:
@@ -135,24 +139,24 @@ class Window:
         return BlockResult(records)
 
     def _compute_batch(self, index: int, block: range) -> bytes:
-        """Read and compute a batch, and return its record, whose last event has the items for each hidden list."""
+        """Read and compute a batch, and return its encoded record."""
         if self._first_record and index == self._blocks[0].start:
             return self._first_record
-        record, started_at = BatchRecord(), time.perf_counter()
+        record = EffectRecord(MAX_RECORD_BYTES)
+        started_at = time.perf_counter()
         planned = self._expected if index in self._expected or self._num_computed == 0 else block
         with self._coordinator.busy():  # the limit for hangs applies to each batch
             batch = self._batches.read_ahead(index, (later for later in planned if later > index))
             with (
-                self.watch.hiding(self._hidden_lists) as appended,
+                self.lists.recording(self._hidden_lists, record),
                 self._batches.seeded(index),
                 self._guard.watching(),
                 interruptible(),
             ):
                 self._work.compute(index, batch, record)
-                record.add(f"what a batch appends to {summarize(appended)}", appended)  # an item may be a stand-in
         if record.obstacle:
-            raise Obstacle(record.obstacle)
-        encoded = record.encode()
+            raise Obstacle(f"{record.obstacle} can't be sent to other groups")
+        encoded = encode_batch(record)
         self._num_computed, self._num_bytes = self._num_computed + 1, self._num_bytes + len(encoded)
         self._compute_s += time.perf_counter() - started_at
         return encoded
@@ -170,7 +174,7 @@ class Window:
                 f"a batch of an evaluation has changed {lasting} out of order, which can't be undone: expected "
                 "independent batches; after a restart, this group evaluates all batches itself"
             )
-        self.watch.undo(changes)
+        self._watch.undo(changes)
 
     def _excessive_cost(self) -> str:
         """Return why the remaining batches are better run in order, judging by those that this worker has computed."""

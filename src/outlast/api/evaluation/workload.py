@@ -6,7 +6,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from outlast.api.evaluation.records import BatchRecord
+from outlast.effects.record import EffectRecord
 
 
 @dataclass(frozen=True)
@@ -26,7 +26,7 @@ class EvaluationWork:
 
     label: str
     loader: "DataLoader[Any]"
-    compute: Callable[[int, Any, BatchRecord], None]
+    compute: Callable[[int, Any, EffectRecord], None]
     limit: int | None = None
     roots: Mapping[str, Any] = field(default_factory=dict)
     owners: Mapping[str, Any] = field(default_factory=dict)

@@ -21,9 +21,9 @@ from outlast.api.training_run import Run
 from outlast.config.launch_context import launch_context
 from outlast.data.batch_source import BatchSource
 from outlast.data.step_batches import StepBatches
+from outlast.effects.buffers.recorder import BufferRecorder
 from outlast.parallel import Ranks
 from outlast.parallel.determinism import nondeterministic_operation
-from outlast.state.forward_buffers import BufferRecorder
 from outlast.state.front_end import INTEGRATION
 from outlast.state.release_behavior import ReleaseBehavior
 from outlast.state.tracking.tracker import StateTracker
@@ -112,6 +112,13 @@ class IntegrationRun(Run):
         """Whether a microbatch gives the same bits each time, as far as the kernels are concerned."""
         return not (self._engine.reproducibility.nondeterminism or nondeterministic_operation())
 
+    def may_round_differently(self) -> bool:
+        """Return whether the groups may get other bits from the same computation."""
+        settings = self._engine.config
+        return settings.fault_tolerance.mixed_hardware or not (
+            settings.training.deterministic and self.is_deterministic
+        )
+
     @property
     def is_exact(self) -> bool:
         """Whether gradients are summed as integers. Otherwise autograd adds a share's microbatches in `p.grad`."""
@@ -186,6 +193,13 @@ class IntegrationRun(Run):
         """
         return self._loop.tracker
 
+    def repeating(self) -> AbstractContextManager[None]:
+        """Return a context manager for a start hook that runs again, which undoes its changes to the stateful objects.
+
+        All ranks enter it. The tracked values are restored afterwards by `tracker.restore`.
+        """
+        return self._loop.state.repeating()
+
     def watch_data(self, source: BatchSource, loaders: Iterable[Any]) -> None:
         """Track what user code changes in the loaders behind a source, but not what reading them changes."""
         self._loop.side_effects.watch_data(source, loaders)
@@ -216,8 +230,9 @@ class IntegrationRun(Run):
             connect: If the group's ranks compute their microbatches together, returns a context manager in which the
                 framework's collectives reach them.
         """
-        with self._loop.side_effects.computing(microbatch.is_repeat), self._runner.watching_collectives(connect):
-            yield
+        with self._loop.microbatch_effects.computing(microbatch.is_repeat):
+            with self._runner.watching_collectives(connect):
+                yield
 
     @property
     def behavior(self) -> ReleaseBehavior:

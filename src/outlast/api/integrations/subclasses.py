@@ -2,7 +2,9 @@
 
 import dis
 import inspect
+import sys
 from functools import cache
+from itertools import pairwise
 from typing import Any
 
 LIBRARIES = ("transformers", "trl", "peft", "sentence_transformers", "torchtitan", "outlast")
@@ -30,6 +32,23 @@ def _assigning_methods(cls: type, name: str) -> set[str]:
     members = (item for base in cls.__mro__ if not is_user_class(base) for item in vars(base).items())
     codes = ((method, inspect.unwrap(value).__code__) for method, value in members if inspect.isfunction(value))
     return {method for method, code in codes if name in code.co_names and name in _stored(code)}
+
+
+def assigned_in_module(name: str, owner: str) -> set[str]:
+    """Return the attributes that an imported module's code assigns to any variable or attribute named `owner`."""
+    loader: Any = sys.modules[name].__loader__
+    found = set[str]()
+    pending = [loader.get_code(name)]
+    while pending:
+        code = pending.pop()
+        pending += filter(inspect.iscode, code.co_consts)
+        if dis.opmap["STORE_ATTR"] not in code.co_code[::2]:
+            continue
+        for load, store in pairwise(each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"):
+            loaded = load.argval[-1] if type(load.argval) is tuple and load.argval else load.argval  # two loads in one
+            if store.opname == "STORE_ATTR" and loaded == owner:
+                found.add(store.argval)
+    return found
 
 
 @cache

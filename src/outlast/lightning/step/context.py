@@ -1,17 +1,17 @@
 """What the parts of the executor share, for a whole `fit` and for one step."""
 
+from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.step import Step
-from outlast.lightning.attributes import UserAttributes
-from outlast.lightning.batch_buffers import BatchBuffers
+from outlast.effects.batch_watch import BatchWatch, BatchWatcher
+from outlast.effects.buffers.batch_buffers import BatchBuffers
 from outlast.lightning.batch_effects import BatchEffects
 from outlast.lightning.batch_reader import BatchReader
 from outlast.lightning.batch_sharing import BatchSharingPolicy
-from outlast.lightning.batch_snapshot import BatchSnapshot
 from outlast.lightning.data import TrainingData
 from outlast.lightning.hooks import BATCH_HOOKS, Phase, has_hook, reseed
 from outlast.lightning.shared_clock import SharedClock
@@ -31,13 +31,14 @@ class FitContext:
         has_batch_hooks: Whether code other than `training_step` reads the batches or their outputs.
         optimization: Lightning's loop that makes the closures.
         shared_steps: The number of this process's steps whose batches were shared with other groups.
+        obstacles: How many of those batches, apart from a step's first, every group had to run, by the reason.
     """
 
     run: IntegrationRun
     trainer: Any
     data: TrainingData
     reader: BatchReader
-    attributes: UserAttributes
+    watcher: BatchWatcher
     effects: BatchEffects
     buffers: BatchBuffers
     sharing: BatchSharingPolicy
@@ -46,6 +47,7 @@ class FitContext:
     has_batch_hooks: bool = field(init=False)
     optimization: Any = field(init=False)
     shared_steps: int = 0
+    obstacles: Counter[str] = field(default_factory=Counter)
 
     def __post_init__(self) -> None:
         self.has_batch_hooks = has_hook(self.trainer, *BATCH_HOOKS)
@@ -99,7 +101,7 @@ class StepState:
     step: Step
     span: Span
     plan: StepPlan
-    start: BatchSnapshot
+    start: BatchWatch
     has_zero_grad_hook: bool
     num_shares: int
     is_closed: bool = False

@@ -4,12 +4,13 @@ from contextlib import suppress
 from typing import Any
 
 from outlast.config import remedies
+from outlast.effects.batch_watch import BatchWatch
+from outlast.effects.record import describe
+from outlast.effects.training_watch import FLAGS
+from outlast.effects.weights import Weights
 from outlast.gradients.gradient_hooks import unobserved_grad
-from outlast.lightning.attributes import as_events, changes_since, describe
-from outlast.lightning.batch_snapshot import BatchSnapshot
 from outlast.lightning.hooks import has_hook
 from outlast.lightning.step.context import FitContext, Span
-from outlast.lightning.weight_changes import Weights
 from outlast.state.value_encoding import UnsupportedValue, encode
 from outlast.utils.log import logger
 
@@ -21,7 +22,7 @@ class DependencyDetector:
         found: Why the batches can't be computed independently, or an empty string.
     """
 
-    def __init__(self, context: FitContext, span: Span, start: BatchSnapshot, has_zero_grad_hook: bool) -> None:
+    def __init__(self, context: FitContext, span: Span, start: BatchWatch, has_zero_grad_hook: bool) -> None:
         self._context, self._span, self._start = context, span, start
         self._is_watching = len(span.indices) > 1 and context.sharing.is_automatic and not span.leased
         self.found = ""
@@ -82,13 +83,15 @@ class DependencyDetector:
 
     def _find_change(self) -> str:
         name = self._changed_weights or self._context.buffers.written
-        changes = changes_since(self._start)
-        for path, action, value in as_events(changes):
-            if not name and path[0] == "module" and action != "append":
+        changes = self._start.collection_changes()
+        for path, action, value in self._start.writes(changes):
+            if not name and path[0] == FLAGS:
+                name = path[1]
+            elif not name and path[0] == "module" and action != "append":
                 with suppress(UnsupportedValue):  # an object that can't be sent is taken for a by-product
                     name = encode(value) and describe(path)
         if name:  # a group that gets no microbatch undoes none, and must still find this in every step
-            self._context.attributes.keep_watching(changes)
+            self._context.watcher.keep_watching(changes)
         return name and f"{name} changes between the batches of a step"
 
     def _gradient_versions(self) -> list[Any]:

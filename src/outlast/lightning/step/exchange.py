@@ -9,13 +9,13 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 
 from outlast.api.step import Microbatch
+from outlast.effects.weights import ParameterGuard, StagedWeights
 from outlast.lightning.data import UnreadBatch
 from outlast.lightning.step.context import StateReplaced, StepState
 from outlast.lightning.step.gradients import Gradients, assign_gradients, take_gradients
 from outlast.lightning.step.microbatches import serve
 from outlast.lightning.step.out_of_turn import OutOfTurnRunner
 from outlast.lightning.step.rank_effects import RankEffects
-from outlast.lightning.weight_changes import ParameterGuard, StagedWeights
 from outlast.utils.patching import replaced
 
 

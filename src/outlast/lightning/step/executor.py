@@ -7,6 +7,7 @@ from typing import Any
 
 from outlast.api.step import Step
 from outlast.data.batch_contents import copy_batch
+from outlast.effects.weights import StagedWeights
 from outlast.lightning.data import UnreadBatch
 from outlast.lightning.hooks import Phase, has_hook
 from outlast.lightning.step.context import FitContext, Span, StepState
@@ -20,7 +21,6 @@ from outlast.lightning.step.rank_effects import RankEffects, RankLoop
 from outlast.lightning.step.replay import BatchReplayer
 from outlast.lightning.step.single_process import LocalMicrobatches
 from outlast.lightning.step.weight_writes import noting_weight_writes
-from outlast.lightning.weight_changes import StagedWeights
 
 
 class StepExecutor:
@@ -44,7 +44,7 @@ class StepExecutor:
         staging: StagedWeights,
         rank_loop: RankLoop | None,
     ) -> None:
-        start = context.attributes.snapshot(is_new_step=True)
+        start = context.watcher.watch(is_new_step=True)
         has_zero_grad_hook = has_hook(context.trainer, "on_before_zero_grad", "optimizer_zero_grad")
         self._dependencies = DependencyDetector(context, span, start, has_zero_grad_hook)
         self._conditions = replace(conditions, is_sequential=True) if self._dependencies.found else conditions
@@ -119,8 +119,7 @@ class StepExecutor:
                 assert isinstance(microbatches, GroupExchange)
                 with microbatches.providing_gradient():
                     self._replayer.check_independence(i)
-                    with others.beside_replay(i) if others else nullcontext():
-                        result = self._replayer.replay(i, closure, run)
+                    result = self._replayer.replay(i, closure, run, others.beside_replay(i) if others else nullcontext)
                 if others:
                     others.after_replay(i, closure, result.loss)
                 return result
@@ -151,7 +150,7 @@ class StepExecutor:
     def _finish(self) -> None:
         state, context = self.state, self.state.context
         if self._conditions.is_replicated:
-            context.attributes.after_replays(state.start)
+            context.watcher.after_replays(state.start)
         state.is_closed = True
         state.num_shares = 1
         if not state.span.is_local:

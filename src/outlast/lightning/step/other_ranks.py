@@ -3,15 +3,15 @@
 Those that aren't microbatches are computed by every process, just before rank 0's.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property, partial
 from typing import Any
 
 from torch import Tensor
 
+from outlast.effects.record import Effect
 from outlast.errors import UserError
-from outlast.lightning.batch_effects import Event
 from outlast.lightning.rank_gradients import RankGradients
 from outlast.lightning.step.context import StepState
 from outlast.lightning.step.gradients import Gradients, add_gradients, all_parameters, take_gradients
@@ -48,13 +48,21 @@ class OtherRanks:
             return False
         batches = self._rank_loop.hooks.batches
         self._runner.rank_batches = {0: self._runner.rank_batches.get(0, batches), i: batches}
-        has_assigned = i > 0 and any(path[0] == "module" for each in batches.values() for path, *_ in each.assignments)
+        has_assigned = i > 0 and any(
+            write.path[0] == "module" for each in batches.values() for write in each.assignments
+        )
         return is_edited or has_assigned or any(each.edited is not None for each in batches.values())
 
+    def beside_replay(self, i: int) -> Callable[[], AbstractContextManager[None]]:
+        """Return a context manager's function for each attempt at rank 0's shared batch `i`.
+
+        Call `after_replay` once the gradient is in place.
+        """
+        return partial(self._beside, self._gather(i))
+
     @contextmanager
-    def beside_replay(self, i: int) -> Iterator[None]:
-        """Context manager for the replay of rank 0's batch. Call `after_replay` once the gradient is in place."""
-        with self._effects.merging(self._gather(i)), without_after_backward(self._trainer):
+    def _beside(self, others: Sequence[Sequence[Effect]]) -> Iterator[None]:
+        with self._effects.merging(others), without_after_backward(self._trainer):
             yield
 
     def after_replay(self, i: int, closure: Any, loss: Tensor | None) -> None:
@@ -67,7 +75,7 @@ class OtherRanks:
         """Add each rank's batch `i` to that rank's own gradient, and return rank 0's result."""
         others = self._gather(i)
         self._state.reseed(i)
-        with self._effects.merging(others), without_after_backward(self._trainer):
+        with self._beside(others):
             result = run()
         if self._state.plan.batches[i].averages:
             self._sums.average()
@@ -95,20 +103,20 @@ class OtherRanks:
     def _sums(self) -> RankGradients:
         return RankGradients(all_parameters(self._trainer), self._state.plan.num_ranks)
 
-    def _compute(self, i: int, rank: int, is_present: bool = False, backward: bool = True) -> list[Event]:
+    def _compute(self, i: int, rank: int, is_present: bool = False, backward: bool = True) -> list[Effect]:
         with self._trainer.strategy.as_device(rank):
             return self._effects.select(self._runner.compute(i, is_present, backward)[1])
 
-    def _gather(self, i: int) -> list[list[Event]]:
+    def _gather(self, i: int) -> list[list[Effect]]:
         """Return the effects of each other rank's batch `i`, which is computed now unless it was a microbatch."""
-        others = list[list[Event]]()
+        others = list[list[Effect]]()
         for rank in self._ranks:
             if self._state.plan.batches[i].slots[rank] is None:
                 with self._sums.of_rank(rank):
-                    events = self._compute(i, rank, is_present=True)
-            elif (events := self._effects.receive(i, rank)) is None:
-                events = self._compute(i, rank, backward=False)
-            others.append(events)
+                    effects = self._compute(i, rank, is_present=True)
+            elif (effects := self._effects.receive(i, rank)) is None:
+                effects = self._compute(i, rank, backward=False)
+            others.append(effects)
         if self._rank_loop and self._state.context.run.is_deterministic:
             self._rank_loop.attributes.check_loss(partial(self._runner.changes_loss, i))
         return others

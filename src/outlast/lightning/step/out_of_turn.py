@@ -10,8 +10,9 @@ import torch
 from torch import Tensor
 
 from outlast.data.batch_contents import copy_batch
-from outlast.lightning.attributes import apply_change
-from outlast.lightning.batch_effects import Event, Recording
+from outlast.effects.batch_watch import BatchWatch
+from outlast.effects.record import Output, Write
+from outlast.lightning.batch_effects import STEP_OUTPUT, Recording
 from outlast.lightning.data import UnreadBatch
 from outlast.lightning.hooks import Phase, has_hook
 from outlast.lightning.rank_hooks import RankBatch
@@ -46,38 +47,42 @@ class OutOfTurnRunner:
             backward: Whether to run its backward pass.
             on_batch: Receives the batch before `training_step` does.
         """
-        attributes = self._context.attributes
-        present = attributes.snapshot()
-        if not is_present and present is not self._state.start:
-            attributes.restore(self._state.start)
+        context = self._context
         with self._progress_at(self._state.span.indices[i]), torch.enable_grad():
-            batch = self.prepare(i)
-            if on_batch:
-                on_batch(batch)
-            loss, recordings = (None, {}) if batch is None else self._forward_backward(i, batch, backward)
-        attributes.restore(present)
-        return loss, recordings
+            batch, needs_transfer = self._read(i)  # what loading changes, such as a cache, isn't undone
+            with context.watcher.out_of_turn(None if is_present else self._state.start) as watch:
+                if needs_transfer:
+                    batch = context.data.transfer(batch)
+                if on_batch:
+                    on_batch(batch)
+                if batch is None:
+                    return None, {}
+                return self._forward_backward(i, batch, backward, None if context.has_batch_hooks else watch)
 
-    def changes_loss(self, i: int, assignments: Sequence[Event]) -> bool:
+    def changes_loss(self, i: int, assignments: Sequence[Write]) -> bool:
         """Return whether the loss of rank 1's batch `i` depends on some assignments to attributes."""
-        present = self._context.attributes.snapshot()
-        self._assign(assignments)
         with self._trainer.strategy.as_device(1):
-            changed, _ = self.compute(i, is_present=True, backward=False)
-            self._context.attributes.restore(present)
-            unchanged, _ = self.compute(i, is_present=True, backward=False)
-        return loss_repr(changed) != loss_repr(unchanged)
+            with self._context.watcher.out_of_turn():
+                self._assign(assignments)
+                with_own_values, _ = self.compute(i, is_present=True, backward=False)
+            with_present_values, _ = self.compute(i, is_present=True, backward=False)
+        return loss_repr(with_own_values) != loss_repr(with_present_values)
 
     def prepare(self, i: int) -> Any:
         """Return batch `i` as `training_step` receives it."""
+        batch, needs_transfer = self._read(i)
+        return self._context.data.transfer(batch) if needs_transfer else batch
+
+    def _read(self, i: int) -> tuple[Any, bool]:
+        """Return batch `i`, and whether it has yet to pass through the hooks that transfer it to the device."""
         span = self._state.span
         if (edited := self._after_start_hooks(i).edited) is not None:
-            return copy_batch(edited)
+            return copy_batch(edited), False
         if i == 0 and not self._rank and not isinstance(span.first_batch, UnreadBatch):
-            return copy_batch(span.first_batch)
+            return copy_batch(span.first_batch), False
         self._state.reseed(i, Phase.BEFORE_BATCH)
         batch = span.load(span.indices[i])
-        return None if batch is None else self._context.data.transfer(batch)
+        return batch, batch is not None
 
     @property
     def _rank(self) -> int:
@@ -86,11 +91,14 @@ class OutOfTurnRunner:
     def _after_start_hooks(self, i: int) -> RankBatch:
         return self.rank_batches.get(i, {}).get(self._rank, RankBatch())
 
-    def _assign(self, assignments: Sequence[Event]) -> None:
+    def _assign(self, assignments: Sequence[Write]) -> None:
         for assignment in assignments:
-            apply_change(self._context.attributes.roots, *assignment)
+            assignment.apply(self._context.watcher.roots)
 
-    def _forward_backward(self, i: int, batch: Any, backward: bool) -> tuple[Tensor | None, Recordings]:
+    def _forward_backward(
+        self, i: int, batch: Any, backward: bool, watch: BatchWatch | None
+    ) -> tuple[Tensor | None, Recordings]:
+        """Run and record both passes. `watch` is one of the present state, unless a hook may have changed that."""
         context, trainer, effects = self._context, self._trainer, self._context.effects
         written: dict[str, Any] = {}
         with ExitStack() as stack:
@@ -103,12 +111,14 @@ class OutOfTurnRunner:
             self._state.reseed(i)
             stack.enter_context(context.buffers.recording(written))
             weights = stack.enter_context(recording_weight_writes(self._state))
-            with effects.record(batch, is_first=i == 0) as forward:
+            with effects.record(batch, is_first=i == 0, before=watch) as forward:
                 result = context.optimization._training_step(kwargs)
             extra = result.extra if context.has_batch_hooks else {}
-            forward.add("the output of training_step", "result", (result.loss, extra))
+            forward.add("the output of training_step", Output(STEP_OUTPUT, (result.loss, extra)))
             backward_fn = context.optimization._make_backward_fn(trainer.optimizers[0])
-            with effects.record(batch, is_first=i == 0, before=forward.unchanged_attributes) as backward_recording:
+            with effects.record(
+                batch, is_first=i == 0, before=forward.unchanged, is_backward=True
+            ) as backward_recording:
                 if backward and backward_fn and result.closure_loss is not None:
                     backward_fn(result.closure_loss)
         forward.buffers = written

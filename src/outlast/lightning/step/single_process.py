@@ -91,5 +91,5 @@ class LocalMicrobatches:
                 microbatch.count(0.0, 0)
 
     def _undo_batches(self) -> None:
-        self._context.attributes.restore(self._state.start)
+        self._context.watcher.restore(self._state.start)
         self._context.buffers.undo()

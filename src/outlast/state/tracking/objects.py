@@ -312,6 +312,10 @@ def resolve(roots: Any, path: Sequence[Any]) -> Any:
             roots = roots.get(key, MISSING)
         elif isinstance(roots, list | tuple | deque) and isinstance(key, int):
             roots = roots[key] if key < len(roots) else MISSING
+        elif isinstance(roots, type) and key in vars(roots):
+            roots = vars(roots)[key]  # which may be a `staticmethod` or a property
+        elif type(roots) is types.FunctionType and key in roots.__code__.co_freevars:
+            roots = (roots.__closure__ or ())[roots.__code__.co_freevars.index(key)]
         elif roots is not MISSING:
             roots = getattr(roots, str(key), MISSING)
     return roots

@@ -22,7 +22,7 @@ from outlast.state.tracking.frames import Frames
 from outlast.state.tracking.objects import MISSING, Kind, Scope, fill, holds_resource
 from outlast.state.tracking.ownership import ClockReadings, is_listed, prefixes
 from outlast.state.tracking.records import ITERATOR, Record, RecordReader, RecordWriter
-from outlast.state.tracking.snapshot import Change, Entry, Snapshot, array_hash, is_readable
+from outlast.state.tracking.snapshot import Change, Entry, Limits, Snapshot, array_hash, is_readable
 from outlast.utils.module_wrappers import unwrap, unwrapped_name
 
 MAX_DATASET_BYTES = 256 << 20
@@ -48,7 +48,7 @@ class TrackedProgram:
     """
 
     def __init__(self, objects: StatefulObjects, tensors: Callable[[], Mapping[str, Tensor]]) -> None:
-        self._objects, self._tensors = objects, tensors
+        self.objects, self._tensors = objects, tensors
         wrapped = (inner for o in objects.optimizers for inner in optimizers_in(o, set()))
         self._optimizers = [*{id(o): o for o in (*objects.optimizers, *wrapped)}.values()]
         labels = unique_labels([type(o).__name__ for o in self._optimizers])
@@ -115,7 +115,7 @@ class TrackedProgram:
 
     def _is_saved(self, optimizer: Optimizer) -> bool:
         """Return whether the training state has an optimizer's tensors, which a wrapper's `state_dict` may omit."""
-        if optimizer in self._objects.optimizers and type(optimizer).state_dict is Optimizer.state_dict:
+        if optimizer in self.objects.optimizers and type(optimizer).state_dict is Optimizer.state_dict:
             return True
         states = (each.values() for each in getattr(optimizer, "state", {}).values() if isinstance(each, dict))
         own = [t for values in states for t in values if isinstance(t, Tensor) and is_readable(t)]
@@ -130,17 +130,17 @@ class TrackedProgram:
         if "*" not in self.untracked:
             self.frames.read(self.ignored)
 
-    def snapshot(self, earlier: Mapping[int, Entry] | None = None) -> Snapshot:
+    def snapshot(self, earlier: Mapping[int, Entry] | None = None, limits: Limits = Limits()) -> Snapshot:  # noqa: B008
         """Return a snapshot of everything that is tracked, using the entries in `earlier` where it has some."""
         self.read_frames()
-        saved = (*self._tensors().values(), *self._objects.parameters().values())
+        saved = (*self._tensors().values(), *self.objects.parameters().values())
         storages = {memory_of(t)[0] for t in saved if is_readable(t)}
 
         def reuse(value: Any) -> Entry | None:
             is_saved = issubclass(type(value), Tensor) and is_readable(value) and memory_of(value)[0] in storages
             return Entry(value, Kind.OPAQUE) if is_saved else (earlier or {}).get(id(value))
 
-        return Snapshot(self.roots | self.frames.mirrors | self.frames.globals, self.scope, reuse=reuse)
+        return Snapshot(self.roots | self.frames.mirrors | self.frames.globals, self.scope, limits, reuse)
 
     def changes(self, since: Snapshot | None = None, at: Snapshot | None = None) -> list[Change]:
         """Return the changes since a snapshot, by default the initial one. New variables come last."""
@@ -263,7 +263,7 @@ class TrackedProgram:
         return failed + [Record.unstored(change) for change in others if change.action == "replace"]
 
     def _saved(self) -> dict[str, Any]:
-        objects, modules = self._objects, submodules(self._objects.named_modules)
+        objects, modules = self.objects, submodules(self.objects.named_modules)
         saved = {**self._tensors(), **objects.parameters(), **buffers(modules)[0], **objects.named, **modules}
         for key, optimizer in objects.named_optimizers.items():
             saved |= {f"{key}.param_groups.{i}": group for i, group in enumerate(optimizer.param_groups)}

@@ -1,125 +1,42 @@
-"""Observes the code that runs differently in each process: microbatches, data loading and signal handlers."""
+"""Observes the code that runs differently in each process, and whose changes stay: data loading and signal handlers."""
 
 import dataclasses
 import functools
 import gc
 import inspect
 import signal
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from typing import Any
-
-from torch import nn
 
 from outlast.data.batch_source import BatchSource
 from outlast.data.read_check import NUM_FIRST_READS
 from outlast.data.streams.hidden_state import find_generators
-from outlast.state.tracking.hook_flags import without_hook_flags
 from outlast.state.tracking.objects import MISSING, Kind
-from outlast.state.tracking.ownership import prefixes
 from outlast.state.tracking.snapshot import Change, Limits, Snapshot, is_own_iterator
 from outlast.state.tracking.tracker import PER_STEP, StateTracker
 from outlast.utils.signals import in_main_thread
 
-_LOADING = "loading data changes it"
+LOADING = "loading data changes it"
 _LOADER_PARTS = ("dataset", "collate_fn", "sampler", "batch_sampler")
 
 
 class SideEffects:
-    """Tells a tracker what microbatches, data loading and signal handlers change.
+    """Tells a tracker what data loading and signal handlers change.
 
     Attributes:
-        accumulated: The names that a process's second microbatch has changed again.
-        edited: The collections and arrays that it has written in place, even if with equal values.
-        new_layers: The names to which a process's first microbatch has assigned a layer.
-        batch_id: The id of the batch that the run has yielded last.
         cleanup: Unwraps the signal handlers.
     """
 
     def __init__(self, tracker: StateTracker) -> None:
-        self._tracker, self._program, self.accumulated = tracker, tracker.program, set[str]()
-        self.edited, self.cleanup = set[str](), ExitStack()
-        self.new_layers, self.batch_id = list[str](), 0
-        self._counts, self._reads = dict[int, int](), 0
-        self._before_trial: tuple[int, Snapshot] | None = None
-        """The number of commits, and the snapshot, from before a first microbatch that didn't count."""
+        self._tracker, self._program = tracker, tracker.program
+        self.cleanup = ExitStack()
+        self._reads = 0
 
-    @contextmanager
-    def computing(self, is_repeat: bool, phase: int = 0, microbatch: object = ...) -> Iterator[None]:
-        """Context manager for a microbatch. It observes the first two, and undoes what a repeated one accumulates."""
-        tracker, program = self._tracker, self._program
-        count = self._counts.get(phase, 0)
-        if count >= 2 and not (is_repeat and self.accumulated):
-            yield
-            return
-        self._counts[phase] = count + 1
-        before = program.snapshot()
-        trial = self._before_trial
-        self._before_trial = (tracker.num_commits, before) if is_repeat and not count else None
-        yield
-        changes = self._note_changes(before, microbatch)
-        if count == 0:
-            self.new_layers += [c.name for c in changes if isinstance(c.value, nn.Module) and not c.is_new_variable]
-            return
-        if count == 1:
-            again = self._note_accumulated(self._without_batch_variables(changes) if is_repeat else changes)
-            if is_repeat and trial and trial[0] == tracker.num_commits:
-                changes = program.changes(trial[1])  # those of both trials
-                tracker.report(
-                    [change.name for change in again],
-                    "warning: each microbatch changes {}, which with several groups will count only one group's "
-                    "batches, and retried ones twice. For totals, use step.loss, microbatch.values or self.log",
-                )
-        if is_repeat:
-            self._undo_accumulated(changes)
-        if not self._reads:  # the microbatch loads its own data, so what it changes only once is a cache
-            caches = {_container(change) for change in changes if change.dataset} - self.accumulated
-            program.ignored |= dict.fromkeys(caches, _LOADING)
-
-    def _note_changes(self, before: Snapshot, microbatch: object) -> list[Change]:
-        """Return what a microbatch has changed, and mark that as differing between groups.
-
-        New variables, those that hold the microbatch itself, and the flags of its new hooks are no longer tracked.
-        """
-        program = self._program
-        changes = program.changes(before)
-        program.ignored |= {c.name: "" for c in changes if c.is_new_variable or c.value is microbatch}
-        hook_flags = {c.name for c in changes} - {c.name for c in without_hook_flags(before, changes)}
-        program.ignored |= dict.fromkeys(hook_flags, "")
-        changes = [change for change in changes if change.value is not microbatch]
-        program.per_group |= set(map(_container, changes))
-        return changes
-
-    def _without_batch_variables(self, changes: list[Change]) -> list[Change]:
-        """Return a repeated microbatch's changes, without the variables to which it has assigned its batch.
-
-        That concerns batches which can't be compared, such as graphs, because those would seem to accumulate. If
-        such a batch can't be stored either, its variables are no longer tracked.
-        """
-        variables = [change for change in changes if change.entry.kind is Kind.VARIABLES]
-        records = self._program.write([c for c in variables if id(c.value) == self.batch_id and not c.is_equal])
-        self._program.ignored |= {record.name: "it holds a batch" for record in records if record.problem}
-        names = {record.name for record in records}
-        return [change for change in changes if change.name not in names]
-
-    def _note_accumulated(self, changes: list[Change]) -> list[Change]:
-        """Add a second microbatch's changes to `accumulated` and `edited`, and return those that accumulate."""
-        program = self._program
-        again = [c for c in changes if not c.is_equal and not program.clocks.describe(c.name, c.value)]
-        again = [change for change in again if not program.is_cache(change)]
-        self.accumulated |= set(map(_container, again))
-        self.edited |= {change.name for change in changes if change.key is MISSING and not program.is_cache(change)}
-        return again
-
-    def _undo_accumulated(self, changes: Iterable[Change]) -> None:
-        owners = {prefix for name in self.accumulated for prefix in prefixes(name)}
-        for change in changes:
-            is_accumulated = change.name in owners or _container(change) in self.accumulated
-            if is_accumulated and not change.undo() and change.entry.kind is Kind.ARRAY:
-                self._tracker.report(
-                    [change.name], "warning: {} is too large to copy, so it also counts microbatches that are checks"
-                )
-        self._program.frames.write()
+    @property
+    def has_read_data(self) -> bool:
+        """Whether the run has loaded a batch. Otherwise, the microbatches load their own data."""
+        return self._reads > 0
 
     def watch_loop(self) -> None:
         """Warn if the script has just wrapped one of the run's iterators in `enumerate` or `zip`."""
@@ -158,7 +75,7 @@ class SideEffects:
         for change in before.changes():
             entry = self._program.initial.entries.get(id(change.entry.value))
             if entry and (change.dataset or not is_indexed):
-                self._program.ignored[_container(change._replace(entry=entry))] = _LOADING if is_indexed else ""
+                self._program.ignored[container_of(change._replace(entry=entry))] = LOADING if is_indexed else ""
         return result
 
     def watch_signals(self) -> None:
@@ -180,7 +97,7 @@ class SideEffects:
             }
 
 
-def _container(change: Change) -> str:
+def container_of(change: Change) -> str:
     """Return the name of what has changed, or for a new item of a dictionary, of the dictionary."""
     return change.entry.name if change.entry.kind is Kind.DICT and change.old is MISSING else change.name
 

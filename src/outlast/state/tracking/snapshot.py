@@ -247,7 +247,7 @@ class Snapshot:
             ]
             if entry.kind in _EXTENSIBLE and type(value).__dictoffset__ and scope.is_users(type(value).__module__):
                 pending.append((entry, "__dict__", attributes(value), entry.sample_of))
-        self._hash_arrays(unhashed)
+        _hash_arrays([(entry, limits) for entry in unhashed])
 
     def _children(self, entry: Entry) -> tuple[Iterable[tuple[Any, Any]], bool]:
         """Return the members of an object to inspect, and whether they are only a sample."""
@@ -264,7 +264,7 @@ class Snapshot:
         """Return the present state of one object. Unless `copies` is set, a list or tensor is its own contents."""
         entry = self._read_unhashed(value, kind, copies)
         if entry.kind is Kind.ARRAY:
-            self._hash_arrays([entry])
+            _hash_arrays([(entry, self.limits)])
         return entry
 
     def _read_unhashed(self, value: Any, kind: Kind | None = None, copies: bool = True) -> Entry:
@@ -297,15 +297,6 @@ class Snapshot:
         elif self._reserve_copy(value):
             entry.contents = value.copy() if isinstance(value, np.ndarray) else value.detach().clone()
 
-    def _hash_arrays(self, entries: Iterable[Entry]) -> None:
-        """Fill in the signatures of some tensors and arrays, with one wait for each GPU."""
-        readable = [entry for entry in entries if entry.signature is not None]
-        hashes = _array_hashes([entry.value for entry in readable], self.limits.hashed_bytes)
-        for entry, found in zip(readable, hashes, strict=True):
-            value = entry.value
-            has_version = isinstance(value, Tensor) and value.numel() > _SAMPLED_ELEMENTS and not value.is_inference()
-            entry.signature = (found, value._version) if has_version else found
-
     def _read_collection(self, entry: Entry, copies: bool) -> None:
         """Fill in the items of a collection, or only its length if it is too long to copy."""
         value, kind = entry.value, entry.kind
@@ -328,7 +319,7 @@ class Snapshot:
         size, is_trained = math.prod(value.shape), getattr(value, "requires_grad", False)
         if size <= (_SAMPLED_ELEMENTS if is_trained else self.limits.elements):
             return True
-        if isinstance(value, nn.Parameter) or value.nbytes > min(self._spare_bytes, MAX_HASHED_BYTES):
+        if isinstance(value, nn.Parameter) or value.nbytes > min(self._spare_bytes, self.limits.hashed_bytes or 0):
             return False
         self._spare_bytes -= value.nbytes
         return True
@@ -356,31 +347,28 @@ class Snapshot:
 
         Unless `exact` is set, a change in a sampled item counts as one of its whole collection too.
         """
-        found = dict(self._changes_by_entry(at))
-        edited = [entry.sample_of for entry in found if entry.sample_of]
-        edited += [entry for entry, fields in self._fields.items() if not _starts_with(_fields_of_items(entry), fields)]
-        for whole in () if exact else edited:
-            found[whole] = [Change(whole, "replace", MISSING, MISSING if type(whole.value) is tuple else whole.value)]
-        return [change for changes in found.values() for change in changes]
+        return Snapshot.changes_of([self], at, exact)
 
     @staticmethod
-    def exact_changes(snapshots: Sequence["Snapshot"]) -> list[Change]:
-        """Return the exact changes of some snapshots that have the same `hashed_bytes`, with one wait for each GPU."""
-        arrays = snapshots[0]._present_arrays(entry for each in snapshots for entry in each.entries.values())
-        found = (each._compare_entries(each.entries.values(), arrays, None) for each in snapshots)
-        return [change for _, changes in itertools.chain(*found) for change in changes]
+    def changes_of(snapshots: Sequence["Snapshot"], at: "Snapshot | None" = None, exact: bool = False) -> list[Change]:
+        """Return the `changes` of several snapshots, with one wait for each GPU."""
+        compared = [(each, each._entries_to_compare()) for each in snapshots]
+        later = at.entries if at else {}
+        arrays = _present_arrays((each, (e for e in entries if id(e.value) not in later)) for each, entries in compared)
+        changes = list[Change]()
+        for each, entries in compared:
+            found = dict(each._compare_entries(entries, arrays, at))
+            for whole in () if exact else each._edited_collections(found):
+                found[whole] = [
+                    Change(whole, "replace", MISSING, MISSING if type(whole.value) is tuple else whole.value)
+                ]
+            changes += itertools.chain(*found.values())
+        return changes
 
-    def _changes_by_entry(self, at: "Snapshot | None") -> Iterator[tuple[Entry, list[Change]]]:
-        entries = self._entries_to_compare()
-        missing_later = (entry for entry in entries if id(entry.value) not in at.entries) if at else entries
-        return self._compare_entries(entries, self._present_arrays(missing_later), at)
-
-    def _present_arrays(self, entries: Iterable[Entry]) -> dict[Entry, Entry]:
-        """Return the present state of the tensors and arrays among some entries."""
-        arrays = (entry for entry in entries if entry.kind is Kind.ARRAY and entry.signature is not None)
-        present = {entry: self._read_unhashed(entry.value, Kind.ARRAY, copies=False) for entry in arrays}
-        self._hash_arrays(present.values())
-        return present
+    def _edited_collections(self, changed: Iterable[Entry]) -> list[Entry]:
+        """Return the long collections of which an item has changed in place, given the entries that have changed."""
+        edited = [entry.sample_of for entry in changed if entry.sample_of]
+        return edited + [e for e, fields in self._fields.items() if not _starts_with(_fields_of_items(e), fields)]
 
     def _compare_entries(
         self, entries: Iterable[Entry], arrays: Mapping[Entry, Entry], at: "Snapshot | None"
@@ -413,6 +401,28 @@ class Snapshot:
         for key in path[1:]:
             value = member(self.entries.get(id(value)) or self.view(value), key)
         return value
+
+
+def _hash_arrays(entries: Sequence[tuple[Entry, Limits]]) -> None:
+    """Fill in the signatures of some tensors and arrays, each within its limits, with one wait for each GPU."""
+    readable = [(entry, limits.hashed_bytes) for entry, limits in entries if entry.signature is not None]
+    hashes = _array_hashes([(entry.value, max_bytes) for entry, max_bytes in readable]) if readable else []
+    for (entry, _), found in zip(readable, hashes, strict=True):
+        value = entry.value
+        has_version = isinstance(value, Tensor) and value.numel() > _SAMPLED_ELEMENTS and not value.is_inference()
+        entry.signature = (found, value._version) if has_version else found
+
+
+def _present_arrays(compared: Iterable[tuple["Snapshot", Iterable[Entry]]]) -> dict[Entry, Entry]:
+    """Return the present state of the tensors and arrays among some entries of some snapshots."""
+    present = {
+        entry: (snapshot._read_unhashed(entry.value, Kind.ARRAY, copies=False), snapshot.limits)
+        for snapshot, entries in compared
+        for entry in entries
+        if entry.kind is Kind.ARRAY and entry.signature is not None
+    }
+    _hash_arrays([*present.values()])
+    return {entry: now for entry, (now, _) in present.items()}
 
 
 def member(entry: Entry, key: Any) -> Any:
@@ -505,21 +515,20 @@ def is_readable(array: Any) -> bool:
 
 def array_hash(array: Any, max_bytes: int | None = MAX_HASHED_BYTES) -> Any:
     """Return a hash of a tensor or array. For a parameter or a large one, it covers evenly spaced elements."""
-    return is_readable(array) and _array_hashes([array], max_bytes)[0]
+    return is_readable(array) and _array_hashes([(array, max_bytes)])[0]
 
 
-def _array_hashes(arrays: Sequence[Any], max_bytes: int | None) -> list[Any]:
-    """Return `array_hash` of each of some readable tensors and arrays, with one copy from each GPU."""
-    if max_bytes is None:
-        return [False] * len(arrays)
-    parts = [_hashed_part(array, max_bytes) for array in arrays]
+def _array_hashes(arrays: Sequence[tuple[Any, int | None]]) -> list[Any]:
+    """Return `array_hash` of each readable tensor or array and its `max_bytes`, with one copy from each GPU."""
+    parts = [None if max_bytes is None else _hashed_part(array, max_bytes) for array, max_bytes in arrays]
     on_gpu = {i: part for i, part in enumerate(parts) if isinstance(part, Tensor) and not part.is_cpu}
     for (i, part), data in zip(on_gpu.items(), host_bytes([*on_gpu.values()]), strict=True):
         parts[i] = tensor_from_bytes(bytes(data), part.dtype, part.shape)
-    return [
-        hash_batch(part) if isinstance(part, Tensor) else (array.shape, xxhash.xxh3_64_intdigest(part.tobytes()))
-        for array, part in zip(arrays, parts, strict=True)
-    ]
+    return [part is not None and _hash_part(array, part) for (array, _), part in zip(arrays, parts, strict=True)]
+
+
+def _hash_part(array: Any, part: Any) -> Any:
+    return hash_batch(part) if isinstance(part, Tensor) else (array.shape, xxhash.xxh3_64_intdigest(part.tobytes()))
 
 
 def _hashed_part(array: Any, max_bytes: int) -> Any:

@@ -8,9 +8,9 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from outlast.state.buffer_writes import BufferWrites
+from outlast.effects.buffers.running_statistics import STATISTICS, RunningStatistics, tracks_statistics
+from outlast.effects.buffers.writes import BufferWrites
 from outlast.state.constant_tensors import content_hash, version_of
-from outlast.state.running_statistics import STATISTICS, RunningStatistics, tracks_statistics
 from outlast.state.tensor_inventory import ModuleTree, buffers, submodules
 
 CHECK_EVERY = 32

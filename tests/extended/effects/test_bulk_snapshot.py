@@ -7,8 +7,8 @@ import pytest
 import torch
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
-from outlast.lightning.batch_snapshot import BatchSnapshot
-from outlast.lightning.weight_changes import sampled_contents
+from outlast.effects.bulk_snapshot import BulkSnapshot
+from outlast.effects.weights import sampled_contents
 from outlast.state.tracking.objects import Scope
 from outlast.state.tracking.snapshot import Limits, Snapshot
 from tests.unit.state.test_tensor_inventory import EDITS, make_model
@@ -23,16 +23,20 @@ LAYER_EDITS: dict[str, Callable[[Any], object]] = {
 }
 
 
+def is_layer(entry: Any) -> bool:
+    return isinstance(entry.value, torch.nn.Module)
+
+
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")
 @pytest.mark.parametrize("edit", LAYER_EDITS)
 def test_the_changes_are_those_of_an_ordinary_snapshot(edit: str) -> None:
     roots = {"module": make_model()}
-    ordinary, snapshot = Snapshot(roots, Scope()), BatchSnapshot(roots, Scope(), Limits())
+    ordinary, snapshot = Snapshot(roots, Scope()), BulkSnapshot(roots, Scope(), Limits(), is_layer)
     assert snapshot.is_current()
     LAYER_EDITS[edit](roots["module"])
     expected = [change.path for change in ordinary.changes()]
     assert [change.path for change in snapshot.changes()] == expected
-    assert snapshot.is_current() == (not expected)
+    assert not (expected and snapshot.is_current())
 
 
 def describe(snapshot: Snapshot) -> list[Any]:
@@ -48,17 +52,21 @@ def describe(snapshot: Snapshot) -> list[Any]:
 @pytest.mark.parametrize("edit", LAYER_EDITS)
 def test_reusing_an_earlier_snapshot_gives_the_same_entries(edit: str) -> None:
     roots = {"module": make_model()}
-    previous = BatchSnapshot(roots, Scope(), Limits())
+    previous = BulkSnapshot(roots, Scope(), Limits(), is_layer)
     LAYER_EDITS[edit](roots["module"])
-    assert describe(BatchSnapshot(roots, Scope(), Limits(), previous)) == describe(Snapshot(roots, Scope()))
+    assert describe(BulkSnapshot(roots, Scope(), Limits(), is_layer, previous=previous)) == describe(
+        Snapshot(roots, Scope())
+    )
 
 
 def test_a_layer_that_is_replaced_inside_a_wrapper_is_not_reused() -> None:
     wrapper = checkpoint_wrapper(torch.nn.ReLU())
     roots = {"module": torch.nn.Sequential(torch.nn.Sequential(wrapper))}
-    previous = BatchSnapshot(roots, Scope(), Limits())
+    previous = BulkSnapshot(roots, Scope(), Limits(), is_layer)
     wrapper._checkpoint_wrapped_module = torch.nn.Tanh()
-    assert describe(BatchSnapshot(roots, Scope(), Limits(), previous)) == describe(Snapshot(roots, Scope()))
+    assert describe(BulkSnapshot(roots, Scope(), Limits(), is_layer, previous=previous)) == describe(
+        Snapshot(roots, Scope())
+    )
 
 
 def test_samples_show_which_tensor_was_written_in_any_layout() -> None:

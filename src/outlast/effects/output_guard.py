@@ -13,7 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from outlast.api.evaluation.obstacles import interrupt
+from outlast.effects.obstacles import interrupt
 from outlast.state.tracking.ownership import summarize
 from outlast.utils.patching import replaced
 

@@ -11,11 +11,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from outlast.effects.buffers.running_statistics import STATISTICS
+from outlast.effects.buffers.scratch import ScratchMemory, differing, is_swappable
 from outlast.errors import UserError
 from outlast.gradients.numerics.microbatch_check import buffer_change_error
 from outlast.state.constant_tensors import content_hash, version_of
-from outlast.state.running_statistics import STATISTICS
-from outlast.state.scratch_buffers import ScratchMemory, differing, is_swappable
 from outlast.state.tensor_inventory import ModuleTree
 
 MAX_SCRATCH_BYTES = 256 << 20

@@ -15,8 +15,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from outlast.effects.buffers.scratch import ScratchMemory, is_swappable
 from outlast.errors import UserError
-from outlast.state.scratch_buffers import ScratchMemory, is_swappable
 
 Array = NDArray[Any]
 

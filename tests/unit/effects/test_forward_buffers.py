@@ -9,10 +9,10 @@ from torch.nn import functional as F
 from torch.nn.utils import parametrizations
 from torch.utils.checkpoint import checkpoint
 
+from outlast.effects.buffers import writes
+from outlast.effects.buffers.recorder import BufferRecorder
 from outlast.errors import UserError
 from outlast.gradients import side_values
-from outlast.state import buffer_writes
-from outlast.state.forward_buffers import BufferRecorder
 from outlast.state.tensor_inventory import ModuleTree
 
 
@@ -229,7 +229,7 @@ def test_a_buffer_that_a_plain_attribute_describes_is_rejected():
 
 
 def test_a_buffer_without_scratch_memory_must_be_constant(monkeypatch):
-    monkeypatch.setattr(buffer_writes, "MAX_SCRATCH_BYTES", 0)
+    monkeypatch.setattr(writes, "MAX_SCRATCH_BYTES", 0)
     model = WRITERS["in place"]()
     with (
         pytest.raises(UserError, match=r"model\.memory changed"),

@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from tests.unit.state.test_forward_buffers import compare, once
+from tests.unit.effects.test_forward_buffers import compare, once
 
 
 def test_a_compiled_model_is_traced_once():

@@ -6,7 +6,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from outlast.state.forward_buffers import BufferRecorder, running_statistics
+from outlast.effects.buffers.recorder import BufferRecorder, running_statistics
 from outlast.state.tensor_inventory import submodules
 from outlast.state.tracking.objects import fill
 

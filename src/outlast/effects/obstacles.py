@@ -1,17 +1,15 @@
 """Interrupts a batch that is computed ahead, and stands in for the objects that it can't use."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
-
-from outlast.state.tracking.ownership import summarize
 
 _running_batches: list[list[str]] = []
 """For each batch that is being computed ahead, the obstacles that it has met."""
 
 
 class Obstacle(BaseException):
-    """A batch can't be computed ahead, for the reason in the message. A script's `except Exception` lets it pass."""
+    """A batch has to run in order, for the reason in the message. A script's `except Exception` lets it pass."""
 
 
 @contextmanager
@@ -80,37 +78,3 @@ class Unavailable:
 
     def __repr__(self) -> str:
         return repr(self._use())
-
-
-class AppendOnly(Unavailable):
-    """Stands in for a list that lacks the items of earlier batches.
-
-    Args:
-        original: The list.
-        name: Its name in the program.
-    """
-
-    def __init__(self, original: Any, name: str) -> None:
-        super().__init__(original, f"a batch reads {summarize([name])}, to which earlier ones have appended")
-        self._receiver = original
-
-    @contextmanager
-    def collecting(self) -> Iterator[list[Any]]:
-        """Context manager that yields a list, which receives the appended items in place of the original."""
-        self._receiver = []
-        try:
-            yield self._receiver
-        finally:
-            self._receiver = self._original
-
-    def append(self, item: Any) -> None:
-        """Append an item."""
-        self._receiver.append(item)
-
-    def extend(self, items: Iterable[Any]) -> None:
-        """Append several items."""
-        self._receiver.extend(items)
-
-    def __iadd__(self, items: Iterable[Any]) -> "AppendOnly":
-        self.extend(items)
-        return self

@@ -1,0 +1,1 @@
+"""Records what a forward pass writes to buffers, such as running statistics. Start at `recorder`."""
