@@ -149,6 +149,9 @@ class StepSequence:
         """Give the code after the loop the final state, even if this process has loaded that and opened no step."""
         if self._loop.tracker.restores_itself:
             self._loop.tracker.restore()
+        self._loop.tracker.main.set_role(
+            is_leader=True, warns=self._engine.is_leader()
+        )  # any group may have to lead it
         self._driver.assign_loaded(in_step=False)
         self.seed_end()
 
@@ -174,14 +177,22 @@ class StepSequence:
         """Give the script the values with which a step begins, and copy those that a peer or a stop may need."""
         if self._loop.tracker.restores_itself:
             self._restore_tracked_values(step)
-        follow_leader(self._engine, self._engine.is_leader())
+        self._follow_leader()
         opened_at, self._opened_at = self._opened_at, time.monotonic()
         is_slow = self._opened_at - opened_at > SLOW_STEP_S
         self._loop.open_step(may_export=is_slow or not isinstance(self._engine.coordinator, LocalCoordinator))
 
+    def _follow_leader(self) -> None:
+        """Make this process continue the main process's values and logs, if its group has become the leader."""
+        self._loop.tracker.main.set_role(self._engine.is_leader())
+        follow_leader(self._engine, self._engine.is_leader())
+
     def _commit_tracked(self, step: int, is_checkpoint: bool) -> None:
         """Tell the tracker that an update has ended. Whenever it examines its values, look at signal handlers too."""
-        if self._loop.tracker.commit(step, is_checkpoint):
+        is_examined = self._loop.tracker.commit(step, is_checkpoint)
+        if self._engine.sync.is_synchronous:  # otherwise the commit is the round
+            self._loop.tracker.main.commit(step, is_thorough=is_examined)
+        if is_examined:
             self._loop.side_effects.watch_signals()
 
     def _record_next_step(self) -> Iterator[Step]:
@@ -241,7 +252,7 @@ class StepSequence:
             self._record_abandoned_step()
             self.abandon()
         self._loop.tracker.begin_update()
-        follow_leader(self._engine, self._engine.is_leader())
+        self._follow_leader()
         step.skipped = plan.skipped or None
         if plan.is_idle:
             yield from self._driver.update.begin_idle(step)

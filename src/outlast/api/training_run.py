@@ -134,6 +134,7 @@ class Run:
     def is_leader_group(self) -> bool:
         """Whether this process belongs to the leading group. Use it around collectives, such as a sharded export."""
         sequence = self._sequence
+        self._loop.tracker.main.is_asked = True
         is_stopping = sequence.is_stopping and not self.front_end.has_fixed_loop
         if sequence.is_checking_data or sequence.is_repeating or is_stopping:
             return False

@@ -151,6 +151,12 @@ class CustomLoop(Workload):
         for _, unsaved in (summary[UNSAVED_TENSORS] for summary in summaries if UNSAVED_TENSORS in summary):
             self.state.compare_unsaved(unsaved)
 
+    def main_values_report(self) -> Mapping[str, Any] | None:
+        return self.tracker.main.report()
+
+    def receive_main_values(self, reports: Sequence[Mapping[str, Any]], has_peers: bool) -> None:
+        self.tracker.receive(reports, has_peers, self.engine.sync.is_synchronous)
+
     def open_step(self, may_export: bool) -> None:
         """Note that a step begins. `may_export` says whether the last commit's state may be needed during it."""
         self.batches = self.undo_microbatches = None
@@ -175,6 +181,7 @@ class CustomLoop(Workload):
 
     def on_round(self, metrics: dict[str, float], totals: Totals, seconds: float) -> None:
         self.state.loss = metrics["loss"]
+        self.tracker.main.commit(self.engine.sync.round, is_thorough=True)
         self.after_commit()
 
     def after_commit(self) -> None:

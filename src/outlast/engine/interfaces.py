@@ -134,6 +134,13 @@ class Coordinator:
         """
         yield from range(count)
 
+    def result_of_leader(self, name: str, own: bytes) -> bytes | None:
+        """Return the `own` of the leader's rank 0, or None if it is lost. `name` identifies the call within the step.
+
+        Each rank calls this by itself, and waits for no other process than that one.
+        """
+        return own
+
     def exchange(self, work: Callable[[Exchange], T], microbatches: int) -> T | None:
         """Run `work`, which communicates with the groups of `position`, between two steps. Return None if that fails.
 

@@ -148,6 +148,13 @@ class Workload:
     def compare_tracked(self, summaries: Sequence[Mapping[str, Any]]) -> None:
         """Compare the groups' results of `tracked_summary`."""
 
+    def main_values_report(self) -> Mapping[str, Any] | None:
+        """Return JSON about the values that only the leader changes, for each quorum request."""
+        return None
+
+    def receive_main_values(self, reports: Sequence[Mapping[str, Any]], has_peers: bool) -> None:
+        """Take the `main_values_report` of the groups that have this commit. `has_peers` counts lagging ones too."""
+
     def on_early_end(self) -> None:
         """Handle an early end of the run: the step that was just committed or loaded is now the last."""
 

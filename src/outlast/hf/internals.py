@@ -24,6 +24,7 @@ from outlast.utils.default_env import default_env_vars
 METHODS = (
     *("_determine_best_metric", "_load_best_model", "_load_from_checkpoint", "_load_optimizer_and_scheduler"),
     *("_maybe_log_save_evaluate", "_save_checkpoint", "get_batch_samples", "_inner_training_loop", "_prepare_inputs"),
+    "_evaluate",
 )
 """The methods of `Trainer` that its loop calls and that the integration overrides."""
 ATTRIBUTES = ("_globalstep_last_logged", "_total_loss_scalar", "current_flos", "current_gradient_accumulation_steps")
@@ -69,6 +70,12 @@ class TrainerOverrides(Trainer):
                 super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
             session.microbatches.loss = float(tr_loss)
         session.after_log_save_evaluate()
+
+    def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        """Make a scheduled evaluation, whose result on every process has the main process's metrics."""
+        session = self._session
+        with session.metrics.scheduled() if session and session.run else nullcontext():
+            return super()._evaluate(*args, **kwargs)
 
     def _determine_best_metric(self, metrics: dict[str, float], *args: Any, **kwargs: Any) -> bool:
         """Report a scheduled evaluation to the run. `on_evaluate` would also see those that a callback makes."""

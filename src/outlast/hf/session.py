@@ -34,6 +34,7 @@ from outlast.hf.data import StepLoader
 from outlast.hf.ddp_loader import split_batches
 from outlast.hf.epochs import EpochHooks
 from outlast.hf.leader_setup import LeaderSetup
+from outlast.hf.main_metrics import MainMetrics
 from outlast.hf.microbatches import MicrobatchRunner
 from outlast.hf.rank_view import RankView
 from outlast.hf.starting_point import StartingPoint
@@ -66,6 +67,7 @@ class Session:
     steps: StepLoader
     microbatches: MicrobatchRunner
     checkpoint_dirs: CheckpointDirs
+    metrics: MainMetrics
     best: BestWeights | None = None
     wants_loader = False
     """Whether the trainer's loop is about to ask for its DataLoader."""
@@ -82,7 +84,7 @@ class Session:
         self.context = context
         self._trainer, self._starting_point, self._resumes, self._stack = trainer, starting_point, resumes, stack
         self._run_context = stack.enter_context(ExitStack())
-        self._has_begun = self._epoch_ends = self._was_leader = False
+        self._has_begun = self._epoch_ends = self._was_leader = self._is_leader_group = False
         self._held_flags: tuple[bool, ...] = (False, False)
         self._call_event = self._replace(trainer.callback_handler, "call_event", self._on_event)
         self._args = {name: getattr(trainer.args, name) for name in ("ignore_data_skip", "eval_on_start")}
@@ -191,6 +193,7 @@ class Session:
         self._attributes.attach(run.tracker)  # first, because a resume already looks for changes
         self.run = self.microbatches.run = self._run_context.enter_context(run)
         self._stack.callback(run.tracker.close)
+        self.metrics = MainMetrics(t, run, self.context.is_semi_sync)
         run.watch_data(steps.source, [steps.loader])
         run.expect_evaluations(self._next_evaluation)
         run.declare_step_setup(self._epochs.has_hook("on_step_begin"))
@@ -304,8 +307,10 @@ class Session:
         t, is_leader = self._trainer, self.run.is_leader
         t._set_process_index(int(not is_leader))
         t.state.is_world_process_zero = t.state.is_local_process_zero = is_leader
-        if self._has_begun:
-            self._leader_setup.update(lambda: self._epochs.repeating("on_train_begin", self._num_groups))
+        was_leader_group, self._is_leader_group = self._is_leader_group, self.run.is_leader_group
+        if self._has_begun and self._is_leader_group and not was_leader_group:
+            with self.run.tracker.main.kept():
+                self._leader_setup.update(lambda: self._epochs.repeating("on_train_begin", self._num_groups))
         if is_leader and not self._was_leader and self._has_begun:
             t._start_reporting()
         if is_leader and not self._was_leader:
@@ -392,6 +397,10 @@ class Session:
                 epoch, indices = self.steps.locate(self.steps.current)
                 length = self.steps.length if self.steps.is_sized else state.max_steps * self.steps.num_microbatches
                 state.epoch = epoch + indices.stop / length  # the trainer's own value is wrong after a heal
+            case "on_evaluate" if self.run and self.metrics.is_scheduled:
+                self.metrics.complete("on_evaluate", kwargs["metrics"])
+                with self.metrics.in_callbacks():
+                    return self._call_event(event, args, state, control, **kwargs)
             case "on_epoch_end":
                 self._epoch_ends = True
                 if self.steps.jumped:
@@ -480,6 +489,7 @@ class Session:
 
     def end_microbatches(self) -> None:
         """Prepare for the optimizer step: reapply deferred stop requests, and track newly unfrozen parameters."""
+        self._update_leader()  # the step's first leader may have been lost
         control = self._trainer.control
         control.should_epoch_stop |= self._held_flags[0]
         control.should_training_stop |= self._held_flags[1]

@@ -18,7 +18,7 @@ PRIVATE_NAMES: Mapping[str, tuple[str, ...]] = {
     ),
     "loops.evaluation_loop._EvaluationLoop": (
         *("_evaluation_step", "_combined_loader", "_is_sequential", "_seen_batches_per_dataloader"),
-        *("_on_before_batch_transfer", "update_eval_step_metrics"),
+        *("_on_before_batch_transfer", "update_eval_step_metrics", "_on_evaluation_epoch_end"),
     ),
     "utilities.combined_loader": ("_flattened",),
     "loops.optimization.automatic._AutomaticOptimization": (
@@ -36,7 +36,7 @@ PRIVATE_NAMES: Mapping[str, tuple[str, ...]] = {
     "trainer.connectors.checkpoint_connector": ("_ckpt_path", "_select_ckpt_path", "hpc_save_path"),
     "loops.fit_loop": ("_parse_num_batches",),
     "trainer.call": ("_call_callback_hooks", "_call_lightning_module_hook", "_call_lightning_datamodule_hook"),
-    "trainer.trainer": ("_fit_impl", "_loggers"),
+    "trainer.trainer": ("_fit_impl", "_loggers", "_run_sanity_check"),
     "trainer.connectors.accelerator_connector": ("_set_devices_flag_if_auto_passed", "_devices_flag", "_strategy_flag"),
     "trainer.connectors.data_connector": ("_prepare_dataloader",),
     "trainer.connectors.signal_connector": ("_sigterm_notifier_fn", "_has_already_handler"),

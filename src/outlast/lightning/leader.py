@@ -15,10 +15,15 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.integrations.mixins import mix_in, remove_mixin
 from outlast.config.launch_context import launch_context
+from outlast.config.training_context import TrainingContext
+from outlast.data.open_source import stored_metadata
+from outlast.events import last_commit
+from outlast.lightning.attributes import tracked_callbacks
 from outlast.lightning.checkpoint_files import CheckpointFiles
 from outlast.lightning.hooks import inherits
 from outlast.lightning.internals import import_for, package_of
 from outlast.lightning.local_logs import LOCAL_LOGGERS, continue_csv, csv_restorer, share_versions, switch_version
+from outlast.state.tracking.early_changes import EarlyChanges
 from outlast.utils.patching import replaced
 from outlast.utils.rank_env import RankEnv
 
@@ -69,6 +74,8 @@ class LeaderRole:
         self._is_leader_group = not launch_context.is_launched
         self._until_elected, self._until_fit_ends = ExitStack(), ExitStack()
         self.checkpoint_files = CheckpointFiles(trainer)
+        self.sanity_changes = EarlyChanges()
+        """What the sanity check of a launched `fit` has changed."""
         self._leader_name: str | None = None
         """The process that has led the previous step, or "" if this group has only replayed that."""
 
@@ -83,6 +90,8 @@ class LeaderRole:
                 if launch_context.is_launched:
                     self._defer_logging(stack)
                     self._wrap_tuners(stack)
+                    checking = self._checking_sanity()(self._trainer._run_sanity_check)
+                    stack.enter_context(replaced(self._trainer, "_run_sanity_check", checking))
                 else:
                     self._note_local_logs()
                 yield
@@ -115,6 +124,24 @@ class LeaderRole:
         with replaced(trainer.strategy, "is_leader", RankEnv.from_env().rank == 0):
             with replaced(trainer._checkpoint_connector, "_ckpt_path", trainer.ckpt_path):
                 yield
+
+    @contextmanager
+    def _checking_sanity(self) -> Iterator[None]:
+        """Context manager for the sanity check, whose main process is the one that is going to lead a new run.
+
+        A process that starts later must not overwrite the run's files with the results of untrained weights.
+        """
+        trainer = self._trainer
+        if not (trainer.enable_validation and trainer.num_sanity_val_steps):
+            yield
+            return
+        roots = {"module": trainer.lightning_module, "datamodule": trainer.datamodule, **tracked_callbacks(trainer)}
+        self._set_leader(is_leader=_is_first_process(trainer.fit_loop.context))
+        try:
+            with self.sanity_changes.observing(roots):
+                yield
+        finally:
+            self._set_leader(is_leader=False)
 
     def _note_local_logs(self) -> None:
         """Record the directories that Lightning is about to create and the logs that it will delete, for a resume."""
@@ -193,6 +220,29 @@ class LeaderRole:
             self.checkpoint_files.write_again()
         self._buffered.clear()
 
+    def before_update(self, run: IntegrationRun) -> None:
+        """Take over or give up the role for the open step's update, if the leader has changed during that step."""
+        if run.is_leader_group != self._is_leader_group:
+            self._is_leader_group = run.is_leader_group  # this step's checkpoints are yet to be written
+            self.update(run)
+
+    @contextmanager
+    def sharing_metrics(self, run: IntegrationRun) -> Iterator[None]:
+        """Context manager for a validation, whose callbacks then also see what only the main process has logged."""
+        trainer, connector = self._trainer, self._trainer._logger_connector
+        loop = trainer.fit_loop.epoch_loop.val_loop
+        end_epoch = loop._on_evaluation_epoch_end
+
+        def end_epoch_and_share() -> None:
+            end_epoch()
+            callbacks = *trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks, *trainer.lr_scheduler_configs
+            monitored = [getattr(each, "monitor", "") for each in callbacks]
+            missing = run.leader_metrics.missing("validation", connector.metrics["callback"], monitored)
+            connector._callback_metrics.update(missing)
+
+        with replaced(loop, "_on_evaluation_epoch_end", end_epoch_and_share):
+            yield
+
     def _start_throughput_monitors(self) -> None:
         """Start the measurements of `ThroughputMonitor`, which skips `on_train_start` in a group that doesn't lead."""
         monitor_class = import_for(self._trainer, "callbacks").ThroughputMonitor
@@ -208,6 +258,14 @@ class LeaderRole:
                 callback.overwrite = True  # an earlier leader may have written it
                 with replaced(trainer.strategy, "broadcast", lambda value, src=0: value):  # the other ranks don't call
                     callback.setup(trainer, trainer.lightning_module, "fit")
+
+
+def _is_first_process(context: TrainingContext) -> bool:
+    """Return whether this is rank 0 of group 0, in a run that has yet to commit its first step."""
+    if context.is_replay or RankEnv.from_env().rank or launch_context.group:
+        return False
+    run_dir = context.run_dir
+    return run_dir is None or not (last_commit(run_dir, "round") or stored_metadata(run_dir, context.store))
 
 
 def _rank_zero_warn(message: str | Warning, stacklevel: int = 4, **kwargs: Any) -> None:

@@ -124,6 +124,7 @@ class Session:
             self._use_shared_weights(cleanup)
             self._run.declare_step_setup(has_hook(trainer, "on_train_batch_start"))
         self.attributes.attach(self._run.tracker)
+        self._run.tracker.early = leader_role.sanity_changes
         self._histories = LoggerHistories(trainer, self._run.tracker)
         self._run.watch_data(data.source, data.loaders)
         cleanup.callback(self._run.tracker.close)
@@ -214,7 +215,8 @@ class Session:
         trainer = self._trainer
         self._run.forbid_abandoning()  # it may come between two batches of a step, and its hooks can't be undone
         with DividedValidation(trainer, self.attributes, self._run.evaluations).installed():
-            results = validate()
+            with self._leader_role.sharing_metrics(self._run):
+                results = validate()
         metrics = {name: value for result in results for name, value in result.items()}
         if metrics and self.step is not None and not trainer.sanity_checking:
             step = self.step if self._manual else self._num_counted  # the open step may still be accumulating
@@ -421,6 +423,7 @@ class Session:
 
     def _before_update(self, hooks: Callable[..., None], *args: Any) -> None:
         """Run `on_before_optimizer_step` and gradient clipping, unless the step is idle and so has no gradient."""
+        self._leader_role.before_update(self._run)
         if self.step and self.step.is_idle:
             return
         with self._window.zeros_if_skipped() if self._window else nullcontext():

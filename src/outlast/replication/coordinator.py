@@ -33,6 +33,7 @@ from outlast.parallel.devices import check_nccl
 from outlast.replication.connection import Connection, connect
 from outlast.replication.item_sharing import Key
 from outlast.replication.join_declaration import with_shares
+from outlast.replication.leader_results import LeaderResults
 from outlast.replication.lighthouse.client import LighthouseError
 from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.peer_links import open_bucket
@@ -72,6 +73,7 @@ class ReplicatedCoordinator(Coordinator):
         self.name = f"g{ft.replica_id}:{engine.events.common['life']}"
         self.driver: ProtocolDriver | None = None
         self._bucket: BucketStore | None = None
+        self._leader_results: LeaderResults | None = None
         self._history = History()
         """The history that was loaded last. Once the protocol runs, that has the current one."""
 
@@ -105,6 +107,7 @@ class ReplicatedCoordinator(Coordinator):
         engine = self.engine
         driver_type = SynchronousDriver if engine.sync.is_synchronous else RoundDriver
         self.driver = driver_type(engine, self.join(), self.perform)
+        self._leader_results = self._serve_leader_results()
         self.warm_up()
         yield from self.driver
         is_finished = engine.step == engine.total_steps
@@ -125,6 +128,8 @@ class ReplicatedCoordinator(Coordinator):
             self.connection.links.membership.close()
             timeout_s = min(self.timeouts.phase, self.engine.stop.deadline - time.monotonic())
             self.connection.recovery.close(timeout_s)
+        if self._leader_results:
+            self._leader_results.close()
         self.connection.links.close()
 
     def join(self) -> Connection:
@@ -132,6 +137,16 @@ class ReplicatedCoordinator(Coordinator):
         return connect(
             self.engine, self.name, self.timeouts, self.heartbeat, self.lighthouse, self._bucket, self._history
         )
+
+    def _serve_leader_results(self) -> LeaderResults | None:
+        links = self.connection.links
+
+        def may_compute(step: int) -> bool:
+            return self._attempt is not None and self.engine.step < step
+
+        if links.network is None:
+            return None
+        return LeaderResults(links.network, self.timeouts, may_compute, links.membership.has_left, self.busy)
 
     def warm_up(self) -> None:
         """Start the heartbeats, and compute a first microbatch, which may be slow, before peers wait for this group."""
@@ -358,6 +373,17 @@ class ReplicatedCoordinator(Coordinator):
         key = Key(engine.step + 1, f"{name} {self.driver.step_lineage} {gradient_hash}", count, workers is not None)
         preferred = range(workers.position, count, workers.count) if workers else ()
         return connection.links.items.divide(key, connection.protocol.peers, results, preferred)
+
+    def result_of_leader(self, name: str, own: bytes) -> bytes | None:
+        if not (self._leader_results and isinstance(self.driver, SynchronousDriver)):
+            return own
+        step, name = self.engine.step + 1, f"{name} {self.driver.step_lineage}"
+        if self.is_leader and self.ranks.rank == 0:
+            self._leader_results.offer(step, name, own)
+            return own
+        peers = self.connection.protocol.peers
+        others = {peer: address for peer, address in peers.items() if peer != self.name or self.ranks.rank}
+        return self._leader_results.fetch(step, name, self.leadership[0], others)
 
     def exchange(self, work: Callable[[Exchange], T], microbatches: int) -> T | None:
         return self.connection.collectives.exchange(work, microbatches)

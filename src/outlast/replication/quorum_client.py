@@ -145,6 +145,8 @@ class QuorumClient:
             data["gpu"] = gpu
         if (summary := workload.tracked_summary()) is not None:
             data["tracked"] = summary
+        if (report := workload.main_values_report()) is not None:
+            data["main_values"] = report
         data["host"] = socket.gethostname()
         effect = replace(effect, request=replace(own, data=data))
         with self._heartbeat.phase(timeouts.busy_member + timeouts.phase):
@@ -156,11 +158,11 @@ class QuorumClient:
             return Failed(reply["error"], reply["gone"])
         answer = QuorumResult(reply["key"], [Participant(**p) for p in reply["answer"]])
         self._context.reproducibility.compare_gpus("the groups", [p.data.get("gpu") for p in answer.participants])
-        if summary is not None:
-            workload.compare_tracked(
-                [p.data["tracked"] for p in answer.participants if p.step == own.step and "tracked" in p.data]
-            )
         peers = [p for p in answer.participants if p.name != self._name]
+        up_to_date = [p.data for p in answer.participants if p.step == own.step]
+        workload.receive_main_values([each["main_values"] for each in up_to_date if "main_values" in each], bool(peers))
+        if summary is not None:
+            workload.compare_tracked([each["tracked"] for each in up_to_date if "tracked" in each])
         self._membership.on_quorum(reply["created_ns"], [p.name for p in peers])
         if not self._warned_of_address and (warning := unreachable_warning(self._name, peers)):
             self._warned_of_address = True

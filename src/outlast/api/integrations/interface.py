@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from outlast.api.collectives import Connect
 from outlast.api.evaluation.divider import EvaluationDivider
 from outlast.api.integrations.folding import OPTION, FoldingPolicy
+from outlast.api.integrations.leader_metrics import LeaderMetrics
 from outlast.api.microbatch_hook import MicrobatchHook
 from outlast.api.round_verification import RoundVerifier
 from outlast.api.run import RUN_CLASS, run
@@ -40,6 +41,8 @@ class IntegrationRun(Run):
     front_end = INTEGRATION
     evaluations: EvaluationDivider
     """Divides the batches of the framework's evaluations among the groups, once the run is entered."""
+    leader_metrics: LeaderMetrics
+    """Gives every process the metrics that only the main process computes, once the run is entered."""
     _folding: FoldingPolicy
 
     @classmethod
@@ -83,6 +86,7 @@ class IntegrationRun(Run):
         self._folding.is_safe(self.notify)
         self.evaluations = EvaluationDivider(self._loop, self._sequence, self.notify)
         self._until_exit.callback(self.evaluations.close)
+        self.leader_metrics = LeaderMetrics(self._loop, self._sequence)
         return self
 
     # The run ---------------------------------------------------------------------------------------

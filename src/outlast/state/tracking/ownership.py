@@ -5,6 +5,7 @@ import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
+from enum import Enum, auto
 from typing import Any
 
 CLOCKS = {"wall": time.time, "monotonic": time.monotonic}
@@ -77,17 +78,56 @@ def differing_names(hashes: Sequence[Mapping[str, str]]) -> list[str]:
     return sorted(name for name, found in by_name.items() if len(found) > 1 and "" not in found)
 
 
-class Comparison:
-    """Compares the tracked values of the groups, or of a group's ranks."""
+class Owner(Enum):
+    """Which processes change a value."""
 
-    def __init__(self) -> None:
+    ALL = auto()
+    """All change it alike."""
+    EACH = auto()
+    """Each changes it in its own way, as with a timing."""
+    MAIN = auto()
+    """The main process makes changes that the others don't."""
+
+
+def find_owner(
+    known: Owner | None, in_leader: str | None, in_followers: Sequence[str | None], is_synchronous: bool
+) -> Owner | None:
+    """Return the owner of a value that some group has changed, or None if that is still unknown.
+
+    Args:
+        known: The owner according to earlier steps.
+        in_leader: A hash of the leader's change, or None if it has made none.
+        in_followers: The same for each follower.
+        is_synchronous: Whether the groups have made the same steps. Otherwise any value that they all change differs.
+    """
+    is_only_in_leader = not any(in_followers)
+    if known is Owner.MAIN:
+        return known
+    if not is_synchronous:
+        return known or (Owner.MAIN if is_only_in_leader else Owner.EACH)
+    if in_leader in in_followers:
+        return known or (Owner.ALL if in_leader else None)
+    if is_only_in_leader or known is Owner.ALL:  # as with a total that the main process resets when it logs
+        return Owner.MAIN
+    return known or (Owner.EACH if in_leader else Owner.MAIN)  # as with a list that the main process has cleared
+
+
+class Comparison:
+    """Compares the tracked values of the groups, or of a group's ranks.
+
+    Args:
+        first_is_main: Whether the first process is the one whose values are saved, so that it alone may change one.
+    """
+
+    def __init__(self, first_is_main: bool = False) -> None:
+        self._first_is_main = first_is_main
         self._streaks = Counter[str]()
 
     def differing(self, summaries: Sequence[Mapping[str, Sequence[Any]]]) -> Iterator[tuple[str, bool, bool]]:
         """Yield each name whose values differ, whether it belongs to the process, and whether it is optional.
 
         A flag that differs belongs to the process, and so does a number or string that all processes keep changing
-        differently. Anything else, such as a best loss that only the leader updates, is worth restoring.
+        differently. Anything else is worth restoring.
 
         Args:
             summaries: For each process, name -> its value's hash ("" if it may differ), the name of its type, whether
@@ -98,5 +138,6 @@ class Comparison:
             _, types, are_new, are_optional = zip(*rows, strict=True)
             self._streaks[name] = self._streaks[name] + 1 if all(are_new) and {*types} <= {"int", "float", "str"} else 0
             is_own = "bool" in types or self._streaks[name] > (0 if any(are_optional) else 1)
-            if is_own or not self._streaks[name]:
+            is_mains = self._first_is_main and not any(are_new[1:])
+            if is_own or not (self._streaks[name] or is_mains):
                 yield name, is_own, any(are_optional)

@@ -32,6 +32,7 @@ class TrackedState:
         roots: The names of the roots. Under them, whatever has no record had its initial value.
         ignored: The names that aren't tracked, with the reason.
         guards: A flag -> a value that can't be stored and appeared together with it.
+        has_early_changes: Whether the records include `EarlyChanges`. Up to 0.5.0, those counted as initial values.
     """
 
     records: Sequence[Record] = ()
@@ -39,6 +40,7 @@ class TrackedState:
     roots: Sequence[str] = ()
     ignored: Mapping[str, str] = field(default_factory=dict)
     guards: Mapping[str, str] = field(default_factory=dict)
+    has_early_changes: bool = False
 
     def export(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return tensors and metadata for `read`. The records' text is a tensor too, because it may be long."""

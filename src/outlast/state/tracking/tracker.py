@@ -18,8 +18,10 @@ from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.earlier_attributes import EarlierFormat
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.tracking.derived_tensors import DerivedTensors
+from outlast.state.tracking.early_changes import EarlyChanges
 from outlast.state.tracking.frames import user_frames
 from outlast.state.tracking.hook_flags import HookFlags
+from outlast.state.tracking.main_values import MainValues, Report
 from outlast.state.tracking.objects import MISSING, Kind, holds_resource, is_native_or_process
 from outlast.state.tracking.ownership import Comparison, is_listed, summarize
 from outlast.state.tracking.program import TrackedProgram
@@ -53,6 +55,8 @@ class StateTracker:
 
     Attributes:
         derived: Follows what the script computes from the training state, until the loop begins.
+        early: What a trainer has changed before the run began. A front end may replace it until the loop begins.
+        main: Hands the values that only the main process changes from one leader to the next.
         recreated: The names that are assigned by code which every restarted process runs again.
         loaded: The state that was loaded since the last commit, if any.
         summary: Describes the values after the last commit to the other groups, if they were examined.
@@ -72,7 +76,10 @@ class StateTracker:
         self.derived = DerivedTensors()
         self.recreated, self._recreated_in_epoch = set[str](), set[str]()
         self._earlier = [o for o in objects.others if isinstance(o, EarlierFormat)]
-        self._comparisons, self._digests = {"groups": Comparison(), "ranks": Comparison()}, dict[str, str]()
+        self.early = EarlyChanges()
+        self.main = MainValues(self.program, self.report, lambda name: name in self.recreated)
+        self._comparisons = {"groups": Comparison(), "ranks": Comparison(first_is_main=True)}
+        self._digests = dict[str, str]()
         self._epoch_starts, self._guards = dict[str, Sequence[Record]](), dict[str, str]()
         self._hook_flags = HookFlags(self.program)
         self._library_internals = set[str]()
@@ -91,7 +98,11 @@ class StateTracker:
     def begin(self) -> None:
         """Take the snapshot from which changes are counted."""
         self.derived.stop()
-        self.program.begin(self.derived)
+        with self.early.undone():
+            self.program.begin(self.derived)
+            self.main.begin()
+        if self.early.changes:  # a restarted process makes them again
+            self.recreated |= {change.name for change in self.program.changes()}
         self._compare_large_arrays(is_required=True)
         generators = [e.value for e in self.program.initial.entries.values() if e.kind is Kind.GENERATOR]
         # An RNG may first draw in an open step, as when an environment's episode ends.
@@ -102,6 +113,8 @@ class StateTracker:
         """Release the program's objects."""
         self.derived.stop()
         self.program.release()
+        self.main.close()
+        self.early = EarlyChanges()
         self._committed = self.loaded = None
         self._reassigned = {}
         self._records, self._changing, self._epoch_starts, self._optional = [], {}, {}, {}
@@ -157,6 +170,14 @@ class StateTracker:
         self.program.clocks.is_starting = self.num_commits < 2
         return is_due
 
+    def receive(self, reports: Sequence[Mapping[str, Any]], has_peers: bool, is_synchronous: bool) -> None:
+        """Learn the main process's values from a quorum. See `MainValues.receive` for the arguments."""
+        ranks = self._objects.ranks
+        has_own_values = bool(ranks.layout and ranks.rank)  # each rank of a mesh saves its own
+        parsed = [Report(**report) for report in reports]
+        if self.main.receive(parsed, has_peers, is_synchronous, only_owned=has_own_values):
+            self._records = None
+
     def _compare_large_arrays(self, is_required: bool) -> bool:
         """Hash the large arrays completely, if that is required or within their share of time. Return whether it is."""
         started_at = time.monotonic()
@@ -210,7 +231,8 @@ class StateTracker:
             self._compare_large_arrays(is_required=True)
             self._records, _ = self._examine()
         records = [record for record in self._records if program.is_tracked(record.name)]
-        return TrackedState(records, self._epoch_starts, [*program.initial.roots], program.ignored, self._guards)
+        roots, has_early_changes = [*program.initial.roots], self.early.was_observed
+        return TrackedState(records, self._epoch_starts, roots, program.ignored, self._guards, has_early_changes)
 
     def report_saved(self) -> None:
         """List what a checkpoint holds for the first time, and what it leaves to each process."""
@@ -228,7 +250,7 @@ class StateTracker:
         """Return the records of the changes and a summary for `Comparison`, and name what can't be restored."""
         program, earlier = self.program, self._digests
         program.include_unsaved_optimizers()
-        changes = program.changes(at=self._committed)
+        changes, of_leader = self.main.replace_own(program.changes(at=self._committed), self._committed)
         records = program.write(changes, self._committed)
         records = self._mark_reassigned(changes, records)
         self._digests = {record.name: record.digest() for record in records}
@@ -238,7 +260,7 @@ class StateTracker:
         self._update_guards([(change, record) for change, record in recorded if change.name not in earlier], earlier)
         self._examine_hook_flags([c for c in changes if earlier.get(c.name) != self._digests[c.name]])
         self._report_unrestorable(recorded, earlier)
-        return records, self._summarize(recorded, earlier)
+        return records + of_leader, self._summarize(recorded, earlier)
 
     def _examine_hook_flags(self, new: Sequence[Change]) -> None:
         self.report(
@@ -337,14 +359,17 @@ class StateTracker:
 
     def compare(self, summaries: Sequence[Mapping[str, Any]], between: str = "groups") -> None:
         """Name the values that differ between groups or ranks, and stop tracking those that belong to a process."""
-        found = [*self._comparisons[between].differing([each for each in summaries if len(each) < _MAX_COMPARED])]
+        complete = [each for each in summaries if len(each) < _MAX_COMPARED]
+        compared = [{name: row for name, row in each.items() if not self.main.is_followed(name)} for each in complete]
+        found = [*self._comparisons[between].differing(compared)]
         for name, is_own, is_optional in found:
             if is_own:
                 self.program.ignored[name] = "" if is_optional else f"it differs between {between}"
         self.report(
             [name for name, is_own, is_optional in found if not (is_own or is_optional)],
-            f"warning: {{}} differs between {between}, so a restart or a new leader may see another process's value. "
-            "That is harmless for timings and logs; update anything else alike in every process",
+            f"warning: {{}} differs between {between}, so after a restart or a change of leader, the main process "
+            "may continue with another process's value. If a result or a file depends on it, such as the best model, "
+            "update it alike in every process",
         )
 
     # Restoring -------------------------------------------------------------------------------------
@@ -358,6 +383,7 @@ class StateTracker:
         self._epoch_starts, self._guards = dict(state.epoch_starts), dict(state.guards)
         self._digests, self.summary = {record.name: record.digest() for record in state.records}, None
         self.program.ignored |= state.ignored
+        self.main.on_load()
 
     def restored_library_names(self) -> list[str]:
         """Return the names of the loaded values that belong to objects of installed packages, until the next commit."""
@@ -381,6 +407,11 @@ class StateTracker:
         """
         if not (state := self.loaded):
             return
+        with nullcontext() if state.has_early_changes else self.early.included_in(self.program.initial):
+            self._assign_loaded(state, epoch)
+        self.main.on_restore(state.records)
+
+    def _assign_loaded(self, state: TrackedState, epoch: int | None) -> None:
         for each in self._earlier:
             each.apply()
         program = self.program

@@ -1,0 +1,148 @@
+"""A check for changes that is cheap enough for every step, because it covers only the program's own small objects."""
+
+import argparse
+import types
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+import numpy as np
+import xxhash
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from outlast.state.tracking.objects import MISSING, Kind, Scope, kind_of_class
+from outlast.state.tracking.program import TrackedProgram
+from outlast.state.tracking.snapshot import Change, Entry, Limits, Snapshot, array_hash
+from outlast.utils.stored_types import SCALARS
+
+MAX_WATCHED = 200
+"""How many of the objects that existed when the loop began are watched. Those closest to the roots come first."""
+_MAX_NEW_OBJECTS = 100
+_MAX_ITEMS = 32
+"""The length of the longest collection whose items are watched too."""
+_MAX_HASHED_ELEMENTS = 4096
+_NAMESPACES = (types.SimpleNamespace, argparse.Namespace, types.CellType)
+_CODE = (type, types.FunctionType, types.ModuleType)
+_COLLECTIONS = (Kind.SEQUENCE, Kind.DICT, Kind.SET)
+WITH_NAMED_MEMBERS = (Kind.OBJECT, Kind.VARIABLES)
+
+
+def holder_name(entry: Entry, key: Any) -> str:
+    """Return the name of the variable or attribute that a member of an object is, or that holds it if it is an item."""
+    return entry.name_of(key) if entry.kind in WITH_NAMED_MEMBERS and key is not MISSING else entry.name
+
+
+def shallow_snapshot(
+    roots: Mapping[Any, Any], scope: Scope, max_objects: int, skipped: Collection[int] = ()
+) -> Snapshot:
+    """Return a snapshot of the collections and the user's objects below some roots. It reads no tensor."""
+    root_ids = set(map(id, roots.values()))
+
+    def leaf(value: Any) -> Entry | None:
+        kind = kind_of_class(type(value))
+        is_read = kind is not Kind.ARRAY and (id(value) in root_ids or _is_users(value, scope))
+        return None if is_read else Entry(value, Kind.OPAQUE)
+
+    limits = Limits(objects=max_objects, items=_MAX_ITEMS, length=10_000, hashed_bytes=None)
+    return Snapshot(roots, scope, limits, leaf, skipped)
+
+
+class ChangeProbe:
+    """Finds the variables and attributes that have changed since it last looked. It never waits for a GPU.
+
+    Args:
+        program: The program, once it has its initial snapshot.
+    """
+
+    def __init__(self, program: TrackedProgram) -> None:
+        self._program = program
+        self._watched = [*_watched_entries(program)][:MAX_WATCHED]
+        self.reset()
+
+    @property
+    def _entries(self) -> dict[int, Entry]:
+        """The watched part of the initial snapshot, which gains the variables of functions that are called later."""
+        initial = self._program.initial.entries
+        frames = [initial[id(mirror)] for mirror in self._program.frames.mirrors.values() if id(mirror) in initial]
+        return {id(entry.value): entry for entry in (*frames, *self._watched)}
+
+    def reset(self) -> None:
+        """Count changes from now on."""
+        program = self._program
+        program.read_frames()
+        roots = {key: entry.value for key, entry in self._entries.items()}
+        self._before = shallow_snapshot(roots, program.scope, len(roots) + _MAX_NEW_OBJECTS, program.initial.entries)
+        arrays = (entry for entry in self._before.entries.values() if kind_of_class(type(entry.value)) is Kind.ARRAY)
+        # One that is nested more deeply may be a part of a `state_dict()`, and so change in every step.
+        self._versions = {entry: _version(entry.value) for entry in arrays if len(entry.owners) <= 2}
+
+    def take(self) -> dict[str, str]:
+        """Return the names of what has changed, and count from now on.
+
+        Each name has a short hash of the scalars and lengths in its changes, which equal changes have in common.
+        """
+        program, found = self._program, dict[str, str]()
+        program.read_frames()
+        edited = (entry for entry, version in self._versions.items() if _version(entry.value) != version)
+        changes = [*self._before.changes(exact=True), *(Change(entry, "fill", MISSING, MISSING) for entry in edited)]
+        for change in changes:
+            if not (change.action == "delete" and change.entry.kind is Kind.VARIABLES):
+                root, key, *_ = *change.path, MISSING
+                name = holder_name(program.initial.entries[root], key)
+                found[name] = found.get(name, "") + _describe(change)
+        if changes:
+            self.reset()
+        return {name: xxhash.xxh32_hexdigest(text.encode(errors="replace")) for name, text in found.items()}
+
+    def changes_of(self, names: Collection[str]) -> dict[str, list[Change]]:
+        """Return how each of some variables and attributes differs from the beginning of the loop."""
+        part, found = Snapshot({}, self._program.scope), {name: list[Change]() for name in names}
+        part.entries = {key: e for key, e in self._entries.items() if any(name.startswith(e.name) for name in names)}
+        for change in self._program.changes(part) if names else ():
+            if (name := holder_name(change.entry, change.key)) in found:
+                found[name].append(change)
+        return found
+
+
+def _watched_entries(program: TrackedProgram) -> Iterator[Entry]:
+    """Yield the entries of the initial snapshot that can be reached through the user's objects alone."""
+    reached = set[Entry]()
+    for entry in program.initial.entries.values():
+        value, parent = entry.value, entry.parent
+        if parent is None:
+            is_reached = entry.key not in program.optimizer_states and not _is_data_or_optimizer(type(value))
+        else:
+            is_in_long_collection = parent.kind in _COLLECTIONS and len(parent.contents) > _MAX_ITEMS
+            is_reached = parent in reached and not is_in_long_collection and _is_users(value, program.scope)
+        if is_reached and entry.kind in (Kind.ARRAY, *_COLLECTIONS, *WITH_NAMED_MEMBERS):
+            reached.add(entry)
+            if not issubclass(type(value), tuple | types.FunctionType | types.ModuleType):  # they only lead to others
+                yield entry
+
+
+def _is_users(value: Any, scope: Scope) -> bool:
+    """Return whether a value is a collection, an array, or an object of the program other than its layers and data."""
+    cls = type(value)
+    if kind_of_class(cls) in (Kind.ARRAY, *_COLLECTIONS) or issubclass(cls, _NAMESPACES + _CODE):
+        return True
+    return scope.is_users(cls.__module__) and not (issubclass(cls, nn.Module) or _is_data_or_optimizer(cls))
+
+
+def _is_data_or_optimizer(cls: type) -> bool:
+    return issubclass(cls, Dataset | DataLoader | Sampler | Optimizer)
+
+
+def _version(array: Any) -> Any:
+    """Return a value that changes when a tensor or a small array is written, or None if there is no cheap one."""
+    if isinstance(array, np.ndarray):
+        return array_hash(array) if array.size <= _MAX_HASHED_ELEMENTS else None
+    return None if not isinstance(array, Tensor) or array.is_inference() else array._version
+
+
+def _describe(change: Change) -> str:
+    value = change.entry.value if change.key is MISSING else change.value
+    if type(value) in SCALARS:
+        return repr(value)
+    base: Any = next((base for base in (list, dict, set) if issubclass(type(value), base)), None)
+    return f"{type(value).__name__}{base.__len__(value) if base else ''}"

@@ -1,0 +1,349 @@
+"""The values that only a program's main process changes, such as a best score under `if run.is_leader`.
+
+A program has one main process for its whole life, but the leader that plays it changes. So after a commit, each group
+adds a `Report` to its quorum request. It names what the group has changed, and the leader's also has the records of the
+main process's values. Followers keep those records beside their own values, export them in place of their own, and
+assign them when they become the leader. Every report has all the values, so no group depends on an earlier one.
+"""
+
+import base64
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from outlast.gradients import side_values
+from outlast.state.tracking.change_probe import ChangeProbe, holder_name
+from outlast.state.tracking.objects import MISSING, Kind
+from outlast.state.tracking.ownership import Owner, find_owner, prefixes
+from outlast.state.tracking.program import TrackedProgram
+from outlast.state.tracking.records import Record
+from outlast.state.tracking.snapshot import Change, Snapshot
+
+MAX_BYTES = 128 << 10
+"""The size of all values in a report, which goes through the lighthouse in every step."""
+_TOO_LARGE = f"the values that are sent may have only {MAX_BYTES >> 10} KiB"
+_UNSENT = (
+    "warning: only the main process changes {{}}, which a new leader won't get, because {}. If a result depends on "
+    "it, change it in every process, and test for the main process only where you write files"
+)
+_OUTDATED = (
+    "warning: this group is now the leader, but the previous one didn't send its latest {}, which only the main "
+    "process changes. Its last changes are lost"
+)
+
+
+@dataclass(frozen=True)
+class Report:
+    """What a group tells the others after a commit. Its fields are JSON.
+
+    Attributes:
+        since: The commit after which the group made `changed`, or None if it has loaded a state since.
+        changed: The result of `ChangeProbe.take`.
+        is_equal: For each of the last `values` whose owner was unknown, whether a follower had the same.
+        is_main: Whether the group has led the last update. Only then does it send the remaining fields.
+        values: The encoded records of each value that belongs to the main process, or whose owner is unknown.
+        owned: The names that belong to the main process.
+        optional: The names that a new leader can do without, such as flags, files and the loop's temporary variables.
+    """
+
+    since: int | None = None
+    changed: Mapping[str, str] = field(default_factory=dict)
+    is_equal: Mapping[str, bool] = field(default_factory=dict)
+    is_main: bool = False
+    values: Mapping[str, str] = field(default_factory=dict)
+    owned: Sequence[str] = ()
+    optional: Sequence[str] = ()
+
+
+class MainValues:
+    """Sends the main process's values while this group leads, and keeps them while it follows.
+
+    Args:
+        program: The tracked program.
+        warn: Logs a line about some names, once for each; see `StateTracker.report`.
+        is_recreated: Returns whether a name is assigned by code that a new leader runs again.
+
+    Attributes:
+        is_asked: Whether the program has tested for the main process since the last probe. Until it does, all processes
+            run the same code, and a step costs nothing here.
+    """
+
+    def __init__(
+        self, program: TrackedProgram, warn: Callable[[Iterable[str], str], None], is_recreated: Callable[[str], bool]
+    ) -> None:
+        self._program, self._warn, self._is_recreated = program, warn, is_recreated
+        self.is_asked = False
+        self._probe: ChangeProbe | None = None
+        self._probed_at: int | None = 0
+        self._report: Report | None = None
+        self._has_peers = self._is_main = self._is_loaded = False
+        self._owners: dict[str, Owner] = {}
+        self._values: dict[str, str] = {}
+        """The encoded records that this group sends, or has received."""
+        self._is_current = True
+        """Whether a follower has the main process's values of the last commit."""
+        self._own_digests: dict[str, str] = {}
+        """A follower's own value of each received name, when the leader's was last known to replace it."""
+        self._is_equal: dict[str, bool] = {}
+        self._pending = set[str]()
+        """The names that the leader encodes at its next commit, even if they don't change again."""
+        self._problems: dict[str, str] = {}
+        """Why each of some values can't be sent."""
+        self._optional = set[str]()
+        self._assigned = set[str]()
+        """The names whose values this process has taken over from an earlier main process."""
+
+    def begin(self) -> None:
+        """Start to look for changes, once the program has its initial snapshot."""
+        self._probe = ChangeProbe(self._program)
+
+    def close(self) -> None:
+        """Release the program's objects."""
+        self._probe, self._values = None, {}
+
+    def is_followed(self, name: str) -> bool:
+        """Return whether a difference in a name needs no other warning, because it is a value of the main process."""
+        return any(
+            prefix in self._values or (self._owners.get(prefix) is Owner.MAIN and prefix not in self._optional)
+            for prefix in prefixes(name)
+        )
+
+    def _owned(self) -> set[str]:
+        return {name for name, owner in self._owners.items() if owner is Owner.MAIN and self._is_sendable(name)}
+
+    def _is_sendable(self, name: str) -> bool:
+        return self._program.is_tracked(name) and not self._program.is_per_group(name)
+
+    # Sending ---------------------------------------------------------------------------------------
+
+    def commit(self, number: int, is_thorough: bool) -> None:
+        """Prepare the report of a commit, which is a synchronous step or a round.
+
+        Args:
+            number: The commit's number.
+            is_thorough: Whether to encode all values again, in case the probe has missed a change deep inside one.
+        """
+        self._report = None
+        self._is_loaded = False
+        self._is_current = self._is_main
+        has_values = bool(self._values or self._pending or Owner.MAIN in self._owners.values())
+        if not (self._probe and (has_values or (self.is_asked and self._has_peers))):
+            return
+        changed = {name: mark for name, mark in self._probe.take().items() if self._is_sendable(name)}
+        since, self._probed_at = self._probed_at, number
+        self.is_asked = False
+        if self._is_main:
+            self._encode_changed([*changed, *self._values] if is_thorough else changed)
+        self._report = Report(since, changed, self._is_equal)
+
+    def _encode_changed(self, changed: Iterable[str]) -> None:
+        """Bring the leader's values up to date. One whose owner is unknown is sent only while peers can judge it."""
+        names = {name for name in (*self._pending, *changed) if self._owners.get(name, Owner.MAIN) is Owner.MAIN}
+        names = {name for name in names if self._is_sendable(name) and self._problems.get(name) != _TOO_LARGE}
+        self._pending = names - self._owners.keys()
+        unchanged = self._owned() - names
+        self._values = {name: text for name, text in self._values.items() if name in unchanged}
+        encoded = dict[str, str]()
+        for name, changes in self._changes_of(names if self._has_peers else names - self._pending).items():
+            encoded[name] = self._encode(name, changes)
+        spare_bytes = MAX_BYTES - sum(map(len, self._values.values()))
+        for name, text in sorted(encoded.items(), key=lambda item: (item[0] in self._pending, len(item[1]))):
+            if len(text) > spare_bytes:
+                self._problems[name] = _TOO_LARGE
+            elif text:
+                self._values[name] = text
+                spare_bytes -= len(text)
+        self._pending -= self._problems.keys()
+
+    def _encode(self, name: str, changes: Sequence[Change]) -> str:
+        """Return the records of a name's changes as text, or an empty string if they aren't sent."""
+        records = self._program.write(changes)  # apart from other names, so that they refer to none
+        tensors = [t for record in records for t in record.tensors]
+        is_flag = _has_flag(changes)
+        problem = next((f"it {record.problem}" for record in records if record.problem), "")
+        if is_flag:
+            problem = "it may stand for something that the process has set up"
+        elif any(type(t) is not Tensor or t.layout is not torch.strided for t in tensors):
+            problem = "it holds a sharded or sparse tensor"
+        elif sum(t.nbytes for t in tensors) > MAX_BYTES:
+            problem = _TOO_LARGE
+        is_optional = is_flag or any(record.is_optional for record in records) or (problem and self._is_recreated(name))
+        self._optional = self._optional | {name} if is_optional else self._optional - {name}
+        if problem:
+            self._problems[name] = problem
+            return ""
+        self._problems.pop(name, None)
+        return _to_text(records)
+
+    def report(self) -> dict[str, Any] | None:
+        """Return the report for this group's next quorum request, if it has anything to say."""
+        if self._report is None:
+            return None
+        fields = vars(self._report)
+        if self._is_main:
+            optional = sorted(self._optional)
+            return fields | {"is_main": True, "values": self._values, "owned": [*self._owned()], "optional": optional}
+        return {name: fields[name] for name in ("since", "changed", "is_equal")}
+
+    # Receiving -------------------------------------------------------------------------------------
+
+    def receive(self, reports: Sequence[Report], has_peers: bool, is_synchronous: bool, only_owned: bool) -> bool:
+        """Learn from a quorum, and return whether that may have changed what this process exports.
+
+        Args:
+            reports: Those of the groups that have this group's commit, including its own.
+            has_peers: Whether the quorum has other members, which may be behind.
+            is_synchronous: See `find_owner`.
+            only_owned: Whether to ignore the values whose owner is still unknown.
+        """
+        self._has_peers = has_peers
+        if not (main := next((report for report in reports if report.is_main), None)):
+            return False
+        self._update_owners(main, [report for report in reports if not report.is_main], is_synchronous)
+        owned = self._owned()
+        if self._is_main:
+            shared = self._owners.keys() - owned
+            self._values = {name: text for name, text in self._values.items() if name not in shared}
+            self._pending = (self._pending - shared) | (owned - self._values.keys() - self._problems.keys())
+            for name in sorted(owned & self._problems.keys() - self._optional):
+                self._warn([name], _UNSENT.format(self._problems[name]))
+            return False
+        self._optional = set(main.optional)
+        if self._is_current:  # a repeated quorum may come in the middle of the next step
+            return False
+        unknown = () if only_owned else [*filter(self._is_sendable, main.values.keys() - self._owners.keys())]
+        values = {name: text for name, text in main.values.items() if name in owned or name in unknown}
+        self._note_own_values(values)
+        previous, self._values = self._values, values
+        self._is_current = True
+        return bool(previous or values)
+
+    def _update_owners(self, main: Report, followers: Sequence[Report], is_synchronous: bool) -> None:
+        owners = self._owners
+        owners |= dict.fromkeys(main.owned, Owner.MAIN)
+        comparable = [each.changed for each in followers if each.since == main.since and main.since is not None]
+        for name in set(main.changed).union(*comparable) if comparable else ():
+            marks = [changed.get(name) for changed in comparable]
+            if owner := find_owner(owners.get(name), main.changed.get(name), marks, is_synchronous):
+                owners[name] = owner
+        for name, is_equal in (item for each in followers for item in each.is_equal.items()):
+            owners.setdefault(name, Owner.ALL if is_equal else Owner.MAIN)
+
+    def _note_own_values(self, values: Mapping[str, str]) -> None:
+        """Record which of this follower's values the received ones replace."""
+        changed = self._report.changed if self._report else values
+        names = [name for name, text in values.items() if name in changed or text != self._values.get(name)]
+        self._own_digests |= self._digests(names)
+        unknown = (name for name in values if name not in self._owners)
+        self._is_equal = {name: self._own_digests[name] == _digest(_from_text(values[name])) for name in unknown}
+
+    def _changes_of(self, names: Collection[str]) -> dict[str, list[Change]]:
+        return self._probe.changes_of(names) if self._probe and names else {}
+
+    def _digests(self, names: Collection[str]) -> dict[str, str]:
+        return {name: _digest(self._program.write(changes)) for name, changes in self._changes_of(names).items()}
+
+    def _received(
+        self, committed: Mapping[str, Sequence[Change]], at: Snapshot | None = None
+    ) -> dict[str, list[Record]]:
+        """Return the leader's records of the names that this follower hasn't changed since they arrived."""
+        return {
+            name: _from_text(text)
+            for name, text in self._values.items()
+            if _digest(self._program.write(committed[name], at)) == self._own_digests.get(name)
+        }
+
+    def replace_own(self, changes: Sequence[Change], at: Snapshot | None) -> tuple[list[Change], list[Record]]:
+        """Return the changes that a follower exports itself, and the leader's records that replace the others.
+
+        Args:
+            changes: All changes of this process.
+            at: See `RecordWriter`.
+        """
+        if self._is_main or not self._values:
+            return [*changes], []
+        by_name = {name: [c for c in changes if holder_name(c.entry, c.key) == name] for name in self._values}
+        received = self._received(by_name, at)
+        own = [change for change in changes if holder_name(change.entry, change.key) not in received]
+        return own, [record for records in received.values() for record in records]
+
+    # Changes of the role ---------------------------------------------------------------------------
+
+    def set_role(self, is_leader: bool, warns: bool = True) -> None:
+        """Note whether this group leads. A new leader assigns the main process's values."""
+        if is_leader == self._is_main:
+            return
+        if is_leader:
+            self._adopt(warns)
+        else:
+            self._own_digests = self._digests(self._values)
+        self._is_main = is_leader
+        self._pending = self._owned() | self._values.keys() if is_leader else set()
+
+    def _adopt(self, warns: bool) -> None:
+        own = self._changes_of(self._values)
+        received = self._received(own)
+        if warns and not self._is_loaded:
+            outdated = self._owned() - received.keys() if self._is_current else self._owned()
+            self._warn(sorted(outdated - self._optional), _OUTDATED)
+        self._values = {name: self._values[name] for name in received}
+        self._assign(received, own)
+
+    def _assign(self, records: Mapping[str, Sequence[Record]], own: Mapping[str, Sequence[Change]]) -> None:
+        """Give some names their recorded values. A name without records gets its initial value."""
+        if not records:
+            return
+        for name, each in records.items():
+            subjects = {record.subject for record in each}
+            for change in own[name]:
+                was_there = change.key is MISSING or change.old is not MISSING or change.entry.kind is Kind.DICT
+                if was_there and change.subject not in subjects:
+                    change.undo()
+        self._program.frames.write()
+        failed = self._program.apply([record for each in records.values() for record in each], roots=())
+        self._warn([record.name for record in failed if not record.is_optional], _OUTDATED)
+        self._assigned |= records.keys()
+
+    def on_load(self) -> None:
+        """Note that this process has loaded a state, which has the main process's values."""
+        self._values, self._is_equal, self._pending = {}, {}, set()
+        self._report = None
+        self._is_main = False
+        self._is_loaded = self._is_current = True
+
+    def on_restore(self, records: Iterable[Record]) -> None:
+        """Note that the loaded values have been assigned, which isn't a change that the program has made."""
+        self._assigned |= {record.name for record in records if not record.problem}
+        self._probed_at = None
+        if self._probe:
+            self._probe.reset()
+
+    @contextmanager
+    def kept(self) -> Iterator[None]:
+        """Context manager for a new leader's repetition of setup code, which mustn't reset what it has taken over."""
+        changed = self._changes_of({prefix for name in self._assigned for prefix in prefixes(name)})
+        before = {name: self._program.write(changes) for name, changes in changed.items() if changes}
+        kept = [name for name in before if not (_has_flag(changed[name]) or any(r.problem for r in before[name]))]
+        yield
+        reset = {name: before[name] for name, digest in self._digests(kept).items() if digest != _digest(before[name])}
+        self._assign(reset, self._changes_of(reset))
+
+
+def _has_flag(changes: Iterable[Change]) -> bool:
+    return any(type(change.value) is bool and change.entry.kind is not Kind.DICT for change in changes)
+
+
+def _to_text(records: Sequence[Record]) -> str:
+    return base64.b64encode(side_values.encode({"records": [[*record] for record in records]})).decode()
+
+
+def _from_text(text: str) -> list[Record]:
+    return [Record(*fields) for fields in side_values.decode(base64.b64decode(text))["records"]]
+
+
+def _digest(records: Sequence[Record]) -> str:
+    return " ".join(sorted(record.digest() for record in records))
