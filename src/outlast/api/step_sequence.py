@@ -177,15 +177,11 @@ class StepSequence:
         """Give the script the values with which a step begins, and copy those that a peer or a stop may need."""
         if self._loop.tracker.restores_itself:
             self._restore_tracked_values(step)
-        self._follow_leader()
+        self._loop.tracker.main.set_role(self._engine.is_leader())
+        follow_leader(self._engine, self._engine.is_leader())
         opened_at, self._opened_at = self._opened_at, time.monotonic()
         is_slow = self._opened_at - opened_at > SLOW_STEP_S
         self._loop.open_step(may_export=is_slow or not isinstance(self._engine.coordinator, LocalCoordinator))
-
-    def _follow_leader(self) -> None:
-        """Make this process continue the main process's values and logs, if its group has become the leader."""
-        self._loop.tracker.main.set_role(self._engine.is_leader())
-        follow_leader(self._engine, self._engine.is_leader())
 
     def _commit_tracked(self, step: int, is_checkpoint: bool) -> None:
         """Tell the tracker that an update has ended. Whenever it examines its values, look at signal handlers too."""
@@ -252,7 +248,9 @@ class StepSequence:
             self._record_abandoned_step()
             self.abandon()
         self._loop.tracker.begin_update()
-        self._follow_leader()
+        if self._loop.tracker.main.follows_within_step:  # the step's first leader may have been lost
+            self._loop.tracker.main.set_role(self._engine.is_leader())
+        follow_leader(self._engine, self._engine.is_leader())
         step.skipped = plan.skipped or None
         if plan.is_idle:
             yield from self._driver.update.begin_idle(step)

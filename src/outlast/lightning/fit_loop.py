@@ -15,6 +15,7 @@ from outlast.lightning.loader_sources import snapshot_unseeded_samplers
 from outlast.lightning.loop_mixins import Fetcher
 from outlast.lightning.multiplied_batches import set_up_multiplied
 from outlast.lightning.rank_strategy import own_view
+from outlast.lightning.sanity_check import SanityCheck
 from outlast.lightning.session import Session
 from outlast.lightning.state import preserved
 
@@ -26,6 +27,7 @@ class FitLoop(Mixin):
     """The options passed to `survive`."""
     context: TrainingContext
     leader_role: LeaderRole
+    sanity_check: SanityCheck
     session: Session | None = None
     """The session of the current `fit` call. While it is None, the loops behave as Lightning's."""
     continues_epoch: bool = False
@@ -82,7 +84,8 @@ class FitLoop(Mixin):
         fetcher.teardown()
         with exit_on_user_error(), own_view(self.trainer):  # this reads the first batches
             _check_module(self, fetcher)
-            self.session = session = Session(self, self.context, self.leader_role, self.options, cleanup)
+            with self.sanity_check.opening_run():
+                self.session = session = Session(self, self.context, self.leader_role, self.options, cleanup)
         self._data_fetcher = Fetcher(self.epoch_loop, session)
         cleanup.callback(setattr, self, "session", None)
         return session

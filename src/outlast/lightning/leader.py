@@ -15,15 +15,10 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.integrations.mixins import mix_in, remove_mixin
 from outlast.config.launch_context import launch_context
-from outlast.config.training_context import TrainingContext
-from outlast.data.open_source import stored_metadata
-from outlast.events import last_commit
-from outlast.lightning.attributes import tracked_callbacks
 from outlast.lightning.checkpoint_files import CheckpointFiles
 from outlast.lightning.hooks import inherits
 from outlast.lightning.internals import import_for, package_of
 from outlast.lightning.local_logs import LOCAL_LOGGERS, continue_csv, csv_restorer, share_versions, switch_version
-from outlast.state.tracking.early_changes import EarlyChanges
 from outlast.utils.patching import replaced
 from outlast.utils.rank_env import RankEnv
 
@@ -74,8 +69,6 @@ class LeaderRole:
         self._is_leader_group = not launch_context.is_launched
         self._until_elected, self._until_fit_ends = ExitStack(), ExitStack()
         self.checkpoint_files = CheckpointFiles(trainer)
-        self.sanity_changes = EarlyChanges()
-        """What the sanity check of a launched `fit` has changed."""
         self._leader_name: str | None = None
         """The process that has led the previous step, or "" if this group has only replayed that."""
 
@@ -90,8 +83,6 @@ class LeaderRole:
                 if launch_context.is_launched:
                     self._defer_logging(stack)
                     self._wrap_tuners(stack)
-                    checking = self._checking_sanity()(self._trainer._run_sanity_check)
-                    stack.enter_context(replaced(self._trainer, "_run_sanity_check", checking))
                 else:
                     self._note_local_logs()
                 yield
@@ -104,10 +95,10 @@ class LeaderRole:
         share_versions(self._trainer.loggers)
         for logger in self._trainer.loggers:
             stack.enter_context(replaced(logger, "log_metrics", self._buffering(logger.log_metrics)))
-        self._set_leader(is_leader=False)
+        self.set_leader(is_leader=False)
         _replace_rank_zero_warn()
         stack.enter_context(self._until_elected).enter_context(replaced(LeaderRole, "is_undecided", True))
-        stack.callback(lambda: self._set_leader(is_leader=self._is_leader))
+        stack.callback(lambda: self.set_leader(is_leader=self._is_leader))
 
     def _wrap_tuners(self, stack: ExitStack) -> None:
         for callback in self._trainer.callbacks:
@@ -124,24 +115,6 @@ class LeaderRole:
         with replaced(trainer.strategy, "is_leader", RankEnv.from_env().rank == 0):
             with replaced(trainer._checkpoint_connector, "_ckpt_path", trainer.ckpt_path):
                 yield
-
-    @contextmanager
-    def _checking_sanity(self) -> Iterator[None]:
-        """Context manager for the sanity check, whose main process is the one that is going to lead a new run.
-
-        A process that starts later must not overwrite the run's files with the results of untrained weights.
-        """
-        trainer = self._trainer
-        if not (trainer.enable_validation and trainer.num_sanity_val_steps):
-            yield
-            return
-        roots = {"module": trainer.lightning_module, "datamodule": trainer.datamodule, **tracked_callbacks(trainer)}
-        self._set_leader(is_leader=_is_first_process(trainer.fit_loop.context))
-        try:
-            with self.sanity_changes.observing(roots):
-                yield
-        finally:
-            self._set_leader(is_leader=False)
 
     def _note_local_logs(self) -> None:
         """Record the directories that Lightning is about to create and the logs that it will delete, for a resume."""
@@ -182,7 +155,8 @@ class LeaderRole:
                 continue_csv(package_of(self._trainer), logger)
             switch_version(logger, values[str(i)])
 
-    def _set_leader(self, is_leader: bool) -> None:
+    def set_leader(self, is_leader: bool) -> None:
+        """Make this process the main process, or one of the others."""
         self._is_leader = self._trainer.strategy.is_leader = is_leader
         cast(Any, rank_zero_only).rank = int(not is_leader)
 
@@ -206,7 +180,7 @@ class LeaderRole:
             for logger in self._trainer.loggers:
                 logger.save()
         if run.is_leader != was_leader:
-            self._set_leader(run.is_leader)
+            self.set_leader(run.is_leader)
         if run.is_leader and not was_leader:
             for logger in self._trainer.loggers:
                 continue_csv(package_of(self._trainer), logger)
@@ -223,6 +197,7 @@ class LeaderRole:
     def before_update(self, run: IntegrationRun) -> None:
         """Take over or give up the role for the open step's update, if the leader has changed during that step."""
         if run.is_leader_group != self._is_leader_group:
+            run.tracker.main.set_role(run.is_leader_group)
             self._is_leader_group = run.is_leader_group  # this step's checkpoints are yet to be written
             self.update(run)
 
@@ -258,14 +233,6 @@ class LeaderRole:
                 callback.overwrite = True  # an earlier leader may have written it
                 with replaced(trainer.strategy, "broadcast", lambda value, src=0: value):  # the other ranks don't call
                     callback.setup(trainer, trainer.lightning_module, "fit")
-
-
-def _is_first_process(context: TrainingContext) -> bool:
-    """Return whether this is rank 0 of group 0, in a run that has yet to commit its first step."""
-    if context.is_replay or RankEnv.from_env().rank or launch_context.group:
-        return False
-    run_dir = context.run_dir
-    return run_dir is None or not (last_commit(run_dir, "round") or stored_metadata(run_dir, context.store))
 
 
 def _rank_zero_warn(message: str | Warning, stacklevel: int = 4, **kwargs: Any) -> None:

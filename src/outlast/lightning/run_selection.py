@@ -21,7 +21,7 @@ from outlast.lightning.hooks import inherits, is_builtin
 from outlast.lightning.rank_strategy import has_rank_loop
 from outlast.state.fingerprint.dataset import digest_datasets
 from outlast.state.fingerprint.entries import FingerprintEntries
-from outlast.state.fingerprint.hyperparameters import settings_entries, short_hash
+from outlast.state.fingerprint.hyperparameters import module_entries, settings_entries, short_hash
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.run_identity import LIGHTNING_LOOP, describe_differences
 from outlast.utils import bounded_json
@@ -54,6 +54,13 @@ def fingerprint_entries(trainer: Any, data: TrainingData) -> FingerprintEntries:
     dataset = digest_datasets(data.loaders)
     first_batch = data.first_batch() if data.source.available(0, 0, 1) else None
     return FingerprintEntries({"the module": module, "the first batch": first_batch}, settings, dataset)
+
+
+def attribute_entries(trainer: Any) -> dict[str, str]:
+    """Return those of the fingerprint's entries that a hook can change by assigning an attribute."""
+    module, datamodule = trainer.lightning_module, trainer.datamodule
+    entries = module_entries([module]) | settings_entries("module", _public(module, Mapping))
+    return entries | settings_entries("datamodule", _public(datamodule, int | float | str) if datamodule else {})
 
 
 def sampling_of(trainer: Any, context: TrainingContext) -> DdpSampling:

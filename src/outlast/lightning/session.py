@@ -124,7 +124,8 @@ class Session:
             self._use_shared_weights(cleanup)
             self._run.declare_step_setup(has_hook(trainer, "on_train_batch_start"))
         self.attributes.attach(self._run.tracker)
-        self._run.tracker.early = leader_role.sanity_changes
+        self._run.tracker.early = loop.sanity_check.effects
+        self._run.tracker.main.follows_within_step = False  # see `_before_update`
         self._histories = LoggerHistories(trainer, self._run.tracker)
         self._run.watch_data(data.source, data.loaders)
         cleanup.callback(self._run.tracker.close)

@@ -31,6 +31,7 @@ from outlast.lightning.multiplied_batches import check_multiplier, multiplied_ac
 from outlast.lightning.progress_bar import printing_metrics
 from outlast.lightning.rank_setup import showing_ranks, why_no_rank_loop
 from outlast.lightning.run_selection import sampling_of, select_checkpoint
+from outlast.lightning.sanity_check import SanityCheck
 from outlast.utils.log import logger
 from outlast.utils.patching import replaced
 from outlast.utils.rank_env import RankEnv
@@ -163,6 +164,9 @@ def _adapted(trainer: Any, context: TrainingContext, options: Mapping[str, Any])
             stack.enter_context(printing_metrics(trainer))
         loop.context, loop.options, loop.leader_role = context, options, LeaderRole(trainer)
         stack.enter_context(loop.leader_role.during_fit())
+        loop.sanity_check = SanityCheck(trainer, context, loop.leader_role.set_leader)
+        check_sanity = loop.sanity_check.running()(trainer._run_sanity_check)
+        stack.enter_context(replaced(trainer, "_run_sanity_check", check_sanity))
         yield
 
 

@@ -8,17 +8,20 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
+from torch import nn
+
 from outlast.state.tracking.change_probe import WITH_NAMED_MEMBERS, shallow_snapshot
-from outlast.state.tracking.objects import Scope, assign, fill
+from outlast.state.tracking.objects import MISSING, Scope, assign, fill
 from outlast.state.tracking.snapshot import Change, Snapshot, member
 from outlast.utils.patching import assigned
+from outlast.utils.stored_types import SCALARS
 
-_MAX_OBJECTS = 2000
-_NUMBERS = (int, float)
+_MAX_OBJECTS = 10_000
+_PLAIN = {*SCALARS, list, tuple, dict, set}
 
 
 class EarlyChanges:
-    """The changes that a trial has made to the program's collections and numbers.
+    """The changes that a trial has made to the program's collections and plain values.
 
     Attributes:
         changes: Those changes.
@@ -30,19 +33,21 @@ class EarlyChanges:
         self.was_observed = False
         self._before = Snapshot({}, Scope())
         self._contents_after: dict[int, Any] = {}
+        """The contents of each changed object after the trial, by its id."""
 
     @contextmanager
     def observing(self, roots: Mapping[str, Any]) -> Iterator[None]:
         """Context manager for the trial, which may change what can be reached from `roots`."""
-        self._before = before = shallow_snapshot(roots, Scope(), _MAX_OBJECTS)
+        scope = Scope()
+        layers = (layer for root in roots.values() if isinstance(root, nn.Module) for layer in root.modules())
+        users_layers = {id(layer): layer for layer in layers if scope.is_users(type(layer).__module__)}
+        self._before = before = shallow_snapshot({**roots, **users_layers}, scope, _MAX_OBJECTS)
         yield
+        changes = [*filter(_is_plain, before.changes(exact=True))]
+        after = {id(c.entry.value): before.read(c.entry.value, c.entry.kind).contents for c in changes}
+        self.changes = [change for change in changes if after[id(change.entry.value)] is not None]
+        self._contents_after = after
         self.was_observed = True
-        self.changes = [
-            change
-            for change in before.changes(exact=True)
-            if change.entry.contents is not None
-            if change.entry.kind not in WITH_NAMED_MEMBERS or type(change.old) in _NUMBERS
-        ]
 
     @contextmanager
     def undone(self) -> Iterator[None]:
@@ -51,15 +56,17 @@ class EarlyChanges:
             for change in self.changes:
                 target = change.entry.value
                 now = self._before.read(target, change.entry.kind)
-                self._contents_after.setdefault(id(target), now.contents)
                 if change.entry.kind in WITH_NAMED_MEMBERS:
                     stack.callback(assign, target, change.key, member(now, change.key))
-                elif now.contents is None:  # it has become too long to copy
-                    continue
                 else:
                     stack.callback(fill, target, now.contents)
                 change.undo()
             yield
+
+    def names_in(self, initial: Snapshot) -> set[str]:
+        """Return the names that the changes have in a run's initial snapshot."""
+        entries = ((change, initial.entries.get(id(change.entry.value))) for change in self.changes)
+        return {change._replace(entry=entry).name for change, entry in entries if entry}
 
     @contextmanager
     def included_in(self, initial: Snapshot) -> Iterator[None]:
@@ -67,8 +74,21 @@ class EarlyChanges:
         with ExitStack() as stack:
             for change in self.changes:
                 key = id(change.entry.value)
-                if (entry := initial.entries.get(key)) and (contents := self._contents_after[key]) is not None:
-                    if entry.kind in WITH_NAMED_MEMBERS:
-                        contents = entry.contents | {change.key: contents.get(change.key)}
+                entry, contents = initial.entries.get(key), self._contents_after[key]
+                if entry and entry.kind in WITH_NAMED_MEMBERS:
+                    is_tracked = change.key in initial.view(entry.value, kind=entry.kind).contents
+                    contents = entry.contents | ({change.key: change.value} if is_tracked else {})
+                if entry:
                     stack.enter_context(assigned(entry, "contents", contents))
             yield
+
+
+def _is_plain(change: Change) -> bool:
+    """Return whether a change can be undone for a while, without hiding a part of the model from the run."""
+    entry = change.entry
+    if entry.contents is None or entry.kind not in WITH_NAMED_MEMBERS:
+        return entry.contents is not None
+    owner = entry.value
+    if isinstance(owner, nn.Module) and change.key in owner._modules | owner._buffers | owner._parameters:
+        return False
+    return type(change.old) in _PLAIN or (change.old is MISSING and type(change.value) in _PLAIN)

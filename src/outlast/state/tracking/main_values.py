@@ -70,6 +70,8 @@ class MainValues:
     Attributes:
         is_asked: Whether the program has tested for the main process since the last probe. Until it does, all processes
             run the same code, and a step costs nothing here.
+        follows_within_step: Whether the run calls `set_role` after a step's all-reduce. A front end that is still
+            observing the step's batches at that time does so itself, later.
     """
 
     def __init__(
@@ -77,6 +79,7 @@ class MainValues:
     ) -> None:
         self._program, self._warn, self._is_recreated = program, warn, is_recreated
         self.is_asked = False
+        self.follows_within_step = True
         self._probe: ChangeProbe | None = None
         self._probed_at: int | None = 0
         self._report: Report | None = None

@@ -80,6 +80,7 @@ class StateTracker:
         self.main = MainValues(self.program, self.report, lambda name: name in self.recreated)
         self._comparisons = {"groups": Comparison(), "ranks": Comparison(first_is_main=True)}
         self._digests = dict[str, str]()
+        self._differing: dict[str, list[str]] = {}
         self._epoch_starts, self._guards = dict[str, Sequence[Record]](), dict[str, str]()
         self._hook_flags = HookFlags(self.program)
         self._library_internals = set[str]()
@@ -101,8 +102,7 @@ class StateTracker:
         with self.early.undone():
             self.program.begin(self.derived)
             self.main.begin()
-        if self.early.changes:  # a restarted process makes them again
-            self.recreated |= {change.name for change in self.program.changes()}
+        self.recreated |= self.early.names_in(self.program.initial)
         self._compare_large_arrays(is_required=True)
         generators = [e.value for e in self.program.initial.entries.values() if e.kind is Kind.GENERATOR]
         # An RNG may first draw in an open step, as when an environment's episode ends.
@@ -130,6 +130,7 @@ class StateTracker:
     def open_step(self, may_export: bool) -> None:
         """Copy the values that are known to change, if a peer or a stop may need them after the step has begun."""
         program, frames, self._records = self.program, self.program.frames, None
+        self._report_differences("ranks")
         program.read_frames()
         if may_export and not self.loaded:
             roots = {id(each): each for each in (*frames.mirrors.values(), *frames.globals.values())} | self._changing
@@ -365,8 +366,13 @@ class StateTracker:
         for name, is_own, is_optional in found:
             if is_own:
                 self.program.ignored[name] = "" if is_optional else f"it differs between {between}"
+        self._differing[between] = [name for name, is_own, is_optional in found if not (is_own or is_optional)]
+        if between == "groups":  # ranks are compared before the quorum that may show a value to be the main process's
+            self._report_differences(between)
+
+    def _report_differences(self, between: str) -> None:
         self.report(
-            [name for name, is_own, is_optional in found if not (is_own or is_optional)],
+            [name for name in self._differing.pop(between, ()) if not self.main.is_followed(name)],
             f"warning: {{}} differs between {between}, so after a restart or a change of leader, the main process "
             "may continue with another process's value. If a result or a file depends on it, such as the best model, "
             "update it alike in every process",

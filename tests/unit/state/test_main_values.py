@@ -1,0 +1,278 @@
+"""What only the main process changes passes from one leader to the next, and nothing else does."""
+
+import json
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from outlast.state.stateful_objects import StatefulObjects
+from outlast.state.tracking import frames
+from outlast.state.tracking.early_changes import EarlyChanges
+from outlast.state.tracking.main_values import MAX_BYTES
+from outlast.state.tracking.ownership import Comparison, Owner, find_owner
+from outlast.state.tracking.tracker import StateTracker, TrackedState
+
+
+@pytest.fixture(autouse=True)
+def without_frames(monkeypatch):
+    """Keep the groups of a test from tracking each other through its variables."""
+    monkeypatch.setattr(frames, "user_frames", lambda _: [])
+
+
+class Callback:
+    def __init__(self) -> None:
+        self.best, self.count, self.total, self.is_open, self.extra = 9.0, 0, 0, False, None
+        self.history, self.outputs, self.scores, self.sums = [], [], {"best": 0}, torch.zeros(2)
+
+    def values(self) -> dict[str, Any]:
+        return vars(self) | {"sums": self.sums.tolist()}
+
+
+Update = Callable[[Callback, int, bool], None]
+"""A step's update, given the callback, the step and whether this is the main process."""
+
+
+class Group:
+    """The tracker of one group, driven as `StepSequence` drives it."""
+
+    def __init__(self, trial: Callable[[Callback], None] | None = None) -> None:
+        self.callback, self.lines = Callback(), list[str]()
+        self.tracker = StateTracker(StatefulObjects(nn.Linear(1, 1), []), dict, self.lines.append)
+        self.tracker.program.scope.follows_code = False
+        self.tracker.program.roots["callback"] = self.callback
+        if trial:
+            self.tracker.early = EarlyChanges()
+            with self.tracker.early.observing({"callback": self.callback}):
+                trial(self.callback)
+        self.tracker.begin()
+
+    def step(self, number: int, update: Update, is_leader: bool) -> None:
+        self.tracker.main.set_role(is_leader)
+        self.tracker.main.is_asked = True
+        update(self.callback, number, is_leader)
+        self.tracker.main.commit(number, self.tracker.commit(number, is_checkpoint=False))
+
+    def load(self, state: TrackedState) -> None:
+        self.tracker.loaded = state
+        self.tracker.main.on_load()
+        self.tracker.restore()
+
+
+def quorum(*groups: Group, has_joiner: bool = False, is_synchronous: bool = True) -> None:
+    reports = json.loads(json.dumps([report for group in groups if (report := group.tracker.main.report())]))
+    summaries = [group.tracker.summary for group in groups if group.tracker.summary]
+    for group in groups:
+        group.tracker.receive(reports, has_joiner or len(groups) > 1, is_synchronous)
+        group.tracker.compare(summaries if is_synchronous else [])
+        group.tracker.summary = None
+
+
+def train(update: Update, steps: range, leader: Group, *followers: Group, **options: bool) -> None:
+    quorum(leader, *followers, **options)
+    for number in steps:
+        for group in (leader, *followers):
+            group.step(number, update, group is leader)
+        quorum(leader, *followers, **options)
+
+
+def plain(update: Update, last_step: int) -> dict[str, Any]:
+    callback = Callback()
+    for number in range(1, last_step + 1):
+        update(callback, number, True)
+    return callback.values()
+
+
+def keep_best(callback: Callback, step: int, is_main: bool) -> None:
+    callback.count += 1
+    if is_main and step == 5:
+        callback.best, callback.scores["best"], callback.extra = 0.5, step, {"weights": [1.0, (2, "b")]}
+
+
+def keep_history(callback: Callback, step: int, is_main: bool) -> None:
+    if is_main:
+        callback.history.append(step)
+        callback.sums += step
+
+
+def reset_total(callback: Callback, step: int, is_main: bool) -> None:
+    callback.total += step
+    callback.outputs.append(step)
+    if is_main and step % 3 == 0:
+        callback.total = 0
+        callback.outputs.clear()
+
+
+UPDATES = [keep_best, keep_history, reset_total]
+
+
+@pytest.mark.parametrize("update", UPDATES)
+def test_a_new_leader_continues_as_one_main_process_would(update):
+    first, second, third = Group(), Group(), Group()
+    train(update, range(1, 6), first, second, third)
+    train(update, range(6, 8), second, third)
+    train(update, range(8, 11), third)
+    assert third.callback.values() == plain(update, 10)
+    assert first.lines == second.lines == third.lines == []
+
+
+def test_a_follower_keeps_its_own_values_and_may_lead_again():
+    first, second = Group(), Group()
+    train(keep_history, range(1, 4), first, second)
+    assert second.callback.history == []
+    train(keep_history, range(4, 6), second, first)
+    train(keep_history, range(6, 8), first, second)
+    assert first.callback.values() == plain(keep_history, 7) and first.lines == second.lines == []
+
+
+@pytest.mark.parametrize("update", UPDATES)
+def test_a_followers_state_has_the_main_processs_values(update):
+    first, second, restarted = Group(), Group(), Group()
+    train(update, range(1, 6), first, second)
+    restarted.load(second.tracker.state())
+    assert restarted.callback.values() == plain(update, 5)
+
+
+@pytest.mark.parametrize("update", UPDATES)
+def test_a_joiner_gets_what_a_lone_leader_has_changed_while_it_replayed(update):
+    first, joiner = Group(), Group()
+    train(update, range(1, 3), first)
+    joiner.load(first.tracker.state())
+    train(update, range(3, 6), first, has_joiner=True)
+    for number in range(3, 6):
+        joiner.step(number, update, is_leader=False)
+    quorum(first, joiner)
+    train(update, range(6, 8), joiner)
+    assert joiner.callback.values() == plain(update, 7) and joiner.lines == []
+
+
+def test_a_leader_that_is_lost_before_its_report_leaves_the_last_committed_values_and_a_warning():
+    first, second = Group(), Group()
+    train(keep_history, range(1, 4), first, second)
+    second.step(4, keep_history, is_leader=False)
+    train(keep_history, range(5, 6), second)
+    assert second.callback.history == [1, 2, 3, 5]
+    assert len(second.lines) == 1 and "didn't send its latest callback.history" in second.lines[0]
+
+
+def test_a_value_that_the_follower_has_changed_since_is_not_replaced():
+    first, second = Group(), Group()
+    train(reset_total, range(1, 6), first, second)
+    second.callback.total += 100
+    second.tracker.main.set_role(is_leader=True)
+    assert second.callback.total == 115 and second.callback.outputs == [4, 5]
+    assert len(second.lines) == 1 and "latest callback.total," in second.lines[0]
+
+
+@pytest.mark.parametrize(
+    ("value", "reason"), [(torch.zeros(MAX_BYTES), "128 KiB"), ([lambda: 0], "holds an object of type function")]
+)
+def test_a_value_that_cannot_be_sent_is_named(value, reason):
+    def update(callback: Callback, step: int, is_main: bool) -> None:
+        if is_main and step == 3:
+            callback.extra = value
+
+    first, second = Group(), Group()
+    train(update, range(1, 4), first, second)
+    (line,) = first.lines
+    assert "only the main process changes callback.extra, which a new leader won't get" in line and reason in line
+
+
+def test_a_flag_and_a_file_stay_with_the_process(tmp_path):
+    def update(callback: Callback, step: int, is_main: bool) -> None:
+        if is_main and not callback.is_open:
+            callback.extra, callback.is_open = (tmp_path / "log").open("a"), True
+
+    first, second = Group(), Group()
+    train(update, range(1, 4), first, second)
+    first.callback.extra.close()
+    second.tracker.main.set_role(is_leader=True)
+    assert second.callback.values() == Callback().values() and first.lines == second.lines == []
+
+
+def test_values_that_all_groups_change_are_not_sent():
+    first, second = Group(), Group()
+    train(keep_best, range(1, 4), first, second)
+    assert first.tracker.main.report()["values"] == {}
+
+
+def test_a_program_that_never_tests_for_the_main_process_sends_nothing():
+    group = Group()
+    quorum(group, has_joiner=True)
+    group.tracker.main.set_role(is_leader=True)
+    group.callback.count += 1
+    group.tracker.main.commit(1, is_thorough=True)
+    assert group.tracker.main.report() is None
+
+
+def test_semi_synchronous_groups_keep_what_each_of_them_changes():
+    def update(callback: Callback, step: int, is_main: bool) -> None:
+        callback.total += step * (1 + is_main) if step > 1 else 1
+        keep_history(callback, step, is_main)
+
+    first, second = Group(), Group()
+    train(update, range(1, 4), first, second, is_synchronous=False)
+    second.tracker.main.set_role(is_leader=True)
+    assert (second.callback.total, second.callback.history) == (6, [1, 2, 3])
+
+
+def test_repeated_setup_does_not_reset_what_a_leader_has_taken_over():
+    first, second = Group(), Group()
+    train(keep_best, range(1, 6), first, second)
+    second.tracker.main.set_role(is_leader=True)
+    with second.tracker.main.kept():
+        second.callback.best, second.callback.is_open = 100.0, True
+    assert (second.callback.best, second.callback.is_open) == (0.5, True)
+
+
+def trial(is_main: bool) -> Callable[[Callback], None]:
+    def run(callback: Callback) -> None:
+        callback.count += 1
+        callback.history.append("trial")
+        callback.outputs += [] if is_main else ["left over"]
+
+    return run
+
+
+def test_a_trial_counts_as_the_main_process_has_made_it():
+    first, second, restarted = Group(trial(True)), Group(trial(False)), Group(trial(False))
+    train(keep_best, range(1, 3), first, second)
+    restarted.load(first.tracker.state())
+    second.tracker.main.set_role(is_leader=True)
+    assert restarted.callback.values() == second.callback.values() == first.callback.values()
+    assert first.callback.history == ["trial"] and first.lines == second.lines == []
+
+
+def test_a_state_that_does_not_count_the_trial_keeps_its_effects():
+    earlier, restarted = Group(), Group(trial(True))
+    trial(True)(earlier.callback)
+    earlier.tracker.begin()
+    train(keep_history, range(1, 3), earlier)
+    restarted.load(earlier.tracker.state())
+    assert restarted.callback.values() == earlier.callback.values()
+
+
+@pytest.mark.parametrize(
+    ("known", "in_leader", "in_followers", "expected"),
+    [
+        (None, "a", ["a", None], Owner.ALL),
+        (None, "a", [None, None], Owner.MAIN),
+        (None, "a", ["b", "c"], Owner.EACH),
+        (None, None, ["b"], Owner.MAIN),
+        (None, None, ["b", None], None),
+        (Owner.ALL, "a", ["b"], Owner.MAIN),
+        (Owner.EACH, None, ["b"], Owner.EACH),
+        (Owner.EACH, "a", [None], Owner.MAIN),
+        (Owner.MAIN, "a", ["a"], Owner.MAIN),
+    ],
+)
+def test_the_owner_follows_from_who_has_changed_a_value(known, in_leader, in_followers, expected):
+    assert find_owner(known, in_leader, in_followers, is_synchronous=True) is expected
+
+
+def test_what_only_the_first_rank_changes_is_no_difference_between_ranks():
+    first = {"best": ("a", "float", True, False), "seen": ("a", "list", True, False)}
+    found = Comparison(first_is_main=True).differing([first, {"seen": ("b", "list", True, False)}])
+    assert [name for name, *_ in found] == ["seen"]
