@@ -66,7 +66,7 @@ class Host(BaseLaunch):
         raise NotImplementedError
 
     def kill(self, group: int, number: signal.Signals = signal.SIGKILL) -> int:
-        if self._name in ("transformers", "lightning"):  # their main process changes only between steps
+        if self._name in ("transformers", "lightning"):  # a kill in the update loses that step's logs
             self._struck_steps.add(self.step() + 1)
         return super().kill(group, number)
 

@@ -40,6 +40,8 @@ CONSTANTS = {
     "Such larger arrays together": "state/tracking/snapshot.py:MAX_LARGE_BYTES",
     "New values in one variable; a tensor counts as 20": "state/tracking/records.py:MAX_VALUES",
     "Changed arrays of one dataset": "state/tracking/program.py:MAX_DATASET_BYTES",
+    "The main process's values together": "state/tracking/main_values.py:MAX_BYTES",
+    "Objects that are watched for such values": "state/tracking/change_probe.py:MAX_WATCHED",
     "Side effects of a Lightning batch": "lightning/batch_effects.py:MAX_BYTES",
     "A dataset that is hashed whole": "state/fingerprint/dataset.py:MAX_COST",
     "The result of an evaluation's batch": "api/evaluation/records.py:MAX_RECORD_BYTES",

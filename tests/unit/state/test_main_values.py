@@ -25,7 +25,7 @@ def without_frames(monkeypatch):
 class Callback:
     def __init__(self) -> None:
         self.best, self.count, self.total, self.is_open, self.extra = 9.0, 0, 0, False, None
-        self.history, self.outputs, self.scores, self.sums = [], [], {"best": 0}, torch.zeros(2)
+        self.history, self.outputs, self.scores, self.sums = [], [], {"best": 0}, torch.zeros(2000)
 
     def values(self) -> dict[str, Any]:
         return vars(self) | {"sums": self.sums.tolist()}

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from outlast.api.collectives import Connect
 from outlast.api.evaluation.divider import EvaluationDivider
 from outlast.api.integrations.folding import OPTION, FoldingPolicy
-from outlast.api.integrations.leader_metrics import LeaderMetrics
+from outlast.api.leader_metrics import LeaderMetrics
 from outlast.api.microbatch_hook import MicrobatchHook
 from outlast.api.round_verification import RoundVerifier
 from outlast.api.run import RUN_CLASS, run

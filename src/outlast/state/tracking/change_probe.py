@@ -73,9 +73,20 @@ class ChangeProbe:
         program.read_frames()
         roots = {key: entry.value for key, entry in self._entries.items()}
         self._before = shallow_snapshot(roots, program.scope, len(roots) + _MAX_NEW_OBJECTS, program.initial.entries)
+        self._release_untracked()
         arrays = (entry for entry in self._before.entries.values() if kind_of_class(type(entry.value)) is Kind.ARRAY)
         # One that is nested more deeply may be a part of a `state_dict()`, and so change in every step.
         self._versions = {entry: _version(entry.value) for entry in arrays if len(entry.owners) <= 2}
+
+    def _release_untracked(self) -> None:
+        """Drop the references to a microbatch's variables, which would keep its activations until the next probe."""
+        entries = self._before.entries
+        for entry in (entry for entry in entries.values() if entry.kind is Kind.VARIABLES):
+            entry.contents = {k: v for k, v in entry.contents.items() if entry.name_of(k) not in self._program.ignored}
+        for key, entry in [*entries.items()]:
+            root, *below = entry.owners
+            if below and root.kind is Kind.VARIABLES and below[0].key not in root.contents:
+                del entries[key]
 
     def take(self) -> dict[str, str]:
         """Return the names of what has changed, and count from now on.

@@ -7,6 +7,7 @@ assign them when they become the leader. Every report has all the values, so no 
 """
 
 import base64
+import json
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -15,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.gradients import side_values
+from outlast.gradients.numerics.tensor_hash import dtype_named, tensor_bytes, tensor_from_bytes
 from outlast.state.tracking.change_probe import ChangeProbe, holder_name
 from outlast.state.tracking.objects import MISSING, Kind
 from outlast.state.tracking.ownership import Owner, find_owner, prefixes
@@ -341,11 +342,18 @@ def _has_flag(changes: Iterable[Change]) -> bool:
 
 
 def _to_text(records: Sequence[Record]) -> str:
-    return base64.b64encode(side_values.encode({"records": [[*record] for record in records]})).decode()
+    def as_json(t: Tensor) -> list[Any]:
+        return [str(t.dtype), t.shape, base64.b64encode(tensor_bytes(t.resolve_conj().resolve_neg())).decode()]
+
+    return json.dumps([record._replace(tensors=[*map(as_json, record.tensors)]) for record in records])
 
 
 def _from_text(text: str) -> list[Record]:
-    return [Record(*fields) for fields in side_values.decode(base64.b64decode(text))["records"]]
+    def as_tensor(dtype: str, shape: Sequence[int], data: str) -> Tensor:
+        return tensor_from_bytes(base64.b64decode(data), dtype_named(dtype), shape)
+
+    records = (Record(*fields) for fields in json.loads(text))
+    return [record._replace(tensors=[as_tensor(*each) for each in record.tensors]) for record in records]
 
 
 def _digest(records: Sequence[Record]) -> str:
