@@ -95,10 +95,10 @@ class LeaderRole:
         share_versions(self._trainer.loggers)
         for logger in self._trainer.loggers:
             stack.enter_context(replaced(logger, "log_metrics", self._buffering(logger.log_metrics)))
-        self._set_leader(is_leader=False)
+        self.set_leader(is_leader=False)
         _replace_rank_zero_warn()
         stack.enter_context(self._until_elected).enter_context(replaced(LeaderRole, "is_undecided", True))
-        stack.callback(lambda: self._set_leader(is_leader=self._is_leader))
+        stack.callback(lambda: self.set_leader(is_leader=self._is_leader))
 
     def _wrap_tuners(self, stack: ExitStack) -> None:
         for callback in self._trainer.callbacks:
@@ -155,7 +155,8 @@ class LeaderRole:
                 continue_csv(package_of(self._trainer), logger)
             switch_version(logger, values[str(i)])
 
-    def _set_leader(self, is_leader: bool) -> None:
+    def set_leader(self, is_leader: bool) -> None:
+        """Make this process the main process, or one of the others."""
         self._is_leader = self._trainer.strategy.is_leader = is_leader
         cast(Any, rank_zero_only).rank = int(not is_leader)
 
@@ -179,7 +180,7 @@ class LeaderRole:
             for logger in self._trainer.loggers:
                 logger.save()
         if run.is_leader != was_leader:
-            self._set_leader(run.is_leader)
+            self.set_leader(run.is_leader)
         if run.is_leader and not was_leader:
             for logger in self._trainer.loggers:
                 continue_csv(package_of(self._trainer), logger)
@@ -192,6 +193,30 @@ class LeaderRole:
         if run.is_leader_group and not was_leader_group:
             self.checkpoint_files.write_again()
         self._buffered.clear()
+
+    def before_update(self, run: IntegrationRun) -> None:
+        """Take over or give up the role for the open step's update, if the leader has changed during that step."""
+        if run.is_leader_group != self._is_leader_group:
+            run.tracker.main.set_role(run.is_leader_group)
+            self._is_leader_group = run.is_leader_group  # this step's checkpoints are yet to be written
+            self.update(run)
+
+    @contextmanager
+    def sharing_metrics(self, run: IntegrationRun) -> Iterator[None]:
+        """Context manager for a validation, whose callbacks then also see what only the main process has logged."""
+        trainer, connector = self._trainer, self._trainer._logger_connector
+        loop = trainer.fit_loop.epoch_loop.val_loop
+        end_epoch = loop._on_evaluation_epoch_end
+
+        def end_epoch_and_share() -> None:
+            end_epoch()
+            callbacks = *trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks, *trainer.lr_scheduler_configs
+            monitored = [getattr(each, "monitor", "") for each in callbacks]
+            missing = run.leader_metrics.missing("validation", connector.metrics["callback"], monitored)
+            connector._callback_metrics.update(missing)
+
+        with replaced(loop, "_on_evaluation_epoch_end", end_epoch_and_share):
+            yield
 
     def _start_throughput_monitors(self) -> None:
         """Start the measurements of `ThroughputMonitor`, which skips `on_train_start` in a group that doesn't lead."""
