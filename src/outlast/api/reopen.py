@@ -1,7 +1,7 @@
 """Deciding whether to continue a run that `run.end()` stopped early.
 
 A script may pass `resume=True` on every start. That alone must not reopen a run, or a group that is restarted while
-its peers stop would continue training by itself.
+its peers stop would continue training by itself. So would a host that repeats the command of a run in a store.
 """
 
 import json
@@ -16,6 +16,7 @@ from outlast.config.launch_context import launch_context
 from outlast.state.storage import checkpoint_files
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
+from outlast.utils.background import run_briefly
 
 RESTART_S = 600.0
 """A group that no launcher started counts as restarted if it starts within this time of the run's end."""
@@ -44,7 +45,7 @@ def reopen(
         if bounded_json.load(run_dir / REOPENED) == end:
             return True
     if steps <= metadata["trajectory"]["steps"]:
-        if not (explicit() if callable(explicit) else explicit):
+        if not (explicit() if callable(explicit) else explicit and not is_repeated_launch(step, log)):
             return False
         if config.fault_tolerance.enable and end["ended_at"] >= _job_start():
             if launch_context.plan.launched_at is None:
@@ -58,6 +59,22 @@ def reopen(
         if checkpoint_files.is_done(run_dir, step):
             checkpoint_files.unmark_done(run_dir)
     log(f"reopening the run, which had ended early at step {step}")
+    return True
+
+
+def is_repeated_launch(step: int, log: Callable[[str], None]) -> bool:
+    """Return whether a launch only repeats the command of a stored run that ended at a step, and log if it does."""
+    plan = launch_context.plan
+    if not plan.outputs:
+        return False
+    from outlast.state.outputs.finished import repeats_stored_command  # only a run with a store loads its code
+
+    if run_briefly(lambda: repeats_stored_command(plan)) is False:
+        return False
+    log(
+        f"the run ended early at step {step}, and the same script with the same arguments doesn't continue it; to "
+        "train further, pass --allow-change steps"
+    )
     return True
 
 

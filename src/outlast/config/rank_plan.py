@@ -20,12 +20,14 @@ class OutputLocation:
         run_dir: The run directory on this host.
         cwd: The directory in which the program starts.
         is_private: Whether nothing else uses that directory, so that every new file in it is the program's.
+        overflow: A file in the launcher's memory, which takes the records of these files while the disk is full.
     """
 
     store: str
     run_dir: str
     cwd: str
     is_private: bool = False
+    overflow: str = ""
 
 
 @dataclass(frozen=True)

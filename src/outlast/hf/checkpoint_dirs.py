@@ -160,6 +160,8 @@ class CheckpointDirs:
 
     def _note_best(self) -> None:
         if self._best and self._trainer.is_world_process_zero():
+            if self._trainer.args.save_only_model:  # it may be another host's, and must outlast the next best one
+                trainer_checkpoints.note_only_weights(self._best)
             trainer_checkpoints.note_best(self._best, self._training)
 
     def _is_incomplete(self, path: Path) -> bool:

@@ -6,7 +6,6 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import astuple
 from functools import partial
 from pathlib import Path
 
@@ -16,16 +15,23 @@ from outlast.launch.multinode.pool_end import EndWatcher
 from outlast.lifecycle import effects
 from outlast.lifecycle.effects import drive
 from outlast.lifecycle.ending import store_outputs
+from outlast.state.outputs import copy_requests
+from outlast.state.outputs.copy_requests import CopyRequest
+from outlast.state.outputs.disk import scan
+from outlast.state.outputs.finished import is_edited
+from outlast.state.outputs.finished import is_finished as is_store_finished
 from outlast.state.outputs.hooks import lost_outputs
-from outlast.state.outputs.index import OutputIndex, OutputVersion
-from outlast.state.outputs.journal import HEARTBEAT_S, Journal, leads
+from outlast.state.outputs.index import OutputIndex
+from outlast.state.outputs.journal import HEARTBEAT_S, Journal
 from outlast.state.outputs.log_transfer import MAX_CHUNK_BYTES, copy_logs, join_chunks
-from outlast.state.outputs.selection import FINISHED, find_left_out, is_in_lost_model, path_of
-from outlast.state.outputs.transfer import copy_files, update_index
+from outlast.state.outputs.names import FINISHED, path_of
+from outlast.state.outputs.records import OutputVersion, Overtaken, Sources, Transfer
+from outlast.state.outputs.selection import UNEXPECTED, Selection, is_in_lost_model
+from outlast.state.outputs.transfer import FileUploader
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS, describe_error
 from outlast.state.storage.run_id import check_run_id
-from outlast.utils.background import run_cancellable
+from outlast.utils.background import run_briefly, run_cancellable
 from outlast.utils.file_lock import file_lock
 from outlast.utils.formatting import join_some, pluralize
 
@@ -35,27 +41,44 @@ CHECKPOINT_TURN_S = 600.0
 """The longest time for which such a copy leaves the link to a checkpoint's upload."""
 RETRY_DELAYS_S = (1, 2, 4, 8)
 """Delays between the attempts at the last copy."""
+SMALL_FILE_BYTES = 16 << 20
+"""A checkpoint doesn't wait for a larger file in a trainer's own checkpoint, which is uploaded after it."""
+JOURNAL_SLACK_BYTES = 64 << 10
+"""The journal is compacted once it has doubled in size, and gained this much more."""
 
 
 class OutputCopier:
-    """Copies the outputs that a journal records from now on, periodically and at the end.
+    """Copies the outputs that a journal records from now on: before each checkpoint, periodically and at the end.
+
+    Args:
+        journal: This host's journal.
+        log: Prints a line. Any thread may call it.
 
     Attributes:
         is_paused: Set it to abandon the periodic copies, which leaves the link to the checkpoint of a stop.
+        has_waited: Set it if the groups were stopped while another launch trained the run.
         end: In a pool, knows whether another host has finished the run.
         summary: A line about the last copy, once that has succeeded.
         lost: The outputs of a finished run whose newest version another host has failed to upload.
         model_error: The error if they include the run's best or only model, or "".
     """
 
-    def __init__(self, journal: Journal) -> None:
-        self.journal, self.is_paused = journal, False
+    def __init__(self, journal: Journal, log: Callable[[str], object]) -> None:
+        self.journal = journal
+        self.is_paused = self.has_waited = False
         self.end: EndWatcher | None = None
-        self.summary, self.lost, self.model_error = "", list[str](), ""
-        self._address, self._lock = f"{journal.store}/outputs", threading.Lock()
-        self._is_requested = threading.Event()
+        self.summary = self.model_error = ""
+        self.lost = list[str]()
+        self._address = f"{journal.store}/outputs"
+        self._uploader = FileUploader(journal, log)
+        self._lock = threading.Lock()
+        self._is_due = threading.Event()
+        self._compacted_bytes = 0
+        self._known_request = copy_requests.pending_request(journal)
+        """The last request that needs no further answer. At first, that is one of an earlier launch."""
         journal.note_launch()
-        threading.Thread(target=self._watch_journal, name="journal", daemon=True).start()
+        threading.Thread(target=self._maintain_journal, name="journal", daemon=True).start()
+        threading.Thread(target=self._answer_requests, name="output requests", daemon=True).start()
         threading.Thread(target=self._copy_periodically, name="outputs", daemon=True).start()
 
     def finish(self, has_ended: bool, is_finished: bool, is_late: Callable[[], bool]) -> tuple[bool, str]:
@@ -74,7 +97,7 @@ class OutputCopier:
     def has_outputs(self, has_ended: bool) -> bool:
         """End the periodic copies, and return whether there is a last one. See `finish` for the argument."""
         self.is_paused = True
-        return has_ended or bool(self.journal.read()["leads"])
+        return has_ended or bool(self.journal.read().launch.leaders)
 
     def perform(self, effect: effects.Effect, is_late: Callable[[], bool]) -> str:
         """Perform `CopyOutputs` or `Publish`, with retries, until `is_late` says to give up. Return an error or ""."""
@@ -87,55 +110,112 @@ class OutputCopier:
             return f"the outputs can't all be copied to {self._address}: {describe_error(e)}"
         return self.model_error if isinstance(effect, effects.Publish) else ""
 
-    def _watch_journal(self) -> None:
-        """Keep showing that this launcher is running, and take the ranks' requests for a copy."""
+    def _maintain_journal(self) -> None:
+        """Keep showing that this launcher is running, and rewrite the journal if it is bloated or lacks records."""
+        journal = self.journal
         while True:
             time.sleep(HEARTBEAT_S)
             with suppress(OSError):
-                os.utime(self.journal.file)
-            with suppress(OSError):
-                self.journal.copy_request.unlink()
-                self._is_requested.set()
+                os.utime(journal.file)
+            with suppress(OSError):  # the disk may still be full
+                if (
+                    journal.has_overflowed
+                    or journal.file.stat().st_size > 2 * self._compacted_bytes + JOURNAL_SLACK_BYTES
+                ):
+                    disk = scan(journal, journal.read())
+                    journal.rewrite([file.ctime_ns for file in (*disk.files, *disk.run_files)])
+                    self._compacted_bytes = journal.file.stat().st_size
+
+    def _answer_requests(self) -> None:
+        while True:
+            time.sleep(copy_requests.POLL_S)
+            if (request := copy_requests.pending_request(self.journal)) and request != self._known_request:
+                self._known_request = request
+                with suppress(Exception):  # without an answer, the rank meets the error itself
+                    self._copy_before_checkpoint(request)
+                    copy_requests.answer(self.journal, request)
+
+    def _copy_before_checkpoint(self, request: CopyRequest) -> None:
+        """Upload logs and other outputs side by side until a request's time is up, and list the rest in the store."""
+        deadline = time.monotonic() + request.timeout_s
+
+        def is_late() -> bool:
+            return time.monotonic() > deadline
+
+        def send_logs() -> None:
+            with suppress(Exception):  # each driver has its own types
+                copy_logs(self.journal, is_late, MAX_CHUNK_BYTES if request.is_urgent else math.inf)
+
+        def send_files() -> Selection:
+            return self._uploader.copy(
+                RemoteFS(self._address, is_late),
+                is_last=False,
+                is_finished=False,
+                timeout_s=request.timeout_s,
+                max_checkpoint_bytes=SMALL_FILE_BYTES,
+            )
+
+        logs = threading.Thread(target=send_logs, name="log upload", daemon=True)
+        logs.start()
+        if run_briefly(send_files, request.timeout_s) is None:
+            self._uploader.update_index()
+        if self._uploader.has_awaited:
+            self._is_due.set()
+        logs.join(max(0.0, deadline - time.monotonic()))
 
     def _copy_periodically(self) -> None:
         while True:
-            self._is_requested.wait(INTERVAL_S)
+            self._is_due.wait(INTERVAL_S)
             with suppress(OSError), file_lock(self.journal.lock_file("checkpoint"), CHECKPOINT_TURN_S):
                 pass
-            self._is_requested.clear()
+            self._is_due.clear()
             with suppress(Exception):  # the ranks report an outage, and the last copy anything else
-                if not self.is_paused and self.journal.read()["leads"]:
+                if not self.is_paused and self.journal.read().launch.leaders and not self._has_come_too_late():
                     self._copy(lambda: self.is_paused, is_last=False, is_finished=False)
 
-    def _copy(self, is_cancelled: Callable[[], bool], is_last: bool, is_finished: bool) -> set[Path]:
+    def _has_come_too_late(self) -> bool:
+        """Return whether this host has only waited for the launch that finished the run, or joined its pool later."""
+        if self.end and self.end.is_latecomer:
+            return True
+        return self.has_waited and is_store_finished(self.journal.store)
+
+    def _copy(self, is_cancelled: Callable[[], bool], is_last: bool, is_finished: bool) -> Selection:
         with self._lock:
             check_run_id(self.journal.store, Path(self.journal.run_dir))  # this host may have been paused for long
             if self.end:
                 self.end.poll()
             # If the time runs out, a model matters more than a large log.
-            has_all_logs = copy_logs(self.journal, is_cancelled, MAX_CHUNK_BYTES)
+            has_all_logs = copy_logs(self.journal, is_cancelled, MAX_CHUNK_BYTES, is_last)
             remote = RemoteFS(self._address, is_cancelled)
-            copied = copy_files(self.journal, remote, is_last=is_last, is_finished=is_finished)
+            selection = self._uploader.copy(remote, is_last=is_last, is_finished=is_finished)
             if not has_all_logs:
-                copy_logs(self.journal, is_cancelled)
-            if is_finished or (is_last and self.journal.read()["superseded"]):
+                copy_logs(self.journal, is_cancelled, is_last=is_last)
+            if is_finished or (is_last and self.journal.read().launch.is_superseded):
                 join_chunks(self.journal)
-            return copied
+            return selection
 
     def _copy_last(self, is_finished: bool) -> None:
-        copied = self._copy(lambda: False, is_last=True, is_finished=is_finished)
-        if (records := self.journal.read())["superseded"]:
+        journal = self.journal
+        if self._has_come_too_late() and not is_edited(journal.store, journal.read().launch.sources):
+            journal.note(Overtaken(time.time_ns(), has_finished=True))
+        selection = self._copy(lambda: False, is_last=True, is_finished=is_finished)
+        history = journal.read()
+        if history.launch.is_superseded:
             self.summary = (
                 f"the run had finished, so none of the script's files in {self._address} is replaced; see "
                 "`outlast docs machines`"
             )
             return
-        self.summary = f"copied {pluralize(len(copied), 'file')} to {self._address}"
-        if left := find_left_out(self.journal, records, copied):
-            self.summary += f"; not copied (see `outlast docs checkpoints`): {join_some(left)}"
-        if is_finished and leads(records):
-            self.lost = lost_outputs(self.journal, OutputIndex.read(self.journal.store), math.inf)
-            if names := [name for name in self.lost if is_in_lost_model(path_of(self.journal, name), records)]:
+        index = OutputIndex.read(journal.store)
+        self.summary = f"copied {pluralize(len(selection.outputs), 'file')} to {self._address}"
+        for reason in UNEXPECTED:
+            if names := sorted(
+                name for name, why in selection.left_out.items() if why is reason and not index.stored(name)
+            ):
+                self.summary += f"; not copied ({reason}): {join_some(names)}"
+        if is_finished and history.leads:
+            self.lost = lost_outputs(journal, index, math.inf)
+            if names := [name for name in self.lost if is_in_lost_model(str(path_of(journal, name)), history)]:
                 self.model_error = (
                     f"the run's best or only saved model was lost with a host ({join_some(names)}): fetch a "
                     "checkpoint's weights with `outlast download --weights`, or repeat the step that saved the model "
@@ -143,18 +223,22 @@ class OutputCopier:
                 )
 
     def _publish(self) -> None:
-        journal, records = self.journal, self.journal.read()
+        journal = self.journal
+        history = journal.read()
+        has_results = history.leads and bool(history.starts)  # a spare host has none
         step = self.end.finished_step if self.end else 0  # that host may have been lost before the last write
         if not step:
-            if not (leads(records) and records["start"]):  # a spare host has none
+            if not has_results:
                 return
             step = max(CheckpointStore(journal.store).valid_steps(), default=0)
             if self.end:
                 self.end.mark_finished()
+        if has_results and history.launch.sources:
+            journal.note(Sources(history.launch.sources, published_s=time.time()))
         # The marker belongs to the last step, so a rollback to an earlier one withdraws it.
         rollbacks = [each.machine for each in rollback_log.read_all(journal.run_dir)]
-        journal.note("stored", f"{FINISHED}{step}", astuple(OutputVersion(time.time(), step - 1, rollbacks)))
-        update_index(journal, is_finished=True)
+        journal.note(Transfer(f"{FINISHED}{step}", None, uploaded=OutputVersion(time.time(), step - 1, rollbacks)))
+        self._uploader.update_index(is_finished=True)
         RemoteFS(self._address).write(f"{FINISHED}{step}", b"")
 
 

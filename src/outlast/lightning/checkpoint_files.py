@@ -44,6 +44,12 @@ class CheckpointFiles:
                 self._own_dirs[callback.state_key] = str(callback.dirpath)
                 trainer_checkpoints.note_location(callback.dirpath, f"*{callback.FILE_EXTENSION}")
 
+    def adopt_restored(self) -> None:
+        """Make outputs of the files that the callbacks name when a run starts from one of Lightning's checkpoints."""
+        for callback in self._callbacks:
+            for path in filter(None, {*callback.best_k_models, callback.best_model_path}):
+                trainer_checkpoints.adopt(path)
+
     def relocated(self, states: Mapping[str, Any], old_cwd: str | None) -> Mapping[str, Any]:
         """Return the callbacks' loaded states with the paths that their files have in this working directory.
 
@@ -93,9 +99,18 @@ class CheckpointFiles:
         self.recent = {other: step for other in self.recent if self.recent[other] == step} | {path: step}
         if self._trainer.is_global_zero:
             self._written.add(path)
+            self._note_newest()
+
+    def _note_newest(self) -> None:
+        """Keep the file in the store that a callback without a metric calls its best, as `ckpt_path="best"` does."""
+        for callback in self._callbacks:
+            if callback.best_model_path and not (callback.monitor or callback.save_weights_only):
+                trainer_checkpoints.note_best(callback.best_model_path, self._training, callback.state_key)
 
     def write_again(self, is_needed: Callable[[str], bool] = lambda _: True) -> None:
         """Write the files of the current step. All ranks of the leader group call this, as hooks may communicate."""
+        if self._trainer.is_global_zero:
+            self._note_newest()
         for callback in self._callbacks:
             last, step = _last_save(callback)
             if not last or step != self._trainer.global_step or (last, step) in self._earlier_saves:
@@ -112,6 +127,16 @@ class CheckpointFiles:
             is_in_own_dir = any(Path(path).is_relative_to(directory) for directory in self._own_dirs.values())
             if is_in_own_dir and trainer_checkpoints.is_missing(path):
                 trainer_checkpoints.note_lost(path, self._training, is_best=bool(best))
+        if not launch_context.plan.outputs:  # otherwise the launcher says what is lost
+            self._warn_of_missing_best()
+
+    def _warn_of_missing_best(self) -> None:
+        for path in sorted({str(callback.best_model_path) for callback in self._callbacks} - self._written):
+            if path and "://" not in path and not Path(path).exists():
+                logger.warning(
+                    f"warning: {path} is the run's best checkpoint, but this host lacks it: copy it from the host that "
+                    "wrote it. With `outlast launch --checkpoint.store URL`, such files follow the run"
+                )
 
 
 def _model_checkpoints(trainer: Any) -> list[Any]:

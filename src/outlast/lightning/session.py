@@ -117,6 +117,8 @@ class Session:
             )
         )
         record_program()
+        if not (self._run.step or self.is_loaded):  # later on, a file of such a name may be another run's
+            self._files.adopt_restored()
         self._run.expect_evaluations(self._next_validation)
         validation = self._loop.epoch_loop.val_loop
         cleanup.enter_context(replaced(validation, "run", partial(self._validate, validation.run)))

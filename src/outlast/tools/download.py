@@ -9,15 +9,19 @@ from outlast.config.launch_context import training_location
 from outlast.config.store_urls import check_store
 from outlast.errors import EXIT_FAILED, EXIT_OK, UserError, report_exit
 from outlast.state.outputs.finished import finished_step
-from outlast.state.outputs.index import OutputIndex, describe_lost, pending_rollbacks
+from outlast.state.outputs.index import INDEX, OutputIndex, describe_lost, pending_rollbacks
 from outlast.state.outputs.log_chunks import fetch_outputs, stored_outputs
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS, explain_read_errors
 from outlast.utils.background import run_briefly
 from outlast.utils.cli_args import Parser
-from outlast.utils.formatting import pluralize
+from outlast.utils.formatting import join_some, pluralize
 from outlast.utils.log import logger
+from outlast.utils.plain_text import escape_controls
+
+MAX_LISTED = 20
+"""The most files that are named for each reason for which the store lacks some."""
 
 
 def download_command(args: Sequence[str]) -> int:
@@ -58,6 +62,7 @@ def download_command(args: Sequence[str]) -> int:
             path.rename(directory / path.name)
     logger.info(f"downloaded {what} to {directory}")
     if not wants_weights:
+        _list_left_out(index.left_out_by_reason(stored), store.address)
         _warn_of_aliases(index.directory_aliases(stored), directory)
     if not is_finished:
         message = "the run hasn't finished, or hasn't copied its last outputs"
@@ -70,6 +75,12 @@ def download_command(args: Sequence[str]) -> int:
         logger.warning(describe_lost(lost))
         return EXIT_FAILED
     return EXIT_OK if is_finished or wants_weights else EXIT_FAILED
+
+
+def _list_left_out(left_out: Mapping[str, Sequence[str]], store: str) -> None:
+    for reason, names in left_out.items():
+        rest = f"; {store}/{INDEX} lists all" if len(names) > MAX_LISTED else ""
+        logger.info(escape_controls(f"not in the store ({reason}): {join_some(names, MAX_LISTED)}{rest}"))
 
 
 def _warn_of_aliases(aliases: list[list[str]], directory: Path) -> None:

@@ -1,4 +1,4 @@
-"""An exclusive lock on a file, with a limit on the wait. Imports no torch."""
+"""A lock on a file, with a limit on the wait. Imports no torch."""
 
 import time
 from collections.abc import Iterator
@@ -9,8 +9,10 @@ _POLL_S = 0.02
 
 
 @contextmanager
-def file_lock(path: Path, timeout_s: float) -> Iterator[bool]:
+def file_lock(path: Path, timeout_s: float, is_shared: bool = False) -> Iterator[bool]:
     """Context manager that holds a lock, so that the threads and processes of a host take turns.
+
+    Those that pass `is_shared` may hold it together.
 
     Yields:
         False if another holder has kept the lock for `timeout_s`, as a paused process does. A disk without locks
@@ -22,7 +24,7 @@ def file_lock(path: Path, timeout_s: float) -> Iterator[bool]:
     with path.open("w") as file:
         while True:
             try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                fcntl.flock(file, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
                 break
             except BlockingIOError:
                 if time.monotonic() >= deadline:

@@ -27,7 +27,8 @@ from outlast.errors import EXIT_OK, EXIT_REFUSED, StorageError, UnsavedError, Us
 from outlast.launch.multinode.shared_files import StoreFiles
 from outlast.lifecycle.effects import JobState, JobStatus
 from outlast.lifecycle.ending import LaunchResult
-from outlast.state.outputs.journal import Journal, leads
+from outlast.state.outputs.journal import Journal
+from outlast.state.outputs.records import Overtaken
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.run_id import stored_run_id
 from outlast.state.storage.store_outage import POOL_OUTAGE_S
@@ -73,6 +74,7 @@ class EndWatcher:
         placement: What this launcher's ranks need in order to claim the end.
         result: How this launch must end, once that is known.
         finished_step: The step at which another launch has finished the run, or 0.
+        is_latecomer: Whether that was before this launch began.
 
     Raises:
         StorageError: The store can't be read.
@@ -83,6 +85,7 @@ class EndWatcher:
         self._lock = threading.Lock()
         self.result: LaunchResult | None = None
         self.finished_step = 0
+        self.is_latecomer = False
         try:
             self._earlier_end = _read_end(files)
         except OSError as e:
@@ -110,16 +113,12 @@ class EndWatcher:
     def _adopt(self, end: _End) -> None:
         """Mark the run directory with another host's end, which makes this host's groups exit."""
         # A host that takes itself for the leader, or that hasn't reached the end, was cut off from the others.
-        if leads(self._journal.read()) or not checkpoint_files.is_done(self._run_dir, end.step):
-            self._withhold_own_outputs()
+        if self._journal.read().leads or not checkpoint_files.is_done(self._run_dir, end.step):
+            self._journal.note(Overtaken(time.time_ns(), has_finished=True))
         checkpoint_files.mark_done(self._run_dir, **end.marker)
         self._known_ids.add(end.id)
         self.finished_step = end.step
         self.result = LaunchResult(EXIT_OK, "finished on another host")
-
-    def _withhold_own_outputs(self) -> None:
-        """Keep this host's files from replacing those in the store."""
-        self._journal.note("superseded")
 
     def _check_run_id(self) -> None:
         """End the launch if the store now belongs to another run. A store that doesn't answer proves nothing."""
@@ -128,10 +127,10 @@ class EndWatcher:
             found = f"{self._journal.store} now holds the run {run_id}, but this host has trained {self._files.run_id}"
             self.result = LaunchResult(EXIT_REFUSED, f"{found}: to join, delete {self._run_dir} and start again")
 
-    def keep_stored_outputs(self) -> None:
-        """Keep the stored outputs if this launch, which has trained no step, began after the run's end."""
+    def note_untrained_launch(self) -> None:
+        """Find out whether this launch, which has trained no step, began after the run's end."""
         if self._earlier_end and checkpoint_files.is_done(self._run_dir, self._earlier_end.step):
-            self._withhold_own_outputs()
+            self.is_latecomer = True
             self.finished_step = self._earlier_end.step
 
     def mark_finished(self) -> None:

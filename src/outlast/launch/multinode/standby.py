@@ -1,9 +1,12 @@
 """Stops a launcher's groups while another launch trains their run, and starts them again when that has ended."""
 
+import time
+
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.multinode.store_lease import StoreLease
 from outlast.launch.outputs import OutputCopier
 from outlast.launch.replica_pool import ReplicaPool
+from outlast.state.outputs.records import Overtaken
 
 
 class Standby:
@@ -44,7 +47,7 @@ class Standby:
     def _stop_groups(self, conflict: str) -> None:
         self._loop.log(f"warning: this host waits, because {conflict}")
         if self._outputs:
-            self._outputs.is_paused = True
+            self._outputs.is_paused = self._outputs.has_waited = True
         groups = self._pool.present()
         self._stopped = [group.number for group in groups]
         self._loop.emit("leave", groups=self._stopped)
@@ -52,7 +55,7 @@ class Standby:
         if not self._lease.has_held:  # a graceful stop would upload its checkpoint and files over later ones
             self._pool.kill("the other launch has these steps")
             if self._outputs:
-                self._outputs.journal.note("overtaken")
+                self._outputs.journal.note(Overtaken(time.time_ns()))
 
     def _start_groups(self) -> None:
         self._loop.log("the other launch has ended or is lost, so this host continues the run")

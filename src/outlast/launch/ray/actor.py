@@ -18,7 +18,7 @@ import ray
 from ray._private.state import state as cluster_state
 
 from outlast.config import with_run_dir
-from outlast.config.rank_plan import OutputLocation, RankPlan
+from outlast.config.rank_plan import RankPlan
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_STOPPED
 from outlast.events import event_files, iter_line_blocks
 from outlast.launch.forkserver_client import ForkServerClient
@@ -100,8 +100,9 @@ class GroupActor:
         work.mkdir(exist_ok=True)
         os.chdir(work)
         self._prefix = os.fsencode(f"{Path.cwd()}/")
-        outputs = OutputLocation(spec.store, str(self._run_dir), str(Path.cwd()), is_private=True)
-        self._outputs = OutputCopier(Journal.at(outputs))
+        outputs = Journal.create(spec.store, str(self._run_dir), str(Path.cwd()), is_private=True)
+        self._output_notices = list[str]()
+        self._outputs = OutputCopier(outputs, self._output_notices.append)
         relay = Relay(port=0)
         key = JobKey.from_token(spec.fork_server.rank_env["OUTLAST_TOKEN"])
         relay.redirect(GatewayClient(spec.gateway, Dialer(key), self._host))
@@ -171,7 +172,8 @@ class GroupActor:
         if code in (EXIT_OK, EXIT_STOPPED, EXIT_FAILED_AFTER_TRAINING):
             is_copied, line = self._outputs.finish(code != EXIT_STOPPED, code == EXIT_OK, lambda: False)
             code = code if is_copied else code or EXIT_FAILED_AFTER_TRAINING
-            message |= {"code": code, "why": "; ".join(filter(None, (message["why"], line)))}
+            message |= {"code": code, "why": "; ".join(filter(None, (message["why"], *self._output_notices, line)))}
+            self._output_notices.clear()
         return message | {"host": self._host}
 
     def _read_output(self) -> list[Message]:

@@ -1,9 +1,11 @@
 """Observation of the files that a script's process writes. Python's audit events show all but those of native code."""
 
+import atexit
 import functools
 import os
 import re
 import sys
+import tempfile
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -12,104 +14,162 @@ from typing import Any
 from outlast.config.launch_context import launch_context
 from outlast.state.outputs.hooks import on_process_start
 from outlast.state.outputs.journal import Journal, note
+from outlast.state.outputs.names import root_of
+from outlast.state.outputs.records import Checkpoint, Delete, Directory, Sources, Write, WriteKind
+from outlast.state.storage.script_sources import relative_source_hashes
 from outlast.utils.import_hooks import when_imported
 
-_EVENTS = {"open", "os.mkdir", "os.rename", "os.link", "os.remove", "shutil.rmtree"}
+_EVENTS = {"open", "os.mkdir", "os.rename", "os.link", "os.symlink", "os.remove", "shutil.rmtree"}
 _EVENTS |= {"tempfile.mkstemp", "tempfile.mkdtemp", "outlast.output_dir"}
 _CACHE_VARIABLE = re.compile(r".*CACHE.*|(HF|TORCH)_HOME")
 
+_kinds = dict[str, WriteKind]()
+"""The kind of each file that holds tensors, which it keeps if it is renamed."""
 
-def _lightning_checkpoint(callback: Any, trainer: Any, filepath: str) -> tuple[Any, ...]:
+
+def _on_torch_save(obj: Any, f: Any, *_: Any, **__: Any) -> None:
+    _note_write(_target(f), "model" if _has_model(obj) else "tensors")
+
+
+def _has_model(value: Any, depth: int = 2) -> bool:
+    """Return whether a value is a module or its state dict, or a dictionary that contains one."""
+    if isinstance(value, sys.modules["torch"].nn.Module):
+        return True
+    if not isinstance(value, dict):
+        return False
+    return hasattr(value, "_metadata") or (depth > 0 and any(_has_model(each, depth - 1) for each in value.values()))
+
+
+def _on_transformers_checkpoint(trainer: Any, *_: Any, **__: Any) -> None:
+    step = trainer.state.global_step
+    path = _absolute(f"{trainer.args.output_dir}/checkpoint-{step}")
+    note(Checkpoint(path, "only weights") if trainer.args.save_only_model else Checkpoint(path, "resumable", step))
+
+
+def _on_lightning_checkpoint(callback: Any, trainer: Any, filepath: str) -> None:
+    _note_write(path := _absolute(filepath), "tensors")
     is_result = callback.save_weights_only or (callback.monitor and filepath != callback.last_model_path)
-    return ("file", filepath) if is_result else ("resumable", filepath, trainer.global_step)
+    if not is_result:
+        note(Checkpoint(path, "resumable", trainer.global_step))
 
 
-_CALLS: dict[str, Callable[..., tuple[Any, ...]]] = {
-    "torch:save": lambda obj, f, *_, **__: ("weights", f),
-    "torch.jit:RecursiveScriptModule.save": lambda module, f, **_: ("weights", f),
-    "safetensors.torch:serialize_file": lambda data, filename, *_, **__: ("weights", filename),
-    "tokenizers:Tokenizer.save": lambda tokenizer, path, *_, **__: ("file", path),
-    "transformers.trainer:Trainer._save_checkpoint": (
-        lambda t, *_, **__: ("resumable", f"{t.args.output_dir}/checkpoint-{t.state.global_step}", t.state.global_step)
-    ),
+_CALLS: dict[str, Callable[..., object]] = {
+    "torch:save": _on_torch_save,
+    "torch.jit:RecursiveScriptModule.save": lambda module, f, **_: _note_write(_target(f), "model"),
+    "safetensors.torch:serialize_file": lambda data, filename, *_, **__: _note_write(_target(filename), "model"),
+    "tokenizers:Tokenizer.save": lambda tokenizer, path, *_, **__: _note_write(_target(path)),
+    "transformers.trainer:Trainer._save_checkpoint": _on_transformers_checkpoint,
 }
-"""A function -> the kind, path and any value of the record that a call of it implies, given the call's arguments."""
+"""A function -> what records a call of it, given the call's arguments."""
 for _package in ("lightning.pytorch", "pytorch_lightning"):
-    _CALLS[f"{_package}.callbacks:ModelCheckpoint._save_checkpoint"] = _lightning_checkpoint
+    _CALLS[f"{_package}.callbacks:ModelCheckpoint._save_checkpoint"] = _on_lightning_checkpoint
     # Lightning itself deletes only what is on this host's disk.
-    _CALLS[f"{_package}.callbacks:ModelCheckpoint._remove_checkpoint"] = lambda _, __, filepath: ("deleted", filepath)
+    _CALLS[f"{_package}.callbacks:ModelCheckpoint._remove_checkpoint"] = lambda _, __, filepath: note(
+        Delete(_absolute(filepath))
+    )
 
 
 def watch_outputs() -> None:
-    """Record the files that this process and its forks write from now on."""
-    for target, describe in _CALLS.items():
+    """Record the files that this process and its forks write from now on, and finally the code that has done so."""
+    for target, record in _CALLS.items():
         module, _, name = target.partition(":")
-        when_imported(module, functools.partial(_wrap, name, describe))
-    journal, temporary = Journal.of_this_rank(), set[Path]()
+        when_imported(module, functools.partial(_wrap, name, record))
+    journal, temporary = Journal.of_this_rank(), set[str]()
     assert journal
     on_process_start()
+    atexit.register(lambda: note(Sources(relative_source_hashes())))
 
     def on_event(event: str, args: tuple[Any, ...]) -> None:
-        if event in _EVENTS and (event != "open" or args[2] & (os.O_WRONLY | os.O_RDWR)):
-            with suppress(Exception):  # as for a descriptor. An error here would make the script's own call fail
-                path = _absolute(args[1] if event in ("os.rename", "os.link") else args[0])
-                if event.startswith("tempfile."):
+        if event not in _EVENTS or (event == "open" and not args[2] & (os.O_WRONLY | os.O_RDWR)):
+            return
+        with suppress(Exception):  # as for a descriptor. An error here would make the script's own call fail
+            if event == "outlast.output_dir":
+                note(Directory(_absolute(args[0])))
+                return
+            if _is_called_by_outlast():
+                return
+            path = _path_of_event(event, args)
+            if event.startswith("tempfile."):
+                if str(Path(path).parent) == tempfile.tempdir:
                     temporary.add(path)
-                elif event == "outlast.output_dir":
-                    note("place", str(path))
-                elif temporary.isdisjoint((path, *path.parents)) and not _is_internal(journal, path):
+            elif not _belongs_to_system(journal, path):
+                cache = tempfile.tempdir if root_of(path, temporary) else _cache_of(journal, path)
+                if not cache:
                     _record(event, path, args)
+                elif launch_context.has_begun and event in ("open", "os.rename"):
+                    note(Directory(cache, "cache"))
 
     sys.addaudithook(on_event)
 
 
-def _record(event: str, path: Path, args: tuple[Any, ...]) -> None:
+def _path_of_event(event: str, args: tuple[Any, ...]) -> str:
+    if event == "open":
+        return _target(args[0])
+    return _absolute(args[1] if event in ("os.rename", "os.link", "os.symlink") else args[0])
+
+
+def _record(event: str, path: str, args: tuple[Any, ...]) -> None:
     """Note an operation that is about to happen."""
     if event == "open":
-        note("log" if args[2] & os.O_APPEND else "file", str(path))
-        if args[2] & os.O_TRUNC:
-            _note_overwritten(path)
+        replaces = bool(args[2] & os.O_TRUNC) or not os.path.lexists(path)
+        _note_write(path, "log" if args[2] & os.O_APPEND else "file", replaces)
     elif event == "os.mkdir":
-        note("place", str(path))
-        if not (path.exists() and any(path.iterdir())):
-            note("directory", str(path))
+        is_new = not (Path(path).is_dir() and any(Path(path).iterdir()))
+        note(Directory(path, "new" if is_new else "named"))
+    elif event == "os.symlink":
+        _note_write(path)
     elif event in ("os.rename", "os.link"):
-        source = _absolute(args[0])
-        for file in source.rglob("*") if source.is_dir() else [source]:
-            note("file", str(path / file.relative_to(source)))
-            _note_overwritten(path / file.relative_to(source))
+        source = Path(_absolute(args[0]))
+        for file in source.rglob("*") if source.is_dir() and not source.is_symlink() else [source]:
+            _note_write(str(path / file.relative_to(source)), _kinds.get(str(file), "file"))
             if event == "os.rename" and launch_context.has_begun:
-                note("deleted", str(file))
+                note(Delete(str(file)))
+        if event == "os.rename" and launch_context.has_begun:
+            note(Delete(str(source)))
     elif launch_context.has_begun and args[1] in (None, -1):  # otherwise the path is relative to a descriptor
-        note("deleted", str(path))
+        note(Delete(path))
 
 
-def _note_overwritten(path: Path) -> None:
-    if launch_context.has_begun:
-        note("overwritten", str(path))
+def _note_write(path: str, kind: WriteKind = "file", replaces: bool = True) -> None:
+    if kind in ("tensors", "model"):
+        _kinds[path] = kind
+    note(Write(path, kind, launch_context.has_begun, replaces))
 
 
-def _is_internal(journal: Journal, path: Path) -> bool:
-    """Return whether outlast itself is using a path, or the path is in a cache or belongs to the system."""
+def _is_called_by_outlast() -> bool:
+    """Return whether outlast itself has caused the audit event that the caller is handling."""
     frame = sys._getframe(3 if sys._getframe(2).f_code.co_name == "_recording_mkdir" else 2)  # see `output_dirs`
     while frame.f_back and str(frame.f_globals.get("__name__")).partition(".")[0] in sys.stdlib_module_names:
         frame = frame.f_back
-    if re.match(r"outlast\.(?!examples)", str(frame.f_globals.get("__name__"))):
+    return bool(re.match(r"outlast\.(?!examples)", str(frame.f_globals.get("__name__"))))
+
+
+def _belongs_to_system(journal: Journal, path: str) -> bool:
+    """Return whether a path is a device or compiled code, or is in the store or in one of outlast's checkpoints."""
+    checkpoints = _absolute(f"{launch_context.run_dir}/checkpoints")
+    if path == checkpoints or path.startswith((f"{checkpoints}/step-", f"{checkpoints}/.")):
         return True
+    return "/__pycache__/" in f"{path}/" or bool(_root_among(journal, path, ["/dev", "/proc", "/sys", journal.store]))
+
+
+def _cache_of(journal: Journal, path: str) -> str | None:
+    """Return the cache in which a path is, if any."""
     roots = [value for name, value in os.environ.items() if value and _CACHE_VARIABLE.fullmatch(name)]
-    roots += ["/dev", "/proc", "/sys", sys.prefix, journal.store, f"{launch_context.run_dir}/checkpoints"]
-    prefixes = [f"{_absolute(root)}/" for root in roots] + [os.path.expanduser("~/.")]  # noqa: PTH111 (never raises)
-    is_below = f"{path}/".startswith(tuple(each for each in prefixes if not f"{journal.cwd}/".startswith(each)))
-    return is_below or "__pycache__" in path.parts
+    home = os.path.expanduser("~")  # noqa: PTH111 (never raises)
+    if path.startswith(f"{home}/."):
+        roots.append(f"{home}/{path.removeprefix(f'{home}/').partition('/')[0]}")
+    return _root_among(journal, path, [*roots, sys.prefix])
 
 
-def _wrap(name: str, describe: Callable[..., tuple[Any, ...]], module: Any) -> None:
+def _root_among(journal: Journal, path: str, roots: list[str]) -> str | None:
+    """Return one of some directories that contains a path, but not the working directory."""
+    return root_of(path, {root for root in map(_absolute, roots) if not f"{journal.cwd}/".startswith(f"{root}/")})
+
+
+def _wrap(name: str, record: Callable[..., object], module: Any) -> None:
     def noting(*args: Any, **kwargs: Any) -> Any:
         with suppress(OSError, TypeError):  # a file object, or a call that is about to fail
-            kind, path, *value = describe(*args, **kwargs)
-            note(kind, str(_absolute(path)), *value)
-            if kind != "deleted":
-                _note_overwritten(_absolute(path))
+            record(*args, **kwargs)
         return function(*args, **kwargs)
 
     with suppress(AttributeError, TypeError):  # with another version, the launcher names the file as left out
@@ -118,5 +178,11 @@ def _wrap(name: str, describe: Callable[..., tuple[Any, ...]], module: Any) -> N
         setattr(owner, attribute, functools.wraps(function)(noting))
 
 
-def _absolute(path: Any) -> Path:
-    return Path(os.path.abspath(os.fsdecode(path)))  # noqa: PTH100 (`resolve` would follow links)
+def _target(file: Any) -> str:
+    """Return the absolute path of the file that a write changes, which may be at the end of a symbolic link."""
+    path = _absolute(file)
+    return os.path.realpath(path) if os.path.islink(path) else path  # noqa: PTH114 (this runs for each write)
+
+
+def _absolute(path: Any) -> str:
+    return os.path.abspath(os.fsdecode(path))  # noqa: PTH100 (`resolve` would follow links)

@@ -1,6 +1,13 @@
 """The files that a launched program writes, and their copies in the store. Imports no torch.
 
-The ranks record what they write in a `journal`, from which `selection` derives the outputs, which `transfer` and
-`log_transfer` copy. The `index` ties each stored file to a point of the run, and `restore` brings files back to a new
-host. `hooks` has what a rank calls, and `trainer_checkpoints` what an integration calls.
+Every file that the program writes during or after training is in the store, or the store says why it isn't.
+
+1. A host's processes append `records` to its `journal`, and those add up to a `history`.
+2. `disk` reads the state of the files that the history names.
+3. `selection` is the pure function from these two to the outputs, and to the reason for each other file.
+4. The launcher copies the outputs with `transfer` and `log_transfer`. A rank only makes `copy_requests`.
+5. The `index` ties each stored file to a point of the run, and lists the files that the store lacks.
+6. `restore` brings files back to a new host.
+
+`hooks` has what a rank calls, and `trainer_checkpoints` what an integration calls.
 """

@@ -3,20 +3,21 @@
 import math
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from functools import partial
-from threading import Thread
 
 from outlast.config import Settings
 from outlast.config.launch_context import launch_context
 from outlast.events import rollback_log
+from outlast.state.outputs.copy_requests import request_copy
+from outlast.state.outputs.disk import version_of
 from outlast.state.outputs.index import OutputIndex, describe_lost, withdraw
-from outlast.state.outputs.journal import Journal, leads, note
-from outlast.state.outputs.log_transfer import MAX_CHUNK_BYTES, copy_logs
+from outlast.state.outputs.journal import Journal, note
+from outlast.state.outputs.names import path_of
+from outlast.state.outputs.records import Finding, Leader, Start, Step
 from outlast.state.outputs.restore import FileRestorer, restore_logs
-from outlast.state.outputs.selection import path_of, version_of
-from outlast.state.outputs.transfer import awaited_outputs, copy_files, update_index
-from outlast.state.storage.remote_fs import RemoteFS, describe_error
+from outlast.state.outputs.transfer import FileUploader
+from outlast.state.storage.remote_fs import describe_error
 from outlast.state.storage.script_arguments import warn_of_other_arguments
 from outlast.utils.background import run_briefly, run_cancellable
 from outlast.utils.file_lock import file_lock
@@ -27,8 +28,6 @@ CHECKPOINT_WAIT_S = 10.0
 """How long a checkpoint's upload waits for the files that were written before it."""
 URGENT_WAIT_S = 3.0
 """The same for the last checkpoint, which may have little time."""
-SMALL_FILE_BYTES = 16 << 20
-"""A checkpoint doesn't wait for a larger file in a trainer's own checkpoint, which is uploaded after it."""
 RESTORE_TURN_S = 600.0
 """How long a group leaves the download of outputs to another one of its host. After that, both download."""
 RESTORE_RETRY_DELAYS_S = (1, 4)
@@ -49,16 +48,17 @@ def on_process_start() -> None:
 def on_start(config: Settings, step: int, is_cancelled: Callable[[], bool]) -> None:
     """Bring this host's files to the step at which a group has been accepted, and compare the script's arguments."""
     if journal := Journal.of_this_rank():
-        records, rollbacks = journal.read(), rollback_log.read_all(journal.run_dir)
-        known = records["step"][max(records["step"])][1] if records["step"] else []
+        history = journal.read()
+        rollbacks = rollback_log.read_all(journal.run_dir)
+        known = history.steps[-1].rollbacks if history.steps else ()
         if {rollback.machine for rollback in rollbacks} - {*known}:
             # All groups have restarted since the rollback, so what this one has written before training is valid.
             note_step(step, _process_started_ns)
         elif step:
             note_step(step)
-        journal.note("start", None, launch_context.training)
-        journal.note("setting", "upload_trainer_checkpoints", config.checkpoint.upload_trainer_checkpoints)
-        journal.note("setting", "max_restore_gb", config.checkpoint.max_restore_gb)
+        uploads_all = config.checkpoint.upload_trainer_checkpoints == "all"
+        start = Start(time.time_ns(), launch_context.training, uploads_all, config.checkpoint.max_restore_gb)
+        journal.note(start, *(Finding(path, "prepared", version_of(path)) for path in history.preparing))
         if withdrawn := run_briefly(lambda: withdraw(journal.store, rollbacks), 120.0):
             logger.info(f"the rollback has withdrawn the later outputs from the store: {join_some(withdrawn)}")
         restore_outputs(journal, step, is_cancelled)
@@ -70,7 +70,7 @@ def restore_outputs(
     journal: Journal, step: int, is_cancelled: Callable[[], bool] = bool, has_logs: bool = False
 ) -> None:
     """Download what the program has written on other hosts before a step, and the logs unless `has_logs` is true."""
-    max_gb = journal.read()["setting"].get("max_restore_gb")
+    max_gb = journal.read().last_start.max_restore_gb
     max_bytes = math.inf if max_gb is None else max_gb * 1e9
 
     def restore(delay_s: float) -> None:
@@ -115,8 +115,7 @@ def lost_outputs(journal: Journal, index: OutputIndex, step: float) -> list[str]
     """Return the outputs from before a step that neither the store nor this host has in their newest version."""
     lost = list[str]()
     for name in index.missing(rollback_log.read_all(journal.run_dir), step):
-        version = index.awaited[name]
-        if version_of(path_of(journal, name)) != [version.num_bytes, version.mtime_ns]:
+        if version_of(path_of(journal, name)) != index.awaited[name].file_version:
             lost.append(name)
     return lost
 
@@ -125,18 +124,18 @@ def on_commit(rank_name: str, is_leader: bool, step: int) -> None:
     """Tell the launcher whether this host's outputs take precedence over those of other hosts."""
     global _step_noted_at, _committed_step
     has_healed, _committed_step = step > _committed_step + 1 and not launch_context.is_semi_sync, step
-    if (note("leads", rank_name, is_leader) or has_healed) and is_leader:
+    if (note(Leader(rank_name, is_leader)) or has_healed) and is_leader:
         note_step(step)
     elif not is_leader and time.monotonic() > _step_noted_at + FOLLOWER_NOTE_S:
         _step_noted_at = time.monotonic()
-        if (journal := Journal.of_this_rank()) and not leads(journal.read()):
+        if (journal := Journal.of_this_rank()) and not journal.read().leads:
             note_step(step)
 
 
 def on_taking_the_end(rank_name: str, step: int, has_other_hosts: bool) -> None:
     """Prepare this host for leading the rest of the script, which may read what earlier leaders have written."""
     if has_other_hosts and (journal := Journal.of_this_rank()):
-        if not leads(journal.read()):
+        if not journal.read().leads:
             on_commit(rank_name, True, step)
         restore_outputs(journal, step, has_logs=True)
 
@@ -147,54 +146,20 @@ def note_step(step: int, time_ns: int | None = None, has_led: bool = False) -> N
     `has_led` says that this host has led the steps since the previous record.
     """
     if journal := Journal.of_this_rank():
-        time_ns = time_ns or time.time_ns()
-        if not has_led:
-            journal.note("skipped", time_ns)
-        journal.note("step", time_ns, [step, [each.machine for each in rollback_log.read_all(journal.run_dir)]])
+        rollbacks = [each.machine for each in rollback_log.read_all(journal.run_dir)]
+        journal.note(Step(time_ns or time.time_ns(), step, rollbacks, has_led))
 
 
 @contextmanager
 def checkpoint_upload(is_urgent: bool) -> Iterator[None]:
     """Context manager for a checkpoint's upload, which follows the earlier outputs unless those take too long.
 
-    It lists the remaining ones in the store, and the launcher uploads them afterwards. The driver's errors propagate
-    only if the list can't be written.
+    The launcher copies them, lists the remaining ones in the store, and uploads those afterwards. If it doesn't answer,
+    this process writes that list. The driver's errors propagate only if that fails too.
     """
     with ExitStack() as stack:
         if journal := Journal.of_this_rank():
             stack.enter_context(file_lock(journal.lock_file("checkpoint"), 0.0))
-            _copy_briefly(journal, is_urgent)
-            if awaited_outputs(journal, journal.read()):
-                with suppress(OSError):
-                    journal.copy_request.touch()
+            if not request_copy(journal, URGENT_WAIT_S if is_urgent else CHECKPOINT_WAIT_S, is_urgent):
+                FileUploader(journal, logger.info).update_index()
         yield
-
-
-def _copy_briefly(journal: Journal, is_urgent: bool) -> None:
-    """Upload logs and other outputs side by side, until the time that a checkpoint waits for them is up."""
-    timeout_s = URGENT_WAIT_S if is_urgent else CHECKPOINT_WAIT_S
-    deadline = time.monotonic() + timeout_s
-
-    def is_late() -> bool:
-        return time.monotonic() > deadline
-
-    def send_logs() -> None:
-        with suppress(Exception):  # each driver has its own types
-            copy_logs(journal, is_late, MAX_CHUNK_BYTES if is_urgent else math.inf)
-
-    def send_files() -> object:
-        remote = RemoteFS(f"{journal.store}/outputs", is_late)
-        return copy_files(
-            journal,
-            remote,
-            is_last=False,
-            is_finished=False,
-            timeout_s=timeout_s,
-            max_checkpoint_bytes=SMALL_FILE_BYTES,
-        )
-
-    logs = Thread(target=send_logs, name="log upload", daemon=True)
-    logs.start()
-    if run_briefly(send_files, timeout_s) is None:
-        update_index(journal)
-    logs.join(max(0.0, deadline - time.monotonic()))

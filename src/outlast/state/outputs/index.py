@@ -1,4 +1,4 @@
-"""The point of the run to which each stored output belongs, and the outputs that a checkpoint is still waiting for.
+"""The point of the run to which each stored output belongs, and the files that the store lacks.
 
     STORE/output-index/HOST.json       written by one host only; readers merge all
     STORE/output-index/withdrawn-KEY   empty; says that the outputs which a rollback discards are gone
@@ -8,20 +8,20 @@ Logs aren't indexed, because they continue through a rollback.
 """
 
 import json
-import os
-import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import astuple, dataclass, field
-from pathlib import Path, PurePosixPath
+from dataclasses import dataclass, field
+from pathlib import PurePosixPath
 from typing import Any
 
 import xxhash
 
 from outlast.events.rollback_log import Rollback
-from outlast.state.outputs.journal import Journal, Records
-from outlast.state.outputs.selection import FINISHED, OUTSIDE
+from outlast.state.outputs.history import History
+from outlast.state.outputs.journal import Journal
+from outlast.state.outputs.names import FINISHED, OUTSIDE, upwards
+from outlast.state.outputs.records import OutputVersion, Sources
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.state.storage.rollback import archive_of
@@ -31,37 +31,6 @@ from outlast.utils.startup_notices import StartupNotice
 
 INDEX = "output-index"
 _MAX_INDEX_BYTES = 256 << 20
-
-
-@dataclass(frozen=True)
-class OutputVersion:
-    """One version of an output.
-
-    Attributes:
-        time_s: The Unix time at which this version was uploaded or listed, which orders the versions.
-        step: A step that had been committed when the file was written, and at least that of the newest checkpoint then.
-        rollbacks: The keys of the rollbacks that were known then.
-        num_bytes: The file's size.
-        mtime_ns: Its modification time on the host that wrote it.
-    """
-
-    time_s: float
-    step: int = 0
-    rollbacks: Collection[str] = ()
-    num_bytes: int = 0
-    mtime_ns: int = 0
-
-    @classmethod
-    def of(cls, path: Path, records: Records) -> "OutputVersion":
-        """Return the version of a local file. Raises `OSError` if there is none."""
-        status = os.lstat(path)
-        noted_ns = max((each for each in records["step"] if each < status.st_ctime_ns), default=None)
-        step, rollbacks = records["step"].get(noted_ns, (0, ()))
-        return cls(time.time(), step, rollbacks, status.st_size, status.st_mtime_ns)
-
-    def discarded_by(self, rollbacks: Iterable[Rollback]) -> Rollback | None:
-        """Return a rollback to a point before this version was written, or None."""
-        return next((each for each in rollbacks if self.step >= each.step and each.machine not in self.rollbacks), None)
 
 
 @dataclass
@@ -74,12 +43,17 @@ class OutputIndex:
         deleted_at: Name -> the last time at which a host has listed it as deleted by the program.
         working_dirs: Name -> the working directories of the hosts that have uploaded it. Releases up to 0.4.0 didn't
             record them.
+        left_out: Name -> why a host hasn't uploaded that file or directory; see `selection.Reason`.
+        published: The code that has last completed the run and stored its results. Releases up to 0.5.0 recorded
+            neither this nor `left_out`.
     """
 
     uploads: dict[str, list[OutputVersion]] = field(default_factory=lambda: defaultdict(list))
     awaited: dict[str, OutputVersion] = field(default_factory=dict)
     deleted_at: dict[str, float] = field(default_factory=dict)
     working_dirs: dict[str, set[PurePosixPath]] = field(default_factory=lambda: defaultdict(set))
+    left_out: dict[str, str] = field(default_factory=dict)
+    published: Sources | None = None
 
     @classmethod
     def read(cls, store: str) -> "OutputIndex":
@@ -93,16 +67,23 @@ class OutputIndex:
         return index
 
     def _add(self, host: Mapping[str, Any]) -> None:
+        cwd = PurePosixPath(host["cwd"]) if "cwd" in host else None
         for name, fields in host["stored"].items():
             self.uploads[name].append(OutputVersion(*fields))
-            if "cwd" in host:
-                self.working_dirs[name].add(PurePosixPath(host["cwd"]))
+            if cwd:
+                self.working_dirs[name].add(cwd)
         for name, fields in host["awaited"].items():
             version = OutputVersion(*fields)
             if name not in self.awaited or self.awaited[name].time_s < version.time_s:
                 self.awaited[name] = version
         for name, fields in host["deleted"].items():
             self.deleted_at[name] = max(self.deleted_at.get(name, 0.0), OutputVersion(*fields).time_s)
+        for reason, names in host.get("left_out", {}).items():
+            self.left_out |= dict.fromkeys(map(str, names), reason)
+        if fields := host.get("published"):
+            published = Sources(dict(fields["hashes"]), float(fields["published_s"]))
+            if not self.published or self.published.published_s < published.published_s:
+                self.published = published
 
     def stored(self, name: str) -> OutputVersion | None:
         """Return the version that the store has under a name, unless an earlier release has uploaded it."""
@@ -114,7 +95,7 @@ class OutputIndex:
         return self._deletion_time(name) > (stored.time_s if stored else 0.0)
 
     def _deletion_time(self, name: str) -> float:
-        return max(self.deleted_at.get(str(each), 0.0) for each in (name, *PurePosixPath(name).parents))
+        return max((self.deleted_at.get(each, 0.0) for each in upwards(name)), default=0.0)
 
     def missing(self, rollbacks: Collection[Rollback], before_step: float) -> list[str]:
         """Return the outputs that were written before a step, and whose newest version has never reached the store."""
@@ -125,6 +106,15 @@ class OutputIndex:
             if version.step < before_step and version.time_s > settled_at and not version.discarded_by(rollbacks):
                 found.append(name)
         return found
+
+    def left_out_by_reason(self, names: Iterable[str]) -> dict[str, list[str]]:
+        """Return each reason -> what is left out for it, unless another host has stored that.
+
+        Args:
+            names: The outputs in the store.
+        """
+        stored = {each for name in names for each in upwards(name)}
+        return _by_reason({name: reason for name, reason in self.left_out.items() if name not in stored})
 
     def directory_aliases(self, names: Iterable[str]) -> list[list[str]]:
         """Return the names of each directory on disk that hosts with different working directories have named apart.
@@ -171,17 +161,30 @@ def describe_lost(names: list[str]) -> str:
 
 
 def write_index(
-    journal: Journal, records: Records, awaited: Mapping[str, OutputVersion], deleted_at: Mapping[str, float]
+    journal: Journal,
+    history: History,
+    awaited: Mapping[str, OutputVersion],
+    deleted_at: Mapping[str, float],
+    left_out: Mapping[str, str],
 ) -> None:
     """Replace this host's file in the index. The driver's errors propagate."""
     contents = {
-        "stored": records["stored"],
-        "awaited": {name: astuple(version) for name, version in awaited.items()},
+        "stored": {name: version.to_list() for name, version in history.uploaded.items()},
+        "awaited": {name: version.to_list() for name, version in awaited.items()},
         "deleted": {name: [time_s] for name, time_s in deleted_at.items()},
+        "left_out": _by_reason(left_out),
+        "published": history.published and vars(history.published),
     }
     if any(contents.values()):
-        host = f"{journal.file.stem}-{min(records['launch'], default=0)}"  # a new disk may have the same paths
+        host = f"{journal.file.stem}-{history.launched_ns}"  # a new disk may have the same paths
         RemoteFS(journal.store).publish(f"{INDEX}/{host}.json", json.dumps(contents | {"cwd": journal.cwd}).encode())
+
+
+def _by_reason(left_out: Mapping[str, str]) -> dict[str, list[str]]:
+    names = defaultdict[str, list[str]](list)
+    for name, reason in sorted(left_out.items()):
+        names[reason].append(name)
+    return dict(sorted(names.items()))
 
 
 def pending_rollbacks(store: str, rollbacks: Collection[Rollback]) -> list[Rollback]:

@@ -1,71 +1,56 @@
-"""The file in which the processes of one host note what they have written, and what the store has received.
+"""The file to which the processes of one host append their `records`.
 
-Each line is a JSON list of a kind, a key and a value. The keys of the first kinds are absolute paths.
-
-    file, log, weights    was opened for writing, was opened for appending, or was saved by torch or safetensors
-    overwritten           was written from its beginning in this launch, after training began
-    directory             was absent or empty when the program created it
-    place                 is a directory that the program has named, into which logs may be restored
-    resumable             is a file or directory from which the program's trainer could resume -> its step
-    best                  is the directory of a best checkpoint -> the number of its training; the last one counts
-    checkpoint pattern    is a glob pattern for the trainer's checkpoints
-    adopted               is this run's, although no launch on this disk wrote it -> its size and modification time
-    absent                has a newer version that this launch hasn't downloaded -> the same of the local file, or None
-    lost                  is in a checkpoint that this launch has ended without -> whether it is the best; its training
-    deleted               was deleted in this launch, after training began
-    launch, start         the time in nanoseconds at which a launcher or training began -> the training's number
-    idle                  a time from which no launcher was running -> the time at which the next one began
-    setting               the name of a setting -> its value
-    leads                 a rank -> whether it was the leader's first when it last committed a step in this launch
-    superseded            the time at which this launch found that another host had finished the run without it
-    overtaken             a time at which the groups were killed, because another launch had their steps already
-    sent                  a name in the store -> the size and modification time of the file that was uploaded
-    appended              a name in the store -> the size and hash of the part of a log that the store has
-    removed               a name in the store -> the Unix time at which it was first listed as deleted
-    stored                a name in the store -> the `index.OutputVersion` that this host has uploaded
-    restored              a name in the store -> the `time_s` of the version that this host has downloaded
-    step                  a time -> the run's step then, and the keys of the rollbacks that were known
-    skipped               such a time, if another host may have led the steps up to it
+A full disk must lose no record. So the launcher also keeps a file in memory, which takes the records from the first one
+that the disk has rejected, until the launcher has rewritten the journal with them.
 """
 
 import json
+import os
 import socket
+import threading
 import time
-from collections import defaultdict
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import astuple
+from collections.abc import Collection, Hashable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
 from pathlib import Path
-from typing import Any
 
 import xxhash
 
 from outlast.config.launch_context import launch_context
 from outlast.config.rank_plan import OutputLocation
+from outlast.state.outputs import legacy_records
+from outlast.state.outputs.history import History, compact
+from outlast.state.outputs.records import Launch, Record, decode, encode, key_of
+from outlast.utils.atomic_fs import unique_suffix, write_atomic
 from outlast.utils.file_lock import file_lock
 
 LOCK_TIMEOUT_S = 120.0
 """The longest wait for another process of this host that is copying outputs."""
+REWRITE_TIMEOUT_S = 10.0
+"""The longest time for which a rewrite of the journal and any other use of it wait for each other."""
 HEARTBEAT_S = 1.0
 """The interval at which a running launcher updates its journal's modification time."""
+_REWRITTEN = "# rewritten "
+"""The beginning of a rewritten journal, whose first line tells it from its predecessors."""
 
-Records = defaultdict[str, dict[Any, Any]]
-"""Kind -> key -> its last value. The keys are in the order of their last records."""
-_noted = dict[object, object]()
+_noted = dict[Hashable, Record]()
 
 
 class Journal(OutputLocation):
     """One host's journal for one store."""
 
     @classmethod
-    def at(cls, location: OutputLocation) -> "Journal":
-        """Return the journal of a location."""
-        return cls(*astuple(location))
+    def create(cls, store: str, run_dir: str, cwd: str, is_private: bool = False) -> "Journal":
+        """Return a launcher's journal, with a file in memory that lasts as long as this process."""
+        overflow = ""
+        with suppress(AttributeError, OSError):  # not every Python and kernel has the call
+            overflow = f"/proc/{os.getpid()}/fd/{os.memfd_create('outlast-journal')}"
+        return cls(store, run_dir, cwd, is_private, overflow)
 
     @classmethod
     def of_this_rank(cls) -> "Journal | None":
         """Return the journal of this process's launcher, if that copies outputs."""
-        return cls.at(launch_context.plan.outputs) if launch_context.plan.outputs else None
+        return cls(**vars(launch_context.plan.outputs)) if launch_context.plan.outputs else None
 
     @property
     def file(self) -> Path:
@@ -73,28 +58,48 @@ class Journal(OutputLocation):
         key = xxhash.xxh3_64_hexdigest(ascii((self.store, self.cwd, socket.gethostname())).encode())
         return Path(self.run_dir, "written", f"{key}.jsonl")
 
-    def note(self, kind: str, key: object = None, value: object = True) -> None:
-        """Append a record. The default key is the current time."""
-        with suppress(OSError):  # a full disk must not stop training
-            self.file.parent.mkdir(exist_ok=True)
-            with self.file.open("a") as file:
-                file.write(json.dumps([kind, time.time_ns() if key is None else key, value]) + "\n")
+    @property
+    def has_overflowed(self) -> bool:
+        """Whether some records are only in memory."""
+        with suppress(OSError):
+            return bool(self.overflow and Path(self.overflow).stat().st_size)
+        return False
+
+    def note(self, *records: Record) -> None:
+        """Append records. This never fails, because that would stop training."""
+        # The first line break ends a line that a kill or a full disk has cut off.
+        data = "".join(f"\n{encode(record)}" for record in records).encode() + b"\n"
+        with self._between_rewrites():
+            is_on_disk = not self.has_overflowed and _append(self.file, data)
+            if not is_on_disk and self.overflow:
+                _append(Path(self.overflow), data)
 
     def note_launch(self) -> None:
-        """Record that a launcher has begun, and since when none was running, by the clock of the disk."""
+        """Record that a launcher has begun, and since when none was running."""
+        idle_ns = 0, 0
         with suppress(OSError):
             ended_ns = self.file.stat().st_mtime_ns + round(2e9 * HEARTBEAT_S)
             self.file.touch()
-            self.note("idle", ended_ns, self.file.stat().st_mtime_ns)
-        self.note("launch")
+            idle_ns = ended_ns, self.file.stat().st_mtime_ns
+        self.note(Launch(time.time_ns(), *idle_ns))
 
-    @property
-    def copy_request(self) -> Path:
-        """A file that a rank creates to have the launcher copy the outputs now."""
-        return self.file.with_suffix(".requested")
+    def read(self) -> History:
+        """Return what the records add up to. A process parses each of them only once."""
+        with self._between_rewrites(), _reader_of(self.file, self.overflow).updated() as reader:
+            return reader.history.snapshot()
+
+    def rewrite(self, ctimes_ns: Collection[int]) -> None:
+        """Replace the journal with all records, after `history.compact`. Raises `OSError` if the disk is full."""
+        with self.lock("journal", REWRITE_TIMEOUT_S), _reader_of(self.file, self.overflow).updated() as reader:
+            lines = [f"{_REWRITTEN}{unique_suffix()}", *map(encode, compact(reader.records, ctimes_ns))]
+            write_atomic(self.file, "\n".join(lines) + "\n")
+            if self.has_overflowed:
+                os.truncate(self.overflow, 0)
 
     def lock_file(self, job: str) -> Path:
-        """Return the file that a process of this host locks during a job."""
+        """Return the file that a process of this host locks during a job. This creates its directory."""
+        with suppress(OSError):
+            self.file.parent.mkdir(exist_ok=True)
         return self.file.with_suffix(f".{job}.lock")
 
     @contextmanager
@@ -105,29 +110,79 @@ class Journal(OutputLocation):
                 raise TimeoutError(f"another process has held {self.lock_file(job)} for {timeout_s:g} s")
             yield
 
-    def read(self) -> Records:
-        """Return the records."""
-        records: Records = defaultdict(dict)
-        with suppress(FileNotFoundError), self.file.open("rb") as file:
-            for line in file:
-                with suppress(ValueError, TypeError):  # cut off by a kill
-                    kind, key, value = json.loads(line)
-                    if kind == "launch":
-                        records.update(leads={}, deleted={}, superseded={}, overwritten={}, absent={}, lost={})
-                    records[kind].pop(key, None)
-                    records[kind][key] = value
-        return records
+    @contextmanager
+    def _between_rewrites(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            with suppress(OSError):  # then no rewrite can take the lock either
+                stack.enter_context(file_lock(self.lock_file("journal"), REWRITE_TIMEOUT_S, is_shared=True))
+            yield
 
 
-def note(kind: str, key: object, value: object = True) -> bool:
+def note(record: Record) -> bool:
     """Add a record to this rank's journal, if there is one and the record is new. Return whether it was added."""
-    if _noted.get((kind, key)) == value or not (journal := Journal.of_this_rank()):
+    if _noted.get(key := key_of(record)) == record or not (journal := Journal.of_this_rank()):
         return False
-    _noted[kind, key] = value
-    journal.note(kind, key, value)
+    _noted[key] = record
+    journal.note(record)
     return True
 
 
-def leads(records: Records) -> bool:
-    """Return whether no other host is known to have the leader."""
-    return not records["superseded"] and (not records["leads"] or any(records["leads"].values()))
+def _append(path: Path, data: bytes) -> bool:
+    with suppress(OSError):
+        with path.open("ab") as file:
+            file.write(data)
+        return True
+    return False
+
+
+class _Reader:
+    """Follows a journal and its file in memory. It keeps the records of a journal that somebody has deleted."""
+
+    def __init__(self, file: Path, overflow: str) -> None:
+        self._file = file
+        self._overflow = overflow
+        self._lock = threading.Lock()
+        self._beginning = b""
+        self._forget()
+
+    def _forget(self) -> None:
+        self.records = list[Record]()
+        self.history = History()
+        self._offset = self._overflow_offset = 0
+
+    @contextmanager
+    def updated(self) -> Iterator["_Reader"]:
+        """Context manager in which this object has all records, and no other thread uses it."""
+        with self._lock:
+            with suppress(FileNotFoundError), self._file.open("rb") as file:
+                beginning = file.readline() + file.readline()  # an appended record follows a line break
+                if beginning != self._beginning:
+                    self._beginning = beginning
+                    self._offset = 0
+                    if beginning.startswith(_REWRITTEN.encode()):
+                        self._forget()
+                file.seek(self._offset)
+                self._offset += self._add(file.read())
+            if self._overflow:
+                with suppress(OSError), Path(self._overflow).open("rb") as file:
+                    file.seek(self._overflow_offset)
+                    self._overflow_offset += self._add(file.read())
+            yield self
+
+    def _add(self, data: bytes) -> int:
+        """Apply the complete lines of some data, and return their size."""
+        data = data[: data.rfind(b"\n") + 1]
+        records, legacy_lines = [], []
+        for line in filter(None, data.splitlines()):
+            with suppress(ValueError, TypeError, KeyError, AttributeError):  # cut off, or from a later release
+                if isinstance(values := json.loads(line), list):
+                    legacy_lines.append(values)
+                else:
+                    records.append(decode(values))
+        for record in (*legacy_records.convert(legacy_lines), *records):
+            self.records.append(record)
+            self.history.add(record)
+        return len(data)
+
+
+_reader_of = cache(_Reader)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from outlast.state.outputs.selection import APPENDED, CHUNKS, FINISHED, PARTIAL
+from outlast.state.outputs.names import APPENDED, CHUNKS, FINISHED, PARTIAL
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.utils.atomic_fs import unique_suffix
 

@@ -16,23 +16,16 @@ from importlib.machinery import all_suffixes
 from pathlib import Path
 
 from outlast.events import rollback_log
-from outlast.state.outputs.index import OutputIndex, OutputVersion
-from outlast.state.outputs.journal import Journal, Records
+from outlast.state.outputs.disk import files_in, has_foreign_file, version_of
+from outlast.state.outputs.history import History
+from outlast.state.outputs.index import OutputIndex
+from outlast.state.outputs.journal import Journal
 from outlast.state.outputs.log_chunks import Chunk, fetch_outputs, stored_outputs
 from outlast.state.outputs.log_transfer import MAX_CHUNK_BYTES, hash_of
+from outlast.state.outputs.names import APPENDED, LOGS, Namer, is_run_file, path_of, root_of
 from outlast.state.outputs.precedence import is_behind_store, was_displaced
+from outlast.state.outputs.records import Finding, LogTransfer, OutputVersion, Transfer
 from outlast.state.outputs.restore_progress import RestoreProgress
-from outlast.state.outputs.selection import (
-    APPENDED,
-    LOGS,
-    files_in,
-    is_foreign,
-    is_run_file,
-    is_within,
-    name_of,
-    path_of,
-    version_of,
-)
 from outlast.state.storage.checkpoint_files import checkpoints_dir
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.utils.atomic_fs import unique_suffix
@@ -53,11 +46,10 @@ class FileRestorer:
 
     def __init__(self, journal: Journal, index: OutputIndex, step: int, is_cancelled: Callable[[], bool]) -> None:
         self._journal, self._index, self._step, self._is_cancelled = journal, index, step, is_cancelled
-        self._records = journal.read()
-        _, self._places = _known_paths(journal, self._records)
-        self._deleted = {
-            Path(name_of(journal, path)) for path in map(Path, self._records["deleted"]) if not path.exists()
-        }
+        self._history = journal.read()
+        _, self._places = _known_paths(journal, self._history)
+        namer = Namer(journal)
+        self._deleted = {namer.name_of(path) for path in self._history.launch.deleted if not Path(path).exists()}
         self._unsent = index.missing(rollback_log.read_all(journal.run_dir), step)
         self.conflicts = list[str]()
 
@@ -69,14 +61,14 @@ class FileRestorer:
         names.sort(key=lambda name: self._version(name).time_s, reverse=True)
         for name in filter(self._is_allowed, {*names, *self._unsent}):
             self._adopt_if_equal(name)
-        self._records = self._journal.read()
+        self._history = self._journal.read()
         needed = {*filter(self._is_needed, names)}
         chosen = _within_limit({name: stored[name] for name in names}, needed, max_bytes)
         try:
             outputs = {name: stored[name] for name in chosen if name in needed}
             _download(self._journal, outputs, self._receive, self._is_cancelled)
         finally:
-            self._note_absent(needed)
+            self._note_outdated(needed)
         return sum(objects[name] for name in chosen)
 
     def _version(self, name: str) -> OutputVersion:
@@ -87,7 +79,7 @@ class FileRestorer:
         return _is_restorable_file(name) and not self._places.isdisjoint(path_of(self._journal, name).resolve().parents)
 
     def _is_wanted(self, name: str) -> bool:
-        is_deleted = is_within(Path(name), self._deleted) or self._index.is_deleted(name)
+        is_deleted = root_of(name, self._deleted) or self._index.is_deleted(name)
         may_be_partial = name in self._index.awaited and not self._index.stored(name)
         return self._is_allowed(name) and not (is_deleted or may_be_partial) and self._version(name).step < self._step
 
@@ -97,23 +89,23 @@ class FileRestorer:
             return True
         if not (self._index.stored(name) and path.is_file()):
             return False
-        return is_foreign(path, self._records) or _is_outdated(name, path, self._index, self._records)
+        return has_foreign_file(path, self._history) or _is_outdated(name, path, self._index, self._history)
 
     def _adopt_if_equal(self, name: str) -> None:
         """Recognize a file that an earlier host has left on this disk, so that it is uploaded only if it wasn't."""
         path = path_of(self._journal, name)
         version = self._index.awaited[name] if name in self._unsent else self._version(name)
-        if is_foreign(path, self._records) and version_of(path) == [version.num_bytes, version.mtime_ns]:
-            self._journal.note("adopted", str(path), version_of(path))
+        if has_foreign_file(path, self._history) and version_of(path) == version.file_version:
+            self._journal.note(Finding(str(path), "adopted", version_of(path)))
             if name not in self._unsent:
                 self._note_restored(name, path)
 
     def _receive(self, name: str, file: Path) -> None:
         path = path_of(self._journal, name)
-        if is_foreign(path, self._records) and not _is_outdated(name, path, self._index, self._records):
+        if has_foreign_file(path, self._history) and not _is_outdated(name, path, self._index, self._history):
             if filecmp.cmp(file, path, shallow=False):
-                self._journal.note("adopted", str(path), version_of(path))
-                self._records["adopted"][str(path)] = version_of(path)
+                self._journal.note(Finding(str(path), "adopted", version_of(path)))
+                self._history.adopted[str(path)] = version_of(path)
                 self._note_restored(name, path)
                 return
             if name in self._unsent or not (checkpoint := self._checkpoint_of(path)):
@@ -121,19 +113,19 @@ class FileRestorer:
                 return
             logger.info(f"replacing {checkpoint}, which isn't this run's, with the one in the store")
             for each in files_in(checkpoint):  # another run's optimizer state must not stay beside these weights
-                if is_foreign(each, self._records):
+                if has_foreign_file(each, self._history):
                     each.unlink()
         _install(file, path)
         self._set_times(path, self._version(name))
         self._note_restored(name, path)
 
     def _note_restored(self, name: str, path: Path) -> None:
-        self._journal.note("sent", name, version_of(path))
-        self._journal.note("restored", name, self._version(name).time_s)
+        ctime_ns = path.stat().st_ctime_ns
+        self._journal.note(Transfer(name, version_of(path), ctime_ns, downloaded_s=self._version(name).time_s))
 
     def _checkpoint_of(self, path: Path) -> Path | None:
         """Return the trainer's checkpoint to which a file belongs, if any."""
-        patterns = self._records["checkpoint pattern"]
+        patterns = self._history.checkpoint_patterns
         return next((each for each in (path, *path.parents) if any(map(each.resolve().match, patterns))), None)
 
     def _set_times(self, path: Path, version: OutputVersion) -> None:
@@ -142,16 +134,16 @@ class FileRestorer:
             with suppress(OSError, OverflowError):
                 os.utime(each, ns=(version.mtime_ns, version.mtime_ns))
 
-    def _note_absent(self, needed: Collection[str]) -> None:
+    def _note_outdated(self, needed: Collection[str]) -> None:
         """Record the files of the trainer's checkpoints that haven't arrived."""
-        self._records = self._journal.read()
+        self._history = self._journal.read()
         absent = {name: self._version(name) for name in needed if self._is_needed(name)}
         absent |= {name: self._index.awaited[name] for name in self._unsent if self._is_allowed(name)}
         for name, version in absent.items():
             path = path_of(self._journal, name)
-            if not self._checkpoint_of(path) or version_of(path) == [version.num_bytes, version.mtime_ns]:
+            if not self._checkpoint_of(path) or version_of(path) == version.file_version:
                 continue
-            self._journal.note("absent", str(path), version_of(path))
+            self._journal.note(Finding(str(path), "outdated", version_of(path)))
             if not path.parent.exists():  # the trainer deletes an old checkpoint only if it finds its directory
                 path.parent.mkdir(parents=True, exist_ok=True)
                 self._set_times(path, version)
@@ -203,21 +195,22 @@ def _is_restorable_file(name: str) -> bool:
     return is_ordinary and not is_internal and not name.endswith(tuple(all_suffixes()))
 
 
-def _is_outdated(name: str, path: Path, index: OutputIndex, records: Records) -> bool:
+def _is_outdated(name: str, path: Path, index: OutputIndex, history: History) -> bool:
     """Return whether a local file is an earlier version of this run's than the stored one."""
     *older, newest = index.uploads[name]
     local = version_of(path)
-    if local == [newest.num_bytes, newest.mtime_ns] or was_displaced(name, index, records):
+    if local == newest.file_version or was_displaced(name, index, history):
         return False
-    if name in records["restored"] and local == records["sent"].get(name):
-        return records["restored"][name] != newest.time_s
+    if name in history.downloaded_s and local == history.sent(name):
+        return history.downloaded_s[name] != newest.time_s
     # The program may still have a file open that it has written in this launch, before training.
-    launched_ns = max(records["launch"], default=0)
-    is_from_training = str(path) in records["overwritten"] or path.stat().st_ctime_ns < launched_ns
-    is_own = any(str(path) in records[kind] for kind in ("file", "weights")) and not is_foreign(path, records)
-    if is_own and is_from_training and is_behind_store(name, path, index, records):
+    launched_ns = max((launch.time_ns for launch in history.launches), default=0)
+    ctime_ns = path.stat().st_ctime_ns
+    is_from_training = str(path) in history.launch.replaced or ctime_ns < launched_ns
+    is_own = str(path) in history.written and str(path) not in history.logs and not has_foreign_file(path, history)
+    if is_own and is_from_training and is_behind_store(name, ctime_ns, index, history):
         return True
-    return any(local == [version.num_bytes, version.mtime_ns] for version in older)
+    return any(local == version.file_version for version in older)
 
 
 def _install(file: Path, path: Path) -> None:
@@ -226,11 +219,11 @@ def _install(file: Path, path: Path) -> None:
     Path(shutil.move(file, path.with_name(f".{unique_suffix()}"))).replace(path)
 
 
-def _known_paths(journal: Journal, records: Records) -> tuple[set[Path], set[Path]]:
+def _known_paths(journal: Journal, history: History) -> tuple[set[Path], set[Path]]:
     """Return the files that the program has opened on this host, and the directories that it has named."""
-    written = {Path(path).resolve() for kind in ("file", "log") for path in records[kind]}
+    written = {Path(path).resolve() for path in history.written}
     written |= {*Path(journal.run_dir).resolve().glob("logs/*.log")}
-    places = {Path(each).resolve() for each in (journal.cwd, f"{journal.run_dir}/logs", *records["place"])}
+    places = {Path(each).resolve() for each in (journal.cwd, f"{journal.run_dir}/logs", *history.named_dirs)}
     return written, places | {path.parent for path in written}
 
 
@@ -240,23 +233,23 @@ def restore_logs(journal: Journal, is_cancelled: Callable[[], bool] = bool, max_
     `max_bytes` limits the total size of the large logs. The driver's errors propagate, unless the listing fails.
     """
     objects = run_briefly(RemoteFS(f"{journal.store}/outputs").files) or {}
-    records = journal.read()
-    written, places = _known_paths(journal, records)
+    history = journal.read()
+    written, places = _known_paths(journal, history)
 
     def is_wanted(name: str, size: int) -> bool:
         if not (APPENDED + name in objects and _RESTORABLE_LOG.fullmatch(name)):
             return False
         path = path_of(journal, name).resolve()
-        is_known = path.exists() and (path not in written or records["appended"].get(name, [-1])[0] == size)
+        is_known = path.exists() and (path not in written or history.sent_log_bytes(name) == size)
         return not is_known and not places.isdisjoint(path.parents)
 
     def receive(name: str, file: Path) -> None:
         with suppress(OSError), journal.lock("logs"):
             path, size = path_of(journal, name), file.stat().st_size
             _prepend(file, path)
-            journal.note("appended", name, [size, hash_of(file, size)])
-            if (version := version_of(path)) and version[0] == size:
-                journal.note("sent", name, version)
+            journal.note(LogTransfer(name, size, hash_of(file, size)))
+            if (version := version_of(path)) and version.num_bytes == size:
+                journal.note(Transfer(name, version))
 
     logs = {name: chunks for name, chunks in stored_outputs(objects).items() if is_wanted(name, chunks[-1].end)}
     large = {name: chunks for name, chunks in logs.items() if chunks[-1].end > MAX_CHUNK_BYTES}

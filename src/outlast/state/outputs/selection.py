@@ -1,214 +1,253 @@
-"""The rules by which a journal's records and the files on disk determine a run's outputs, and their names."""
+"""The pure function that decides which files belong in the store, and gives a reason for each file that doesn't."""
 
-import os
-from contextlib import suppress
+import re
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
 from fnmatch import fnmatch
-from pathlib import Path
+from typing import NamedTuple
 
-from outlast.state.outputs.journal import Journal, Records
-from outlast.utils.download_caches import download_caches
+from outlast.state.outputs.history import History
+from outlast.state.outputs.names import parent_of, root_of, upwards
+from outlast.state.outputs.records import FileVersion
 
-OUTSIDE, LOGS = "_root", "_logs"
-"""The directories in the store for files outside the working directory, and for the logs of the ranks."""
-APPENDED, CHUNKS, FINISHED, PARTIAL = "_appended/", "_chunks/", "_finished/", "_partial/"
-"""The directories in the store that hold no outputs; see `transfer` and `log_chunks`."""
 INCOMPLETE_PREFIX = "_begun-"
 """The prefix of a marker that exists while transformers writes a checkpoint. `push_to_hub` skips a leading `_`."""
+MAX_LISTED_PER_DIRECTORY = 20
+"""If more files of a directory are left out because they are from before training, the directory is listed instead."""
 _TRAINING_STATE = ("optimizer*", "scheduler.pt", "scaler.pt", "rng_state*.pth", "pytorch_model_fsdp.bin")
 """What a checkpoint of transformers contains only in order to resume."""
-_RUN_LOGS = ("logs/g*.log", "tensorboard/**/*")
-_RUN_FILES = (*_RUN_LOGS, "profile/**/*", "wandb/offline-*/**/*", "samples.md")
-"""What the launcher and the built-in trainer write into the run directory, besides checkpoints and events."""
+_UNSTORABLE = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
-def name_of(journal: Journal, path: Path) -> str:
-    """Return the name that a program's file has among the outputs."""
-    inside = (each for each in (path.resolve(), path) if each.is_relative_to(journal.cwd))
-    return next((str(each.relative_to(journal.cwd)) for each in inside), f"{OUTSIDE}{path}")
+class Reason(StrEnum):
+    """Why a file isn't in the store. The store's index has these values."""
+
+    CACHE = "caches and temporary files"
+    RESUME = "only needed to resume the plain trainer"
+    PREPARED = "written before training"
+    PRIVATE = "private and written before training"
+    LINK = "symbolic links"
+    FOREIGN = "overwritten between two launches"
+    UNOBSERVED = "written by native code or another program"
+    NAME = "named with control characters or invalid UTF-8"
+    LOST = "lost with a host"
 
 
-def is_run_file(name: str) -> bool:
-    """Return whether an output's name is that of a file in the run directory, rather than one of the program's."""
-    return any(fnmatch(name, pattern.replace("**/", "")) for pattern in _RUN_FILES if not pattern.startswith("logs/"))
+UNEXPECTED = (Reason.UNOBSERVED, Reason.NAME, Reason.LOST)
+"""The reasons that a launch reports, because such a file may be a result."""
 
 
-def path_of(journal: Journal, name: str) -> Path:
-    """Return the local path that corresponds to an output's name. It may be anywhere."""
-    first, _, rest = name.partition("/")
-    return {OUTSIDE: Path("/", rest), LOGS: Path(journal.run_dir, "logs", rest)}.get(first, Path(journal.cwd, name))
+class LocalFile(NamedTuple):
+    """The state of a file on this host.
 
-
-def find_outputs(journal: Journal, records: Records, is_finished: bool = False) -> dict[str, tuple[Path, bool]]:
-    """Return each output's name -> its path, and whether it is a log.
-
-    By default, a trainer's checkpoints are none. The exceptions are the model in the best one, and the newest one of a
-    finished run that has saved no other weights.
+    Attributes:
+        path: Its absolute path.
+        name: Its name among the outputs.
+        version: Its size and modification time.
+        ctime_ns: The time of its last change. A copy or a rename may keep the modification time, but not this one.
+        is_log: Whether it is opened for appending.
+        is_link: Whether it is a symbolic link.
+        is_private: Whether only its owner has access to it.
     """
-    launched_ns = min(records["launch"], default=0)
-    logs = {*map(Path, records["log"])}
-    cwd = Path(journal.cwd)
-    written = _written_files(records, logs, launched_ns)
-    found = _without_preparation(written, records, logs, cwd)
-    # These don't depend on the disk's clock, which may lag behind the host's.
-    found |= {path for path in map(Path, records["overwritten"]) if path.is_file() and not path.is_symlink()}
-    if journal.is_private:
-        found |= {path for path in cwd.rglob("*") if _is_new_file(path, launched_ns) and path.suffix != ".pyc"}
-    found |= {path for path in map(Path, records["adopted"]) if path.is_file()}
-    results = {
-        path
-        for path in _select_checkpoints(found, records, is_finished)
-        if (path in logs or not is_foreign(path, records)) and not path.name.startswith(INCOMPLETE_PREFIX)
-    }
-    names = {path: (name_of(journal, path), path in logs) for path in results}
-    names |= _run_files(journal, launched_ns)
-    return {name: (path, is_log) for path, (name, is_log) in sorted(names.items()) if name.isprintable()}
+
+    path: str
+    name: str
+    version: FileVersion
+    ctime_ns: int
+    is_log: bool = False
+    is_link: bool = False
+    is_private: bool = False
 
 
-def _written_files(records: Records, logs: set[Path], launched_ns: int) -> set[Path]:
-    """Return the recorded files, and those in recorded directories, that have changed since the launch."""
-    written = logs | {Path(path) for kind in ("file", "weights") for path in records[kind]}
-    written |= {path for directory in records["directory"] for path in Path(directory).glob("[!.]*")}
-    return {path for path in written if _is_new_file(path, launched_ns)}
+@dataclass(frozen=True)
+class Disk:
+    """What a host's disk holds at one time.
 
-
-def _without_preparation(written: set[Path], records: Records, logs: set[Path], cwd: Path) -> set[Path]:
-    """Return the logs, and the files in or below a directory that has been written to since training started.
-
-    What a program writes before it trains, such as a dataset, it writes again on another host.
+    Attributes:
+        files: The files that the history names, and those in its new directories and in the trainer's checkpoints.
+        run_files: The logs, profiles and samples in the run directory.
+        neighbors: What else lies beside the program's files. It may be the program's too, or anyone else's.
+        names: The name of each cache, checkpoint and deleted path in the history, whether or not that exists.
+        shared_dirs: The directories that hold all sorts of files, such as the working directory.
     """
-    started_ns = min(records["start"], default=0)
-    beside = {path.parent for path in written if _changed_since(path, started_ns)}
-    above = beside - {cwd, *cwd.parents}
-    return {path for path in written if path in logs or path.parent in beside or not above.isdisjoint(path.parents)}
+
+    files: Sequence[LocalFile] = ()
+    run_files: Sequence[LocalFile] = ()
+    neighbors: Sequence[LocalFile] = ()
+    names: Mapping[str, str] = field(default_factory=dict)
+    shared_dirs: Collection[str] = ()
 
 
-def _select_checkpoints(found: set[Path], records: Records, is_finished: bool) -> set[Path]:
-    """Return the files outside a trainer's checkpoints, and those within them that are uploaded."""
-    checkpoints = trainer_checkpoints(records)
-    if _uploads_all(records):
-        return found.union(*map(files_in, checkpoints))
-    results = {path for path in found if not is_within(path, checkpoints)}
-    if is_finished and wants_last_checkpoint(results, records):
-        results.update(*map(files_in, _newest_checkpoints(records)))
-    for best in _best_checkpoints(records):
-        model = (path for path in best.glob("[!.]*") if not any(map(path.match, _TRAINING_STATE)))
-        results.update(*map(files_in, model))
-    return results
+@dataclass(frozen=True)
+class Selection:
+    """What belongs in the store, and what doesn't. All keys and members are names.
+
+    Attributes:
+        outputs: The files that belong there.
+        prepared: Those of them that are from before training, other than logs.
+        lost: The files of the best or only model, if this host has ended training without them.
+        left_out: The other files and directories.
+    """
+
+    outputs: dict[str, LocalFile]
+    prepared: set[str]
+    lost: set[str]
+    left_out: dict[str, Reason]
 
 
-def trainer_checkpoints(records: Records) -> set[Path]:
-    """Return the trainer's checkpoints, except for those of Lightning that are ordinary outputs."""
-    return {*map(Path, records["resumable"]), *map(Path, records["best"])}
+def select_outputs(history: History, disk: Disk, is_finished: bool = False) -> Selection:
+    """Return which of a host's files belong in the store. `is_finished` says that the program has completed the run."""
+    launched_ns = history.launched_ns
+    written = [file for file in disk.files if _was_written(file, history, launched_ns)]
+    rules = _Rules(history, disk, written, is_finished)
+    outputs = {file.name: file for file in disk.run_files if file.ctime_ns >= launched_ns}
+    left_out = dict[str, Reason]()
+    for file in written:
+        if reason := rules.reason_to_leave_out(file):
+            left_out[file.name] = reason
+        elif file.is_log or file.name not in outputs:  # a link to a directory may give one file two paths
+            outputs[file.name] = file
+
+    started_ns = history.started_ns
+    for file in disk.neighbors:
+        if history.starts and file.ctime_ns >= started_ns and not is_foreign(file, history):
+            left_out[file.name] = Reason.LINK if file.is_link else Reason.UNOBSERVED
+    # Another host may have written a former best checkpoint, or this one may only have downloaded it.
+    former_best = history.former_best - {root_of(file.path, history.ever_best) for file in written}
+    left_out |= {disk.names[path]: Reason.RESUME for path in former_best if path in disk.names}
+    left_out |= {disk.names[path]: Reason.CACHE for path in history.caches if path in disk.names}
+    lost = {path: disk.names[path] for path in history.launch.lost if path in disk.names}
+    left_out |= {name: Reason.LOST for path, name in lost.items() if not rules.is_indispensable(path)}
+
+    return Selection(
+        outputs=outputs,
+        prepared={name for name, file in outputs.items() if file.path in rules.prepared and not file.is_log},
+        lost={name for path, name in lost.items() if rules.is_indispensable(path)},
+        left_out=_shortened({name: reason for name, reason in left_out.items() if name not in outputs}),
+    )
 
 
-def wants_last_checkpoint(outputs: set[Path], records: Records) -> bool:
-    """Return whether a finished run with these outputs needs its trainer's last checkpoint in the store."""
-    checkpoints, weights = trainer_checkpoints(records), outputs.intersection(map(Path, records["weights"]))
-    return all(is_within(path, checkpoints) for path in weights)
+class _Rules:
+    """The rules for the files that the program has written. Some depend on what else it has written."""
+
+    def __init__(self, history: History, disk: Disk, written: Sequence[LocalFile], is_finished: bool) -> None:
+        self._history = history
+        self._is_finished = is_finished
+        self._checkpoints = history.checkpoints
+        self._best = {*history.best.values()}
+        self._foreign = {file.path for file in written if not file.is_log and is_foreign(file, history)}
+        self._checkpoint_of = {file.path: root_of(file.path, self._checkpoints) for file in written}
+
+        started_ns = history.started_ns
+        ordinary = (file for file in written if not self._checkpoint_of[file.path])
+        self.prepared = {file.path for file in ordinary if _is_prepared(file, history, started_ns)}
+        """The paths of the files that are from before training."""
+        trained = {file.path for file in written if not file.is_link} - self.prepared - self._foreign
+        checkpoints = {checkpoint for path in trained if (checkpoint := self._checkpoint_of[path])}
+        results = {path for path in trained if not self._checkpoint_of[path]}
+        self._has_saved_model = not history.models.isdisjoint(results)
+        self._last = _last_checkpoints(history, checkpoints) if is_finished else set[str]()
+
+        directories = {*map(parent_of, results | checkpoints)}
+        shared = {*disk.shared_dirs}
+        self._result_dirs = directories - shared
+        self._dirs_beside_results = {above for directory in directories for above in upwards(directory)} - shared
+        self._dirs_beside_results |= {*map(parent_of, (results & history.tensor_files) | checkpoints)}
+
+    def reason_to_leave_out(self, file: LocalFile) -> Reason | None:
+        """Return why a file doesn't belong in the store, or None if it does."""
+        if file.is_link:
+            return Reason.LINK
+        if _UNSTORABLE.search(file.name):
+            return Reason.NAME
+        if file.path in self._foreign:
+            return Reason.FOREIGN
+        if checkpoint := self._checkpoint_of[file.path]:
+            return None if self._is_result(file.path, checkpoint) else Reason.RESUME
+        if file.path not in self.prepared:
+            return None
+        if file.is_private:
+            return Reason.PRIVATE
+        return None if self._belongs_to_result(file) else Reason.PREPARED
+
+    def _is_result(self, path: str, checkpoint: str) -> bool:
+        """Return whether a file of a trainer's checkpoint serves for more than resuming."""
+        if self._history.last_start.uploads_all or checkpoint in self._history.only_weights:
+            return True
+        if checkpoint in self._last and not self._has_saved_model:
+            return True
+        return (checkpoint in self._last or checkpoint in self._best) and _is_part_of_model(path, checkpoint)
+
+    def _belongs_to_result(self, file: LocalFile) -> bool:
+        """Return whether a file from before training is needed too, as a tokenizer beside the model is."""
+        if file.is_log or file.name in self._history.transfers:
+            return True
+        return parent_of(file.path) in self._dirs_beside_results or bool(root_of(file.path, self._result_dirs))
+
+    def is_indispensable(self, lost_path: str) -> bool:
+        """Return whether a lost file is part of the best model, or of the only one."""
+        lost = self._history.launch.lost[lost_path]
+        is_last_training = lost.training == max((start.training for start in self._history.starts), default=1)
+        return lost.kind == "lost best" or (self._is_finished and is_last_training and not self._has_saved_model)
 
 
-def former_best_checkpoints(records: Records) -> set[Path]:
-    """Return the checkpoints that the store no longer needs, because there is a better one."""
-    return set() if _uploads_all(records) else {*map(Path, records["best"])} - _best_checkpoints(records)
-
-
-def is_in_lost_model(path: Path, records: Records) -> bool:
-    """Return whether a file is part of the best or only model, and this host has ended training without that."""
-    files = {*map(Path, records["lost"])}
-    directories = _best_checkpoints(records) & {file.parent for file in files}
-    return is_within(path, files | directories) and not any(map(path.match, _TRAINING_STATE))
-
-
-def _best_checkpoints(records: Records) -> set[Path]:
-    by_training = {training: Path(path) for path, training in records["best"].items()}
-    return {*by_training.values()}
-
-
-def _newest_checkpoints(records: Records) -> list[Path]:
-    """Return the resumable checkpoints of the last step that has any on this disk."""
-    steps = {Path(path): step for path, step in records["resumable"].items() if Path(path).exists()}
-    last_step = next(reversed(steps.values()), None)
-    if last_step is True:  # releases up to 0.4.0 recorded no step
-        return [*steps][-1:]
-    return [path for path, step in steps.items() if step == last_step]
-
-
-def _uploads_all(records: Records) -> bool:
-    return records["setting"].get("upload_trainer_checkpoints") == "all"
-
-
-def _run_files(journal: Journal, launched_ns: int) -> dict[Path, tuple[str, bool]]:
-    """Return the path of each new output in the run directory -> its name, and whether it is a log."""
-    names: dict[Path, tuple[str, bool]] = {}
-    for pattern in _RUN_FILES:
-        for path in Path(journal.run_dir).glob(pattern):
-            if _is_new_file(path, launched_ns):
-                name = f"{LOGS}/{path.name}" if pattern.startswith("logs/") else str(path.relative_to(journal.run_dir))
-                names[path] = name, pattern in _RUN_LOGS
-    return names
-
-
-def find_left_out(journal: Journal, records: Records, copied: set[Path]) -> list[str]:
-    """Return what has changed beside the program's outputs and in its working directory, but isn't copied."""
-    restored = (path_of(journal, name) for name in records["sent"])
-    known = {path.resolve() for path in (*copied, *restored, Path(journal.run_dir), Path(journal.store))}
-    resumable = [*map(Path, records["resumable"])]
-    known |= {parent for path in (*known, *map(Path.resolve, resumable)) for parent in path.parents}
-    directories = {path.parent for path in (*copied, *resumable)}
-    directories |= {*map(Path, records["place"])}
-    directories = {each for each in directories if not each.is_relative_to(journal.run_dir)} | {Path(journal.cwd)}
-    launched_ns, console = min(records["launch"], default=0), Path("/proc/self/fd/1").resolve()
-    found = {path.resolve() for d in directories for path in d.glob("[!._]*") if _changed_since(path, launched_ns)}
-    found = {path for path in found - known - {console} if not path.is_dir() or any(path.glob("*"))}
-    caches = {Path(journal.cwd, directory).resolve() for directory in download_caches().values()}
-    found = {path for path in found if not _holds_only(path, caches)}
-    return sorted(str(path).removeprefix(f"{journal.cwd}/") for path in found if found.isdisjoint(path.parents))
-
-
-def _holds_only(path: Path, directories: set[Path]) -> bool:
-    """Return whether a path is one of some directories, or is above them and contains nothing else."""
-    if path in directories:
-        return True
-    is_above = any(path in directory.parents for directory in directories)
-    return is_above and all(_holds_only(entry, directories) for entry in path.glob("*"))
-
-
-def is_foreign(path: Path, records: Records) -> bool:
-    """Return whether a file was last written while this run had no launcher here, so that it may be another run's."""
-    try:
-        status = path.stat()
-    except OSError:
+def _was_written(file: LocalFile, history: History, launched_ns: int) -> bool:
+    """Return whether a file has changed since the first launch, or is known to be the run's in another way."""
+    if file.path.rpartition("/")[2].startswith(INCOMPLETE_PREFIX):
         return False
-    if str(path) in records["overwritten"] or records["adopted"].get(str(path)) == [status.st_size, status.st_mtime_ns]:
+    # The disk's clock may lag behind the host's.
+    return file.ctime_ns >= launched_ns or file.path in history.launch.replaced or file.path in history.adopted
+
+
+def _is_prepared(file: LocalFile, history: History, started_ns: int) -> bool:
+    """Return whether a file is from before training. A restarted script writes such a file again."""
+    if file.path in history.written_in_training or file.path in history.adopted:
+        return False
+    if file.path in history.preparing:
+        return True
+    if file.path in history.prepared:
+        return file.version == history.prepared[file.path]
+    return file.ctime_ns < started_ns
+
+
+def is_foreign(file: LocalFile, history: History) -> bool:
+    """Return whether a file was last written while this run had no launcher here, so that it may be another run's."""
+    if file.path in history.launch.replaced or history.adopted.get(file.path) == file.version:
         return False
     # Mounting a volume can change one of these times, and copying a file can keep the other.
-    times_ns = status.st_ctime_ns, status.st_mtime_ns
-    was_idle = any(start < min(times_ns) and max(times_ns) < end for start, end in records["idle"].items())
-    return was_idle or status.st_ctime_ns < min(records["launch"], default=0)
+    earlier_ns, later_ns = sorted((file.ctime_ns, file.version.mtime_ns))
+    was_idle = any(each.idle_from_ns < earlier_ns and later_ns < each.idle_until_ns for each in history.launches)
+    return was_idle or file.ctime_ns < history.launched_ns
 
 
-def version_of(path: Path) -> list[int] | None:
-    """Return a file's size and modification time, or None if there is no such file."""
-    with suppress(OSError):
-        return [(status := path.stat()).st_size, status.st_mtime_ns]
-    return None
+def _last_checkpoints(history: History, existing: Collection[str]) -> set[str]:
+    """Return the resumable checkpoints of the last step in each directory, among the existing ones."""
+    paths = [path for path in history.resumable if path in existing]
+    newest = {parent_of(path): path for path in paths}
+    steps = history.resumable
+    same_step = {path for path in paths if steps[path] is not None and steps[path] == steps[newest[parent_of(path)]]}
+    return same_step | {*newest.values()}
 
 
-def files_in(path: Path) -> list[Path]:
-    """Return the files below a directory, or the path itself if it is a file."""
-    return [each for each in (path, *path.rglob("*")) if each.is_file()]
+def _is_part_of_model(path: str, checkpoint: str) -> bool:
+    entry = path.removeprefix(checkpoint).removeprefix("/").partition("/")[0]  # empty if the checkpoint is one file
+    return not any(fnmatch(entry, pattern) for pattern in (".*", *_TRAINING_STATE))
 
 
-def is_within(path: Path, roots: set[Path]) -> bool:
-    """Return whether a path is one of some others, or below one."""
-    return not roots.isdisjoint((path, *path.parents))
+def is_in_lost_model(path: str, history: History) -> bool:
+    """Return whether a file is part of the best or only model, and this host has ended training without that."""
+    files = {*history.launch.lost}
+    checkpoint = root_of(path, files | ({*history.best.values()} & {*map(parent_of, files)}))
+    return checkpoint is not None and _is_part_of_model(path, checkpoint)
 
 
-def _is_new_file(path: Path, time_ns: int) -> bool:
-    return _changed_since(path, time_ns) and not path.is_symlink() and path.is_file()
-
-
-def _changed_since(path: Path, time_ns: int) -> bool:
-    with suppress(OSError):
-        return os.lstat(path).st_ctime_ns >= time_ns  # a copy or a rename keeps the modification time
-    return False
+def _shortened(left_out: Mapping[str, Reason]) -> dict[str, Reason]:
+    """Return the left-out files with the directories of a dataset in place of its files."""
+    counts = Counter(parent_of(name) for name, reason in left_out.items() if reason is Reason.PREPARED)
+    shortened = dict[str, Reason]()
+    for name, reason in left_out.items():
+        is_one_of_many = reason is Reason.PREPARED and counts[parent_of(name)] > MAX_LISTED_PER_DIRECTORY
+        shortened[f"{parent_of(name) or '.'}/" if is_one_of_many else name] = reason
+    return shortened

@@ -4,39 +4,44 @@ import glob
 import os
 from pathlib import Path
 
+from outlast.state.outputs.disk import files_in, has_foreign_file, version_of
 from outlast.state.outputs.journal import Journal, note
-from outlast.state.outputs.selection import files_in, is_foreign, version_of
+from outlast.state.outputs.records import Checkpoint, Directory, Finding
 
 
 def note_location(directory: str | Path, pattern: str) -> None:
     """Record a glob pattern for the trainer's checkpoints in a directory, where this run's replace another run's."""
-    note("place", _absolute(directory))
-    note("checkpoint pattern", f"{glob.escape(os.path.realpath(directory))}/{pattern}")
+    note(Directory(_absolute(directory), checkpoint_pattern=f"{glob.escape(os.path.realpath(directory))}/{pattern}"))
 
 
-def note_best(path: str | Path, training: int) -> None:
-    """Record that a directory is now the best checkpoint of a training, which replaces the previous one."""
+def note_best(path: str | Path, training: int, callback: str = "") -> None:
+    """Record that a checkpoint is now the best one of a training or of its callback, in place of the previous one."""
     if journal := Journal.of_this_rank():
-        journal.note("best", _absolute(path), training)
+        journal.note(Checkpoint(_absolute(path), "best", training=training, callback=callback))
+
+
+def note_only_weights(path: str | Path) -> None:
+    """Record that a checkpoint has no training state, which makes it a result."""
+    note(Checkpoint(_absolute(path), "only weights"))
 
 
 def adopt(path: str | Path) -> None:
     """Record that a checkpoint is known to be this run's, even if it was written before this launch."""
     for file in files_in(Path(_absolute(path))):
-        note("adopted", str(file), version_of(file))
+        note(Finding(str(file), "adopted", version_of(file)))
 
 
 def note_lost(file: str | Path, training: int, is_best: bool) -> None:
     """Record that this host has ended training without a file of a best checkpoint or, if it has none, its last one."""
-    note("lost", _absolute(file), [is_best, training])
+    note(Checkpoint(_absolute(file), "lost best" if is_best else "lost last", training=training))
 
 
 def is_incomplete(path: str | Path) -> bool:
     """Return whether an earlier host has written a file of a checkpoint that this host hasn't received."""
     journal = Journal.of_this_rank()
-    absent = journal.read()["absent"] if journal else {}
-    below = (file for file in absent if Path(file).resolve().is_relative_to(Path(path).resolve()))
-    return any(version_of(Path(file)) == absent[file] for file in below)
+    outdated = journal.read().launch.outdated if journal else {}
+    below = (file for file in outdated if Path(file).resolve().is_relative_to(Path(path).resolve()))
+    return any(version_of(file) == outdated[file] for file in below)
 
 
 def is_missing(file: str | Path) -> bool:
@@ -44,7 +49,7 @@ def is_missing(file: str | Path) -> bool:
     if not (journal := Journal.of_this_rank()):
         return False
     path = Path(_absolute(file))
-    return not path.exists() or is_foreign(path, journal.read()) or is_incomplete(path)
+    return not path.exists() or has_foreign_file(path, journal.read()) or is_incomplete(path)
 
 
 def _absolute(path: str | Path) -> str:

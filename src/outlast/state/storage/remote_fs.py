@@ -95,6 +95,13 @@ class RemoteFS:
 
         return self._call(list_files)
 
+    def size(self, name: str | PurePath) -> int | None:
+        """Return a file's size in bytes, or None if there is no such file."""
+        with suppress(FileNotFoundError, NotADirectoryError):
+            info = self._call(lambda fs, root, _: fs.info(f"{root}/{name}"))
+            return info["size"] if info["type"] == "file" else None
+        return None
+
     def read(self, name: str | PurePath, max_bytes: int | None = None) -> bytes:
         """Return the contents of a small file, truncated to `max_bytes` if that is given."""
         return self._call(lambda fs, root, _: _read(fs, f"{root}/{name}", max_bytes))

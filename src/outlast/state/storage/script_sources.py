@@ -28,15 +28,13 @@ def report_sources(address: str, step: int, is_finished: bool) -> None:
         step: The step at which this process has resumed.
         is_finished: Whether that is the run's last.
     """
-    # The same script may have another directory on the next host.
-    prefix = str(Path(running_program()[1])).removesuffix("/") + "/"
-    hashes = {path.removeprefix(prefix): value for path, value in source_hashes().items()}
+    hashes = relative_source_hashes()
     if not is_finished:
         run_briefly(lambda: _write(address, json.dumps(hashes, indent=1) + "\n"), TIMEOUT_S)
         return
-    stored = run_briefly(lambda: _read(address), TIMEOUT_S) or {}
-    comparable = sorted(hashes.keys() & stored.keys())
-    if edited := [name for name in comparable if hashes[name] != stored[name]]:
+    stored = run_briefly(lambda: read_sources(address), TIMEOUT_S) or {}
+    comparable = hashes.keys() & stored.keys()
+    if edited := edited_sources(hashes, stored):
         message = (
             f"warning: the code in {', '.join(edited)} has changed since the run in {address} finished at step {step}, "
             "so this job trains nothing and has the earlier code's weights; to train again, give it another store or "
@@ -49,6 +47,17 @@ def report_sources(address: str, step: int, is_finished: bool) -> None:
         logger.info(StartupNotice("already_finished", message))
 
 
+def relative_source_hashes() -> dict[str, str]:
+    """Return the hashes of the user's imported files, by names that don't depend on the script's directory."""
+    prefix = str(Path(running_program()[1])).removesuffix("/") + "/"
+    return {path.removeprefix(prefix): value for path, value in source_hashes().items()}
+
+
+def edited_sources(hashes: Mapping[str, str], earlier: Mapping[str, str]) -> list[str]:
+    """Return the files that two results of `relative_source_hashes` both have, but with different contents."""
+    return sorted(name for name in hashes.keys() & earlier.keys() if hashes[name] != earlier[name])
+
+
 def _write(address: str, text: str) -> None:
     if is_folder(address) and Path(address).is_dir():
         write_atomic(Path(address, NAME), text)
@@ -58,7 +67,8 @@ def _write(address: str, text: str) -> None:
     RemoteFS(address).publish(NAME, text.encode())
 
 
-def _read(address: str) -> Mapping[str, str]:
+def read_sources(address: str) -> Mapping[str, str]:
+    """Return the hashes of the code that has trained a run. The driver's errors propagate."""
     if is_folder(address) and Path(address).is_dir():
         return dict(bounded_json.load(Path(address, NAME)))
     from outlast.state.storage.remote_fs import RemoteFS

@@ -1,0 +1,279 @@
+"""The records of a host's journal, and their form as lines of JSON.
+
+A `path` is absolute, a `name` is relative to `STORE/outputs`, and a `time_ns` is a Unix time in nanoseconds.
+"""
+
+import json
+from collections.abc import Collection, Hashable, Iterable, Mapping
+from dataclasses import astuple, dataclass
+from typing import Any, Literal, NamedTuple, get_args
+
+from outlast.events.rollback_log import Rollback
+
+
+class FileVersion(NamedTuple):
+    """The size and the modification time of a file."""
+
+    num_bytes: int
+    mtime_ns: int
+
+
+@dataclass(frozen=True)
+class OutputVersion:
+    """One version of an output.
+
+    Attributes:
+        time_s: The Unix time at which this version was uploaded or listed, which orders the versions.
+        step: A step that had been committed when the file was written, and at least that of the newest checkpoint then.
+        rollbacks: The keys of the rollbacks that were known then.
+        num_bytes: The file's size.
+        mtime_ns: Its modification time on the host that wrote it.
+    """
+
+    time_s: float
+    step: int = 0
+    rollbacks: Collection[str] = ()
+    num_bytes: int = 0
+    mtime_ns: int = 0
+
+    @property
+    def file_version(self) -> FileVersion:
+        """The version of the file on the host that wrote it."""
+        return FileVersion(self.num_bytes, self.mtime_ns)
+
+    def discarded_by(self, rollbacks: Iterable[Rollback]) -> Rollback | None:
+        """Return a rollback to a point before this version was written, or None."""
+        return next((each for each in rollbacks if self.step >= each.step and each.machine not in self.rollbacks), None)
+
+    def to_list(self) -> list[Any]:
+        """Return the fields in order. `astuple` would be slow for a large index."""
+        return [self.time_s, self.step, self.rollbacks, self.num_bytes, self.mtime_ns]
+
+
+# What the program does ---------------------------------------------------------------------------
+
+WriteKind = Literal["file", "log", "tensors", "model"]
+
+
+@dataclass(frozen=True)
+class Write:
+    """The program is about to write a file.
+
+    Attributes:
+        path: The file.
+        kind: A "log" is opened for appending. A "model" is a module, its state dict or a safetensors file, and
+            "tensors" is anything else that `torch.save` writes.
+        in_training: Whether training has begun in that process. Releases up to 0.5.0 didn't record that.
+        replaces: Whether none of the file's earlier contents remain.
+    """
+
+    path: str
+    kind: WriteKind = "file"
+    in_training: bool | None = True
+    replaces: bool = False
+
+
+@dataclass(frozen=True)
+class Delete:
+    """The program is about to delete a file or a directory, after training has begun."""
+
+    path: str
+
+
+@dataclass(frozen=True)
+class Directory:
+    """The program uses a directory.
+
+    Attributes:
+        path: The directory.
+        kind: Outputs may be restored into one that the program has "named". A "new" one was also absent or empty when
+            the program created it. Nothing in a "cache" is observed.
+        checkpoint_pattern: An absolute glob pattern for the trainer's checkpoints in it, if it has those.
+    """
+
+    path: str
+    kind: Literal["named", "new", "cache"] = "named"
+    checkpoint_pattern: str = ""
+
+
+@dataclass(frozen=True)
+class Checkpoint:
+    """A file or a directory is one of the checkpoints of the program's trainer. Several kinds may apply to it.
+
+    Attributes:
+        path: The checkpoint.
+        kind: The trainer could resume from a "resumable" one, and one that has "only weights" is a result. The "best"
+            one replaces the previous one of its training and callback. The "lost" kinds say that this launch has ended
+            training without a file of the best checkpoint or, if there is none, of the last one.
+        step: The step of a resumable checkpoint. Releases up to 0.4.0 didn't record it.
+        training: The number of the program's training, for a best or lost checkpoint.
+        callback: The key of the callback that names a best checkpoint, if the trainer has such callbacks.
+    """
+
+    path: str
+    kind: Literal["resumable", "only weights", "best", "lost best", "lost last"]
+    step: int | None = None
+    training: int = 1
+    callback: str = ""
+
+
+@dataclass(frozen=True)
+class Finding:
+    """What outlast has found out about one version of a local file.
+
+    Attributes:
+        path: The file.
+        kind: A "prepared" file was like this when training began. An "adopted" one is this run's, although no launch
+            on this disk wrote it. An "outdated" one has a newer version that this launch hasn't downloaded.
+        version: The file's version, or None if there was no such file.
+    """
+
+    path: str
+    kind: Literal["prepared", "adopted", "outdated"]
+    version: FileVersion | None
+
+
+# How the run proceeds ----------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Launch:
+    """A launcher has begun. No launcher was running between the two other times, which are by the disk's clock."""
+
+    time_ns: int
+    idle_from_ns: int = 0
+    idle_until_ns: int = 0
+
+
+@dataclass(frozen=True)
+class Start:
+    """A group has begun a training, with the settings `upload_trainer_checkpoints` and `max_restore_gb`."""
+
+    time_ns: int
+    training: int = 1
+    uploads_all: bool = False
+    max_restore_gb: float | None = None
+
+
+@dataclass(frozen=True)
+class Step:
+    """The files that are written after a time come after a step.
+
+    Attributes:
+        time_ns: That time.
+        step: That step.
+        rollbacks: The keys of the rollbacks that were known.
+        has_led: Whether this host has led the steps since the previous such record.
+    """
+
+    time_ns: int
+    step: int
+    rollbacks: Collection[str] = ()
+    has_led: bool = True
+
+
+@dataclass(frozen=True)
+class Leader:
+    """Whether a rank was the first of the leader group when it last committed a step."""
+
+    rank: str
+    leads: bool
+
+
+@dataclass(frozen=True)
+class Overtaken:
+    """Another launch had this host's steps already. If that `has_finished` the run, this launch replaces no output."""
+
+    time_ns: int
+    has_finished: bool = False
+
+
+@dataclass(frozen=True)
+class Sources:
+    """The program has ended, with these hashes of its source files. The launcher adds when it published the result."""
+
+    hashes: Mapping[str, str]
+    published_s: float = 0.0
+
+
+# What the store has ------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Transfer:
+    """The store has a version of a local file.
+
+    Attributes:
+        name: The output's name.
+        version: The local file's version.
+        ctime_ns: The time of its last change by the disk's clock, or 0 if that is unknown.
+        uploaded: The entry for the index, if this host has uploaded the file and it is no log.
+        downloaded_s: The `time_s` of the index's entry, if this host has downloaded the file and it is no log.
+    """
+
+    name: str
+    version: FileVersion | None
+    ctime_ns: int = 0
+    uploaded: OutputVersion | None = None
+    downloaded_s: float | None = None
+
+
+@dataclass(frozen=True)
+class LogTransfer:
+    """The store has the first bytes of a log, which have this hash."""
+
+    name: str
+    num_bytes: int
+    hash: str
+
+
+@dataclass(frozen=True)
+class Removal:
+    """The index has listed an output as deleted since a Unix time."""
+
+    name: str
+    time_s: float
+
+
+Record = (
+    (Write | Delete | Directory | Checkpoint | Finding)
+    | (Launch | Start | Step | Leader | Overtaken | Sources)
+    | (Transfer | LogTransfer | Removal)
+)
+_TYPES = {each.__name__: each for each in get_args(Record)}
+_NESTED = {"version": FileVersion, "uploaded": OutputVersion}
+
+
+def key_of(record: Record) -> Hashable:
+    """Return a value that two records share if the later one makes the earlier one redundant."""
+    match record:
+        case Checkpoint():
+            return Checkpoint, record.path, record.kind, record.training, record.callback
+        case Finding():
+            return Finding, record.path, record.kind
+        case Step():
+            return Step, record.time_ns
+        case Leader():
+            return Leader, record.rank
+        case Sources():
+            return Sources, bool(record.published_s)
+        case Transfer():
+            return Transfer, record.name, record.uploaded is None, record.downloaded_s is None
+        case LogTransfer() | Removal():
+            return type(record), record.name
+        case _:
+            return record
+
+
+def encode(record: Record) -> str:
+    """Return a record as one line, without its line break."""
+    return json.dumps({"is": type(record).__name__, **vars(record)}, default=astuple, separators=(",", ":"))
+
+
+def decode(values: Mapping[str, Any]) -> Record:
+    """Return the record that a line's JSON describes. Raises `KeyError` or `TypeError` if there is none."""
+    fields = {name: value for name, value in values.items() if name != "is"}
+    for name, nested_type in _NESTED.items():
+        if fields.get(name):
+            fields[name] = nested_type(*fields[name])
+    return _TYPES[values["is"]](**fields)
