@@ -2,11 +2,11 @@
 
 The model passes the weights that suit the held-out data in the sixth of its twelve steps. Environment variables:
 
-    LEARNING_RATE    makes it another run
+    LEARNING_RATE    makes it another run, which writes no files of its own
     FOLDS            the number of models that it trains
     HALT_AFTER       the step after which it creates `../halted` and waits to be killed
     OUTPUT_DIR       the directory for the checkpoints, which the script makes absolute
-    START            the checkpoint from which transformers starts
+    START            the checkpoint from which the trainer starts
     UNSENT_STEP      the step from which no output reaches the store, as if the files were large
 """
 
@@ -17,6 +17,7 @@ import sys
 import time
 from pathlib import Path
 
+import file_operations
 import torch
 
 OPTIONS = json.loads(sys.argv[1])
@@ -28,17 +29,21 @@ TRAIN, HELD_OUT = ([{"x": torch.ones(2), "labels": torch.tensor(label)}] * 8 for
 
 
 def reach(step: int) -> None:
-    """Inject the faults that are due once a step is complete."""
-    if os.environ.get("UNSENT_STEP") == str(step + 1):
+    """Inject the faults and write the files that are due once a step is complete. Step -1 is before training."""
+    if step >= 0 and os.environ.get("UNSENT_STEP") == str(step + 1):
         hooks = sys.modules["outlast.state.outputs.hooks"]
         journal = hooks.Journal.of_this_rank()
-        hooks.copy_files(journal, hooks.RemoteFS(f"{journal.store}/outputs"), is_last=True, is_finished=False)
+        remote = sys.modules["outlast.state.storage.remote_fs"].RemoteFS(f"{journal.store}/outputs")
+        hooks.FileUploader(journal, print).copy(remote, is_last=True, is_finished=False)
         fcntl.flock(os.open(journal.lock_file("files"), os.O_RDONLY), fcntl.LOCK_EX)
         vars(hooks).update(CHECKPOINT_WAIT_S=0.1, URGENT_WAIT_S=0.1)
         del os.environ["UNSENT_STEP"]
     if os.environ.get("HALT_AFTER") == str(step):
         Path("../halted").symlink_to(f"/proc/{os.getpid()}")
         time.sleep(600)
+    for operation in OPTIONS["operations"]:
+        if operation[0] == step and "LEARNING_RATE" not in os.environ:
+            file_operations.perform(*operation)
 
 
 class Line(torch.nn.Linear):
@@ -102,7 +107,8 @@ def train_with_lightning() -> None:
         enable_progress_bar=False,
         callbacks=[callback],
     )
-    trainer.fit(module, *(torch.utils.data.DataLoader(data, 2) for data in (TRAIN, HELD_OUT)))
+    loaders = (torch.utils.data.DataLoader(data, 2) for data in (TRAIN, HELD_OUT))
+    trainer.fit(module, *loaders, ckpt_path=os.environ.get("START"))
     reach(12)
     if OPTIONS["saves_model"]:
         Path("out/final").mkdir(parents=True, exist_ok=True)
@@ -110,5 +116,6 @@ def train_with_lightning() -> None:
     print("best:", json.dumps(sorted(map(os.path.relpath, callback.best_k_models))))
 
 
+reach(-1)
 for _ in range(int(os.environ.get("FOLDS", 1))):
     {"transformers": train_with_transformers, "lightning": train_with_lightning}[OPTIONS["framework"]]()

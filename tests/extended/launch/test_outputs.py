@@ -46,7 +46,8 @@ if run.is_leader:
     subprocess.run(f"echo converted > {outside}/model.gguf; echo edited > notes.txt", shell=True)
     os.makedirs(os.environ["HF_HOME"], exist_ok=True)
     open(os.environ["HF_HOME"] + "/token", "w").write("secret")
-    open(tempfile.mkdtemp(dir="data") + "/scratch", "w").close()
+    tempfile.tempdir = os.path.abspath("..")
+    open(tempfile.mkdtemp() + "/scratch", "w").close()
 """
 LIGHTNING = """
 import lightning as L, torch
@@ -99,7 +100,7 @@ def test_exactly_the_runs_files_outlive_two_hosts(tmp_path: Path) -> None:
 
     second = launch(tmp_path / "b", script, str(outside), groups=2)
     assert second.end() == 0 and "warning" not in second.output(), second.output()
-    assert "checkpoints`): data, notes.txt\n" in second.output()
+    assert "another program): notes.txt\n" in second.output()
     names = {"_logs/g0.log", "_logs/g1.log", log, f"_root{outside}/model.gguf", "step-12.pt", "model.safetensors"}
     assert download(tmp_path, "result") == names
     assert (tmp_path / "result" / log).read_text().split() == ["step", *map(str, range(1, 13))]
@@ -128,7 +129,7 @@ def test_a_failed_last_copy_is_no_success(tmp_path: Path) -> None:
 
 def test_a_lightning_scripts_only_model_is_its_last_checkpoint(tmp_path: Path) -> None:
     process = launch(tmp_path / "a", LIGHTNING)
-    assert process.end() == 0 and "epoch=0-step=4.ckpt\n" in process.output(), process.output()
+    assert process.end() == 0 and "not copied" not in process.output(), process.output()
     names = {Path(name).name for name in download(tmp_path, "result")}
     assert names == {"g0.log", "metrics.csv", "epoch=1-step=8.ckpt"}
     with (tmp_path / "result/lightning_logs/version_0/metrics.csv").open() as file:

@@ -92,10 +92,16 @@ def test_a_new_host_heals_without_a_download_and_finishes_if_the_leader_is_lost_
     assert (tmp_path / "store/outputs/model.txt").read_text() == (second.disk / "model.txt").read_text()
     assert [*(tmp_path / "store/outputs/_finished").iterdir()]
 
-    (tmp_path / "train.py").write_text(SCRIPT.replace("model.weight.tolist()", "0"))
-    results, again = stored(tmp_path), Host(tmp_path, "b")
-    assert again.shell.end() == 0 and "saving the model" in again.shell.output(), again.shell.output()
-    assert (again.disk / "model.txt").read_text() == "0" and stored(tmp_path) == results
+    (tmp_path / "store/outputs/model.txt").write_text("the first host's")
+    results, late = stored(tmp_path), Host(tmp_path, "b")
+    assert late.shell.end() == 0 and "saving the model" in late.shell.output(), late.shell.output()
+    assert stored(tmp_path) == results
+
+    for script in (SCRIPT.replace("model.weight.tolist()", "0"), SCRIPT):  # undoing an edit is an edit too
+        (tmp_path / "train.py").write_text(script)
+        edited = Host(tmp_path, "b")
+        assert edited.shell.end() == 0, edited.shell.output()
+        assert (tmp_path / "store/outputs/model.txt").read_text() == (edited.disk / "model.txt").read_text()
 
 
 def test_a_host_that_wakes_after_the_end_neither_trains_nor_changes_the_results(tmp_path, first):

@@ -133,13 +133,12 @@ COMMON = (
 )
 BATCH = r"--data-parallel 2: each step has 2 microbatches of 4 samples: the global batch size is 8"
 VERIFIED = r"verified the resume: step 7 has the loss that was recorded"
-NOT_COPIED = r"outlast launch: copied \d+ files to \S+; not copied \(see `outlast docs checkpoints`\): "
 SURVIVE = r"outlast: making Trainer\.(train|fit) fault-tolerant"
 EXPECTED = {
     "loop": (rf"{BATCH}; an epoch has 4 steps, so use that instead of len\(loader\) in a scheduler", VERIFIED),
-    "transformers": (SURVIVE, BATCH, VERIFIED, rf"{NOT_COPIED}out/checkpoint-8"),
+    "transformers": (SURVIVE, BATCH, VERIFIED),
     "lightning": (
-        *(SURVIVE, BATCH, VERIFIED, rf"{NOT_COPIED}\S+/epoch=0-step=4\.ckpt"),
+        *(SURVIVE, BATCH, VERIFIED),
         r"epoch \d, step \d: loss \S+  accuracy \S+",
         r"also saving what training has changed: sampler\.epoch, module\.accuracy\. You can exclude a name; .*",
     ),
@@ -154,6 +153,8 @@ OPTIONAL = (
     r"outlast launch: time lost to failures during this launch: about .*",
     r"step [147]: waiting: the lighthouse at \S+ is waiting: .*",
     r"step [147]: waiting: the first microbatch is slow here .*",
+    # Lightning's logger writes its hyperparameters before training.
+    r"outlast launch: also uploading what the script wrote beside its results before training: \S+",
     # The libraries print these without outlast too.
     r"\{'(loss|eval_loss|train_runtime)': .*\}",
     r".*100%\|.*\]",

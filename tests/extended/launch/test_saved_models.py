@@ -1,4 +1,4 @@
-"""The download has the models that the plain script leaves, wherever the run has lost its host."""
+"""The download has the files that the plain script leaves, or says why not, wherever the run has lost its host."""
 
 import json
 import random
@@ -8,19 +8,33 @@ import shutil
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import pytest
 import torch
 from cases import by_check, in_full
 from endings import ended
+from file_operations import SECRET
 from forked import FRAMEWORKS, outlast
 from holds import StepLimit
 from paths import PROGRAMS_DIR
 from runs import Shell, eventually
 from safetensors.torch import load_file
 
+from outlast.state.outputs.index import OutputIndex
+from outlast.state.outputs.selection import Reason
+
 STEPS = 12
+
+
+class Operation(NamedTuple):
+    """What the script does to one of its own files after a step. See `file_operations.py`."""
+
+    step: int
+    verb: str
+    name: str
+    num_bytes: int = 10
+    is_disk_full: bool = False
 
 
 @dataclass(frozen=True)
@@ -30,13 +44,14 @@ class Job:
     Attributes:
         framework: "transformers" or "lightning".
         saving: Arguments of `TrainingArguments` or of `ModelCheckpoint`.
-        lost_after: The step whose checkpoint the store has when the host is lost.
+        lost_after: The step after which the host is lost. The store has its checkpoint, unless it is the first.
         unsent_step: The step from which the host has uploaded no outputs, or 0.
         saves_model: Whether the script saves the model after training.
         flags: Further options of the launch.
         disk: What the next host finds in the output directory.
         next_dir: The next host's working directory. The first one's is "host".
         output_dir: The script's `OUTPUT_DIR`, if it has one.
+        operations: What it does to its own files.
     """
 
     framework: str
@@ -48,11 +63,41 @@ class Job:
     disk: Literal["nothing", "its files", "another run"] = "nothing"
     next_dir: str = "host"
     output_dir: str = ""
+    operations: tuple[Operation, ...] = ()
 
 
 ALL = "--checkpoint.upload_trainer_checkpoints all"
 EVALUATED = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 2, "metric_for_best_model": "loss"}
 LOADS_BEST, ONLY_BEST = EVALUATED | {"load_best_model_at_end": True}, EVALUATED | {"save_strategy": "best"}
+FILES = ("report.json", "out/scores [1]*.txt", "samples/deep/größe\u3000 2", ".hidden", "export.py", "_partial/a")
+NAMES = {
+    **dict.fromkeys(("write", "replace", "unpack", "delete"), FILES),
+    "save": ("predictions.pt", "out/embeddings.pt", FILES[0]),
+    "append": ("train.log", "samples/losses.csv"),
+    "move": ("export",),
+    "link": ("samples/latest",),
+    "native": ("model.onnx", "samples/video.mp4"),
+}
+"""A verb -> the files to which it is applied."""
+BEFORE_TRAINING = (
+    Operation(-1, "key", "key.json"),
+    Operation(-1, "key", "out/key.json"),
+    Operation(-1, "write", "out/vocab.txt"),
+    Operation(-1, "write", "data/rows"),
+)
+EXCUSES = {"samples/latest": Reason.LINK, "two\nlines": Reason.NAME} | dict.fromkeys(NAMES["native"], Reason.UNOBSERVED)
+"""The script's files from training that may be left out."""
+
+
+def draw_operations(draw: random.Random, lost_after: int) -> tuple[Operation, ...]:
+    operations = list[Operation]()
+    for _ in range(draw.randint(4, 24)):
+        step = draw.choice([draw.randint(0, STEPS), draw.randint(0, STEPS), lost_after - 1, STEPS])
+        verb = draw.choice([*NAMES, "write", "write", "unpack"])
+        name = "two\nlines" if verb == "write" and draw.random() < 0.05 else draw.choice(NAMES[verb])
+        num_bytes = draw.choice([0, 10, 10, 5000, 3 << 20])
+        operations.append(Operation(step, verb, name, num_bytes, num_bytes < 10_000 and draw.random() < 0.3))
+    return (*BEFORE_TRAINING, *operations)
 
 
 def draw_job(seed: int) -> Job:
@@ -73,9 +118,11 @@ def draw_job(seed: int) -> Job:
             "save_strategy": strategy,
             "eval_strategy": "epoch" if strategy == "epoch" else "steps",
             "save_total_limit": draw.choice([None, 1, 2, 3]),
+            "save_only_model": draw.random() < 0.3,
         }
-    step, disk = draw.randint(2, STEPS), draw.choice(("nothing", "nothing", "its files", "another run"))
-    return Job(framework, saving, step, draw.choice([0, step]), draw.random() < 0.4, draw.choice(["", "", ALL]), disk)
+    step, disk = draw.randint(1, STEPS), draw.choice(("nothing", "nothing", "its files", "another run"))
+    job = Job(framework, saving, step, draw.choice([0, step]), draw.random() < 0.4, draw.choice(["", "", ALL]), disk)
+    return replace(job, operations=draw_operations(draw, step))
 
 
 def start(job: Job, host: Path, command: str, log: str, **env: object) -> Shell:
@@ -93,7 +140,9 @@ def run_on_two_hosts(job: Job, root: Path, code: int = 0) -> str:
     command = f"outlast launch train.py --data-parallel 1 --page off {checkpoints} {job.flags} --"
     first = start(job, host, command, "first", HALT_AFTER=job.lost_after, UNSENT_STEP=job.unsent_step)
     rank, manifest = root / "halted", store / f"checkpoints/step-{job.lost_after:08d}/manifest.json"
-    eventually(lambda: (rank.exists() and manifest.exists()) or first.popen.poll() is not None, "the checkpoint")
+    # No checkpoint follows a process's first update, because no peer can have verified that yet.
+    awaited = [rank] if job.lost_after == 1 else [rank, manifest]
+    eventually(lambda: all(map(Path.exists, awaited)) or first.popen.poll() is not None, "the checkpoint")
     first.popen.kill()
     ended(first, -9)
     eventually(lambda: not (rank / "cwd").exists(), "the rank's exit")
@@ -115,20 +164,71 @@ def models_in(directory: Path) -> dict[str, dict[str, torch.Tensor]]:
     return {str(path.relative_to(directory)): weights for path, weights in models.items()}
 
 
+def files_in(directory: Path) -> dict[str, Path]:
+    files = (path for path in directory.rglob("*") if path.is_symlink() or path.is_file())
+    return {str(path.relative_to(directory)): path for path in files}
+
+
+def check_files(job: Job, root: Path, download_output: str) -> list[str]:
+    """Check that each of the plain script's files is in the download, or is explained. Return those that are lost."""
+    host = root / job.next_dir
+    plain, found = files_in(root / "plain"), files_in(root / "result")
+    index = OutputIndex.read(str(root / "store"))
+    # A name that the store uses for itself is stored like a path outside the working directory.
+    found = {re.sub(f"^_root{host}/(?=_partial)", "", name): path for name, path in found.items()}
+    lost = [name.removeprefix(f"_root{host}/") for name in index.missing([], STEPS + 1)]
+    unsent = tuple(each.name for each in job.operations if each.step + 1 == job.unsent_step)
+    assert all(name.startswith(unsent) for name in lost), (job, lost)
+    assert all(name in download_output for name in lost) or len(lost) > 5, (job, download_output)
+    assert found.keys() - plain.keys() == {"_logs/g0.log"}, job
+
+    own = tuple(each.name for each in job.operations)
+    for name in plain.keys() - {"train.py", *lost, *(each.name for each in BEFORE_TRAINING)}:
+        if name not in found:
+            reason = index.left_out.get(name) or index.left_out.get(str(Path(name).parent))
+            excuse = (
+                EXCUSES.get(name)
+                if name.startswith(own)
+                else Reason.LINK
+                if plain[name].is_symlink()
+                else Reason.RESUME
+            )
+            assert reason and reason == excuse and f"not in the store ({reason})" in download_output, (
+                job,
+                name,
+                reason,
+            )
+        elif name in NAMES["append"]:  # the steps that are trained again repeat their lines
+            lines, expected = ([*dict.fromkeys(each[name].read_text().splitlines())] for each in (found, plain))
+            assert lines == expected, (job, name)
+        elif name.startswith(own):
+            assert found[name].read_bytes() == plain[name].read_bytes(), (job, name)
+    assert not [path for path in files_in(root / "store").values() if SECRET in path.read_bytes()], job
+    assert "data/rows" not in found, job
+    assert not job.operations or not models_in(root / "result") or "out/vocab.txt" in found, job
+    return lost
+
+
 def check(job: Job, root: Path) -> None:
     plain_output = ended(start(job, root / "plain", "python train.py", "plain"))
     output = run_on_two_hosts(job, root)
     download = outlast("download", root / "store", root / "result")
-    assert download.returncode == 0 and "warning: " not in download.stdout + download.stderr, (job, download)
-    assert not (root / "result/_root").exists(), job
+    lost = check_files(job, root, download.stdout + download.stderr)
+    assert download.returncode == bool(lost) == ("warning: " in download.stdout + download.stderr), (job, download)
     assert job.unsent_step or "warning: " not in output, (job, output)
+    assert "not copied" not in output or any(each.name in EXCUSES for each in job.operations), (job, output)
 
     plain, local, found = (models_in(root / name) for name in ("plain", job.next_dir, "result"))
     best, found_best = (json.loads(re.findall("best: (.*)", text)[0]) for text in (plain_output, output))
-    required = {*plain} if ALL in job.flags else {*best}
+    has_only_weights = job.saving.get("save_only_model") or job.saving.get("save_weights_only")
+    required = (
+        {*plain}
+        if ALL in job.flags or has_only_weights
+        else {*best, *plain.keys() & {"out/final", "out/final/model.ckpt"}}
+    )
     # With a monitor, Lightning's last.ckpt repeats one of the best checkpoints.
-    if job.saves_model or (plain and not job.saving.get("monitor")):  # the saved model, or else the last checkpoint
-        required.add(max(plain, key=lambda name: (root / "plain" / name).stat().st_mtime_ns))
+    if (checkpoints := [name for name in plain if "final" not in name]) and not job.saving.get("monitor"):
+        required.add(max(checkpoints, key=lambda name: (root / "plain" / name).stat().st_mtime_ns))
     assert found_best == best and required <= found.keys() <= plain.keys(), job
     torch.testing.assert_close(found, {name: plain[name] for name in found})
     torch.testing.assert_close([local[name] for name in best], [plain[name] for name in best])
@@ -139,9 +239,10 @@ def check(job: Job, root: Path) -> None:
             state = json.loads((root / "result" / name / "trainer_state.json").read_text())
             assert name == f"out/checkpoint-{state['global_step']}"
         num_optimizers = len([*root.glob("result/out/*/optimizer.pt")])
-        assert (
-            num_optimizers == len(found) - job.saves_model if ALL in job.flags else num_optimizers < 2 - job.saves_model
-        )
+        if ALL in job.flags and not has_only_weights:
+            assert num_optimizers == len(found) - job.saves_model
+        else:
+            assert num_optimizers < 2 - job.saves_model
 
 
 @pytest.mark.parametrize("seed", range(by_check(2, release=4, full=100)))
@@ -157,6 +258,7 @@ JOBS = {
     "one name": Job("lightning", {"monitor": "loss", "save_top_k": 2, "filename": "best"}, 9, disk="another run"),
     "best and last are unsent": Job("lightning", {"monitor": "loss", "save_last": True}, 6, unsent_step=6),
     "only the last": Job("lightning", {"save_last": True}, STEPS),
+    "the last is from the lost host": Job("lightning", {"every_n_train_steps": 5}, 11),
 }
 
 
@@ -165,7 +267,7 @@ def test_a_chosen_job(name: str, tmp_path: Path) -> None:
     check(JOBS[name], tmp_path)
 
 
-@pytest.mark.parametrize("step", [STEPS, *in_full(*range(2, STEPS))])
+@pytest.mark.parametrize("step", [STEPS, 1, *in_full(*range(2, STEPS))])
 @pytest.mark.parametrize("name", ["best and last are unsent", *in_full("only the best", "the best is in memory")])
 def test_the_host_may_be_lost_after_any_step(name: str, step: int, tmp_path: Path) -> None:
     check(replace(JOBS[name], lost_after=step, unsent_step=step), tmp_path)
@@ -215,6 +317,23 @@ def test_without_a_store_the_checkpoints_move_only_with_their_files(is_copied: b
 LAUNCH = "outlast launch train.py --data-parallel 1 --page off --run-dir runs/mine --"
 
 
+def test_without_a_store_a_new_host_says_that_it_lacks_the_best_file(tmp_path: Path) -> None:
+    job, host = Job("lightning", MONITORED, 9), tmp_path / "host"
+    ended(start(job, host, LAUNCH, "first"))
+    shutil.rmtree(host / "out")
+    assert "epoch=2-step=6.ckpt is the run's best checkpoint, but this host" in ended(
+        start(job, host, LAUNCH, "second")
+    )
+
+
+def test_the_best_file_that_a_starting_checkpoint_names_is_stored(tmp_path: Path) -> None:
+    job, host = Job("lightning", MONITORED, 9), tmp_path / "host"
+    ended(start(job, host, "python train.py", "plain"))
+    command = LAUNCH.replace("--run-dir", f"--checkpoint.store {tmp_path}/store --run-dir")
+    ended(start(job, host, command, "launched", START="out/last.ckpt"))
+    assert "out/epoch=2-step=6.ckpt" in models_in(tmp_path / "store/outputs")
+
+
 def test_each_fold_keeps_its_file_of_one_name(tmp_path: Path) -> None:
     for name, command in (("plain", "python train.py"), ("host", LAUNCH)):
         ended(start(JOBS["one name"], tmp_path / name, command, name, FOLDS=2))
@@ -245,7 +364,7 @@ def test_all_checkpoints_are_stored_and_rotated_without_a_download(tmp_path: Pat
     ("job", "name"),
     [
         (Job("transformers", ONLY_BEST | {"save_total_limit": 1}, 7, unsent_step=6), "checkpoint-6"),
-        (Job("lightning", {"every_n_train_steps": 5}, 11), "step=10.ckpt"),
+        (Job("lightning", {"every_n_train_steps": 5}, 11, unsent_step=10), "step=10.ckpt"),
     ],
 )
 def test_a_model_that_is_lost_for_good_fails_the_launch(job: Job, name: str, tmp_path: Path) -> None:

@@ -12,7 +12,6 @@ from outlast.config.launch_context import launch_context
 from outlast.config.rank_plan import RankPlan
 from outlast.launch.outputs import OutputCopier
 from outlast.state.outputs.restore import restore_logs
-from outlast.state.outputs.selection import find_left_out
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS
 from tests.unit.state.test_outputs import Host
@@ -25,10 +24,15 @@ def test_a_log_continues_on_a_new_host_without_a_second_header(tmp_path: Path, a
     first.copy()
     second.write("out/loss.csv", "step\n", "log")
     restore_logs(second.journal)
-    assert not find_left_out(second.journal, second.journal.read(), set())
+    assert not second.left_out()
     assert second.write("out/loss.csv", "3\n", "log").read_text() == "step\n1\n2\n3\n"
     assert not (second.cwd / "out/model").exists()
     assert second.copy() == {"out/loss.csv": "step\n1\n2\n3\n", "out/model": "old"}
+
+
+def test_the_size_of_one_file_is_read_without_a_listing(address: str) -> None:  # noqa: F811
+    (remote := RemoteFS(address)).write("out/model", b"abc")
+    assert [remote.size(name) for name in ("out/model", "out/mod", "out", "out/model/a")] == [3, None, None, None]
 
 
 def test_a_cancelled_upload_ends(tmp_path: Path, address: str) -> None:  # noqa: F811
@@ -44,7 +48,7 @@ def test_download_says_whether_the_run_has_finished(tmp_path: Path, address: str
     host.copy()
     assert main(["download", address, str(tmp_path / "early")]) == 1
     assert "hasn't finished" in capsys.readouterr().err
-    assert OutputCopier(host.journal).finish(True, True, lambda: False)[0]
+    assert OutputCopier(host.journal, print).finish(True, True, lambda: False)[0]
     assert main(["download", address, str(tmp_path / "early")]) == 2
     assert main(["download", address, str(result := tmp_path / "result")]) == 0
     assert [str(path.relative_to(result)) for path in result.rglob("*")] == ["out", "out/train.log"]
@@ -58,6 +62,7 @@ def test_download_says_whether_the_run_has_finished(tmp_path: Path, address: str
 def test_a_checkpoint_follows_the_logs_that_led_to_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     host, logs = Host(tmp_path / "a", tmp_path / "store"), []
     monkeypatch.setattr(launch_context, "plan", RankPlan(outputs=host.journal))
+    OutputCopier(host.journal, print)
     host.write("train.log", "step 5\n", "log")
     write_checkpoint(host.cwd / "run", 5)
     sync = make_store_sync(store_config(host.cwd / "run", host.journal.store))

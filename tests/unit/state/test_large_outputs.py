@@ -11,13 +11,15 @@ import pytest
 from outlast.cli import main
 from outlast.config.launch_context import launch_context
 from outlast.config.rank_plan import RankPlan
+from outlast.launch import outputs
 from outlast.launch.outputs import OutputCopier
 from outlast.launch.unmodified import output_watch
-from outlast.state.outputs import hooks, log_transfer, restore, restore_progress
+from outlast.state.outputs import copy_requests, hooks, log_transfer, restore, restore_progress
 from outlast.state.outputs.index import OutputIndex
 from outlast.state.outputs.log_chunks import stored_outputs
+from outlast.state.outputs.records import Checkpoint, Delete, Directory, Launch, Start
 from outlast.state.outputs.restore import FileRestorer, restore_logs
-from outlast.state.outputs.transfer import update_index
+from outlast.state.outputs.transfer import FileUploader
 from outlast.state.storage.remote_fs import RemoteFS
 from tests.unit.state.test_outputs import Host
 
@@ -28,8 +30,8 @@ LINES = "".join(f"{number}\n" for number in range(20))
 def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Host]:
     """Return two hosts for which a few bytes are a large file."""
     monkeypatch.setattr(log_transfer, "MIN_CHUNK_BYTES", 8)
-    monkeypatch.setattr(hooks, "SMALL_FILE_BYTES", 16)
-    for module in (log_transfer, restore, hooks):
+    monkeypatch.setattr(outputs, "SMALL_FILE_BYTES", 16)
+    for module in (log_transfer, restore, outputs):
         monkeypatch.setattr(module, "MAX_CHUNK_BYTES", 16)
     return [Host(tmp_path / name, tmp_path / "store") for name in "ab"]
 
@@ -54,7 +56,7 @@ def test_a_log_is_sent_once_and_ends_as_one_file(hosts: list[Host], tmp_path: Pa
     second.write("a.log", "end\n", "log")
     second.copy()
     assert sent == [b"9\nstart\n", b"end\n"]
-    assert OutputCopier(second.journal).finish(True, True, bool)[0]
+    assert OutputCopier(second.journal, print).finish(True, True, bool)[0]
     assert second.copy() == {"a.log": f"{LINES}start\nend\n", "_finished/0": ""}
 
 
@@ -85,19 +87,31 @@ def test_a_stops_checkpoint_goes_before_large_files(hosts: list[Host], monkeypat
     host = hosts[0]
     monkeypatch.setattr(launch_context, "plan", RankPlan(outputs=host.journal))
     monkeypatch.setattr(hooks, "URGENT_WAIT_S", 60.0)
-    host.journal.note("best", str(host.write("checkpoint-1/model", LINES).parent))
+    OutputCopier(host.journal, print).is_paused = True
+    host.journal.note(Checkpoint(str(host.write("checkpoint-1/model", LINES).parent), "best"))
     host.copy()
     for name in ("model", "optimizer.pt"):
-        host.journal.note("best", str(host.write(f"checkpoint-2/{name}", LINES).parent))
+        host.journal.note(Checkpoint(str(host.write(f"checkpoint-2/{name}", LINES).parent), "best"))
     host.write("large.log", LINES, "log")
     host.write("small.log", "1\n", "log")
     hooks.note_step(2)
     with hooks.checkpoint_upload(is_urgent=True):
         assert stored_outputs(host.remote.files()).keys() == {"small.log", "checkpoint-1/model"}
         assert OutputIndex.read(host.journal.store).missing([], 2) == ["checkpoint-2/model"]
-    assert host.journal.copy_request.exists()
     host.copy()
     assert stored_outputs(host.remote.files()).keys() == {"small.log", "large.log", "checkpoint-2/model"}
+
+
+def test_a_rank_lists_the_missing_files_itself_if_its_launcher_doesnt_answer(
+    hosts: list[Host], monkeypatch: Any
+) -> None:
+    host = hosts[0]
+    monkeypatch.setattr(launch_context, "plan", RankPlan(outputs=host.journal))
+    monkeypatch.setattr(hooks, "URGENT_WAIT_S", -copy_requests.ANSWER_S)
+    host.write("model", "x")
+    hooks.note_step(2)
+    with hooks.checkpoint_upload(is_urgent=True):
+        assert OutputIndex.read(host.journal.store).missing([], 2) == ["model"]
 
 
 def test_a_download_keeps_what_has_arrived_and_prefers_new_files(
@@ -129,7 +143,7 @@ def test_progress_includes_a_file_that_is_still_arriving(tmp_path: Path, monkeyp
 
 def test_what_another_run_writes_between_two_launches_is_no_output(hosts: list[Host]) -> None:
     host = hosts[0]
-    host.journal.note("checkpoint pattern", f"{host.cwd}/checkpoint-*")
+    host.journal.note(Directory(str(host.cwd), checkpoint_pattern=f"{host.cwd}/checkpoint-*"))
     paths = [host.write(name, "ours") for name in ("best.pt", "checkpoint-1/model")]
     stored = host.copy()
     for path in (*paths, host.cwd / "checkpoint-1/optimizer.pt"):
@@ -145,12 +159,12 @@ def test_what_another_run_writes_between_two_launches_is_no_output(hosts: list[H
 
 def test_a_saved_model_is_an_output_although_the_disks_clock_lags(hosts: list[Host], monkeypatch: Any) -> None:
     host = hosts[0]
+    host.journal.file.unlink()
+    host.journal.note(Launch(ahead_ns := time.time_ns() + 3600 * 10**9), Start(ahead_ns))
     monkeypatch.setattr(launch_context, "plan", RankPlan(outputs=host.journal))
     monkeypatch.setattr(launch_context, "has_begun", True)
-    host.journal.file.unlink()
-    for kind in ("launch", "start"):
-        host.journal.note(kind, time.time_ns() + 3600 * 10**9)
-    output_watch._record("open", path := host.cwd / "model", (path, "w", os.O_WRONLY | os.O_TRUNC))
+    path = host.cwd / "model"
+    output_watch._record("open", str(path), (path, "w", os.O_WRONLY | os.O_TRUNC))
     path.write_text("x")
     assert host.copy(is_finished=True) == {"model": "x"}
 
@@ -161,9 +175,9 @@ def test_a_finished_run_drops_what_a_lost_host_has_deleted(hosts: list[Host]) ->
     first.copy()
     path.unlink()
     path.parent.rmdir()
-    first.journal.note("deleted", str(path.parent))
+    first.journal.note(Delete(str(path.parent)))
     for _ in range(2):
-        update_index(first.journal)
-        first.journal.note("launch")
+        FileUploader(first.journal, print).update_index()
+        first.journal.note(Launch(time.time_ns()))
     restore_files(second)
     assert not second.copy(is_finished=True)

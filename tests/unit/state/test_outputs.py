@@ -11,12 +11,14 @@ import pytest
 from outlast.cli import main
 from outlast.launch import outputs
 from outlast.launch.outputs import OutputCopier
+from outlast.state.outputs.disk import scan
 from outlast.state.outputs.index import OutputIndex
 from outlast.state.outputs.journal import Journal
 from outlast.state.outputs.log_transfer import copy_logs
+from outlast.state.outputs.records import Checkpoint, Delete, Launch, Leader, Overtaken, Sources, Start, Step, Write
 from outlast.state.outputs.restore import FileRestorer, join_logs, restore_logs
-from outlast.state.outputs.selection import find_left_out
-from outlast.state.outputs.transfer import copy_files
+from outlast.state.outputs.selection import Reason, select_outputs
+from outlast.state.outputs.transfer import FileUploader
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.state.storage.script_arguments import changed_arguments
 
@@ -28,30 +30,83 @@ class Host:
         (directory / "run").mkdir(parents=True)
         self.cwd, self.journal = directory, Journal(str(store), str(directory / "run"), str(directory))
         self.remote = RemoteFS(f"{store}/outputs")
-        for kind in ("launch", "start"):
-            self.journal.note(kind, 1)
-        self.journal.note("leads", 0, is_leader)
+        self.journal.note(Launch(1), Start(1), Leader("g0.0", is_leader))
 
-    def write(self, name: str, text: str, kind: str = "file") -> Path:
+    def write(self, name: str, text: str, kind: Any = "file") -> Path:
         (path := self.cwd / name).parent.mkdir(parents=True, exist_ok=True)
-        self.journal.note(kind, str(path))
+        self.journal.note(Write(str(path), kind))
         with path.open("a" if kind == "log" else "w") as file:
             file.write(text)
         return path
 
     def copy(self, is_last: bool = True, is_finished: bool = False) -> dict[str, str]:
         """Copy the outputs, and return what the store then has."""
-        copy_logs(self.journal)
-        copy_files(self.journal, self.remote, is_last=is_last, is_finished=is_finished)
+        copy_logs(self.journal, is_last=is_last)
+        FileUploader(self.journal, print).copy(self.remote, is_last=is_last, is_finished=is_finished)
         return {name: self.remote.read(name).decode() for name in self.remote.files() if "_appended" not in name}
 
+    def left_out(self) -> dict[str, Reason]:
+        history = self.journal.read()
+        return select_outputs(history, scan(self.journal, history)).left_out
 
-def test_what_is_not_copied_is_a_trainers_checkpoint_rather_than_its_output_directory(tmp_path: Path) -> None:
+
+def test_the_store_says_what_it_lacks_and_the_launch_only_what_is_unexpected(tmp_path: Path, capsys: Any) -> None:
     host = Host(tmp_path / "a", tmp_path / "store")
-    (host.cwd / "out").mkdir()
-    assert not find_left_out(host.journal, host.journal.read(), set())
-    host.journal.note("resumable", str(host.write("out/checkpoint-4/model", "").parent))
-    assert find_left_out(host.journal, host.journal.read(), set()) == ["out/checkpoint-4"]
+    copier = OutputCopier(host.journal, print)
+    host.journal.note(Start(2), Checkpoint(str(host.write("out/checkpoint-4/model", "").parent), "resumable", 4))
+    assert copier.finish(True, False, bool) == (True, f"copied 0 files to {host.remote.address}")
+    (host.cwd / "out/model.onnx").touch()
+    assert copier.finish(True, False, bool)[1].endswith(f"; not copied ({Reason.UNOBSERVED}): out/model.onnx")
+    host.write("report", "")
+    host.copy()
+    main(["download", host.journal.store, str(tmp_path / "result")])
+    output = capsys.readouterr().out
+    assert (
+        f"({Reason.RESUME}): out/checkpoint-4/model\n" in output and f"({Reason.UNOBSERVED}): out/model.onnx" in output
+    )
+
+
+def test_a_file_from_before_training_is_named_once(tmp_path: Path) -> None:
+    host, lines = Host(tmp_path / "a", tmp_path / "store"), []
+    host.write("out/model", "x", "model")
+    (host.cwd / "out/vocab").touch()
+    host.journal.note(Write(str(host.cwd / "out/vocab"), in_training=False))
+    for _ in range(2):
+        FileUploader(host.journal, lines.append).copy(host.remote, is_last=True, is_finished=False)
+    assert len(lines) == 1 and lines[0].endswith("before training: out/vocab")
+
+
+def test_the_requests_to_the_store_follow_what_has_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    host, calls, call = Host(tmp_path / "a", tmp_path / "store"), [], RemoteFS._call
+    uploader = FileUploader(host.journal, print)
+
+    def copy() -> list[str]:
+        calls.clear()
+        host.journal.note(Step(time.time_ns(), 1))
+        copy_logs(host.journal)
+        uploader.copy(host.remote, is_last=False, is_finished=False)
+        return calls
+
+    monkeypatch.setattr(RemoteFS, "_call", lambda remote, each: calls.append(each.__name__) or call(remote, each))
+    for number in range(20):
+        host.write(f"samples/{number}", "x")
+    host.write("train.log", "1\n", "log")
+    assert "list_files" in copy()
+    assert not copy()
+    host.write("samples/new", "x")
+    assert "list_files" not in copy() and host.remote.read("samples/new") == b"x"
+
+
+@pytest.mark.parametrize("script", ["first", "edited"])
+def test_a_host_that_has_waited_replaces_a_result_only_with_an_edited_script(tmp_path: Path, script: str) -> None:
+    for name, source in (("a", "first"), ("b", script)):
+        host = Host(tmp_path / name, tmp_path / "store")
+        copier = OutputCopier(host.journal, print)
+        copier.has_waited = name == "b"
+        host.write("model", f"{source} on {name}")
+        host.journal.note(Sources({"train.py": source}))
+        assert copier.finish(True, True, bool)[0]
+    assert host.remote.read("model") == (b"first on a" if script == "first" else b"edited on b")
 
 
 @pytest.mark.parametrize("variable", ["HF_HOME", "TORCH_HOME"])
@@ -61,9 +116,9 @@ def test_a_download_cache_is_not_listed_as_not_copied(
     host = Host(tmp_path / "a", tmp_path / "store")
     monkeypatch.setenv(variable, "scratch/downloads")
     (host.cwd / "scratch/downloads/hub").mkdir(parents=True)
-    assert not find_left_out(host.journal, host.journal.read(), set())
+    assert not host.left_out()
     (host.cwd / "scratch/model.onnx").touch()
-    assert find_left_out(host.journal, host.journal.read(), set()) == ["scratch"]
+    assert host.left_out() == {"scratch/model.onnx": Reason.UNOBSERVED}
 
 
 def test_joined_logs_keep_whole_lines() -> None:
@@ -109,7 +164,7 @@ def test_only_what_the_run_deletes_leaves_the_store(tmp_path: Path) -> None:
     for path in paths[:2]:
         path.unlink()
     for name in ("epoch-1", "rewritten"):
-        host.journal.note("deleted", str(host.cwd / name))
+        host.journal.note(Delete(str(host.cwd / name)))
     assert host.copy().keys() == {"removed-by-the-user", "rewritten"}
 
 
@@ -121,24 +176,13 @@ def test_a_follower_replaces_nothing_with_less_and_a_new_leader_keeps_the_old_lo
     follower.write("train.log", "only following\n", "log")
     follower.write("results", "")
     assert follower.copy() == expected
-    follower.journal.note("leads", 0, True)
+    follower.journal.note(Leader("g0.0", True))
     assert {text for name, text in follower.copy().items() if "log" in name} == {"1\n", "only following\n"}
-
-
-@pytest.mark.parametrize("saves_weights", [True, False])
-def test_the_newest_resumable_checkpoint_is_copied_only_as_the_only_model(tmp_path: Path, saves_weights: bool) -> None:
-    host = Host(tmp_path / "a", tmp_path / "store")
-    for name in ("checkpoint-9", "checkpoint-10"):
-        host.journal.note("resumable", str(host.write(f"{name}/model", "x", "weights").parent))
-    assert not host.copy()
-    if saves_weights:
-        host.write("model", "x", "weights")
-    assert [*host.copy(is_finished=True)] == ["model" if saves_weights else "checkpoint-10/model"]
 
 
 def test_the_last_copy_reports_a_failure_or_its_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     host = Host(tmp_path / "a", tmp_path / "store")
-    copier = OutputCopier(host.journal)
+    copier = OutputCopier(host.journal, print)
     host.write("model", "x")
     (tmp_path / "store").write_text("not a directory")
     assert copier.finish(False, False, lambda: False) == (True, "")  # no step was committed in this launch
@@ -152,9 +196,9 @@ def test_the_last_copy_reports_a_failure_or_its_deadline(tmp_path: Path, monkeyp
 def save_best(host: Host, step: int, text: str = "") -> Path:
     """Write a file in a step, and take that step's checkpoint."""
     path = host.write("best.pt", text or f"step {step}")
-    host.journal.note("overwritten", str(path))
+    host.journal.note(Write(str(path), replaces=True))
     for offset in (-1, 0):
-        host.journal.note("step", path.stat().st_ctime_ns + offset, [step + offset, []])
+        host.journal.note(Step(path.stat().st_ctime_ns + offset, step + offset))
     return path
 
 
@@ -164,8 +208,7 @@ def test_a_host_that_has_waited_ends_with_the_file_of_the_later_step(tmp_path: P
     file = save_best(waiting, own)
     save_best(other, stored)
     other.copy()
-    waiting.journal.note("skipped", now_ns := time.time_ns())
-    waiting.journal.note("step", now_ns, [60, []])
+    waiting.journal.note(Step(time.time_ns(), 60, has_led=False))
     assert waiting.copy(is_finished=True) == {"best.pt": "step 50"}
     index = OutputIndex.read(waiting.journal.store)
     FileRestorer(waiting.journal, index, 60, bool).restore()
@@ -190,7 +233,7 @@ def test_a_file_of_the_same_step_loses_only_if_its_host_was_then_overtaken(
     save_best(other, 10)
     other.copy()
     if overtaken_after_ns:
-        own.journal.note("overtaken", written_ns + overtaken_after_ns)
+        own.journal.note(Overtaken(written_ns + overtaken_after_ns))
     assert own.copy() == {"best.pt": winner}
 
 

@@ -14,7 +14,7 @@ from typing import Any
 from outlast.config.launch_context import launch_context
 from outlast.state.outputs.hooks import on_process_start
 from outlast.state.outputs.journal import Journal, note
-from outlast.state.outputs.names import root_of
+from outlast.state.outputs.names import parent_of, root_of
 from outlast.state.outputs.records import Checkpoint, Delete, Directory, Sources, Write, WriteKind
 from outlast.state.storage.script_sources import relative_source_hashes
 from outlast.utils.import_hooks import when_imported
@@ -28,7 +28,7 @@ _kinds = dict[str, WriteKind]()
 
 
 def _on_torch_save(obj: Any, f: Any, *_: Any, **__: Any) -> None:
-    _note_write(_target(f), "model" if _has_model(obj) else "tensors")
+    _note_save(f, "model" if _has_model(obj) else "tensors")
 
 
 def _has_model(value: Any, depth: int = 2) -> bool:
@@ -55,9 +55,9 @@ def _on_lightning_checkpoint(callback: Any, trainer: Any, filepath: str) -> None
 
 _CALLS: dict[str, Callable[..., object]] = {
     "torch:save": _on_torch_save,
-    "torch.jit:RecursiveScriptModule.save": lambda module, f, **_: _note_write(_target(f), "model"),
-    "safetensors.torch:serialize_file": lambda data, filename, *_, **__: _note_write(_target(filename), "model"),
-    "tokenizers:Tokenizer.save": lambda tokenizer, path, *_, **__: _note_write(_target(path)),
+    "torch.jit:RecursiveScriptModule.save": lambda module, f, **_: _note_save(f, "model"),
+    "safetensors.torch:serialize_file": lambda data, filename, *_, **__: _note_save(filename, "model"),
+    "tokenizers:Tokenizer.save": lambda tokenizer, path, *_, **__: _note_save(path),
     "transformers.trainer:Trainer._save_checkpoint": _on_transformers_checkpoint,
 }
 """A function -> what records a call of it, given the call's arguments."""
@@ -74,9 +74,11 @@ def watch_outputs() -> None:
     for target, record in _CALLS.items():
         module, _, name = target.partition(":")
         when_imported(module, functools.partial(_wrap, name, record))
-    journal, temporary = Journal.of_this_rank(), set[str]()
+    journal = Journal.of_this_rank()
     assert journal
     on_process_start()
+    temporary = _TemporaryFiles()
+    atexit.register(temporary.note_remaining)
     atexit.register(lambda: note(Sources(relative_source_hashes())))
 
     def on_event(event: str, args: tuple[Any, ...]) -> None:
@@ -85,21 +87,47 @@ def watch_outputs() -> None:
         with suppress(Exception):  # as for a descriptor. An error here would make the script's own call fail
             if event == "outlast.output_dir":
                 note(Directory(_absolute(args[0])))
-                return
-            if _is_called_by_outlast():
-                return
-            path = _path_of_event(event, args)
-            if event.startswith("tempfile."):
-                if str(Path(path).parent) == tempfile.tempdir:
-                    temporary.add(path)
-            elif not _belongs_to_system(journal, path):
-                cache = tempfile.tempdir if root_of(path, temporary) else _cache_of(journal, path)
-                if not cache:
-                    _record(event, path, args)
-                elif launch_context.has_begun and event in ("open", "os.rename"):
-                    note(Directory(cache, "cache"))
+            elif event.startswith("tempfile."):
+                temporary.add(_absolute(args[0]), _is_called_by_outlast())
+            elif not _is_called_by_outlast():
+                on_operation(event, _path_of_event(event, args), args)
+
+    def on_operation(event: str, path: str, args: tuple[Any, ...]) -> None:
+        if path in temporary or _belongs_to_system(journal, path):
+            return
+        if cache := _cache_of(journal, path):
+            if launch_context.has_begun and event in ("open", "os.rename"):
+                note(Directory(cache, "cache"))
+        elif event in ("os.rename", "os.link"):
+            source = _absolute(args[0])
+            _record_move(Path(source), Path(path), deletes=event == "os.rename" and source not in temporary)
+        else:
+            _record(event, path, args)
 
     sys.addaudithook(on_event)
+
+
+class _TemporaryFiles:
+    """What `tempfile` has created in the system's directory, or for outlast. Elsewhere, it may hold a result."""
+
+    def __init__(self) -> None:
+        self._roots = set[str]()
+        self._from_training = set[str]()
+
+    def add(self, path: str, is_outlasts: bool) -> None:
+        """Take note of a file or directory that is about to be created."""
+        if is_outlasts or parent_of(path) == tempfile.tempdir:
+            self._roots.add(path)
+            if launch_context.has_begun and not is_outlasts:
+                self._from_training.add(path)
+
+    def __contains__(self, path: str) -> bool:
+        return root_of(path, self._roots) is not None
+
+    def note_remaining(self) -> None:
+        """Record those that the script hasn't deleted. Recording each at once would bloat the journal."""
+        for path in filter(os.path.lexists, [*self._from_training]):
+            note(Directory(path, "cache"))
 
 
 def _path_of_event(event: str, args: tuple[Any, ...]) -> str:
@@ -118,16 +146,23 @@ def _record(event: str, path: str, args: tuple[Any, ...]) -> None:
         note(Directory(path, "new" if is_new else "named"))
     elif event == "os.symlink":
         _note_write(path)
-    elif event in ("os.rename", "os.link"):
-        source = Path(_absolute(args[0]))
-        for file in source.rglob("*") if source.is_dir() and not source.is_symlink() else [source]:
-            _note_write(str(path / file.relative_to(source)), _kinds.get(str(file), "file"))
-            if event == "os.rename" and launch_context.has_begun:
-                note(Delete(str(file)))
-        if event == "os.rename" and launch_context.has_begun:
-            note(Delete(str(source)))
     elif launch_context.has_begun and args[1] in (None, -1):  # otherwise the path is relative to a descriptor
         note(Delete(path))
+
+
+def _record_move(source: Path, path: Path, deletes: bool) -> None:
+    """Note that a file or directory is about to get another path, which `deletes` the earlier one."""
+    for file in source.rglob("*") if source.is_dir() and not source.is_symlink() else [source]:
+        _note_write(str(path / file.relative_to(source)), _kinds.get(str(file), "file"))
+    if deletes and launch_context.has_begun:
+        note(Delete(str(source)))
+
+
+def _note_save(file: Any, kind: WriteKind = "file") -> None:
+    """Note a file that native code is about to write. Even in a cache, such a file may be the model."""
+    journal = Journal.of_this_rank()
+    if journal and not _belongs_to_system(journal, path := _target(file)):
+        _note_write(path, kind)
 
 
 def _note_write(path: str, kind: WriteKind = "file", replaces: bool = True) -> None:
@@ -145,9 +180,10 @@ def _is_called_by_outlast() -> bool:
 
 
 def _belongs_to_system(journal: Journal, path: str) -> bool:
-    """Return whether a path is a device or compiled code, or is in the store or in one of outlast's checkpoints."""
-    checkpoints = _absolute(f"{launch_context.run_dir}/checkpoints")
-    if path == checkpoints or path.startswith((f"{checkpoints}/step-", f"{checkpoints}/.")):
+    """Return whether a path is a device or compiled code, is in the store, or is outlast's own."""
+    run_dir = _absolute(launch_context.run_dir or journal.run_dir)
+    checkpoints = f"{run_dir}/checkpoints"
+    if path == checkpoints or path.startswith((f"{checkpoints}/step-", f"{checkpoints}/.", f"{run_dir}/.random_init")):
         return True
     return "/__pycache__/" in f"{path}/" or bool(_root_among(journal, path, ["/dev", "/proc", "/sys", journal.store]))
 

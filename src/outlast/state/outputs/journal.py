@@ -154,7 +154,7 @@ class _Reader:
     def updated(self) -> Iterator["_Reader"]:
         """Context manager in which this object has all records, and no other thread uses it."""
         with self._lock:
-            with suppress(FileNotFoundError), self._file.open("rb") as file:
+            with suppress(FileNotFoundError, NotADirectoryError), self._file.open("rb") as file:
                 beginning = file.readline() + file.readline()  # an appended record follows a line break
                 if beginning != self._beginning:
                     self._beginning = beginning

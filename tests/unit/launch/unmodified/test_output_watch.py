@@ -3,8 +3,9 @@
 from pathlib import Path
 
 import pytest
+import torch
 
-from outlast.launch.unmodified.output_watch import _is_internal
+from outlast.launch.unmodified.output_watch import _cache_of, _has_model
 from outlast.state.outputs.journal import Journal
 
 
@@ -13,6 +14,12 @@ def test_an_empty_cache_variable_hides_no_output(tmp_path: Path, monkeypatch: py
     (entered := tmp_path / "outputs").mkdir()
     monkeypatch.chdir(entered)  # as Hydra can
     monkeypatch.setenv("HF_DATASETS_CACHE", "")
-    assert not _is_internal(journal, entered / "model.pt")
+    assert not _cache_of(journal, f"{entered}/model.pt")
     monkeypatch.setenv("HF_DATASETS_CACHE", str(entered))
-    assert _is_internal(journal, entered / "model.pt")
+    assert _cache_of(journal, f"{entered}/model.pt")
+
+
+def test_a_saved_model_is_told_from_other_tensors() -> None:
+    model = torch.nn.Linear(1, 1)
+    assert all(map(_has_model, (model, model.state_dict(), {"epoch": 1, "model": model.state_dict()})))
+    assert not any(map(_has_model, (model.weight, {"predictions": torch.ones(2)}, [1])))
