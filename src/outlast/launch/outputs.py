@@ -17,14 +17,14 @@ from outlast.lifecycle.effects import drive
 from outlast.lifecycle.ending import store_outputs
 from outlast.state.outputs import copy_requests
 from outlast.state.outputs.copy_requests import CopyRequest
-from outlast.state.outputs.disk import scan
+from outlast.state.outputs.disk import scan, version_of
 from outlast.state.outputs.finished import is_edited
 from outlast.state.outputs.finished import is_finished as is_store_finished
 from outlast.state.outputs.hooks import lost_outputs
-from outlast.state.outputs.index import OutputIndex
+from outlast.state.outputs.index import OutputIndex, by_reason
 from outlast.state.outputs.journal import HEARTBEAT_S, Journal
 from outlast.state.outputs.log_transfer import MAX_CHUNK_BYTES, copy_logs, join_chunks
-from outlast.state.outputs.names import FINISHED, path_of
+from outlast.state.outputs.names import FINISHED, path_of, upwards
 from outlast.state.outputs.records import OutputVersion, Overtaken, Sources, Transfer
 from outlast.state.outputs.selection import UNEXPECTED, Selection, is_in_lost_model
 from outlast.state.outputs.transfer import FileUploader
@@ -208,11 +208,8 @@ class OutputCopier:
             return
         index = OutputIndex.read(journal.store)
         self.summary = f"copied {pluralize(len(selection.outputs), 'file')} to {self._address}"
-        for reason in UNEXPECTED:
-            if names := sorted(
-                name for name, why in selection.left_out.items() if why is reason and not index.stored(name)
-            ):
-                self.summary += f"; not copied ({reason}): {join_some(names)}"
+        if history.leads:
+            self.summary += self._describe_unexpected(selection, index)
         if is_finished and history.leads:
             self.lost = lost_outputs(journal, index, math.inf)
             if names := [name for name in self.lost if is_in_lost_model(str(path_of(journal, name)), history)]:
@@ -221,6 +218,19 @@ class OutputCopier:
                     "checkpoint's weights with `outlast download --weights`, or repeat the step that saved the model "
                     "with an earlier --checkpoint.load_step"
                 )
+
+    def _describe_unexpected(self, selection: Selection, index: OutputIndex) -> str:
+        """Return the summary's part about the left-out files that may be results, or "" if there are none."""
+        unexpected = {name: reason for name, reason in selection.left_out.items() if reason in UNEXPECTED}
+        if unexpected:  # another host with the same disk may have written and uploaded them
+            stored_names = {each for name in RemoteFS(self._address).files() for each in upwards(name)}
+            for name in unexpected.keys() & stored_names:
+                stored = index.stored(name)
+                if not stored or version_of(path_of(self.journal, name)) in (stored.file_version, None):
+                    del unexpected[name]
+        return "".join(
+            f"; not copied ({reason}): {join_some(names)}" for reason, names in by_reason(unexpected).items()
+        )
 
     def _publish(self) -> None:
         journal = self.journal

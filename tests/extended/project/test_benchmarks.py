@@ -91,3 +91,8 @@ def test_the_lightning_benchmark_measures_both_variants() -> None:
 def test_the_lora_benchmark_measures_all_variants() -> None:
     (result,) = run_benchmark("lora", "--rounds=1", "--steps=6", "--layers=1")
     assert all(result[key] > 0 for key in ("plain", "float", "exact"))
+
+
+def test_the_benchmark_of_many_outputs_measures_both_processes() -> None:
+    (result,) = run_benchmark("many_outputs", "--files", "10")
+    assert result["10"]["unchanged_training_s"] > 0 and result["10"]["one_new_launcher_s"] > 0

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from outlast.state.outputs.history import History
 from outlast.state.outputs.journal import Journal
-from outlast.state.outputs.names import LOGS, RUN_FILES, RUN_LOGS, Namer, parent_of, root_of, upwards
+from outlast.state.outputs.names import LOGS, RUN_FILES, RUN_LOGS, Namer, parent_of, path_of, root_of, upwards
 from outlast.state.outputs.records import FileVersion
 from outlast.state.outputs.selection import Disk, LocalFile, is_foreign, select_outputs
 from outlast.utils.download_caches import download_caches
@@ -19,6 +19,7 @@ def scan(journal: Journal, history: History) -> Disk:
     """Return the state of the files that the program may have written. This takes one `lstat` for each."""
     namer = Namer(journal)
     paths = {*history.written, *history.adopted}
+    paths.update(str(path_of(journal, name)) for name in history.downloaded_s)
     for directory in history.new_dirs:
         paths.update(_entries(directory, skipped_prefixes=(".",)))
     for directory in history.checkpoints:

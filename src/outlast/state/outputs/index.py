@@ -114,7 +114,7 @@ class OutputIndex:
             names: The outputs in the store.
         """
         stored = {each for name in names for each in upwards(name)}
-        return _by_reason({name: reason for name, reason in self.left_out.items() if name not in stored})
+        return by_reason({name: reason for name, reason in self.left_out.items() if name not in stored})
 
     def directory_aliases(self, names: Iterable[str]) -> list[list[str]]:
         """Return the names of each directory on disk that hosts with different working directories have named apart.
@@ -125,6 +125,8 @@ class OutputIndex:
         aliases = defaultdict[PurePosixPath, set[str]](set)
         for name in names:
             for cwd in self.working_dirs.get(name, ()):
+                if name.startswith(f"{OUTSIDE}{cwd}/"):  # its relative name is one that the store uses for itself
+                    continue
                 # The working directory itself counts only for the files directly in it.
                 parents = PurePosixPath(name).parents
                 for directory in parents[:-1] or parents:
@@ -172,7 +174,7 @@ def write_index(
         "stored": {name: version.to_list() for name, version in history.uploaded.items()},
         "awaited": {name: version.to_list() for name, version in awaited.items()},
         "deleted": {name: [time_s] for name, time_s in deleted_at.items()},
-        "left_out": _by_reason(left_out),
+        "left_out": by_reason(left_out),
         "published": history.published and vars(history.published),
     }
     if any(contents.values()):
@@ -180,7 +182,8 @@ def write_index(
         RemoteFS(journal.store).publish(f"{INDEX}/{host}.json", json.dumps(contents | {"cwd": journal.cwd}).encode())
 
 
-def _by_reason(left_out: Mapping[str, str]) -> dict[str, list[str]]:
+def by_reason(left_out: Mapping[str, str]) -> dict[str, list[str]]:
+    """Return each reason -> the sorted names that are left out for it."""
     names = defaultdict[str, list[str]](list)
     for name, reason in sorted(left_out.items()):
         names[reason].append(name)

@@ -24,7 +24,7 @@ from outlast.state.outputs.log_chunks import Chunk, fetch_outputs, stored_output
 from outlast.state.outputs.log_transfer import MAX_CHUNK_BYTES, hash_of
 from outlast.state.outputs.names import APPENDED, LOGS, Namer, is_run_file, path_of, root_of
 from outlast.state.outputs.precedence import is_behind_store, was_displaced
-from outlast.state.outputs.records import Finding, LogTransfer, OutputVersion, Transfer
+from outlast.state.outputs.records import Directory, Finding, LogTransfer, OutputVersion, Transfer
 from outlast.state.outputs.restore_progress import RestoreProgress
 from outlast.state.storage.checkpoint_files import checkpoints_dir
 from outlast.state.storage.remote_fs import RemoteFS
@@ -115,6 +115,7 @@ class FileRestorer:
             for each in files_in(checkpoint):  # another run's optimizer state must not stay beside these weights
                 if has_foreign_file(each, self._history):
                     each.unlink()
+        _create_parent(self._journal, path)
         _install(file, path)
         self._set_times(path, self._version(name))
         self._note_restored(name, path)
@@ -213,9 +214,15 @@ def _is_outdated(name: str, path: Path, index: OutputIndex, history: History) ->
     return any(local == version.file_version for version in older)
 
 
+def _create_parent(journal: Journal, path: Path) -> None:
+    """Create the directories above an output. They count as the program's, which would otherwise create them."""
+    if absent := [directory for directory in path.parents if not directory.exists()]:
+        journal.note(*(Directory(str(directory), "new") for directory in absent))
+        path.parent.mkdir(parents=True, exist_ok=True)
+
+
 def _install(file: Path, path: Path) -> None:
     """Move a file to a path atomically, also from another disk."""
-    path.parent.mkdir(parents=True, exist_ok=True)
     Path(shutil.move(file, path.with_name(f".{unique_suffix()}"))).replace(path)
 
 
@@ -246,6 +253,7 @@ def restore_logs(journal: Journal, is_cancelled: Callable[[], bool] = bool, max_
     def receive(name: str, file: Path) -> None:
         with suppress(OSError), journal.lock("logs"):
             path, size = path_of(journal, name), file.stat().st_size
+            _create_parent(journal, path)
             _prepend(file, path)
             journal.note(LogTransfer(name, size, hash_of(file, size)))
             if (version := version_of(path)) and version.num_bytes == size:
@@ -260,7 +268,6 @@ def restore_logs(journal: Journal, is_cancelled: Callable[[], bool] = bool, max_
 
 def _prepend(stored: Path, path: Path) -> None:
     """Make a local log begin with a stored one. This writes in place, because the program may have the log open."""
-    path.parent.mkdir(parents=True, exist_ok=True)
     if path.exists():
         flush_files()
     path.touch()
