@@ -45,7 +45,7 @@ def reopen(
         if bounded_json.load(run_dir / REOPENED) == end:
             return True
     if steps <= metadata["trajectory"]["steps"]:
-        if not (explicit() if callable(explicit) else explicit and not is_repeated_launch(step, log)):
+        if not (explicit() if callable(explicit) else explicit):
             return False
         if config.fault_tolerance.enable and end["ended_at"] >= _job_start():
             if launch_context.plan.launched_at is None:
@@ -53,6 +53,8 @@ def reopen(
                     f"resume=True is ignored: the run ended at step {step} under {RESTART_S / 60:.0f} minutes ago, so "
                     "this process is taken for a restarted group; to train further now, increase steps"
                 )
+            return False
+        if explicit is True and is_repeated_launch(step, log):
             return False
     with suppress(OSError):  # a full disk is reported before the first step
         write_atomic(run_dir / REOPENED, json.dumps(end) + "\n")

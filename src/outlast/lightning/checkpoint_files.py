@@ -104,8 +104,9 @@ class CheckpointFiles:
     def _note_newest(self) -> None:
         """Keep the file in the store that a callback without a metric calls its best, as `ckpt_path="best"` does."""
         for callback in self._callbacks:
-            if callback.best_model_path and not (callback.monitor or callback.save_weights_only):
-                trainer_checkpoints.note_best(callback.best_model_path, self._training, callback.state_key)
+            path = str(callback.best_model_path)
+            if path and "://" not in path and not (callback.monitor or callback.save_weights_only):
+                trainer_checkpoints.note_best(path, self._training, callback.state_key)
 
     def write_again(self, is_needed: Callable[[str], bool] = lambda _: True) -> None:
         """Write the files of the current step. All ranks of the leader group call this, as hooks may communicate."""

@@ -56,6 +56,10 @@ def test_a_file_that_stays_open_during_training_is_an_output_even_if_it_is_priva
     assert [*selection.outputs] == ["losses"] and not selection.prepared
 
 
+def test_a_dataset_that_training_only_maps_into_memory_is_no_output() -> None:
+    assert select(Write("/cwd/rows", in_training=False), Write("/cwd/rows")).left_out == {"rows": Reason.PREPARED}
+
+
 def test_a_dataset_is_listed_by_its_directory() -> None:
     rows = (Write(f"/cwd/data/{number}", in_training=False) for number in range(30))
     left_out = select(*rows, Directory("/cwd/hub", "cache")).left_out

@@ -145,7 +145,7 @@ def _record(event: str, path: str, args: tuple[Any, ...]) -> None:
         is_new = not (Path(path).is_dir() and any(Path(path).iterdir()))
         note(Directory(path, "new" if is_new else "named"))
     elif event == "os.symlink":
-        _note_write(path)
+        _note_write(path, replaces=not os.path.lexists(path))
     elif launch_context.has_begun and args[1] in (None, -1):  # otherwise the path is relative to a descriptor
         note(Delete(path))
 

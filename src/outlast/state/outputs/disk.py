@@ -1,5 +1,6 @@
 """Reading the state of a host's files, from which `selection` chooses the outputs."""
 
+import errno
 import os
 import stat
 import tempfile
@@ -13,6 +14,9 @@ from outlast.state.outputs.names import LOGS, RUN_FILES, RUN_LOGS, Namer, parent
 from outlast.state.outputs.records import FileVersion
 from outlast.state.outputs.selection import Disk, LocalFile, is_foreign, select_outputs
 from outlast.utils.download_caches import download_caches
+
+_NO_SUCH_FILE = (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.ENAMETOOLONG, errno.ELOOP)
+"""The errors of a path that the program can't have written. Any other must not pass for a deletion."""
 
 
 def scan(journal: Journal, history: History) -> Disk:
@@ -84,8 +88,12 @@ def _describe(path: str, name: str, is_log: bool = False, may_be_directory: bool
     """Return the state of a file, of a symbolic link or, if that is allowed, of a directory that isn't empty."""
     try:
         status = os.lstat(path)
-    except (FileNotFoundError, NotADirectoryError, PermissionError):  # any other error must not pass for a deletion
+    except ValueError:  # the program has tried to write a path with a null byte
         return None
+    except OSError as e:
+        if e.errno in _NO_SUCH_FILE:
+            return None
+        raise
     is_link = stat.S_ISLNK(status.st_mode)
     if not (stat.S_ISREG(status.st_mode) or is_link or (may_be_directory and _entries(path))):
         return None

@@ -146,9 +146,8 @@ class History:
             self.tensor_files.add(write.path)
         if write.kind == "model":
             self.models.add(write.path)
-        if write.in_training:
+        if write.in_training and write.replaces:  # otherwise the program may only read it, as through a memory map
             self.written_in_training.add(write.path)
-        if write.in_training and write.replaces:
             self.launch.replaced.add(write.path)
         if write.in_training is False:
             self.preparing.add(write.path)

@@ -79,7 +79,7 @@ class OutputIndex:
         for name, fields in host["deleted"].items():
             self.deleted_at[name] = max(self.deleted_at.get(name, 0.0), OutputVersion(*fields).time_s)
         for reason, names in host.get("left_out", {}).items():
-            self.left_out |= dict.fromkeys(map(str, names), reason)
+            self.left_out |= {str(name): str(reason) for name in names}
         if fields := host.get("published"):
             published = Sources(dict(fields["hashes"]), float(fields["published_s"]))
             if not self.published or self.published.published_s < published.published_s:

@@ -4,7 +4,7 @@ Paths and names are strings here and in `selection`, because a `Path` for each o
 """
 
 import os
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from fnmatch import fnmatch
 from functools import cache
 from pathlib import Path
@@ -26,7 +26,7 @@ class Namer:
 
     def __init__(self, location: OutputLocation) -> None:
         self._prefix = location.cwd.removesuffix("/") + "/"
-        self._resolve = cache(os.path.realpath)
+        self._resolve: Callable[[str], str] = cache(os.path.realpath)
 
     def name_of(self, path: str) -> str:
         """Return a path's name among the outputs. A symbolic link has its own name, and not that of its target."""
