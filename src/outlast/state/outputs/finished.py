@@ -1,6 +1,6 @@
-"""Whether a store marks its run as finished. That outlasts the run's checkpoints, which a user may delete.
+"""Whether a store marks its run as finished, and whether a later launch differs from the one that finished it.
 
-A later launch may change a finished run's results only if the user has changed the launch.
+The mark outlasts the run's checkpoints, which a user may delete.
 """
 
 from collections.abc import Collection, Iterable, Mapping
