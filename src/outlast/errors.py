@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from outlast.utils.atomic_fs import write_atomic
+from outlast.utils.credentials import redact_message
 from outlast.utils.plain_text import escape_controls
 
 EXIT_OK = 0
@@ -127,6 +128,7 @@ def error_line(message: str) -> str:
 
 def report_exit(why: str, code: int = EXIT_FAILED) -> None:
     """Print the reason for this process's exit on stderr. Under torchrun, also write it to torchrun's error file."""
+    why = redact_message(why)
     print(error_line(why), file=sys.stderr, flush=True)
     if file := os.environ.get("TORCHELASTIC_ERROR_FILE"):
         why = escape_controls(why)  # torchrun prints it

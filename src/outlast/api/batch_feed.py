@@ -152,7 +152,7 @@ class BatchFeed:
     def finish_step(self) -> bool:
         """Move past the step's batches, if they were trained on. Return whether that has ended the epoch."""
         (records, self._records), span = (self._records, None), self.span
-        if records is not None:
+        if records is not None and len(records) >= span.count:  # the check of the first step may compute fewer
             stop = span.start + span.count
             self.source.commit(span.epoch, stop, records[: span.count])
             self._epoch, self._index = span.epoch, stop

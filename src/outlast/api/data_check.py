@@ -1,25 +1,29 @@
-"""Detects that a custom loop is resumed with different data, by recomputing the losses of the run's first step.
+"""Detects that a run is resumed with other data or another loss, by recomputing the losses of its first step.
 
-outlast can't see a script's data, so a run records those losses (its *origin*). Recomputing them runs the script's loop
-body once more, so it is done only if the run is resumed by a different command, or has finished and would return its
-model without training.
+A run records those losses (its *origin*). They are recomputed if the run has finished, because it has no next step to
+verify, and would return its model without training. If a custom loop loads its own data, of which the fingerprint has
+no hashes, they are also recomputed if the run is resumed by a different command.
+
+A custom loop's body runs once more for that. An integration computes only one microbatch, and makes no update.
 """
 
 import base64
 import sys
 from collections import Counter
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import torch
 import xxhash
 
-from outlast.api.resume_verification import DATA, MAX_MICROBATCHES, TOLERANCE, is_close
-from outlast.api.step import Microbatch, Step
+from outlast.api.resume_verification import COMPUTATION, DATA, MAX_MICROBATCHES, TOLERANCE, is_close
+from outlast.api.step import Microbatch, Step, StepChecked
 from outlast.api.step_driver import StepDriver
 from outlast.api.workload import CustomLoop
 from outlast.config import remedies
+from outlast.config.launch_context import launch_context
 from outlast.engine.rescaling import accumulate_locally
 from outlast.engine.step_plan import StepPlan
 from outlast.errors import UserError
@@ -28,7 +32,9 @@ from outlast.gradients import side_values
 from outlast.gradients.numerics.host_description import describe_processor
 from outlast.gradients.numerics.microbatch_check import module_hashes
 from outlast.gradients.numerics.rounding import is_loss_rounding, likely_kernels
+from outlast.state.storage.checkpoint_files import done_marker
 from outlast.state.storage.run_identity import MIXED_HARDWARE
+from outlast.utils.credentials import redact_arguments
 from outlast.utils.patching import assigned
 from outlast.utils.user_program import script_text
 
@@ -41,22 +47,16 @@ def command_hash(run_dir: str) -> str:
     It covers the script's text and arguments, and the number of earlier calls for the directory in this process.
     """
     _calls[folder := str(Path(run_dir).resolve())] += 1
-    return xxhash.xxh3_64_hexdigest(ascii([script_text(), sys.argv[1:], [], _calls[folder]]).encode())
+    return xxhash.xxh3_64_hexdigest(ascii([script_text(), redact_arguments(sys.argv[1:]), [], _calls[folder]]).encode())
 
 
-def is_in_doubt(metadata: Mapping[str, Any], command: str, steps: int, is_pure: bool) -> bool:
-    """Return whether a resume must recompute the run's first step, to verify that the data is unchanged.
-
-    Args:
-        metadata: The checkpoint's metadata.
-        command: As from `command_hash`.
-        steps: The length of the run.
-        is_pure: Microbatches are checked to depend only on their number and the weights.
-    """
-    origin = metadata.get("origin") or {}
-    if not origin.get("losses") or any(key != "steps" for _, key, *_ in metadata["changes"]):
-        return False
-    return origin["command"] != command or (is_pure and (metadata["ends"] or metadata["step"] >= steps))
+def why_incomparable(metadata: Mapping[str, Any], allow_change: Collection[str]) -> str:
+    """Return why the first step of a checkpoint's run can't be compared with this program's, or an empty string."""
+    if not (metadata.get("origin") or {}).get("losses"):
+        return "it has no recorded loss of step 1"
+    if any(key != "steps" for _, key, *_ in metadata["changes"]):
+        return "its settings were changed on purpose"
+    return "allow_change permits another loss" if {DATA, COMPUTATION} & {*allow_change} else ""
 
 
 def check_loss(
@@ -99,23 +99,39 @@ class DataCheck:
         loop: The run's workload.
         driver: Drives its microbatches.
         user_values: `run.state`.
-        is_pure: Microbatches are checked to depend only on their number and the weights.
+        is_pure: Step 1 can be expected to have the same losses in each process.
+        has_data_hashes: The fingerprint covers the data, so that only a finished run is checked.
+
+    Attributes:
+        is_due: Whether the first step has to be recomputed.
+        obstacle: Why it can't be, as a clause, or an empty string.
     """
 
-    def __init__(self, loop: CustomLoop, driver: StepDriver, user_values: dict[str, Any], is_pure: bool) -> None:
+    def __init__(
+        self, loop: CustomLoop, driver: StepDriver, user_values: dict[str, Any], is_pure: bool, has_data_hashes: bool
+    ) -> None:
+        self._has_data_hashes = has_data_hashes
         self._loop, self._engine, self._state, self._driver = loop, loop.engine, loop.state, driver
         self._user_values, self._is_pure = user_values, is_pure
         self._command = loop.engine.ranks.first(command_hash(loop.engine.config.job.run_dir))
         self._beginning: dict[str, Any] = {}
         self._is_first = False
         self.is_due = False
-        """Whether the first step has to be recomputed."""
+        self.obstacle = ""
         loop.state.keep_initial = self._decide
 
     def _decide(self, metadata: Mapping[str, Any]) -> bool:
         """Decide from a checkpoint's metadata whether the first step must be recomputed; set and return `is_due`."""
-        is_allowed = DATA in self._engine.config.checkpoint.allow_change
-        self.is_due = not is_allowed and is_in_doubt(metadata, self._command, self._engine.total_steps, self._is_pure)
+        engine = self._engine
+        self.obstacle = why_incomparable(metadata, engine.config.checkpoint.allow_change)
+        is_finished = metadata["ends"] or metadata["step"] >= engine.total_steps
+        if self.obstacle:
+            self.is_due = False
+        elif self._has_data_hashes:
+            finished_at = (done_marker(engine.run_dir) or {}).get("time_s", 0)
+            self.is_due = is_finished and not engine.ranks.first(launch_context.plan.is_during_launch(finished_at))
+        else:
+            self.is_due = metadata["origin"]["command"] != self._command or (is_finished and self._is_pure)
         return self.is_due
 
     def before_step(self) -> None:
@@ -138,7 +154,8 @@ class DataCheck:
         count, by_slot = loop.spec.microbatches, loop.accumulator.mean_losses()
         indices = range(count) if sync.is_synchronous else sorted(sync.leased)[:count]
         losses = {str(loop.microbatch_number(i)): repr(by_slot[sync.slot(i)]) for i in indices[:MAX_MICROBATCHES]}
-        losses = {} if loop.has_unreproducible_items else losses
+        if loop.has_unreproducible_items or (self._has_data_hashes and not (plan.totals and plan.totals.tokens)):
+            losses = {}
         origin = {"command": self._command, "machine": self._machine(), "step": plan.number, "losses": losses}
         self._state.origin, self._is_first = beginning | origin, True
 
@@ -151,19 +168,58 @@ class DataCheck:
             UserError: Its losses aren't those that the run recorded.
         """
         engine, origin = self._engine, self._state.origin
+        is_finished = engine.step >= engine.total_steps
+        if self._has_data_hashes and (engine.is_replay or not is_finished):  # it was reopened, and has a next step
+            self._state.drop_initial_state()
+            return
         with self._state.at_initial_state():
-            if self._weights() != origin["weights"]:
-                return  # changed between outlast.run and the loop, or taken from another group: nothing to compare
-            engine.log(
-                f"recomputing step {origin['step']} to check that the data is that of the run in {engine.run_dir}"
-            )
-            self._user_values.clear()
-            self._user_values.update(side_values.decode(base64.b64decode(origin["state"])))
-            step = Step(origin["step"])
-            with assigned(engine, "events", NullEventLog(**engine.events.common)):
-                yield from self._driver.body(step, self._microbatches(step, [int(n) for n in origin["losses"]]))
-            self._loop.accumulator.clear()
-        self._state.origin = {**origin, "command": self._command}
+            # They may have changed between outlast.run and the loop, or have been taken from another group.
+            if is_comparable := self._weights() == origin["weights"]:
+                yield from self._recompute(origin)
+            else:
+                self.obstacle = "it began with other initial weights"
+        if self._has_data_hashes and not self._has_fixed_loop:
+            self._loop.tracker.restore()  # the rest of the epoch's code must not take the step for a new best
+        if is_comparable:
+            self._state.origin = {**origin, "command": self._command}
+        if is_finished:
+            self._loop.verifier.report_finished_run(self.obstacle)
+
+    @property
+    def _has_fixed_loop(self) -> bool:
+        return self._loop.objects.front_end.has_fixed_loop
+
+    def _recompute(self, origin: Mapping[str, Any]) -> Iterator[Step]:
+        """Yield the first step, once the state is the initial one."""
+        engine = self._engine
+        engine.log(f"recomputing step {origin['step']} to check that the data is that of the run in {engine.run_dir}")
+        self._user_values.clear()
+        self._user_values.update(side_values.decode(base64.b64decode(origin["state"])))
+        step, numbers = Step(origin["step"]), [int(number) for number in origin["losses"]]
+        with assigned(engine, "events", NullEventLog(**engine.events.common)):
+            if self._has_fixed_loop:  # it leaves the step without an update
+                with closing(self._driver.body(step, self._first_microbatch(step, numbers[0]))) as body:
+                    yield next(body)
+            else:
+                yield from self._driver.body(step, self._microbatches(step, numbers))
+        self._loop.accumulator.clear()
+
+    def _first_microbatch(self, step: Step, number: int) -> Generator[Microbatch, None, None]:
+        """Yield one microbatch, compare its loss, and raise `StepChecked`."""
+        self._driver.microbatch_loops.begin_first_phase(step)
+        recorded = self._state.origin["losses"][str(number)]
+        loss = yield from self._trial(number)
+        has_drawn = _has_drawn_on_gpu()
+        if not is_close(recorded, repr(loss)) and repr(loss) != repr((yield from self._trial(number))):
+            self.obstacle = "step 1 has another loss each time"
+        else:
+            self._compare(step, {number: loss}, has_drawn)
+        raise StepChecked
+
+    def _trial(self, number: int) -> Generator[Microbatch, None, float]:
+        with self._engine.coordinator.busy():
+            loss, weight, _ = yield from self._driver.runner.trial(0, number, None)
+        return self._engine.ranks.first(loss / max(weight, 1))
 
     def _microbatches(self, step: Step, numbers: Sequence[int]) -> Generator[Microbatch, None, None]:
         self._driver.microbatch_loops.begin_first_phase(step)
@@ -173,13 +229,20 @@ class DataCheck:
             with engine.coordinator.busy():
                 yield from self._driver.runner.accumulate(task, numbers[task.index], plan.is_redo)
             has_drawn |= _has_drawn_on_gpu()
+        self._compare(step, dict(zip(numbers, accumulator.mean_losses(), strict=False)), has_drawn)
+        assert plan.totals
+        self._driver.update.begin(step, plan.totals, len(numbers), is_first=step == 1)
+
+    def _compare(self, step: Step, losses: Mapping[int, float], has_drawn: bool) -> None:
+        """Check some microbatches' losses. `has_drawn` says whether they have used a GPU's generator on this rank."""
+        engine = self._engine
         has_drawn = engine.ranks.any(has_drawn)
-        epsilon = max(engine.ranks.all(accumulator.epsilon))
+        epsilon = max(engine.ranks.all(self._loop.accumulator.epsilon))
         if not engine.reproducibility.allows_rounding:
             epsilon = 0.0
         origin, machine = self._state.origin, self._machine()
         try:
-            for number, loss in zip(numbers, accumulator.mean_losses(), strict=False):
+            for number, loss in losses.items():
                 # The run stays reproducible for now, so that the next step's losses are still verified.
                 if check_loss(origin, number, loss, machine, engine.run_dir, epsilon):
                     self._loop.log_once(
@@ -190,8 +253,6 @@ class DataCheck:
             if not has_drawn or _processor(machine) == _processor(origin["machine"]):
                 raise
             self._on_other_gpu(error, f"{_processor(origin['machine'])}, and this host has {_processor(machine)}")
-        assert plan.totals
-        self._driver.update.begin(step, plan.totals, len(numbers), is_first=step == 1)
 
     def _on_other_gpu(self, error: UserError, devices: str) -> None:
         """Handle other losses on another model of GPU, where the same seed gives other dropout masks and noise."""
@@ -201,6 +262,7 @@ class DataCheck:
                 f"{error}. If the data is the same, the GPU may draw other random numbers: that run began on "
                 f"{devices}; to resume on it, use outlast launch --{MIXED_HARDWARE}"
             ) from None
+        self.obstacle = "its first step has other losses on this GPU"
         self._engine.log(
             f"warning: the data can't be compared with the run's, because its first step has other losses here. The "
             f"GPU may draw other random numbers: the run began on {devices}"

@@ -11,6 +11,7 @@ import torch
 
 from outlast.api.step import Step
 from outlast.api.workload import CustomLoop
+from outlast.config import remedies
 from outlast.config.launch_context import launch_context
 from outlast.config.script_options import MIN_RANDOM_SEED
 from outlast.utils.import_hooks import patched_when_imported
@@ -90,7 +91,12 @@ def unused_seed_notices() -> list[str]:
 
 
 def hint_for(error: BaseException, loop: CustomLoop, step: Step | None, phase: int) -> str:
-    """Return advice on an exception that typically comes from using what another group has computed."""
+    """Return advice on an exception that outlast may have caused, as by leaving a value to another group."""
+    if isinstance(error, torch.OutOfMemoryError) and torch.are_deterministic_algorithms_enabled():
+        return (
+            "deterministic kernels are on, with which some operations and libraries need more memory. If the script "
+            f"fits without outlast, give up bitwise reproducibility with {remedies.option('deterministic', False)}"
+        )
     if isinstance(error, NameError | RuntimeError) and phase:
         return (
             "another group may have computed the step's earlier microbatch loop. Compute tensors with a graph "

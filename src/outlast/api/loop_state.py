@@ -13,6 +13,7 @@ from typing import Any
 import xxhash
 from torch import Tensor
 
+from outlast.api.adopted_entries import adopt_harmless_entries
 from outlast.api.gradients import GradientManager
 from outlast.api.rank_agreement import describe_split_optimizer
 from outlast.api.resume_verification import ResumeVerifier
@@ -44,6 +45,7 @@ from outlast.state.unsaved_tensors import (
     rounded_differently,
     summarize_unsaved,
 )
+from outlast.utils.patching import assigned
 from outlast.utils.startup_notices import StartupNotice
 
 
@@ -83,7 +85,7 @@ class CustomLoopState:
         may_mix_hardware = config.fault_tolerance.mixed_hardware or bool(config.fault_tolerance.semi_sync_method)
         objects.extra.may_differ = may_mix_hardware or is_allowed(FROZEN, config.checkpoint.allow_change)
         self._make_fingerprint = cache(partial(script_fingerprint, config, microbatches, seed, objects, engine.ranks))
-        self._fingerprint = self._make_fingerprint()
+        self._fingerprint, harmless = adopt_harmless_entries(engine, self._make_fingerprint())
         omitted = textwrap.shorten(", ".join(omitted_settings([objects.model, *objects.others])), 300)
         message = f"notice: a resume doesn't compare {omitted}"
         self.notices: list[str] = [StartupNotice("omitted_settings", message)] if omitted else []
@@ -110,6 +112,7 @@ class CustomLoopState:
         self.tracker = StateTracker(objects, self._saved_tensors, engine.log)
         verifier_class = RoundVerifier if config.fault_tolerance.semi_sync_method else ResumeVerifier
         self.verifier: ResumeVerifier = verifier_class(engine, self.tracker)
+        self.verifier.harmless = harmless
 
     def _saved_tensors(self) -> dict[str, Tensor]:
         extra = self.objects.extra.newest
@@ -148,6 +151,7 @@ class CustomLoopState:
             self._check_replicas()
             self._has_updated = True
             self._unseeded.on_first_commit()
+            self.verifier.on_first_update(self._is_loaded, self.is_healed)
             self.objects.completed(self._captured)
             self.objects.extra.unchanged()  # notices a frozen layer whose entries change in every step
         self._engine.sync.check_trained(self._captured.structure["trained"])
@@ -369,15 +373,19 @@ class CustomLoopState:
         self._engine.jump_to(snapshot.facts["step"], snapshot.facts["before"])
         self._engine.load_metadata(copy.deepcopy(snapshot.facts))
 
+    def drop_initial_state(self) -> None:
+        """Free the copy of the initial state that `keep_initial` has asked for."""
+        self._initial = None
+
     @contextmanager
     def at_initial_state(self) -> Iterator[None]:
         """Context manager that temporarily rewinds a resumed run to step 0 and its initial weights.
 
         It works once, and only if `keep_initial` asked for a copy of the initial state.
 
-        It does nothing if no checkpoint was loaded. It changes neither `origin` nor `behavior`, so that a
-        loss is computed like those in `origin`. After an exception the state is undefined, and the step is 0 so that
-        no checkpoint is written.
+        It does nothing if no checkpoint was loaded. The tracked values keep their initial values. It changes
+        neither `origin` nor `behavior`, so that a loss is computed like those in `origin`. After an exception the state
+        is undefined, and the step is 0 so that no checkpoint is written.
         """
         initial, self._initial = self._initial, None
         if initial is None:
@@ -388,7 +396,8 @@ class CustomLoopState:
         self.restore(initial)
         self.origin, self.behavior = origin, behavior
         del initial
-        yield
+        with assigned(self.tracker, "loaded", None):
+            yield
         origin = self.origin
         self.restore(resumed)
         self.origin = origin

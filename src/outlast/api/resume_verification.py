@@ -24,6 +24,7 @@ from outlast.state.storage.checkpoint_files import NEXT_LOSSES, checkpoint_steps
 from outlast.state.tracking.tracker import StateTracker
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
+from outlast.utils.startup_notices import StartupNotice
 
 DATA, COMPUTATION = "data", "computation"
 """The entries of `allow_change` that permit other batches, and another loss for the same batch."""
@@ -32,6 +33,7 @@ MAX_MICROBATCHES = 8
 _MAX_RECORDS = 32
 _MAX_NAMES = 8
 TOLERANCE = 1e-6
+LOSS_IS_UNCHANGED = "the recorded loss is reproduced"
 
 Record = Mapping[str, Any]
 """A step's `losses`, the hash of its first `batch` or None, and the `kernels` and `rollbacks` that it ran with.
@@ -81,7 +83,10 @@ class ResumeVerifier:
     Attributes:
         is_requested: Whether the program is taken to be reproducible, until the engine finds otherwise.
         expected: The record that the open step must match, if any.
+        harmless: Describes the harmless differences from the run's fingerprint, until they are reported.
     """
+
+    harmless = ""
 
     def __init__(self, engine: Engine, tracker: StateTracker) -> None:
         self._tracker = tracker
@@ -99,6 +104,35 @@ class ResumeVerifier:
         """Note that a step was committed."""
         self._state_id = f"{self._engine.step}:{xxhash.xxh3_64_hexdigest(update_hash.encode())}"
         self.expected, self._has_checkpoint, self._is_resumed = None, False, False
+
+    def on_first_update(self, is_loaded: bool, is_healed: bool) -> None:
+        """Report the harmless differences that no recorded loss has confirmed, if this process continues a run."""
+        engine = self._engine
+        is_rechecked = self.is_enabled and engine.workload.spec.recheck_after_heal and engine.sync.is_synchronous
+        if is_healed and is_rechecked:
+            self.report_harmless("this group is rejected if it doesn't reproduce a peer's microbatch")
+        elif is_loaded or engine.coordinator.num_groups > 1:
+            self.report_harmless("")
+
+    def report_finished_run(self, obstacle: str) -> None:
+        """Say whether step 1 of a finished run was recomputed. `obstacle` is a clause that says why not."""
+        if obstacle:
+            message = f"notice: the finished run wasn't verified against this script and its data, because {obstacle}"
+        else:
+            message = "verified the finished run: step 1 has the loss that was recorded"
+        self._engine.log(StartupNotice("finished_run_check", message))
+        self.report_harmless("" if obstacle else LOSS_IS_UNCHANGED)
+
+    def report_harmless(self, evidence: str) -> None:
+        """Log the harmless differences once. Without a clause that gives the evidence for that, it is a warning."""
+        if self.harmless and evidence:
+            self._engine.log(f"notice: the run was trained with {self.harmless}. Continuing, because {evidence}")
+        elif self.harmless:
+            self._engine.log(
+                f"warning: the run was trained with {self.harmless}. That is usually harmless, but no recorded loss "
+                "confirms it: if the change affects training, use another run directory or store"
+            )
+        self.harmless = ""
 
     def on_checkpoint(self) -> None:
         """Note that this group writes a checkpoint of the last commit."""
@@ -173,6 +207,7 @@ class ResumeVerifier:
         engine = self._engine
         if not (mismatch := find_mismatch(recorded, found)):
             engine.log(f"verified the resume: step {engine.step + 1} has the loss that was recorded")
+            self.report_harmless(LOSS_IS_UNCHANGED)
             return
         (names, text), allowed = mismatch, engine.config.checkpoint.allow_change
         reasons = {
@@ -180,7 +215,8 @@ class ResumeVerifier:
             "settings were changed on purpose": any(step == engine.step for step, *_ in engine.changes),
             "that step was rolled back": recorded["rollbacks"] != found["rollbacks"],
             "the hardware, a library or torch.compile has changed": COMPUTATION in names
-            and recorded["kernels"] != found["kernels"],
+            and recorded["kernels"] != found["kernels"]
+            and (not self.harmless or differs_by_rounding(recorded, found)),
         }
         if reason := next((reason for reason, applies in reasons.items() if applies), ""):
             engine.log(f"notice: in step {engine.step + 1}, {text}. Continuing, because {reason}")
@@ -219,6 +255,8 @@ class ResumeVerifier:
             "for an edit, for state that a warning has named, and for an order that comes from a set (see "
             "PYTHONHASHSEED) or a directory listing"
         )
+        if self.harmless:
+            return f"The run was trained with {self.harmless}. Also look {places}"
         if restored := list_attributes(self._tracker.restored_library_names()):
             return (
                 f"These values of libraries were restored: {restored}. If one stands for something that each process "

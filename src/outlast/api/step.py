@@ -155,6 +155,10 @@ Unit = Microbatch
 """The original name of `Microbatch`."""
 
 
+class StepChecked(Exception):
+    """Ends an integration's loop over the microbatches of a step that only verifies a finished run."""
+
+
 class Step(LoopNumber):
     """One optimizer step. It is also an `int`: the step's number, counted from 1.
 

@@ -84,7 +84,7 @@ class StepDriver:
         if in_step:
             self._unapplied.assign(self._loop.objects, self._loop.gradients.zeros_like)
 
-    def body(self, step: Step, microbatches: Generator[Microbatch, None, None]) -> Iterator[Step]:
+    def body(self, step: Step, microbatches: Generator[Microbatch, None, None]) -> Generator[Step, None, None]:
         """Yield a step to the script's loop body.
 
         Args:

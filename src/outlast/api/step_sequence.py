@@ -3,7 +3,7 @@
 The script owns the loop, so outlast learns that a step's update is complete only when the script asks for the next
 step. `StepSequence._generate` is the whole run as one generator, and the script's loop body runs wherever it yields:
 
-1. After a resume, it may yield the run's first step again, to check that the data is unchanged (`data_check`).
+1. After a resume, it may yield the run's first step again, to check that its losses are unchanged (`data_check`).
 2. For each step that the engine plans, it opens the step, yields it, and commits it. `StepDriver` handles what happens
    within the step.
 3. If the run is stopped, it writes the last checkpoint and yields the beginning of one more step. The resumed run is
@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NoReturn, cast
 
 from outlast.api.batch_feed import BatchFeed
+from outlast.api.data_check import DataCheck
 from outlast.api.seed_sections import END
 from outlast.api.step import Microbatch, Step
 from outlast.api.step_driver import StepDriver
@@ -30,7 +31,6 @@ from outlast.errors import EXIT_OK, EXIT_STOPPED, StorageError, UserError
 from outlast.lifecycle.outcome import Ended
 
 if TYPE_CHECKING:
-    from outlast.api.data_check import DataCheck
     from outlast.semisync.strategy import SemiSync
 
 SLOW_STEP_S = 0.1
@@ -58,7 +58,7 @@ class StepSequence:
         self,
         loop: CustomLoop,
         driver: StepDriver,
-        data_check: "DataCheck | None",
+        data_check: DataCheck | None,
         feed: BatchFeed | None,
         epochs: int | None,
     ) -> None:
@@ -279,7 +279,7 @@ class StepSequence:
         """Return whether the step whose body has just ended is the last of its epoch, or of the run."""
         step, feed, engine = self.current, self._feed, self._engine
         assert step is not None and feed
-        if step.is_extra or not step.settled or step.is_replaced:
+        if step.is_extra or not step.settled or step.is_replaced or self.is_checking_data:
             return False
         if not engine.sync.is_synchronous:
             return step == engine.total_steps or feed.position(step + 1)[0] > feed.position(step)[0]

@@ -19,6 +19,7 @@ from outlast.api import accelerate_loops
 from outlast.api.built_in_objects import BuiltInObjects
 from outlast.api.collectives import warn_at_start, warn_of_difference
 from outlast.api.communication_hooks import describe_hook, registered_hooks
+from outlast.api.data_check import DataCheck
 from outlast.api.diagnostics import hint_for, rejecting_compiled_autograd, rejecting_cuda_graphs, warning_if_concurrent
 from outlast.api.epochs import Epoch, EpochLoop
 from outlast.api.items import ItemMapper
@@ -100,11 +101,7 @@ class Run:
             each.on_copies = self._warn_of_copies
             runner.hooks.append(each)
         driver = StepDriver(loop, runner, built_in)
-        data_check = None
-        if check_data and not feed:
-            from outlast.api.data_check import DataCheck  # only a loop that loads its own data needs it
-
-            data_check = DataCheck(loop, driver, self.state, is_pure=check is True)
+        self._data_check = data_check = self._make_data_check(driver, check, check_data)
         self._sequence = sequence = StepSequence(loop, driver, data_check, feed, epochs)
         self._items = driver.map = ItemMapper(loop, sequence, checks=check is True)
         self._num_steps, self._num_epochs = known_steps(loop.engine.total_steps), epochs
@@ -124,6 +121,13 @@ class Run:
                 runner.hooks.append(accelerate_loops.SharedTrigger(accelerator, self.state, loop.log_once))
         self._leads_after_end: bool | None = None
         """Once the run is finished, the leader is the group that marked it so."""
+
+    def _make_data_check(self, driver: StepDriver, check: Check, check_data: bool) -> DataCheck | None:
+        """Return the object that records and recomputes the first step, if this run can do that."""
+        if self._feed or self.front_end.hashes_data:
+            is_possible = check_data and check and self._engine.sync.is_synchronous
+            return DataCheck(self._loop, driver, self.state, True, has_data_hashes=True) if is_possible else None
+        return DataCheck(self._loop, driver, self.state, check is True, has_data_hashes=False) if check_data else None
 
     @property
     def is_leader(self) -> bool:
@@ -491,8 +495,12 @@ class Run:
         engine = self._engine
         marker = checkpoint_files.done_marker(engine.run_dir) or {}
         is_finished = engine.step >= engine.total_steps
-        if not (is_finished and launch_context.plan.is_during_launch(marker.get("time_s", 0))):
-            report_sources(engine.config.checkpoint.store or str(engine.run_dir), engine.step, is_finished)
+        if is_finished and launch_context.plan.is_during_launch(marker.get("time_s", 0)):
+            return
+        report_sources(engine.config.checkpoint.store or str(engine.run_dir), engine.step, is_finished)
+        if is_finished and not (self._data_check and self._data_check.is_due):
+            obstacle = self._data_check and self._data_check.obstacle
+            self._loop.verifier.report_finished_run(obstacle or "step 1 isn't recomputed with these settings")
 
     def _call_displaced_handlers(self) -> None:
         """Pass the stop signals on to the handlers that the run has displaced, such as one that requeues the job."""

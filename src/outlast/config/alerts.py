@@ -3,6 +3,8 @@
 import re
 from dataclasses import dataclass
 
+from outlast.utils.credentials import redact_arguments
+
 
 @dataclass(frozen=True)
 class Alerts:
@@ -17,8 +19,9 @@ class Alerts:
     """Send an alert after this many seconds without a training step."""
 
     def without_secrets(self) -> "Alerts":
-        """Return a copy without URLs, which is safe to write to disk."""
-        return Alerts(tuple(to for to in self.to if "://" not in to), self.no_step_s)
+        """Return a copy without URLs and without commands that have secrets, which is safe to write to disk."""
+        kept = (to for to in self.to if "://" not in to and redact_arguments(to.split()) == to.split())
+        return Alerts(tuple(kept), self.no_step_s)
 
 
 def is_address(to: str) -> bool:

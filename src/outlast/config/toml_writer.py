@@ -9,14 +9,16 @@ import typing
 from typing import Any
 
 from outlast.config.settings import Settings
+from outlast.utils.credentials import is_secret
 
 
-def to_toml(c: Settings, meanings: bool = False) -> str:
+def to_toml(c: Settings, meanings: bool = False, omits_secrets: bool = False) -> str:
     """Serialize settings to TOML that is parsed back to equal ones.
 
     Args:
         c: The settings.
         meanings: Include section and field descriptions as comments, and unset fields as commented-out keys.
+        omits_secrets: Leave out the credentials that a custom section may have.
     """
     lines: list[str] = []
     for section in dataclasses.fields(c):
@@ -28,7 +30,7 @@ def to_toml(c: Settings, meanings: bool = False) -> str:
         lines.append(f"[{section.name}]")
         for key, value in dataclasses.asdict(part).items():
             lines += _comment(descriptions.get(key, ""))
-            if value is not None:
+            if value is not None and not (omits_secrets and is_secret(key, value)):
                 lines.append(f"{key} = {toml_value(value)}")
             elif meanings:
                 lines.append(f"# {key} =")
@@ -38,7 +40,7 @@ def to_toml(c: Settings, meanings: bool = False) -> str:
 
 def kept_toml(c: Settings) -> str:
     """Serialize settings as they are stored with checkpoints; see `Settings.for_storage`."""
-    return to_toml(c.for_storage())
+    return to_toml(c.for_storage(), omits_secrets=True)
 
 
 def _comment(text: str) -> list[str]:

@@ -19,7 +19,7 @@ from typing import IO, Any, Literal
 
 from outlast.errors import StorageError, UnsavedError
 from outlast.events.rollback_log import last_rollback_time
-from outlast.utils import bounded_json
+from outlast.utils import bounded_json, credentials
 from outlast.utils.log import STDERR, logger
 
 VERSION = 1
@@ -72,6 +72,7 @@ class EventLog:
         self._buffer = bytearray()
         self._write_error = ""
         self._lock = threading.RLock()
+        credentials.remember_process()
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True)
             self._fd = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
@@ -337,8 +338,12 @@ def _reversed_lines(path: Path) -> Iterator[bytes]:
 
 
 def to_line(event: Mapping[str, Any]) -> str:
-    """Return an event's line. It has no spaces, because readers search lines without parsing them."""
-    return json.dumps(event, separators=(",", ":")) + "\n"
+    """Return an event's line, without secrets. It has no spaces, because readers search lines without parsing them."""
+    line = json.dumps(event, separators=(",", ":"))
+    if credentials.has_secret(line):
+        redacted = credentials.redact_json(dict(event)) | {"kind": event["kind"]}
+        line = json.dumps(redacted, separators=(",", ":"))
+    return line + "\n"
 
 
 def parse_event(line: bytes) -> dict[str, Any]:

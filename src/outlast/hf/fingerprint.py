@@ -14,6 +14,7 @@ from transformers.trainer_utils import has_length
 from outlast.api.integrations.subclasses import user_attributes
 from outlast.hf.data import StepLoader
 from outlast.state.fingerprint.dataset import digest_datasets
+from outlast.state.fingerprint.defaults import SettingsOf
 from outlast.state.fingerprint.entries import FingerprintEntries
 
 ARGUMENTS = (
@@ -40,13 +41,13 @@ def fingerprint_entries(trainer: Any, steps: StepLoader, others: Mapping[str, An
     names = [*ARGUMENTS, *(EVALUATION if args.metric_for_best_model else ()), *added]
     if args.fp16:
         names.append("fp16")
-    config = model.config.to_dict() if hasattr(getattr(model, "config", None), "to_dict") else {}
+    attributes = {name: v for name, v in user_attributes(trainer).items() if isinstance(v, int | float | str)}
     settings = {
-        "args": {name: getattr(args, name) for name in names if hasattr(args, name)},
-        "config": {name: v for name, v in config.items() if name not in _CONFIG_METADATA and not name.startswith("_")},
+        "args": SettingsOf(args, {name: getattr(args, name) for name in names if hasattr(args, name)}),
+        "config": _model_config(getattr(model, "config", None)),
         "peft_config": {name: _adapter(adapter) for name, adapter in getattr(model, "peft_config", {}).items()},
         "trainer class": type(trainer).__name__,
-        "trainer": {name: v for name, v in user_attributes(trainer).items() if isinstance(v, int | float | str)},
+        "trainer": SettingsOf(trainer, attributes),
         "compute_loss_func": trainer.compute_loss_func,
         "len(train_dataset)": len(steps.dataset) if has_length(steps.dataset) else None,
         **{name: value for name, value in trainer._run_options.items() if name == "prompts_per_item"},
@@ -63,8 +64,14 @@ def fingerprint_entries(trainer: Any, steps: StepLoader, others: Mapping[str, An
     return FingerprintEntries(hashed, settings, dataset)
 
 
-def _adapter(config: Any) -> dict[str, Any]:
-    return {name: value for name, value in config.to_dict().items() if name not in ("inference_mode", "auto_mapping")}
+def _model_config(config: Any) -> SettingsOf:
+    fields = config.to_dict() if hasattr(config, "to_dict") else {}
+    return SettingsOf(config, {k: v for k, v in fields.items() if k not in _CONFIG_METADATA and not k.startswith("_")})
+
+
+def _adapter(config: Any) -> SettingsOf:
+    fields = config.to_dict()
+    return SettingsOf(config, {k: v for k, v in fields.items() if k not in ("inference_mode", "auto_mapping")})
 
 
 def _samples(dataset: Any) -> Any:

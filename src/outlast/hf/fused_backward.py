@@ -6,6 +6,7 @@ from typing import Any
 from outlast.config import remedies
 from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError
+from outlast.utils.log import logger
 
 
 def optimizer_name(args: Any) -> str:
@@ -25,9 +26,12 @@ def check_start(trainer: Any, options: Mapping[str, Any]) -> None:
 
 
 def check_resume(args: Any, step: int) -> None:
-    """Refuse to resume with an optimizer that updates during backward and has state, which checkpoints lack."""
-    if (name := optimizer_name(args)) and name != "lomo":
+    """Reject a resume with an optimizer that updates during backward and has state. In a new run, warn of that."""
+    if (name := optimizer_name(args)) in ("", "lomo"):
+        return
+    problem = f"optim={name!r} keeps its state outside state_dict(), so the run can't resume"
+    if step:
         raise ConfigError(
-            f"optim={name!r} keeps its state outside state_dict(), so the run can't resume from step {step}: start "
-            "over in another output_dir, with an optimizer that updates in step()"
+            f"{problem} from step {step}: start over in another output_dir, with an optimizer that updates in step()"
         )
+    logger.warning(f"warning: {problem} after a fault: use an optimizer that updates in step()")

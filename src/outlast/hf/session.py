@@ -3,7 +3,7 @@
 import copy
 import inspect
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import astuple
 from functools import cache, partial
 from pathlib import Path
@@ -17,15 +17,17 @@ from outlast.api.collectives import checking_world_size_in_updates
 from outlast.api.integrations.ddp_sampling import DdpSampling
 from outlast.api.integrations.interface import IntegrationRun, is_extra
 from outlast.api.integrations.reopening import may_reopen
+from outlast.api.integrations.repeated_start import undone_by
 from outlast.api.integrations.resume_check import Experiment, skip_finished_runs
 from outlast.api.rank_agreement import broadcast_weights
-from outlast.api.step import Step, clip_by_rows
+from outlast.api.step import Step, StepChecked, clip_by_rows
 from outlast.config.launch_context import training_location
 from outlast.config.precedence import Candidate, Origin
 from outlast.config.training_context import TrainingContext
 from outlast.data.custom_iteration import overrides
 from outlast.data.open_source import stored_metadata, was_read_by_index
 from outlast.data.prepared_loader import PreparedLoader
+from outlast.data.streams.counters import recording_counters
 from outlast.errors import ConfigError, UserError, exit_on_user_error
 from outlast.hf import fingerprint, fused_backward, gradient_access, trl
 from outlast.hf.attributes import TrainerAttributes
@@ -81,6 +83,7 @@ class Session:
     ) -> None:
         self.context = context
         self._trainer, self._starting_point, self._resumes, self._stack = trainer, starting_point, resumes, stack
+        stack.enter_context(recording_counters(lambda: [(trainer.state, "global_step")]))
         self._run_context = stack.enter_context(ExitStack())
         self._has_begun = self._epoch_ends = self._was_leader = False
         self._held_flags: tuple[bool, ...] = (False, False)
@@ -275,7 +278,7 @@ class Session:
         if t.args.save_strategy == "steps" and t.state.save_steps:
             options["checkpoint_every"] = self._save_interval()
         reopens = self.ranks.first(bool(self._resumes) and may_reopen(self.context))
-        options |= {"resume": reopens, **t._run_options}
+        options |= {"resume": reopens, "check_data": True, **t._run_options}
         is_found_on_disk = self._resumes is not True and self.context.plan.outputs  # another host may find none
         if reopens or (self._resumes and not is_found_on_disk):
             # As in transformers, there may be more steps now, and the initial weights don't matter.
@@ -302,8 +305,7 @@ class Session:
         """Make the leader the main process for transformers, accelerate, TRL and the script."""
         assert self.run
         t, is_leader = self._trainer, self.run.is_leader
-        t._set_process_index(int(not is_leader))
-        t.state.is_world_process_zero = t.state.is_local_process_zero = is_leader
+        self._set_main_process(is_leader)
         if self._has_begun:
             self._leader_setup.update(lambda: self._epochs.repeating("on_train_begin", self._num_groups))
         if is_leader and not self._was_leader and self._has_begun:
@@ -311,6 +313,11 @@ class Session:
         if is_leader and not self._was_leader:
             self.checkpoint_dirs.on_becoming_leader()
         self._was_leader = is_leader
+
+    def _set_main_process(self, is_main: bool) -> None:
+        t = self._trainer
+        t._set_process_index(int(not is_main))
+        t.state.is_world_process_zero = t.state.is_local_process_zero = is_main
 
     def _backward(self, *args: Any, **kwargs: Any) -> None:
         with self.microbatches.backward_pass():
@@ -410,10 +417,12 @@ class Session:
         self._num_groups = len(t.optimizer.param_groups)
         self._start()
         assert self.run
+        if self.run.is_checking:
+            self._check_first_step()
         self._leader_setup = LeaderSetup(t, self.run, self._notify)
         is_resumed = self._num_counted > 0
-        if is_resumed and self.steps.current:
-            fused_backward.check_resume(t.args, t.state.global_step)
+        if self.steps.current:
+            fused_backward.check_resume(t.args, t.state.global_step if is_resumed else 0)
         if self._epochs.position.has_stopped and self.steps.current:
             # The run is reopened. As in transformers, callbacks start afresh.
             self._epochs.position.has_stopped = False
@@ -427,6 +436,20 @@ class Session:
         if is_resumed:
             t.args.eval_on_start = False  # until the first epoch begins
         return t.control
+
+    def _check_first_step(self) -> None:
+        """Compute a finished run's first step as far as its first loss, and return to the run's last state."""
+        t, step = self._trainer, self.steps.current
+        assert step and self.run
+        user_callbacks = [*self._attributes.callbacks.values()]
+        with ExitStack() as check, replaced(t.callback_handler, "callbacks", user_callbacks), suppress(StepChecked):
+            with undone_by(check, self.run.tracker.program):
+                self._notify("on_train_begin")
+            self._epochs.prepare(step)
+            self._notify("on_step_begin")
+            self.microbatches.compute_step(step, is_counted=False)
+        self.steps.advance()
+        self._set_main_process(self.run.is_leader)
 
     def _offer(self, step: Step) -> bool:
         """Prepare a step, and return whether the `Trainer` loop should run it. If it is an extra step, run it here."""

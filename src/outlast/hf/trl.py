@@ -1,6 +1,7 @@
-"""Support for TRL's trainers, through their private attributes. TRL isn't imported. Tested with TRL 1.21."""
+"""Support for TRL's trainers, through their private attributes. TRL isn't imported."""
 
 import math
+import sys
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -17,6 +18,7 @@ from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.log import logger
 from outlast.utils.patching import assigned, replaced
 from outlast.utils.startup_notices import StartupNotice
+from outlast.utils.tested_versions import NEWEST_TESTED, warn_if_untested
 
 OPTIONS = ("reproducible", "prompts_per_item")
 """The options of `survive` that aren't arguments of `outlast.run`."""
@@ -46,6 +48,7 @@ def check_supported(trainer: Any, options: Mapping[str, Any] | None = None) -> N
     if not is_from(trainer, "trl"):
         return
     _check_private_attributes(trainer)
+    warn_if_untested("trl", getattr(sys.modules.get("trl"), "__version__", ""))
     reject_unsupported(trainer, _unsupported_settings(trainer))
     if getattr(trainer, "calculate_KL", False) and (launch_context.ddp_ranks or 1) > 1:
         message = (
@@ -63,7 +66,8 @@ def _check_private_attributes(trainer: Any) -> None:
     if generates_completions(trainer):
         names += ["_metrics", counter_name(trainer)]
     if missing := [name for name in names if not hasattr(trainer, name)]:
-        raise ConfigError(f"TRL's {type(trainer).__name__} has no {missing[0]}: expected the tested version, 1.21")
+        tested = NEWEST_TESTED["trl"]
+        raise ConfigError(f"TRL's {type(trainer).__name__} has no {missing[0]}: expected the tested version, {tested}")
 
 
 def _unsupported_settings(trainer: Any) -> dict[str, Any]:

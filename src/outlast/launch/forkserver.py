@@ -42,6 +42,7 @@ from outlast.errors import EXIT_FAILED, EXIT_REFUSED, UserError, error_line
 from outlast.launch import ipc
 from outlast.launch.fork_safety import is_gpu_driver_initialized
 from outlast.launch.helper_process import module_command
+from outlast.launch.secret_announcements import announce_secrets
 from outlast.network.keys import JobKey
 from outlast.utils import forking
 from outlast.utils.default_env import default_env_vars
@@ -167,6 +168,7 @@ def _set_up_rank(message: dict[str, Any], fds: list[int], parent: int) -> None:
     os.set_inheritable(output, False)
     logger.addFilter(NoticeAnnouncer(output))
     os.environ.update(message["env"])
+    announce_secrets(output)
     if store:
         os.environ[STORE_FD] = str(store[0])
     # Write complete lines, even under PYTHONUNBUFFERED, in the UTF-8 that the launcher expects.

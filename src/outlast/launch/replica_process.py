@@ -11,7 +11,9 @@ from typing import Literal
 from outlast.config import Settings
 from outlast.launch.output_lines import LineSplitter
 from outlast.launch.restart_policy import FailureStreak, Outcome
+from outlast.launch.secret_announcements import without_secrets
 from outlast.launch.traceback_dedup import ExceptionInfo, TracebackDeduplicator
+from outlast.utils.credentials import redact_assignments, remember_process
 from outlast.utils.process_handle import ProcessHandle
 from outlast.utils.startup_notices import NoticeDeduplicator
 
@@ -48,6 +50,7 @@ class ProcessOutput:
         self._notices = notices or NoticeDeduplicator()
         self._lines = LineSplitter()
         self._tracebacks = TracebackDeduplicator(shown)
+        remember_process()
 
     def attach(self, fd: int) -> None:
         """Start forwarding the output of a newly started process from its pipe."""
@@ -94,13 +97,13 @@ class ProcessOutput:
         self._show(self._tracebacks.end())
 
     def _write(self, lines: list[str]) -> None:
-        lines = self._notices.take_announcements(lines)
+        lines = self._notices.take_announcements(without_secrets(lines))
         if not lines:
             return
         self.last = lines[-1].removeprefix("outlast: ")[:MAX_CAUSE_CHARS]
         # A full disk must not end the run.
         with contextlib.suppress(OSError), self.log.open("a", encoding="utf-8") as log:
-            log.writelines(f"{line}\n" for line in lines)
+            log.writelines(f"{redact_assignments(line)}\n" for line in lines)
         self._show(self._tracebacks.feed(lines))
 
     def _show(self, lines: list[str]) -> None:

@@ -27,7 +27,7 @@ from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_files import CONFIG, SCRIPT_END
 from outlast.state.storage.run_lock import LockHolder, RunLock
 from outlast.utils import bounded_json
-from outlast.utils.atomic_fs import refresh, sweep, write_atomic
+from outlast.utils.atomic_fs import PRIVATE, refresh, sweep, write_atomic
 from outlast.utils.rank_env import SchedulerTask
 
 
@@ -146,11 +146,11 @@ class RunDirectory:
 
     def write_config(self, config: Settings) -> None:
         """Write the run's config file."""
-        self._write(self.path / CONFIG, kept_toml(config), 0o644)
+        self._write(self.path / CONFIG, kept_toml(config), PRIVATE if config.alerts.to else 0o644)
 
     def write_job_file(self, **fields: Any) -> None:
         """Write the job file, which tells other processes how to reach this launcher."""
-        self._write(self._job_file, json.dumps(fields) + "\n", 0o600)
+        self._write(self._job_file, json.dumps(fields) + "\n", PRIVATE)
 
     def _write(self, file: Path, text: str, mode: int) -> None:
         try:

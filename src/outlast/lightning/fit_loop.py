@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack, nullcontext, suppress
 from typing import Any
 
+from outlast.api.step import StepChecked
 from outlast.config.training_context import TrainingContext
 from outlast.errors import ConfigError, exit_on_user_error
 from outlast.lightning.accumulation_window import StateReplaced
@@ -67,6 +68,10 @@ class FitLoop(Mixin):
                 try:
                     self._train(session)
                     break
+                except StepChecked:
+                    self.trainer.lightning_module._current_fx_name = None
+                    self._has_started = False
+                    session.end_check()
                 except StateReplaced:
                     self.trainer.lightning_module._current_fx_name = None
                     if session.step is not None and not session.is_loaded:
@@ -114,7 +119,7 @@ class FitLoop(Mixin):
             self._has_started = True
             reseed(self.trainer, Phase.TRAIN_START)
             assert self.session
-            with self.session.attributes.tracker.opening_code():
+            with self.session.starting():
                 self.on_run_start()
 
     def _restore(self, session: Session) -> None:

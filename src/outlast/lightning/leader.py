@@ -131,6 +131,17 @@ class LeaderRole:
                 stack.enter_context(replaced(logger, "log_metrics", lambda *_, **__: None))
             yield
 
+    @contextmanager
+    def as_follower(self) -> Iterator[None]:
+        """Context manager in which this process isn't the main one, and logs nothing."""
+        was_leader = self._is_leader
+        self._set_leader(is_leader=False)
+        try:
+            with self.muted():
+                yield
+        finally:
+            self._set_leader(was_leader)
+
     def overwrite_checkpoints(self) -> None:
         """Have checkpoint callbacks replace files, which a resumed run writes again, instead of adding versions."""
         self.checkpoint_files.ignore_the_disk(self._until_fit_ends)

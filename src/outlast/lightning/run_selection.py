@@ -9,8 +9,9 @@ from pathlib import Path
 from types import CodeType
 from typing import Any
 
+from outlast.api.adopted_entries import stored_fingerprint
 from outlast.api.integrations.ddp_sampling import DdpSampling
-from outlast.api.integrations.resume_check import Experiment, skip_finished_runs, stored_fingerprint
+from outlast.api.integrations.resume_check import Experiment, skip_finished_runs
 from outlast.api.integrations.starting_checkpoint import starting_checkpoint
 from outlast.api.integrations.starting_point import run_dir_in
 from outlast.config.training_context import TrainingContext
@@ -20,12 +21,14 @@ from outlast.lightning.data import TrainingData
 from outlast.lightning.hooks import inherits, is_builtin
 from outlast.lightning.rank_strategy import has_rank_loop
 from outlast.state.fingerprint.dataset import digest_datasets
+from outlast.state.fingerprint.defaults import SettingsOf
 from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.state.fingerprint.hyperparameters import settings_entries, short_hash
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.run_identity import LIGHTNING_LOOP, describe_differences
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
+from outlast.utils.credentials import HIDDEN
 from outlast.utils.log import logger
 
 PROGRAM_FILE = "program.json"
@@ -40,10 +43,11 @@ _PRIVATE_SETTINGS = ("_swa_epoch_start", "_swa_lrs", "_annealing_epochs", "_anne
 def fingerprint_entries(trainer: Any, data: TrainingData) -> FingerprintEntries:
     """Return the hyperparameters, trainer settings and model and data hashes that a resumed run must match."""
     module, datamodule, loader = trainer.lightning_module, trainer.datamodule, data.loader
+    data_settings = {**_public(datamodule, int | float | str), **datamodule.hparams} if datamodule else {}
     settings = {
-        "hparams": module.hparams,
+        "hparams": SettingsOf(module, module.hparams) if isinstance(module.hparams, Mapping) else module.hparams,
         "module": _public(module, Mapping),
-        "datamodule": {**_public(datamodule, int | float | str), **datamodule.hparams} if datamodule else {},
+        "datamodule": SettingsOf(datamodule, data_settings),
         "trainer": {name: getattr(trainer, name) for name in _TRAINER_SETTINGS},
         "loader": {name: getattr(loader, name, None) for name in _LOADER_SETTINGS},
         "batches in an epoch": data.length if data.source.is_indexed else str(trainer.num_training_batches),
@@ -209,4 +213,5 @@ def _program_differences(run_dir: Path, program: Mapping[str, str], options: Map
         changed = {key: [stored.get(key), value] for key, value in program.items() if stored.get(key) != value}
     except (OSError, ValueError, AttributeError):
         return {}
-    return {key: values for key, values in changed.items() if key not in options["allow_change"]}
+    # Earlier releases recorded the secrets themselves.
+    return {key: v for key, v in changed.items() if key not in options["allow_change"] and HIDDEN not in v[1]}

@@ -8,7 +8,7 @@ import math
 import os
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -16,8 +16,10 @@ from typing import Any
 from outlast.api.integrations.epochs import EpochLayout
 from outlast.api.integrations.interface import IntegrationRun, is_extra
 from outlast.api.integrations.reopening import may_reopen
+from outlast.api.integrations.repeated_start import undone_by
 from outlast.api.step import Step
 from outlast.config.training_context import TrainingContext
+from outlast.data.streams.counters import Locations, recording_counters
 from outlast.errors import ConfigError
 from outlast.events.phase_clock import timed_as
 from outlast.lightning.accumulation_window import LocalWindow, Span, StateReplaced, Window, WindowContext
@@ -77,6 +79,7 @@ class Session:
     ) -> None:
         self._loop, self._training, self._leader_role, options = loop, context, leader_role, dict(options)
         self._trainer = trainer = loop.trainer
+        cleanup.enter_context(recording_counters(partial(_counters, loop)))
         sampling = sampling_of(trainer, context)
         self.data = data = TrainingData(loop, options.get("seed", 0), sampling)
         cleanup.callback(data.close)
@@ -106,7 +109,8 @@ class Session:
         objects += tuple(optional)
         self._num_ranks = num_loop_ranks(trainer)
         microbatches = self._num_microbatches * self._num_ranks
-        options |= {"steps": self._num_steps, "microbatches": microbatches, "check_data": False}
+        options |= {"steps": self._num_steps, "microbatches": microbatches}
+        options.setdefault("check_data", True)
         options.setdefault("resume", (bool(trainer.ckpt_path) and may_reopen(context)) or callbacks.is_limit_raised)
         run_dir, record_program = choose_run_dir(trainer, context, objects, options)
         cleanup.enter_context(replaced(trainer, "save_checkpoint", partial(self._save, trainer.save_checkpoint)))
@@ -148,6 +152,12 @@ class Session:
         self.step: Step | None = None
         """The open step, or None once the run has ended."""
         self._next_step()
+        self._check = cleanup.enter_context(ExitStack())
+        if self._run.is_checking:  # the start hooks run as in a new run
+            leader_role.overwrite_checkpoints()
+            self._check.enter_context(leader_role.as_follower())
+            self.apply_state()
+            self.accept_state()
         self._emulate_ddp(cleanup)
         plugin = trainer.precision_plugin
         cleanup.enter_context(replaced(plugin, "_after_closure", partial(self._before_update, plugin._after_closure)))
@@ -243,7 +253,7 @@ class Session:
         self.clock.before_batch()
         for kept in self._kept_gradients:
             kept.write(kept.state_dict())
-        if self.step is not None:
+        if self.step is not None and not self._run.is_checking:
             self._leader_role.update(self._run)
 
     def commit(self) -> None:
@@ -262,6 +272,17 @@ class Session:
         self._histories.after_commit()
         if self.is_loaded:
             raise StateReplaced
+
+    def starting(self) -> AbstractContextManager[Any]:
+        """Return the context manager for `on_train_start`, which the check of a finished run has to undo."""
+        tracker = self._run.tracker
+        return undone_by(self._check, tracker.program) if self._run.is_checking else tracker.opening_code()
+
+    def end_check(self) -> None:
+        """Leave the step that has verified a finished run, which loads that run's state again."""
+        self._staging.commit()
+        self._check.close()
+        self._next_step()
 
     @property
     def _num_counted(self) -> int:
@@ -499,6 +520,15 @@ class Session:
         could_share = self._is_replicated and (self._num_microbatches * self._num_ranks > 1 or self._manual)
         if could_share:
             self._run.notify(f"outlast: {text}")
+
+
+def _counters(loop: Any) -> Locations:
+    """Return where Lightning keeps `current_epoch`, and `global_step` for either kind of optimization."""
+    return [
+        (loop.epoch_progress.current, "processed"),
+        (loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total, "completed"),
+        (loop.epoch_loop.manual_optimization.optim_step_progress.total, "completed"),
+    ]
 
 
 def _loss_scalers(trainer: Any) -> list[Any]:

@@ -1,10 +1,12 @@
 """Device selection and CUDA stream helpers."""
 
 import os
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from itertools import takewhile
+from typing import Any
 
 import torch
 from torch import nn
@@ -219,6 +221,32 @@ def synchronize(device: torch.device) -> None:
     """Wait for all work queued on the device's current stream. A no-op on a CPU."""
     if device.type == "cuda":
         torch.cuda.current_stream(device).synchronize()
+
+
+class DeviceTimer:
+    """Measures the time from its creation until `stop`, as the device sees it.
+
+    The host only queues a GPU's work. Its own clock would miss a backward pass, or count it for the next microbatch.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._stream = torch.cuda.current_stream(device) if device.type == "cuda" else None
+        self._start = self._end = self._mark()
+
+    def _mark(self) -> Any:
+        if self._stream is None:
+            return time.perf_counter()
+        return self._stream.record_event(torch.cuda.Event(enable_timing=True))
+
+    def stop(self) -> None:
+        """Mark the end, without waiting for the device."""
+        self._end = self._mark()
+
+    def elapsed_s(self) -> float:
+        """Return the seconds between the start and the end, which the device must have reached."""
+        if self._stream is None:
+            return self._end - self._start
+        return self._start.elapsed_time(self._end) / 1e3
 
 
 class RunAheadLimiter:

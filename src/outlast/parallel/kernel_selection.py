@@ -1,5 +1,6 @@
 """The settings that select deterministic GPU kernels. Only a process with a GPU imports this."""
 
+import sys
 import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator
@@ -13,6 +14,7 @@ from torch import nn
 from outlast.parallel.determinism import record_warnings
 from outlast.parallel.flash_attention import deterministic_flash_attention
 from outlast.utils.default_env import default_env_vars
+from outlast.utils.import_hooks import patched_when_imported
 from outlast.utils.patching import assigned, replaced
 
 _ATTENTION_BACKWARD = (
@@ -42,6 +44,7 @@ def deterministic_kernels(is_required: bool, modules: Iterable[nn.Module] = ()) 
         # Nothing reads uninitialized memory, and filling it takes time.
         stack.enter_context(assigned(torch.utils.deterministic, "fill_uninitialized_memory", False))
         _fix_triton_configs(stack)
+        stack.enter_context(patched_when_imported("torchmetrics", _native_bincount))
         warn_only = not is_required and torch.get_deterministic_debug_mode() != 2
         stack.enter_context(_deterministic_algorithms(warn_only))
         if warn_only:
@@ -59,6 +62,27 @@ def _deterministic_algorithms(warn_only: bool) -> Iterator[None]:
         yield
     finally:
         torch.use_deterministic_algorithms(mode, warn_only=warned)
+
+
+@contextmanager
+def _native_bincount(torchmetrics: Any) -> Iterator[None]:
+    """Context manager in which torchmetrics counts with `torch.bincount`, which is deterministic without weights.
+
+    In deterministic mode, it would compare each sample with each bin instead, and a confusion matrix has classes² bins.
+    """
+    original = getattr(torchmetrics.utilities.data, "_bincount", None)
+
+    def bincount(x: torch.Tensor, minlength: int | None = None) -> torch.Tensor:
+        assert original
+        if x.device.type not in ("cuda", "cpu"):
+            return original(x, minlength)
+        return torch.bincount(x, minlength=len(torch.unique(x)) if minlength is None else minlength)
+
+    with ExitStack() as stack:
+        for name, module in [*sys.modules.items()]:  # each has imported the function under its own name
+            if original and name.startswith("torchmetrics.") and vars(module).get("_bincount") is original:
+                stack.enter_context(replaced(module, "_bincount", bincount))
+        yield
 
 
 def _fix_triton_configs(stack: ExitStack) -> None:

@@ -11,6 +11,7 @@ from outlast.engine.step_plan import StepPlan
 from outlast.engine.tasks import Task, TaskKind
 from outlast.errors import UserError
 from outlast.events import seconds_since
+from outlast.parallel.devices import DeviceTimer
 from outlast.replication.connection import Connection
 from outlast.replication.effect_handler import EffectHandler
 from outlast.replication.protocol import effects
@@ -85,17 +86,18 @@ class ProtocolDriver:
         return self.engine.ranks.first(seconds)
 
     @contextmanager
-    def _timed(self, task: Task, durations_us: dict[int, float], read_s: float = 0.0) -> Iterator[None]:
-        """Watch the enclosed microbatch for hangs, and add its duration to `durations_us` if it is typical.
+    def _timed(self, task: Task, timers: dict[int, DeviceTimer], read_s: float = 0.0) -> Iterator[None]:
+        """Watch the enclosed microbatch for hangs, and add a timer of it to `timers` if its duration is typical.
 
-        The duration includes `read_s`, the time that it took to read the batch in advance.
+        `read_s` is the time that it took to read the batch in advance.
         """
         deadlines, started_at = self.connection.collectives.deadlines, time.perf_counter()
         limit_s = deadlines.microbatch_s(task.index)
+        timer = DeviceTimer(self.engine.ranks.device)
         with self.connection.heartbeat.microbatch(limit_s, step=self.connection.protocol.step):
             yield
-        seconds = read_s + time.perf_counter() - started_at
-        deadlines.record(task.index, seconds)
+        timer.stop()
+        deadlines.record(task.index, read_s + time.perf_counter() - started_at)
         if task.kind is not TaskKind.VALIDATE and (self._is_warm or self.engine.workload.warms_up):
-            durations_us[task.index] = 1e6 * seconds
+            timers[task.index] = timer
         self._is_warm |= task.kind is TaskKind.TRAIN

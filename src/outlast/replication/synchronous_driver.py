@@ -11,7 +11,7 @@ from outlast.engine.rescaling import reduce_in_range
 from outlast.engine.step_plan import StepAbandoned, StepPlan
 from outlast.engine.tasks import Task, TaskKind
 from outlast.events import to_ranges
-from outlast.parallel.devices import synchronize
+from outlast.parallel.devices import DeviceTimer, synchronize
 from outlast.replication.batch_summaries import SummaryExchange
 from outlast.replication.connection import Connection
 from outlast.replication.protocol import effects
@@ -131,19 +131,21 @@ class SynchronousDriver(ProtocolDriver):
         stop may raise `StepAbandoned`.
         """
         engine, collectives = self.engine, self.connection.collectives
-        accumulator, tasks, durations_us = engine.workload.accumulator, engine.rank_tasks(indices), dict[int, float]()
+        accumulator, tasks = engine.workload.accumulator, engine.rank_tasks(indices)
+        timers = dict[int, DeviceTimer]()
         last = next((task for task in reversed(tasks) if task.kind is not TaskKind.VALIDATE), None)
         for task in engine.while_in_time(tasks) if may_abandon else tasks:
             may_overlap = overlaps and task is last
             accumulator.allow_overlap(collectives.background(self.connection.plan) if may_overlap else None)
-            with self._timed(task, durations_us, self._summaries.read_s.get(task.index, 0.0)):
+            with self._timed(task, timers, self._summaries.read_s.get(task.index, 0.0)):
                 yield task
-                if task is tasks[-1]:
-                    synchronize(engine.ranks.device)  # so that the device's time is included
         accumulator.allow_overlap(None)
         with self.connection.heartbeat.microbatch(collectives.deadlines.microbatch_s(0)):
+            if tasks:
+                synchronize(engine.ranks.device)  # so that the timers can be read
             engine.join_ranks()  # another rank may have one more microbatch
-        return durations_us
+        read_s = self._summaries.read_s
+        return {index: 1e6 * (read_s.get(index, 0.0) + timer.elapsed_s()) for index, timer in timers.items()}
 
     def _gather_hashes(self, plan: StepPlan) -> dict[int, int]:
         """Merge the ranks' gradient hashes, and record their summaries. The lowest rank takes precedence."""

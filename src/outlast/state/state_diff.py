@@ -3,6 +3,8 @@
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from outlast.utils.credentials import reveal
+
 _SEQUENCES = ("tuple", "deque", "set", "sparse")
 _WRAPPERS = ("array", "expand", "view_as_complex", "state_dict")
 
@@ -39,7 +41,7 @@ def differences(stored: Any, loaded: Any, path: str, same_tensor: Callable[[str,
 
 def _content(node: Any) -> Any:
     if not isinstance(node, dict):
-        return node
+        return reveal(node) if type(node) is str else node  # an earlier release has stored the secret itself
     if "attributes" in node:
         return {"dict": node["attributes"]}
     if "device" in node:

@@ -25,6 +25,7 @@ from outlast.state.front_end import CUSTOM_LOOP, FrontEnd
 from outlast.state.object_keys import object_key, object_label
 from outlast.state.pruning import is_renamed
 from outlast.state.tensor_inventory import InventoryCache, ModuleTree, ParameterInventory, buffers
+from outlast.utils.credentials import remember_process
 
 _MAX_NAMED_ITEMS = 64
 
@@ -128,6 +129,7 @@ class StatefulObjects:
         self.initially_frozen = {name for name, p in self.model.named_parameters("model") if not p.requires_grad}
         self.trained_names = set[str]()
         """The names of the trained parameters. Loading a state replaces them."""
+        remember_process()
         self.references = References({"model": self.model, **self.named})
         self._encodings = EncodingCache()
         self.extra = ExtraState(self.model, self._registered())

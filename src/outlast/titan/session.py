@@ -13,7 +13,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from outlast.api.integrations.folding import OPTION, is_defined_in
 from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.integrations.subclasses import user_attributes
-from outlast.api.step import Step
+from outlast.api.step import Step, StepChecked
 from outlast.config.launch_context import launch_context
 from outlast.config.precedence import Candidate, Origin
 from outlast.config.timeouts import Timeouts
@@ -149,6 +149,7 @@ class Session:
         config = self._trainer.config
         options = {"steps": config.training.steps - self._initial_step, "microbatches": self._microbatches}
         options |= {"seed": config.debug.seed or 0, "mesh": self._mesh(), OPTION: self._folding_option()}
+        options["check_data"] = True
         if internals.checkpointer(self._trainer):
             interval = internals.checkpoint_config(config).interval
             options["checkpoint_every"] = Candidate("checkpoint.interval", interval, Origin.TRAINER)
@@ -229,6 +230,8 @@ class Session:
         try:
             with replaced(t, "gradient_accumulation_steps", 1):
                 train_step(internals.placeholder_batches())
+        except StepChecked:
+            pass
         except _NoUpdate:
             internals.optimization(t).lr_schedulers.step()
             if log := self._extra_step_logs.pop(step, None):
@@ -276,7 +279,7 @@ class Session:
     @timed_as("evaluating")
     def _validate(self, validate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         step = self._step
-        if step and not step.is_extra and not step.is_replaced:
+        if step and not (step.is_extra or step.is_replaced or self._run.is_checking):
             with self._run.busy(), self._run.shared_weights.swapped_in():
                 validate(*args, **kwargs)
             self._loop.statistics.clear()

@@ -27,7 +27,7 @@ from outlast.tools.branch_plan import BranchPlan, plan_branch
 from outlast.tools.replay.command import add_sandbox_arguments, save_checkpoint
 from outlast.tools.replay.record import RunRecord
 from outlast.tools.replay.segment_setup import STARTING_POINTS, ReplayOptions
-from outlast.utils.atomic_fs import move, staging_dir, sync, unique_suffix, write_atomic
+from outlast.utils.atomic_fs import PRIVATE, move, staging_dir, sync, unique_suffix, write_atomic
 from outlast.utils.cli_args import Parser
 from outlast.utils.plain_text import single_line
 from outlast.utils.signals import handle_stop_signals
@@ -216,7 +216,7 @@ def _record_script(run_dir: Path, staged: Path, new: Path, plan: BranchPlan) -> 
     is_deterministic = process.start.platform.get("deterministic") is not False
     flags = _script_flags(recorded.options, plan, is_deterministic)
     layout = {"groups": process.start.groups or 1, "ranks": plan.ranks, "flags": flags}
-    write_atomic(staged / "script.json", json.dumps(program.to_dict() | layout))
+    write_atomic(staged / "script.json", json.dumps(program.to_dict() | layout), PRIVATE)
     command = shlex.join([*words, *flags, *(["--", *program.args] if program.args else [])])
     is_elsewhere = recorded.directory not in ("", str(Path.cwd()))
     return f"cd {shlex.quote(recorded.directory)} && {command}" if is_elsewhere else command

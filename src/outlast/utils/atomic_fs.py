@@ -22,6 +22,8 @@ from outlast.utils import file_heartbeat
 
 ABANDONED_S = 120.0
 """Seconds without a heartbeat after which the staging directory of a writer on another host is removed."""
+PRIVATE = 0o600
+"""The mode of a file that may hold a secret, as a command may."""
 _STALE_S = 86400.0
 """Age in seconds of a heartbeat file at which a brief check suffices to remove its abandoned staging directory."""
 

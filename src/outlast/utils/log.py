@@ -8,6 +8,7 @@ import logging
 import re
 import sys
 
+from outlast.utils.credentials import redact_message
 from outlast.utils.plain_text import escape_controls
 
 STDERR = {"outlast_stderr": True}
@@ -30,7 +31,16 @@ class _ConsoleHandler(logging.Handler):
         print(escape_controls(self.format(record)), file=sys.stderr if is_stderr else sys.stdout, flush=True)
 
 
+def _remove_secrets(record: logging.LogRecord) -> bool:
+    message = record.getMessage()
+    if (redacted := redact_message(message)) != message:
+        record.msg = redacted
+        record.args = ()
+    return True
+
+
 logger = logging.getLogger("outlast")
+logger.addFilter(_remove_secrets)
 logger.addHandler(_ConsoleHandler())
 logger.propagate = False
 if logger.level == logging.NOTSET:

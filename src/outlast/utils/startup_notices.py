@@ -19,6 +19,7 @@ NoticeCode = Literal[
     "earlier_sampling",
     "edited_since_finished",
     "fewer_ranks",
+    "finished_run_check",
     "gradient_used",
     "idle_groups",
     "ignored_setting",

@@ -47,6 +47,16 @@ def find_class(name: str, base: type, is_allowed: Callable[[type], bool]) -> Any
     return found
 
 
+def defined_classes() -> set[int]:
+    """Return the ids of all classes that exist now."""
+    ids, pending = set[int](), list[type]([object])
+    while pending:
+        new = [kind for kind in type.__subclasses__(pending.pop()) if id(kind) not in ids]
+        ids.update(map(id, new))
+        pending += new
+    return ids
+
+
 def all_subclasses(base: type) -> Iterator[type]:
     """Yield the direct and indirect subclasses of a class, each before its own."""
     for kind in type.__subclasses__(base):

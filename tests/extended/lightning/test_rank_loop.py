@@ -28,7 +28,7 @@ from torch.distributed import all_gather, get_rank
 from torch.utils.data import DataLoader, Subset, WeightedRandomSampler
 
 from outlast.api import collectives
-from outlast.api.integrations.resume_check import stored_fingerprint
+from outlast.api.adopted_entries import stored_fingerprint
 from outlast.errors import EXIT_OK, EXIT_STOPPED
 from outlast.gradients.numerics.mismatch_message import describe_difference
 from outlast.lightning import survive

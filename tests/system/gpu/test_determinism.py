@@ -15,6 +15,7 @@ import outlast
 from outlast.audit import audit
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.events import read_events
+from outlast.parallel.devices import DeviceTimer
 
 OPERATION = "nll_loss2d_forward_out_cuda_template has no deterministic kernel"
 
@@ -112,3 +113,45 @@ def test_attention_stays_deterministic_and_settings_are_restored(gpu, tmp_path):
     assert all(during[name] != value for name, value in before.items())
     assert after == before
     assert modes == [2, 0]
+
+
+def count_confusions():
+    """Return the peak memory of a confusion matrix in a run, and whether it equals that of the CPU."""
+    model = nn.Linear(1, 1).cuda()
+    labels = torch.randint(21, (2, 4096))
+    with outlast.run("run", model, torch.optim.SGD(model.parameters(), 0.1), steps=1) as run:
+        from torchmetrics.functional import confusion_matrix
+
+        for step in run:
+            for _ in step:
+                model(torch.ones(1, device="cuda")).sum().backward()
+            found = confusion_matrix(*labels.cuda(), "multiclass", num_classes=21)
+    expected = confusion_matrix(*labels, "multiclass", num_classes=21)
+    return [torch.cuda.max_memory_allocated(), torch.equal(found.cpu(), expected)]
+
+
+def test_torchmetrics_needs_no_memory_for_each_pair_of_a_sample_and_a_bin(gpu, tmp_path):
+    peak, is_equal = gpu.call(count_confusions, cwd=tmp_path).value
+    assert is_equal and peak < 4096 * 21**2
+
+
+def run_out_of_memory():
+    model = nn.Linear(1, 1).cuda()
+    with outlast.run("run", model, torch.optim.SGD(model.parameters(), 0.1), steps=1):
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+
+def test_an_out_of_memory_error_mentions_deterministic_kernels(gpu, tmp_path):
+    assert "outlast: deterministic kernels are on" in gpu.call(run_out_of_memory, cwd=tmp_path).output
+
+
+def time_queued_work():
+    timer = DeviceTimer(torch.device("cuda"))
+    torch.ones(8, device="cuda").sum()
+    timer.stop()
+    torch.cuda.synchronize()
+    return timer.elapsed_s()
+
+
+def test_a_microbatch_is_timed_by_the_gpus_events(gpu, tmp_path):
+    assert gpu.call(time_queued_work, cwd=tmp_path).value == 1e-3, "the simulator's time between any two events"

@@ -116,6 +116,7 @@ def test_it_matches_plain_torchtitan_and_kills_change_no_bit(
     assert_parity(server, tmp_path / "alone", tmp_path / "plain", range(1, 9))
     shown = dict(shown_evaluations(tmp_path / "alone").curve("validation loss", 8))
     assert shown == pytest.approx(metrics(tmp_path / "alone").get("validation_metrics/loss", {}))
+    assert "verified the finished run" in train(server, tmp_path, case, "alone")
 
     text = launch(server, tmp_path, case, "killed", "kill g0 at step 2; kill all at step 6")
     assert "healed from" in text and "resumed from step" in text, text

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import torch
+import tracked_scripts
 from torch import nn
 
 import outlast
@@ -76,3 +77,31 @@ def test_other_data_is_rejected_and_the_run_is_kept(tmp_path: Path, finished: bo
 def test_other_data_can_be_allowed(tmp_path: Path):
     stop_at_step_3(tmp_path)
     assert train(tmp_path, fold=1, allow_change=["data"])[1] == [(4, True), (5, True)]
+
+
+WITH_DATA = {
+    "setup": "weight, best = 1.0, 9.0",
+    "microbatch": "loss = loss * weight",
+    "tail": "if (score := model(dataset.x).sub(1).square().mean().item()) < best:\n"
+    "    best = score; (FOLDER / 'best').write_text(repr(score))",
+    "result": "best",
+}
+
+
+@pytest.mark.parametrize("microbatches", [1, 4, 12])
+def test_a_finished_run_with_data_is_verified_and_keeps_its_best_model(tmp_path: Path, capsys, microbatches: int):
+    expected = tracked_scripts.train(tmp_path, WITH_DATA, microbatches=microbatches)
+    best = (tmp_path / "best").read_text()
+    assert tracked_scripts.train(tmp_path, WITH_DATA, microbatches=microbatches) == expected
+    assert (tmp_path / "best").read_text() == best and "verified the finished run" in capsys.readouterr().out
+    with pytest.raises(SystemExit, match=str(EXIT_REFUSED)):
+        tracked_scripts.train(tmp_path, WITH_DATA | {"microbatch": "loss = loss * 2"}, microbatches=microbatches)
+    assert "holds another experiment" in capsys.readouterr().err
+
+
+def test_a_finished_run_without_recorded_losses_is_said_not_to_be_verified(tmp_path: Path, capsys):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(data_check.DataCheck, "record", lambda *_: None)
+        expected = tracked_scripts.train(tmp_path, WITH_DATA)
+    assert tracked_scripts.train(tmp_path, WITH_DATA) == expected
+    assert "wasn't verified against this script and its data, because it has no recorded" in capsys.readouterr().out

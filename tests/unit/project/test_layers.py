@@ -15,7 +15,7 @@ from outlast.config import trainer_entry_points
 
 SOURCE = Path(outlast.__file__).parent
 LAYERS = (
-    ("utils.plain_text", "utils.file_heartbeat"),
+    ("utils.plain_text", "utils.file_heartbeat", "utils.credentials"),
     ("utils.atomic_fs",),
     ("errors",),
     ("utils", "engine.tasks"),

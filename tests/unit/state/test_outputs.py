@@ -208,7 +208,7 @@ def test_download_skips_names_that_leave_the_directory(tmp_path: Path) -> None:
         ("secret-1 --lr=0.1 --token -secret-2 --fast", []),
         ("secret-1 --fast --token -secret-2 --lr 0.1", []),
         ("secret-1 --lr 0.2 --token -secret-2 -n 1", ["--fast", "--lr", "-n"]),
-        ("secret-3 --lr 0.1 --token -secret-4 --fast", ["--token", "the positional arguments"]),
+        ("secret-3 --lr 0.1 --token -secret-4 --fast", ["the positional arguments"]),
     ],
 )
 def test_changed_arguments_are_named_and_no_value_is_stored(tmp_path: Path, args: str, changed: list[str]) -> None:

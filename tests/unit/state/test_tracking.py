@@ -335,6 +335,22 @@ def test_an_iterator_that_only_the_first_steps_replace_is_named_before_any_resta
     assert re.search(r"warning: \S*rows has changed", capsys.readouterr().out)
 
 
+@pytest.mark.parametrize("is_new", ["step <= 3", "step <= 3 or step % 2"])
+def test_an_iterator_is_named_in_the_first_step_that_keeps_it(tmp_path, capsys, is_new):
+    train_until(tmp_path, {"update": f"if {is_new}:\n    rows = iter(dataset.x)\nnext(rows)"}, 4)
+    assert re.search(r"warning: \S*rows has changed", capsys.readouterr().out)
+
+
+def test_a_class_that_a_restart_would_lack_is_named_at_the_first_checkpoint(tmp_path, capsys):
+    lines = {
+        "setup": "Early = collections.namedtuple('Early', 'loss')",
+        "entered": "Late = collections.namedtuple('Late', 'loss')",
+        "update": "run.state.update(early=Early(1.0), late=Late(1.0))",
+    }
+    train_until(tmp_path, lines, 2)
+    assert re.search(r"warning: the class of \S*late didn't exist when the run began", capsys.readouterr().out)
+
+
 def test_what_load_state_dict_replaces_does_not_differ_from_a_peer_that_has_loaded_nothing(tmp_path):
     lines = {
         "setup": "mean = Meter(); mean.weights = [torch.zeros(3)]; others = [mean]\n"

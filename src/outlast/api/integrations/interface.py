@@ -60,7 +60,7 @@ class IntegrationRun(Run):
                 `FingerprintEntries` with the trainer's settings and hashes of its data.
             options: Arguments of `outlast.run`, with `steps` and the `microbatches` after `--data-parallel`. By
                 default, a microbatch is computed twice only if other groups depend on it, and `accumulate_in_backward`
-                is on if the model isn't small.
+                is on if the model isn't small. Pass `check_data=True` if the framework handles `is_checking`.
             find_obstacle: Returns a clause that says which code could use a microbatch's `p.grad`, or an empty string.
 
         Raises:
@@ -101,6 +101,15 @@ class IntegrationRun(Run):
     def num_groups(self) -> int:
         """The number of groups that share the current step."""
         return self._engine.coordinator.num_groups
+
+    @property
+    def is_checking(self) -> bool:
+        """Whether the open step is step 1 of a finished run again, with the initial state, only to compare its loss.
+
+        Run the hooks that precede it as a follower in a new run would. Its loop over the microbatches then raises
+        `StepChecked`. Skip the update and its hooks, and take the next step, which loads the finished run's state.
+        """
+        return self._sequence.is_checking_data
 
     @property
     def total_steps(self) -> int:

@@ -1,6 +1,6 @@
 """Comparing an experiment with the run in a directory, before `outlast.run` is called."""
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -8,16 +8,16 @@ from typing import Any
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from outlast.api.adopted_entries import stored_fingerprint
 from outlast.api.unseeded_resume import UnseededResume
 from outlast.config.launch_context import launch_context, training_location
 from outlast.config.settings import with_values
-from outlast.data.open_source import stored_metadata
-from outlast.events import event_files, first_event, newest_event
 from outlast.parallel.shards import is_sharded
 from outlast.state.fingerprint.custom_loop import HOST_ENTRIES, experiment_fingerprint
 from outlast.state.fingerprint.random_init import RandomInit
 from outlast.state.front_end import INTEGRATION
 from outlast.state.storage import checkpoint_files
+from outlast.state.storage.harmless_changes import adopted, harmless_differences
 from outlast.state.storage.run_identity import INITIAL_STATE, differences, is_allowed, rehashed_like
 
 
@@ -56,9 +56,13 @@ class Experiment:
         """
         if (stored := stored_fingerprint(Path(run_dir))) is None:
             return None
-        found = differences(stored, rehashed_like(stored, self._fingerprint, self._rehashed))
+        current = rehashed_like(stored, self._fingerprint, self._rehashed)
+        is_finished = bool(checkpoint_files.done_marker(run_dir))
+        if not is_finished:  # otherwise this may be the next experiment of a sweep, which loses nothing in a new run
+            current = adopted(stored, current, harmless_differences(stored, current))
+        found = differences(stored, current)
         # Running an unseeded script again resumes its unfinished run, but repeats a finished one with other weights.
-        may_resume = INITIAL_STATE in found and not checkpoint_files.done_marker(run_dir)
+        may_resume = INITIAL_STATE in found and not is_finished
         if may_resume and self._random_init and self._random_init.matches(Path(run_dir), stored):
             del found[INITIAL_STATE]
         return {key: values for key, values in found.items() if not is_allowed(key, self._allowed)}
@@ -84,11 +88,3 @@ def skip_finished_runs(first: Path, options: dict[str, Any], differences_in: Cal
     if number > 1:
         options["store"] = training_location(options.get("store", ""), number)
     return run_dir
-
-
-def stored_fingerprint(run_dir: Path) -> Mapping[str, Any] | None:
-    """Return the fingerprint of a directory's newest checkpoint, else of the process that last started there."""
-    if metadata := stored_metadata(run_dir):
-        return metadata["trajectory"]
-    files = [file for file in event_files(run_dir) if not first_event(file, "refused")]
-    return newest_event(files, "start").get("trajectory")

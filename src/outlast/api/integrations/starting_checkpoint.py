@@ -8,7 +8,7 @@ import shutil
 import time
 from pathlib import Path
 
-from outlast.api.integrations.resume_check import stored_fingerprint
+from outlast.api.adopted_entries import stored_fingerprint
 from outlast.api.integrations.starting_point import first_values
 from outlast.errors import ConfigError, StorageError
 from outlast.state.storage.checkpoint_store import CheckpointStore

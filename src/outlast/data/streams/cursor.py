@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from outlast.data.batch_contents import copy_batch, hash_batch
+from outlast.data.streams.counters import StreamCounters
 from outlast.data.streams.position import Snapshot, StreamPosition, extend_hash
 from outlast.data.streams.reader import StreamReader
 from outlast.data.streams.replay_progress import replaying
@@ -41,10 +42,14 @@ class StreamCursor:
 
     Args:
         reader: Makes the passes over the stream.
+
+    Attributes:
+        counters: The trainer's counters at each request of a batch.
     """
 
     def __init__(self, reader: StreamReader) -> None:
         self._reader = reader
+        self.counters = StreamCounters()
         self._pass: Generator[Any, None, None] | None = None
         self._epoch, self._marked_epoch = -1, -1
         self._index, self._hash = 0, 0  # of the window's start
@@ -103,6 +108,7 @@ class StreamCursor:
         """Drop the batches that were read ahead at an epoch's start, unless another pass would give other ones."""
         if self._pass and not self._index and not self._reader.has_changed:
             self._first_hashes.pop(self._epoch, None)
+            self.counters.restart(self._epoch)
             self._close_pass()
             self._pass = self._reader.read(self._epoch)  # it starts with the next request
             self._end_hash = 0
@@ -204,7 +210,9 @@ class StreamCursor:
     def _pull(self, keeps: bool) -> bool:
         """Append the next batch to the window. Return False at the end of the epoch."""
         assert self._pass
-        index, item = self._index + len(self._window), next(self._pass, None)
+        index = self._index + len(self._window)
+        with self.counters.requesting(self._epoch, index):
+            item = next(self._pass, None)
         if item is None:
             self._has_ended = True
             return False

@@ -89,10 +89,13 @@ class StreamedSource:
         self._cursor.refresh()
 
     def state_dict(self) -> dict[str, Any]:
-        return self._committed.state_dict()
+        at = self._committed
+        counters = self._cursor.counters.export([*dict(at.carried), *([at.epoch] if at.index else [])])
+        return at.state_dict() | ({"counters": counters} if counters else {})
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._committed = self._at = StreamPosition.from_state_dict(state)
+        self._cursor.counters.load(state.get("counters", ()))
         self._cursor.start_workers(self._at.first_hash)
 
     def close(self) -> None:

@@ -13,8 +13,9 @@ import numpy as np
 import torch
 
 from outlast.state import value_encoding
+from outlast.utils import credentials
 
-_SCALARS = (bool, int, float, str, type(None))
+_NUMBERS = (bool, int, float, type(None))
 _COLLECTIONS = {"tuple": tuple, "set": set, "frozenset": frozenset}
 
 
@@ -42,13 +43,15 @@ def _has_own_format(value: Any) -> bool:
 
 
 def _encode(value: Any) -> Any:
-    if type(value) in _SCALARS:
+    if type(value) in _NUMBERS:
         return value
+    if type(value) is str:
+        return value if (concealed := credentials.conceal(value)) == value else {"secret": concealed}
     if not _has_own_format(value):
         with suppress(value_encoding.UnsupportedValue):  # a library's list or mapping is stored as a plain one
             return {"value": value_encoding.encode(value, max_inline_elements=math.inf).text}
     if isinstance(value, list):
-        return [item if type(item) in _SCALARS else _encode(item) for item in value]
+        return [item if type(item) in _NUMBERS else _encode(item) for item in value]
     if isinstance(value, Mapping):
         return {"dict": [[_encode(key), _encode(item)] for key, item in value.items()]}
     if type(value) in _COLLECTIONS.values():
@@ -70,6 +73,8 @@ def _decode(node: dict[str, Any]) -> Any:
     match kind:
         case "value":
             return value_encoding.decode([content, ()])
+        case "secret":
+            return credentials.reveal(content)
         case "dict":
             return dict(content)
         case "deque":

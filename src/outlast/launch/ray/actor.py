@@ -25,11 +25,13 @@ from outlast.launch.forkserver_client import ForkServerClient
 from outlast.launch.multinode.relay import Relay
 from outlast.launch.outputs import OutputCopier
 from outlast.launch.preemption_notice import poll_for_notice
+from outlast.launch.replica_process import ProcessOutput
 from outlast.network.connections import Dialer
 from outlast.network.keys import JobKey
 from outlast.replication.lighthouse.gateway_client import GatewayAddress, GatewayClient
 from outlast.state.outputs.journal import Journal
 from outlast.utils.atomic_fs import refresh
+from outlast.utils.credentials import remember_arguments
 from outlast.utils.log import logger
 from outlast.utils.process_handle import ProcessHandle
 from outlast.utils.rank_env import torchrun_variables
@@ -111,6 +113,8 @@ class GroupActor:
         self._plan = dataclasses.replace(plan, config=self._config, program=program, outputs=outputs)
         self._fork_server, self._offsets, self._ranks = spec.fork_server, dict[Path, int](), dict[int, ProcessHandle]()
         self._pipes = {self._fork_server.start(): 0}
+        self._logs: dict[int, ProcessOutput] = {}
+        remember_arguments(program.args if program else ())
         self._notices, node = list[str](), ray.get_runtime_context().get_node_id()
         draining_nodes = cluster_state.get_draining_nodes  # Ray has no public call for this
         poll_for_notice(lambda: "draining" if node in draining_nodes() else "", self._notices.append, logger.info)
@@ -180,13 +184,19 @@ class GroupActor:
             if data := os.read(fd, 1 << 20):
                 data = data.replace(self._prefix, b"")  # so that all groups print the same tracebacks
                 messages.append({"is": "output", "rank": self._pipes[fd], "data": data})
-                name = f"g{self._config.fault_tolerance.replica_id or 0}.{self._pipes[fd]}".removesuffix(".0")
-                with contextlib.suppress(OSError), (self._run_dir / "logs" / f"{name}.log").open("ab") as log:
-                    log.write(data)  # for the store, which doesn't get the driver's files
+                self._log_of(fd).feed(data)
             else:
-                del self._pipes[fd]
+                self._log_of(fd).finish()
+                del self._pipes[fd], self._logs[fd]
                 os.close(fd)
         return messages
+
+    def _log_of(self, fd: int) -> ProcessOutput:
+        """Return the writer of a pipe's log for the store, which doesn't get the driver's files."""
+        if fd not in self._logs:
+            name = f"g{self._config.fault_tolerance.replica_id or 0}.{self._pipes[fd]}".removesuffix(".0")
+            self._logs[fd] = ProcessOutput(name, self._run_dir / "logs" / f"{name}.log", None, [])
+        return self._logs[fd]
 
     def _read_events(self) -> list[Message]:
         messages: list[Message] = []

@@ -74,6 +74,6 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
 
 def has_started(run_dir: Path) -> bool:
     """Return whether any process has begun to train in a run directory."""
-    from outlast.api.integrations.resume_check import stored_fingerprint  # a custom loop rarely needs it
+    from outlast.api.adopted_entries import stored_fingerprint  # it imports the engine
 
     return bool(stored_fingerprint(run_dir))

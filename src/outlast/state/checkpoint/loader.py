@@ -16,7 +16,7 @@ from outlast.state.checkpoint.resume import ResumeRequest
 from outlast.state.checkpoint.state_dict import SavedCheckpoint, StoredState
 from outlast.state.checkpoint.writer import error_message
 from outlast.state.storage import checkpoint_files
-from outlast.state.storage.run_identity import describe_changes
+from outlast.state.storage.run_identity import describe_changes, without_secrets
 from outlast.utils.atomic_fs import has_unfinished_write
 from outlast.utils.stop_token import StopToken
 
@@ -117,8 +117,8 @@ class CheckpointLoader:
         if step > steps:
             raise UserError(f"checkpoint {saved.path} is past training.steps = {steps}: set it to at least {step}")
         changed = request.changes(saved.meta, saved.path)
-        if changed:
-            saved.meta["changes"] += [[step, key, *values] for key, values in changed.items()]
+        changes = [*saved.meta["changes"], *([step, key, *values] for key, values in changed.items())]
+        saved.meta["changes"] = [[after, key, *without_secrets(key, values)] for after, key, *values in changes]
         if not self._load(saved, load):
             if again := self._load_newest(request, load):
                 return again

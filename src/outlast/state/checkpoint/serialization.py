@@ -24,7 +24,8 @@ from outlast.errors import DataError, UserError
 from outlast.gradients.numerics.tensor_hash import dtype_named
 from outlast.parallel.shards import local
 from outlast.state.checkpoint.encoding_cache import BLOCK, EncodingCache
-from outlast.utils.stored_types import SCALARS, TEXT_PARSERS, TEXT_TYPES, class_path, find_class
+from outlast.utils import credentials
+from outlast.utils.stored_types import SCALARS, TEXT_PARSERS, TEXT_TYPES, class_path, defined_classes, find_class
 
 _COLLECTIONS = (list, tuple, set, frozenset, dict, OrderedDict, Counter, deque, bytes, bytearray)
 _BUILTINS: dict[str, Any] = {kind.__name__: kind for kind in (bool, int, float, str, *_COLLECTIONS)}
@@ -37,6 +38,7 @@ _DTYPES = frozenset(
     )
 )
 """The dtypes that a safetensors file can hold."""
+_NUMBERS = SCALARS - {str}
 _COMPRESSED_ROWS = (torch.sparse_csr, torch.sparse_bsr)
 
 
@@ -58,10 +60,30 @@ class References:
         self._parameters: Mapping[str, Tensor] = {}
         self.parameter_names: dict[int, str] = {}
         """`id` of a parameter -> its name."""
+        self.withheld = set[str]()
+        """The paths of the strings with a secret that training has produced, which no other process can restore."""
+        self.late_classes = set[str]()
+        """The paths of the values whose class is newer than the run, so that a restart lacks it when it loads them."""
+        self._is_stored = stateful is not None
+        self._initial_classes: set[int] | None = None
+
+    def class_path(self, value: Any, path: str) -> str:
+        """Return the name under which a value's class is stored, and note if a restart won't find it."""
+        if self._initial_classes is not None and id(type(value)) not in self._initial_classes:
+            self.late_classes.add(path)
+        return class_path(value)
+
+    def conceal(self, text: str, path: str) -> str:
+        """Return a string of the training state with a placeholder for each secret; see `utils.credentials`."""
+        concealed = credentials.conceal(text, path, is_initial=self._is_open) if self._is_stored else text
+        if concealed is not text and credentials.is_withheld(text, concealed):
+            self.withheld.add(path)
+        return concealed
 
     def close(self) -> None:
         """Stop registering objects to be stored by name, because other processes may lack those created from now on."""
         self._is_open = False
+        self._initial_classes = defined_classes()
 
     def set_parameters(self, parameters: Mapping[str, Tensor]) -> None:
         """Set the model parameters that a serialized state may refer to by name."""
@@ -153,8 +175,10 @@ class _Encoder:
 
     def encode(self, value: Any, name: str) -> Any:
         kind = type(value)
-        if kind in SCALARS:
+        if kind in _NUMBERS:
             return value
+        if kind is str:
+            return self._references.conceal(value, name)
         if isinstance(value, Tensor):
             node = self._tensor(value, name)
             parameter = self._references.parameter_names.get(id(value))
@@ -182,7 +206,7 @@ class _Encoder:
         return self._cache.encode(name, values, lambda block, start: encode(block, name, start), ids, self._tensors)
 
     def _encode_elements(self, values: Iterable[Any], name: str, start: int) -> list[Any]:
-        return [v if type(v) in SCALARS else self.encode(v, f"{name}.{i}") for i, v in enumerate(values, start)]
+        return [v if type(v) in _NUMBERS else self.encode(v, f"{name}.{i}") for i, v in enumerate(values, start)]
 
     def _encode_items(self, values: Mapping[Any, Any], name: str, start: int) -> list[Any]:
         items = []
@@ -190,7 +214,7 @@ class _Encoder:
             label = key
             if type(key) is not str:
                 key, label = self._key(key, name, start + len(items))
-            items.append([key, value if type(value) in SCALARS else self.encode(value, f"{name}.{label}")])
+            items.append([key, value if type(value) in _NUMBERS else self.encode(value, f"{name}.{label}")])
         return items
 
     def _key(self, key: Any, name: str, position: int) -> tuple[Any, Any]:
@@ -209,7 +233,7 @@ class _Encoder:
     def _other(self, value: Any, name: str) -> Any:
         match value:
             case Enum():
-                return {"enum": self.encode(value.value, name), "class": class_path(value)}
+                return {"enum": self.encode(value.value, name), "class": self._references.class_path(value, name)}
             case np.generic() if value.dtype.kind in "biuf" and value.itemsize <= 8:
                 return _Typed(value=value.item(), numpy=value.dtype.name)
             case np.generic() | np.ndarray() if not value.dtype.hasobject and not value.dtype.fields:
@@ -217,7 +241,7 @@ class _Encoder:
                 shape = list(value.shape) if isinstance(value, np.ndarray) else None
                 return {"array": self._tensor(data, name), "dtype": value.dtype.str, "shape": shape}
             case str():
-                return str.__str__(value)
+                return self._references.conceal(str.__str__(value), name)
             case int():
                 return int(value)
             case float():
@@ -237,7 +261,7 @@ class _Encoder:
             case torch.Size():
                 return _Typed(tuple=list(value), type="Size")
             case tuple() if hasattr(value, "_make"):
-                return _Typed({"tuple": self._elements(value, name), "class": class_path(value)})
+                return _Typed({"tuple": self._elements(value, name), "class": self._references.class_path(value, name)})
             case tuple():
                 return {"tuple": self._elements(value, name)}
             case list():
@@ -276,7 +300,7 @@ class _Encoder:
             if known := self._references.name_of(value, name):
                 return _Typed(attributes=attributes, reference=known)
             if is_record:
-                return _Typed({"attributes": attributes, "class": class_path(value)})
+                return _Typed({"attributes": attributes, "class": self._references.class_path(value, name)})
             return _Typed(attributes=attributes, copy=self._reference(value, name))
         if callable(value):
             return self._reference(value, name)
@@ -357,7 +381,7 @@ class _Decoder:
         if isinstance(node, list):
             return [self.decode(element) for element in node]
         if not isinstance(node, dict):
-            return node
+            return credentials.reveal(node) if type(node) is str else node
         match node:
             case {"parameter": name}:
                 return self._references[name]

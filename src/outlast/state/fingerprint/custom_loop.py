@@ -4,7 +4,8 @@ The keys are stored in checkpoints and compared on resume, so their wording is a
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -17,14 +18,19 @@ from outlast.data.private_generators import PrivateGenerators
 from outlast.parallel import Ranks
 from outlast.parallel.shards import is_sharded
 from outlast.state.checkpoint.numerics_version import SCRIPT_NUMERICS
+from outlast.state.fingerprint.annotated_entries import AnnotatedEntries
 from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.state.fingerprint.hyperparameters import (
+    View,
     abbreviate,
+    default_layer_settings,
     describe,
     is_timestamp,
     is_volatile,
+    loosely_in_layer,
     module_entries,
     short_hash,
+    without_secrets,
 )
 from outlast.state.fingerprint.initial_state import initial_digests, leaves, parameter_groups_digest, wrapped_digests
 from outlast.state.front_end import CUSTOM_LOOP, FrontEnd
@@ -36,6 +42,7 @@ from outlast.state.storage.run_identity import (
     FUSED_RANKS,
     HARDWARE_ENTRIES,
     INITIAL_STATE,
+    NOTES,
     NUMERICS_KEY,
     ON_GPU,
     REDEFINED,
@@ -89,7 +96,7 @@ def _merge_stages(stages: Sequence[dict[str, Any]]) -> dict[str, Any]:
             if key in (INITIAL_STATE, FROZEN) or str(value).startswith("#"):
                 suffix = ON_GPU if str(value).endswith(ON_GPU) else ""
                 out[key] = f"#{short_hash([out.get(key, ''), value])}{suffix}"
-            elif value != stages[0].get(key):
+            elif value != stages[0].get(key) and key != NOTES:
                 out[stage_prefix(stage) + key] = value
     return out
 
@@ -110,12 +117,15 @@ def experiment_fingerprint(
     """
     if on_gpu is None:
         on_gpu = any(p.is_cuda for p in model.parameters()) and not config.fault_tolerance.semi_sync_method
-    state, required = _state_entries([*map(unwrap, others)])
+    states = _states([*map(unwrap, others)])
+    state = AnnotatedEntries.of(partial(_state_entries, states), loose_view=without_secrets)
+    layers = AnnotatedEntries.of(partial(module_entries, _modules(model, others), None), loose_view=loosely_in_layer)
+    layers.add_defaults(default_layer_settings(_modules(model, others)))
     digests = initial_digests(unwrap(model), [*map(unwrap, others)], unwrapped_name, on_gpu)
 
     # What the same script had in earlier releases, so that their runs resume; see `ScriptVersion`.
     previous = _previous_values(model, others, on_gpu)
-    released: dict[str, Collection[str]] = {key: {state[key]} for key in required}
+    released: dict[str, Collection[str]] = {v.name: {state.entries[v.name]} for v in states if v.is_required}
     released |= _released_hashes(model, others, digests, previous, front_end.had_wrapped_model and not on_gpu)
     if PrivateGenerators.were_found:
         previous |= dict.fromkeys(BATCH_KEYS)
@@ -123,7 +133,7 @@ def experiment_fingerprint(
 
     if config.fault_tolerance.semi_sync_method:  # all groups start from one group's weights
         del digests[INITIAL_STATE], released[INITIAL_STATE]
-    entries = _object_entries(model, others, state)
+    entries = _object_entries(others, layers.entries, state.entries)
     if INITIAL_STATE in digests:
         entries["parameter groups"] = parameter_groups_digest(
             _modules(model, others), _optimizers(others), unwrapped_name
@@ -134,7 +144,12 @@ def experiment_fingerprint(
     readable = {key: value for key, value in entries.items() if not value.startswith("#") and key not in sizes}
     hashed = {key: value for key, value in entries.items() if value.startswith("#")}
     version = ScriptVersion(SCRIPT_NUMERICS, released, previous)
-    return {**sizes, **exchange, **readable, **hashed, **digests, NUMERICS_KEY: version}
+    notes = layers.notes.without(state.entries) | state.notes
+    version.with_secrets = layers.with_secrets | state.with_secrets
+    for given in _given_entries(others):
+        notes |= given.notes
+        version.with_secrets |= given.settings.with_secrets
+    return {**sizes, **exchange, **readable, **hashed, **digests, NOTES: notes.to_json(), NUMERICS_KEY: version}
 
 
 def _previous_values(model: nn.Module, others: Sequence[Any], on_gpu: bool) -> dict[str, Any]:
@@ -157,13 +172,13 @@ def _released_hashes(
     return released | {key: {value} for each in _given_entries(others) for key, value in each.released.items()}
 
 
-def _object_entries(model: nn.Module, others: Sequence[Any], state: Mapping[str, str]) -> dict[str, str]:
-    """Return the entries that describe the stateful objects, ending with `state`, which `_state_entries` returns."""
+def _object_entries(others: Sequence[Any], layers: Mapping[str, str], state: Mapping[str, str]) -> dict[str, str]:
+    """Return the entries that describe the stateful objects, given those of their layers and state dicts."""
     return {
         **{key: value for each in _given_entries(others) for key, value in each.entries.items()},
         "optimizers": ", ".join(map(_describe_classes, _optimizers(others))),
         "schedulers": ", ".join(_describe_classes(o) for o in others if _is_scheduler(o)) or "none",
-        **{key: value for key, value in module_entries(_modules(model, others)).items() if key not in state},
+        **{key: value for key, value in layers.items() if key not in state},
         **state,
     }
 
@@ -190,28 +205,45 @@ def _given_entries(others: Sequence[Any]) -> list[FingerprintEntries]:
     return [o for o in others if isinstance(o, FingerprintEntries)]
 
 
-def _state_entries(others: Sequence[Any]) -> tuple[dict[str, str], list[str]]:
-    """Return fingerprint entries for the non-tensor values in the state dicts of `others`.
+class _StateValue(NamedTuple):
+    """A value in a state dict. It `is_required` if runs of every release have an entry for it."""
 
-    Also return the keys of the numeric optimizer and scheduler entries, which runs of every release have stored.
-    """
-    entries, required = dict[str, str](), list[str]()
+    name: str
+    value: Any
+    is_required: bool
+
+
+def _states(others: Sequence[Any]) -> list[_StateValue]:
+    """Return the values in the state dicts of those of `others` that are compared."""
+    values: list[_StateValue] = []
     for label, o in zip(unique_labels([object_label(o) for o in others]), others, strict=True):
         is_hyperparameter = isinstance(o, Optimizer) or _is_scheduler(o)
         is_built_in = type(o).__module__.startswith("outlast.") and not is_hyperparameter
         if is_built_in or not getattr(o, "compared", True):
             continue
         for path, value in leaves(o.state_dict(), label):
-            name = unwrapped_name(path)
-            if isinstance(value, int | float) and not isinstance(value, bool):
-                if not is_timestamp(value):
-                    entries[name] = repr(value)
-                    required += [name] if is_hyperparameter and "#" not in label else []
-            elif name.rpartition(".")[2] in _IMPLEMENTATION or ".param_names." in name or is_volatile(name, value):
-                continue
-            elif (text := describe(value)) is not None:
-                entries[name] = abbreviate(text)
-    return entries, required
+            is_required = is_hyperparameter and "#" not in label and _is_number(value) and not is_timestamp(value)
+            values.append(_StateValue(unwrapped_name(path), value, is_required))
+    return values
+
+
+def _state_entries(values: Sequence[_StateValue], view: View) -> dict[str, str]:
+    """Return fingerprint entries for the values of state dicts, except for tensors."""
+    entries: dict[str, str] = {}
+    for name, original, _ in values:
+        value = view(name, original)
+        if _is_number(value):
+            if not is_timestamp(value):
+                entries[name] = repr(value)
+        elif name.rpartition(".")[2] in _IMPLEMENTATION or ".param_names." in name or is_volatile(name, value):
+            continue
+        elif (text := describe(value)) is not None:
+            entries[name] = abbreviate(text)
+    return entries
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, int | float) and not isinstance(value, bool)
 
 
 def _is_scheduler(o: Any) -> bool:

@@ -9,8 +9,9 @@ import array
 import dataclasses
 import re
 from collections import UserDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from importlib import import_module
 from pathlib import PurePath
 from typing import Any, NamedTuple
@@ -24,6 +25,7 @@ from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset
 
 from outlast.data.prepared_loader import PreparedLoader
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
+from outlast.state.fingerprint.hyperparameters import is_path
 
 MAX_COST = 1 << 30
 """The largest dataset that is hashed whole, in bytes. The time spent on each object counts as further bytes."""
@@ -47,12 +49,14 @@ class DatasetDigest(NamedTuple):
         length: The number of samples in the datasets that could be read, unless the fingerprint has it elsewhere.
         attributes: A hash of the other datasets' attributes that have one entry for each sample, or "". Those may be
             caches, so a difference doesn't prove that the data has changed.
+        moved: If the samples have relative paths or paths with spaces, the digest without their directories.
     """
 
     digest: str
     why_partial: str = ""
     length: int | None = None
     attributes: str = ""
+    moved: "DatasetDigest | None" = None
 
 
 class _UnreadableError(Exception):
@@ -64,15 +68,24 @@ class _UnreadableError(Exception):
 
 def digest_datasets(loaders: Sequence[Any]) -> DatasetDigest:
     """Return the digest of some loaders, datasets or sequences of batches."""
+    probed_texts: list[str] = []
+    digest = _digest(loaders, probed_texts, omits_directories=False)
+    if any(map(is_path, probed_texts)):
+        return digest._replace(moved=_digest(loaders, [], omits_directories=True))
+    return digest
+
+
+def _digest(loaders: Sequence[Any], probed_texts: list[str], omits_directories: bool) -> DatasetDigest:
+    """Return the digest of some loaders. See `_Hasher` for the other arguments."""
     digests, attributes, length, reasons = list[bytes](), list[bytes](), 0, list[str]()
     for loader in (PreparedLoader(each).plain for each in loaders):
         dataset: Any = loader.dataset if isinstance(loader, DataLoader) else loader
         try:
-            digest, reason = _hash_rows(dataset, _Hasher)
+            digest, reason = _hash_rows(dataset, partial(_Hasher, omits_directories), probed_texts)
         except (_UnreadableError, RecursionError) as e:
             reasons.append("its samples refer to each other" if isinstance(e, RecursionError) else str(e))
             with suppress(Exception):  # a user's `__len__` may raise anything
-                attributes.append(_hash_rows(dataset, _AttributeHasher)[0])
+                attributes.append(_hash_rows(dataset, partial(_AttributeHasher, omits_directories), probed_texts)[0])
             continue
         digests.append(digest)
         length += len(dataset)
@@ -85,14 +98,14 @@ def _combine(digests: Sequence[bytes]) -> str:
     return xxhash.xxh3_64_hexdigest(b"".join(digests)) if digests else ""
 
 
-def _hash_rows(dataset: Any, hasher: "type[_Hasher]") -> tuple[bytes, str]:
+def _hash_rows(dataset: Any, hasher: "Callable[..., _Hasher]", probed_texts: list[str]) -> tuple[bytes, str]:
     """Return a dataset's hash, and why that is partial, or "". A few rows show whether the dataset is too large."""
     hasher().add_rows(dataset, np.arange(0))  # first, because an unreadable dataset may have no length
     length = len(dataset)
     probed = _evenly_spaced(length, _PROBED_ROWS)
-    affordable = MAX_COST * len(probed) // max(hasher.of(dataset, probed).cost, 1)
+    affordable = MAX_COST * len(probed) // max(hasher(probed_texts).of(dataset, probed).cost, 1)
     count = length if length <= affordable else max(1, min(affordable, _SAMPLED_ROWS))
-    hashed = hasher.of(dataset, _evenly_spaced(length, count))
+    hashed = hasher().of(dataset, _evenly_spaced(length, count))
     return hashed.hash.digest(), TOO_LARGE if count < length else hashed.why_partial
 
 
@@ -108,20 +121,24 @@ def _reads_like(dataset: Any, kind: type) -> bool:
 
 
 class _Hasher:
-    """Hashes samples, and adds up what that costs in bytes."""
+    """Hashes samples, and adds up what that costs in bytes.
 
-    def __init__(self) -> None:
+    Args:
+        omits_directories: Whether to reduce all paths to their file names, and not only those like `_ABSOLUTE_PATH`.
+        texts: If given, receives the other strings that have a slash.
+    """
+
+    def __init__(self, omits_directories: bool, texts: list[str] | None = None) -> None:
+        self._omits_directories, self._texts = omits_directories, texts
         self.hash, self.cost = xxhash.xxh3_64(), 0
         self.why_partial = ""
         self._tables: dict[int, Any] = {}
         """The id of a Hugging Face dataset -> a view of it without formats and transforms."""
 
-    @classmethod
-    def of(cls, dataset: Any, indices: Indices) -> "_Hasher":
-        hasher = cls()
+    def of(self, dataset: Any, indices: Indices) -> "_Hasher":
         for start in range(0, len(indices), _BATCH_ROWS):
-            hasher.add_rows(dataset, indices[start : start + _BATCH_ROWS])
-        return hasher
+            self.add_rows(dataset, indices[start : start + _BATCH_ROWS])
+        return self
 
     def add_rows(self, dataset: Any, indices: Indices) -> None:
         if _reads_like(dataset, Subset):
@@ -187,6 +204,10 @@ class _Hasher:
     def _add_text(self, text: str) -> None:
         if path := _ABSOLUTE_PATH.fullmatch(text):
             text, self.why_partial = path[1], HAS_ABSOLUTE_PATHS
+        elif self._omits_directories and is_path(text):
+            text = text.rpartition("/")[2]
+        elif self._texts is not None and "/" in text:
+            self._texts.append(text)
         self._add("str", text.encode(errors="backslashreplace"))
 
     def _add_sequence(self, values: Sequence[Any]) -> None:

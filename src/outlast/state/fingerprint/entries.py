@@ -14,19 +14,24 @@ import xxhash
 from torch import Tensor, nn
 
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
+from outlast.state.fingerprint.annotated_entries import AnnotatedEntries
 from outlast.state.fingerprint.dataset import DatasetDigest
 from outlast.state.fingerprint.hyperparameters import (
     NOT_SETTINGS,
+    View,
     class_name,
+    default_settings,
     describe,
+    is_path,
     is_timestamp,
     is_volatile,
     module_entries,
     settings_entries,
     short_hash,
+    without_secrets,
 )
 from outlast.state.fingerprint.initial_state import leaves
-from outlast.state.storage.run_identity import BATCH_KEYS, NUM_SAMPLES, ROUNDED_BATCHES, STORED_SAMPLES
+from outlast.state.storage.run_identity import BATCH_KEYS, NUM_SAMPLES, ROUNDED_BATCHES, STORED_SAMPLES, EntryNotes
 from outlast.utils.module_wrappers import unwrapped_repr
 from outlast.utils.startup_notices import StartupNotice
 
@@ -51,23 +56,35 @@ class FingerprintEntries:
     def __init__(
         self, hashed: Mapping[str, Any], settings: Mapping[str, Any] | None = None, dataset: DatasetDigest | None = None
     ) -> None:
-        self.entries: dict[str, str] = {}
-        self.left_out: dict[str, Any] = {}
-        for name, value in (settings or {}).items():
-            self.entries |= settings_entries(name, value, left_out=self.left_out)
-        for name, value in hashed.items():
-            self.entries[name] = f"#{short_hash(_contents(value, set()))}"
-        if batches := [hashed[name] for name in BATCH_KEYS if name in hashed]:
-            self.entries[ROUNDED_BATCHES] = f"#{short_hash(_contents(batches, set(), rounds=True))}"
-        if dataset and dataset.digest:
-            self.entries[STORED_SAMPLES] = f"#{dataset.digest}"
-        if dataset and dataset.length is not None:
-            self.entries[NUM_SAMPLES] = repr(dataset.length)
         self.dataset = dataset or DatasetDigest("")
+        self.left_out: dict[str, Any] = {}
+        self.settings = AnnotatedEntries.of(partial(self._settings_entries, settings or {}))
+        self.settings.add_defaults(key for name, v in (settings or {}).items() for key in default_settings(name, v))
+        self.hashes = _hash_entries(hashed, self.dataset, omits_directories=False)
+        data = {name: value for name, value in hashed.items() if not isinstance(value, nn.Module)}
+        self.moved_hashes = _hash_entries(data, self.dataset.moved or self.dataset, omits_directories=True)
+        """The hashes that the data has wherever its files are."""
         self.previous = {k: f"#{short_hash([_layers(repr(v))])}" for k, v in hashed.items() if isinstance(v, nn.Module)}
         """The hashes of modules before numerics version 0.3.0, which included their wrappers."""
         self.released = {f"Given.{name}, hashed": _released_hash(hashed[name]) for name in _RELEASED if name in hashed}
         """The same hashes in the format of numerics version 0.1.0, so that runs of that version can resume."""
+
+    def _settings_entries(self, settings: Mapping[str, Any], view: View) -> dict[str, str]:
+        entries: dict[str, str] = {}
+        for name, value in settings.items():
+            entries |= settings_entries(name, value, 0, self.left_out if view is without_secrets else None, view)
+        return entries
+
+    @property
+    def entries(self) -> dict[str, str]:
+        """The entries of the settings and of the hashes."""
+        return self.settings.entries | self.hashes
+
+    @property
+    def notes(self) -> EntryNotes:
+        """The notes on those entries."""
+        moved = {key: value for key, value in self.moved_hashes.items() if value != self.hashes.get(key)}
+        return self.settings.notes | EntryNotes(loose=moved)
 
     def state_dict(self) -> dict[str, Any]:
         """Return an empty dict. This object has no state, but its argument position affects later checkpoint keys."""
@@ -75,6 +92,18 @@ class FingerprintEntries:
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Ignore the hashes that older checkpoints hold."""
+
+
+def _hash_entries(hashed: Mapping[str, Any], dataset: DatasetDigest, omits_directories: bool) -> dict[str, str]:
+    contents = partial(_contents, ancestors=set[int](), omits_directories=omits_directories)
+    entries = {name: f"#{short_hash(contents(value))}" for name, value in hashed.items()}
+    if batches := [hashed[name] for name in BATCH_KEYS if name in hashed]:
+        entries[ROUNDED_BATCHES] = f"#{short_hash(contents(batches, rounds=True))}"
+    if dataset.digest:
+        entries[STORED_SAMPLES] = f"#{dataset.digest}"
+    if dataset.length is not None:
+        entries[NUM_SAMPLES] = repr(dataset.length)
+    return entries
 
 
 def omitted_settings(objects: Sequence[Any]) -> list[str]:
@@ -91,15 +120,20 @@ def omitted_settings(objects: Sequence[Any]) -> list[str]:
     return sorted(name for name in names if describe(left_out[name]) not in ("None", "''"))
 
 
-def dataset_metadata(objects: Sequence[Any]) -> dict[str, str]:
-    """Return the entry of a run's metadata with `DatasetDigest.attributes`, if its data has any."""
-    hashes = "".join(o.dataset.attributes for o in objects if isinstance(o, FingerprintEntries))
+def dataset_metadata(objects: Sequence[Any], omits_directories: bool = True) -> dict[str, str]:
+    """Return the entry of a run's metadata with `DatasetDigest.attributes`, if its data has any.
+
+    Releases up to 0.5.0 didn't omit all directories.
+    """
+    digests = [o.dataset for o in objects if isinstance(o, FingerprintEntries)]
+    hashes = "".join((each.moved if omits_directories and each.moved else each).attributes for each in digests)
     return {"dataset_attributes": hashes} if hashes else {}
 
 
 def sampled_data_notices(objects: Sequence[Any], stored: Mapping[str, Any]) -> list[str]:
     """Return the lines for a resume whose fingerprint covers only some of the data, given the checkpoint's metadata."""
-    if any(stored.get(key, value) != value for key, value in dataset_metadata(objects).items()):
+    earlier = dataset_metadata(objects, omits_directories=False)
+    if any(stored.get(key, value) not in (value, earlier[key]) for key, value in dataset_metadata(objects).items()):
         text = (
             "warning: the training dataset's attributes have other contents than at the checkpoint, but the run "
             f"continues with the weights of its step {stored['step']}; if the data was edited, train it in another "
@@ -111,14 +145,17 @@ def sampled_data_notices(objects: Sequence[Any], stored: Mapping[str, Any]) -> l
     return [StartupNotice("sampled_data", f"{text}: {reason}") for reason in reasons]
 
 
-def _contents(value: Any, ancestors: set[int], rounds: bool = False) -> Iterator[str | bytes | memoryview]:
+def _contents(
+    value: Any, ancestors: set[int], rounds: bool = False, omits_directories: bool = False
+) -> Iterator[str | bytes | memoryview]:
     """Yield a value's contents for hashing, independent of addresses, directories and set or mapping order.
 
-    With `rounds`, floating-point tensors and arrays are replaced by a coarse sample.
+    With `rounds`, floating-point tensors and arrays are replaced by a coarse sample. Without `omits_directories`, the
+    directories of relative paths and of paths with spaces still count.
     """
     if id(value) in ancestors:
         return
-    contents = partial(_contents, ancestors=ancestors | {id(value)}, rounds=rounds)
+    contents = partial(_contents, ancestors=ancestors | {id(value)}, rounds=rounds, omits_directories=omits_directories)
     match value:
         case Tensor() if value.is_nested:
             yield from contents(value.unbind())
@@ -132,6 +169,8 @@ def _contents(value: Any, ancestors: set[int], rounds: bool = False) -> Iterator
             yield _layers(unwrapped_repr(value))
         case PurePath():
             yield value.name
+        case str() if omits_directories and is_path(value):
+            yield value.rpartition("/")[2]
         case str():
             yield re.sub(r"^/\S*/(?=\S*$)", "", value)
         case bytes() | bytearray():

@@ -6,7 +6,7 @@ import os
 import re
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from typing import Any
 
@@ -16,6 +16,8 @@ import xxhash
 from torch import Tensor, nn
 
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
+from outlast.state.fingerprint.defaults import defaults_for
+from outlast.utils import credentials
 from outlast.utils.module_wrappers import unwrap, unwrapped_name
 from outlast.utils.user_sources import is_user_module
 
@@ -48,6 +50,11 @@ NOT_SETTINGS = (
 )
 """Attributes of libraries' modules that are neither compared nor listed as omitted."""
 _CONFIG_CLASS = re.compile(r"(Config|Args|Arguments|Params|Settings|Options|Namespace)$")
+_COLLECTIONS = (list, tuple, set, frozenset)
+_NO_ENTRY = "no entry"
+
+View = Callable[[str, Any], Any]
+"""Given a setting's name and value, returns the value from which its entry is made."""
 
 
 def is_timestamp(value: object) -> bool:
@@ -105,12 +112,48 @@ def describe(value: Any, depth: int = 0) -> str | None:
             return getattr(value, "__name__", None) if inspect.isroutine(value) or inspect.isclass(value) else None
 
 
-def settings_entries(name: str, value: Any, depth: int = 0, left_out: dict[str, Any] | None = None) -> dict[str, str]:
+def is_path(text: str) -> bool:
+    """Return whether a string begins with a directory of this host. Unlike `is_volatile`, this allows spaces."""
+    directory = re.match(r"(/?[^/\n]{1,255})/[^\n]*\Z", text)
+    return bool(directory) and os.path.isdir(directory[1])  # noqa: PTH112  (`Path` raises for some texts)
+
+
+def with_secrets(name: str, value: Any) -> Any:
+    """Return a value as it is, and take note of its secrets. Releases up to 0.5.0 stored this `View`."""
+    for item in value if type(value) in _COLLECTIONS else [value]:
+        credentials.remember(name, item)
+    return value
+
+
+def without_secrets(name: str, value: Any, depth: int = 0) -> Any:
+    """Return a value in which all secrets look the same. Fingerprints have this `View`."""
+    if type(value) in _COLLECTIONS and depth < MAX_DEPTH:
+        return type(value)(without_secrets(name, item, depth + 1) for item in value)
+    if not isinstance(value, str):
+        return value
+    credentials.remember(name, value)
+    return credentials.redact(value)
+
+
+def loosely(name: str, value: Any) -> Any:
+    """Return a value in which neither paths nor the order of names count. `EntryNotes.loose` has this `View`."""
+    value = without_secrets(name, value)
+    if isinstance(value, os.PathLike) or (isinstance(value, str) and (is_volatile("", value) or is_path(value))):
+        return _NO_ENTRY
+    if type(value) in (list, tuple) and all(isinstance(item, str) for item in value):
+        return sorted(item for item in value if not is_path(item))
+    return value
+
+
+def settings_entries(
+    name: str, value: Any, depth: int = 0, left_out: dict[str, Any] | None = None, view: View = without_secrets
+) -> dict[str, str]:
     """Flatten a possibly nested hyperparameter into fingerprint entries, such as `hparams.penalty` -> `3.0`.
 
     The values that get no entry are added to `left_out`.
     """
     left_out = {} if left_out is None else left_out
+    value = view(name, value)
     if is_volatile(name, value) or isinstance(value, os.PathLike) or depth > MAX_DEPTH:
         left_out[name] = value
         return {}
@@ -121,13 +164,32 @@ def settings_entries(name: str, value: Any, depth: int = 0, left_out: dict[str, 
     if isinstance(value, Tensor):
         return {name: f"#{short_hash([tensor_bytes(value)])}"}
     if isinstance(value, np.ndarray):
-        return settings_entries(name, value.tolist(), depth + 1, left_out)
+        return settings_entries(name, value.tolist(), depth + 1, left_out, view)
     if (children := _children(value)) is None:
         return {name: class_name(value)}
     out: dict[str, str] = {}
     for key, child in children:
-        out |= settings_entries(f"{name}.{key}", child, depth + 1, left_out)
+        out |= settings_entries(f"{name}.{key}", child, depth + 1, left_out, view)
     return out if len(out) <= MAX_ITEMS else {name: f"#{short_hash(map(repr, sorted(out.items())))}"}
+
+
+def default_settings(name: str, value: Any, depth: int = 0) -> set[str]:
+    """Return the names of the fields in a possibly nested hyperparameter that have the default of their class."""
+    children = None if depth > MAX_DEPTH or describe(value) is not None else _children(value)
+    names, defaults = set[str](), defaults_for(value)
+    for key, child in children or ():
+        if key in defaults and _is_equal(child, defaults[key]):
+            names.add(f"{name}.{key}")
+        else:
+            names |= default_settings(f"{name}.{key}", child, depth + 1)
+    return names
+
+
+def _is_equal(value: Any, default: Any) -> bool:
+    """Return whether a value is equal to a default, if that is a plain value or an empty dictionary."""
+    if isinstance(value, Mapping) and isinstance(default, Mapping):
+        return not (value or default)
+    return describe(default) is not None and describe(value) == describe(default)
 
 
 def _children(value: Any) -> Iterable[tuple[Any, Any]] | None:
@@ -142,16 +204,16 @@ def _children(value: Any) -> Iterable[tuple[Any, Any]] | None:
     return None
 
 
-def module_entries(modules: Sequence[nn.Module], left_out: dict[str, Any] | None = None) -> dict[str, str]:
+def module_entries(
+    modules: Sequence[nn.Module], left_out: dict[str, Any] | None = None, view: View = without_secrets
+) -> dict[str, str]:
     """Return fingerprint entries for a model's layer classes and their settings, such as `Dropout.p` -> `0.1`."""
     left_out = {} if left_out is None else left_out
     layers = [layer for module in modules for layer in _layers(module)]
     values: dict[str, list[str]] = {}
     for _, layer in layers:
-        for name, value in vars(layer).items():
-            skipped = name.startswith("_") or name in NOT_SETTINGS or hasattr(nn.Module, name)
-            if skipped:
-                continue
+        for name, attribute in _settings_of(layer):
+            value = view(f"{class_name(layer)}.{name}", attribute)
             if is_volatile(name, value):
                 if is_user_module(type(layer).__module__) or is_timestamp(value):  # otherwise the library has set it
                     left_out[f"{class_name(layer)}.{name}"] = value
@@ -162,6 +224,28 @@ def module_entries(modules: Sequence[nn.Module], left_out: dict[str, Any] | None
     order = short_hash(f"{path} {class_name(layer)}" for path, layer in layers)
     out = {key: abbreviate(texts[0] if len(set(texts)) == 1 else ", ".join(texts)) for key, texts in values.items()}
     return {**dict(sorted(out.items())), "layers": f"{abbreviate(summary)} (order #{order[:8]})"}
+
+
+def loosely_in_layer(name: str, value: Any) -> Any:
+    """Like `loosely`, for the attributes of layers, of which only plain values get an entry."""
+    return _NO_ENTRY if describe(value) is None else loosely(name, value)
+
+
+def default_layer_settings(modules: Sequence[nn.Module]) -> set[str]:
+    """Return the keys of `module_entries` whose attribute has its constructor's default in all layers of its class."""
+    is_default: dict[str, bool] = {}
+    for layer in (layer for module in modules for _, layer in _layers(module)):
+        defaults = defaults_for(layer)
+        for name, value in _settings_of(layer):
+            key = f"{class_name(layer)}.{name}"
+            is_default[key] = is_default.get(key, True) and name in defaults and _is_equal(value, defaults[name])
+    return {key for key, found in is_default.items() if found}
+
+
+def _settings_of(layer: nn.Module) -> Iterator[tuple[str, Any]]:
+    for name, value in vars(layer).items():
+        if not (name.startswith("_") or name in NOT_SETTINGS or hasattr(nn.Module, name)):
+            yield name, value
 
 
 def _layers(module: nn.Module) -> Iterator[tuple[str, nn.Module]]:

@@ -2,7 +2,7 @@
 
     RUN/programs/ID.json    one file for each distinct command and code. A `start` event names its ID
 
-Arguments may hold secrets, so these files stay in the run directory, whereas events are uploaded to the store.
+Arguments may hold secrets, so these files are private and stay in the run directory, whereas events are uploaded.
 """
 
 import itertools
@@ -21,7 +21,7 @@ from outlast.config.launch_context import launch_context
 from outlast.config.script_options import ScriptOptions
 from outlast.errors import UserError
 from outlast.utils import bounded_json
-from outlast.utils.atomic_fs import write_atomic
+from outlast.utils.atomic_fs import PRIVATE, write_atomic
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.user_program import Program, running_program
 from outlast.utils.user_sources import MAX_FILES, imported_user_files
@@ -80,7 +80,7 @@ def record_program(run_dir: Path) -> str | None:
     with suppress(OSError):  # a full disk must not stop training
         if not file.exists():
             file.parent.mkdir(exist_ok=True)
-            write_atomic(file, text)
+            write_atomic(file, text, PRIVATE)
         return file.stem
     return None
 

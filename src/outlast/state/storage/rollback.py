@@ -18,7 +18,7 @@ from outlast.events import rollback_log
 from outlast.events.rollback_log import Rollback
 from outlast.events.suspect_steps import SuspectSteps, as_list, find_suspects, stored_unchecked, unchecked_at
 from outlast.state.storage import checkpoint_files
-from outlast.state.storage.run_identity import DATASET_ENTRIES, NUMERICS_KEY, ROUNDED_BATCHES, shared_entries
+from outlast.state.storage.run_identity import DATASET_ENTRIES, NOTES, NUMERICS_KEY, ROUNDED_BATCHES, shared_entries
 from outlast.utils.atomic_fs import move
 
 _LOAD_STEP = re.compile(r"rollback: checkpoint\.load_step = \d+ #(\d+)-\w+")
@@ -42,13 +42,17 @@ def load_step_key(step: int, trajectory: Mapping[str, Any], known: Collection[Ro
 
     def key(number: int, fingerprint: Mapping[str, Any]) -> str:
         # Upgrading outlast must not repeat the rollback.
-        entries = {name: value for name, value in fingerprint.items() if name not in (NUMERICS_KEY, ROUNDED_BATCHES)}
+        omitted = (NUMERICS_KEY, ROUNDED_BATCHES, NOTES)
+        entries = {name: value for name, value in fingerprint.items() if name not in omitted}
         settings = hashlib.sha256(json.dumps(entries, sort_keys=True).encode()).hexdigest()[:8]
         return rollback_log.rollback_key(f"checkpoint.load_step = {step}", f"{number}-{settings}")
 
     shared = shared_entries(trajectory)  # nor must another GPU
     earlier = ({k: v for k, v in each.items() if k not in DATASET_ENTRIES} for each in (shared, trajectory))
-    applied = [key(latest, each) for each in (shared, *earlier)]  # as this release logs it, and as earlier ones did
+    secrets = getattr(trajectory.get(NUMERICS_KEY), "with_secrets", {})
+    with_secrets = {name: value for name, value in {**shared, **secrets}.items() if value is not None}
+    # As this release logs it, and as earlier ones did.
+    applied = [key(latest, each) for each in (shared, with_secrets, *earlier)]
     return None if any(u.machine in applied for u in known) else key(latest + 1, shared)
 
 

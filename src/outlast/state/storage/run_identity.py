@@ -6,9 +6,11 @@ A checkpoint's metadata holds the run's fingerprint (`trajectory`) and the delib
 
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from outlast.events import MAX_EPOCHS, OPEN_ENDED_STEPS
+from outlast.utils.credentials import is_secret
 from outlast.utils.formatting import pluralize
 
 Metadata = Mapping[str, Any]
@@ -31,6 +33,8 @@ HARDWARE_ENTRIES = ("threads", FUSED_RANKS, INITIAL_STATE)
 BATCH_KEYS = ("data", "the first batch", "the last batch")
 ROUNDED_BATCHES = "the rounded batches"
 """A hash of the same batches without their rounding, which may depend on the CPU. It is never a difference itself."""
+NOTES = "notes on the entries"
+"""The entry of a script's `EntryNotes`, which runs up to 0.5.0 lack. It is never a difference itself."""
 LIGHTNING_LOOP = "Lightning's loop"
 """The entry of a Lightning run that has the loop of DDP's rank 0, which those up to 0.4.0 haven't."""
 STORED_SAMPLES, NUM_SAMPLES = DATASET_ENTRIES = "the stored samples", "len(dataset)"
@@ -64,6 +68,47 @@ _DISPLAY_NAMES = {
     STORED_SAMPLES: "the dataset",
 }
 _FIRST_RELEASE = (0, 1, 0)
+_UNSHOWN = "#secret"
+"""Stands for a secret of an earlier release's fingerprint. Like a hash, it is described as "different contents"."""
+
+
+@dataclass(frozen=True)
+class EntryNotes:
+    """What a script's fingerprint says about its entries, so that harmless changes can be told from others.
+
+    Attributes:
+        defaults: The settings that have their default value.
+        loose: What an entry would be if the order of names and the directories of files didn't count, where that is
+            something else. It also has the settings that exist, but have no entry.
+        secret: The entries from which a secret was removed.
+    """
+
+    defaults: frozenset[str] = frozenset()
+    loose: Mapping[str, str] = field(default_factory=dict)
+    secret: frozenset[str] = frozenset()
+
+    @classmethod
+    def of(cls, fingerprint: Mapping[str, Any]) -> "EntryNotes":
+        """Return the notes of a fingerprint, which are empty if it has none."""
+        stored = fingerprint.get(NOTES) or {}
+        return cls(frozenset(stored.get("defaults", ())), stored.get("loose", {}), frozenset(stored.get("secret", ())))
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the value of the entry `NOTES`."""
+        loose = dict(sorted(self.loose.items()))
+        return {"defaults": sorted(self.defaults), "loose": loose, "secret": sorted(self.secret)}
+
+    def __or__(self, other: "EntryNotes") -> "EntryNotes":
+        return EntryNotes(self.defaults | other.defaults, {**self.loose, **other.loose}, self.secret | other.secret)
+
+    def only(self, keys: Collection[str]) -> "EntryNotes":
+        """Return the notes on some entries."""
+        loose = {key: value for key, value in self.loose.items() if key in keys}
+        return EntryNotes(self.defaults.intersection(keys), loose, self.secret.intersection(keys))
+
+    def without(self, keys: Collection[str]) -> "EntryNotes":
+        """Return the notes on all other entries."""
+        return self.only({*self.defaults, *self.loose, *self.secret}.difference(keys))
 
 
 class ScriptVersion(str):
@@ -75,10 +120,12 @@ class ScriptVersion(str):
     Attributes:
         released: Key -> the values that the same script's fingerprint may have had with numerics 0.1.0.
         previous: Key -> the value that it had before numerics 0.3.0 if that was another, or None if it is unknown.
+        with_secrets: Key -> the value that releases up to 0.5.0 stored, for each entry from which a secret was removed.
     """
 
     released: Mapping[str, Collection[str]]
     previous: Mapping[str, str | None]
+    with_secrets: dict[str, str | None]
 
     def __new__(
         cls,
@@ -89,6 +136,7 @@ class ScriptVersion(str):
         """Create the version string, and attach the fingerprint values that are accepted from older versions."""
         self = super().__new__(cls, version)
         self.released, self.previous = released or {}, previous or {}
+        self.with_secrets = {}
         return self
 
 
@@ -102,7 +150,7 @@ def numerics_version(fingerprint: Mapping[str, Any]) -> tuple[int, ...]:
 
 def ignored_entries(*fingerprints: Mapping[str, Any]) -> list[str]:
     """Return the entries in which fingerprints of one run may differ, because of their hardware or release."""
-    ignored = [ROUNDED_BATCHES, *incomparable_entries(*fingerprints)]
+    ignored = [NOTES, ROUNDED_BATCHES, *incomparable_entries(*fingerprints)]
     if any(each.get(MIXED_HARDWARE) for each in fingerprints):
         ignored += [MIXED_HARDWARE, *HARDWARE_ENTRIES]
     rounded = {each.get(ROUNDED_BATCHES) for each in fingerprints}  # which earlier releases didn't record
@@ -124,10 +172,11 @@ def _may_mix_hardware(fingerprint: Mapping[str, Any]) -> bool:
 
 def shared_entries(fingerprint: Mapping[str, Any]) -> dict[str, Any]:
     """Return the entries that are equal on all hosts of a run. If their hardware may differ, batches are rounded."""
+    entries = {key: value for key, value in fingerprint.items() if key != NOTES}
     if not _may_mix_hardware(fingerprint) or ROUNDED_BATCHES not in fingerprint:
-        return dict(fingerprint)
+        return entries
     rounded = (*BATCH_KEYS, STORED_SAMPLES) if _may_round_samples(fingerprint) else BATCH_KEYS
-    return {key: fingerprint[ROUNDED_BATCHES] if key in rounded else value for key, value in fingerprint.items()}
+    return {key: fingerprint[ROUNDED_BATCHES] if key in rounded else value for key, value in entries.items()}
 
 
 def may_be_due_to_hardware(keys: Collection[str], stored: Mapping[str, Any], current: Mapping[str, Any]) -> bool:
@@ -163,7 +212,23 @@ def differences(stored: Mapping[str, Any], current: Mapping[str, Any]) -> dict[s
     absent entry is reported as None. If either allows mixed hardware, what depends on the hardware is ignored too.
     """
     ignored = ignored_entries(stored, current)
-    return {key: values for key, values in _all_differences(stored, current).items() if key not in ignored}
+    found = {key: values for key, values in _all_differences(stored, current).items() if key not in ignored}
+    if (NOTES in stored) != (NOTES in current):
+        earlier, later = (current, stored) if NOTES in stored else (stored, current)
+        # Only the process that has the secrets can compare them with those that an earlier release has stored.
+        with_secrets = getattr(later.get(NUMERICS_KEY), "with_secrets", {})
+        for key in EntryNotes.of(later).secret & found.keys():
+            if key in with_secrets and earlier.get(key) not in (with_secrets[key], None):
+                found[key] = [_UNSHOWN, _UNSHOWN]
+            else:
+                del found[key]
+    return {key: without_secrets(key, values) for key, values in found.items()}
+
+
+def without_secrets(key: str, values: Sequence[Any]) -> list[Any]:
+    """Return the old and the new value of an entry, unless one is a secret that an earlier release has stored."""
+    is_hidden = any(is_secret(key, value[1:-1]) for value in values if isinstance(value, str) and value[:1] in "'\"")
+    return [_UNSHOWN, _UNSHOWN] if is_hidden else [*values]
 
 
 def _all_differences(stored: Mapping[str, Any], current: Mapping[str, Any]) -> dict[str, list[Any]]:

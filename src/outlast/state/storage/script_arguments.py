@@ -2,7 +2,8 @@
 
     STORE/arguments.json    or in the run directory, without a store: a salt, and each option's name -> a hash
 
-Arguments may hold secrets, so the hashes are salted, slow and short, and only names of the form `--name` are stored.
+Known secrets don't count. Arguments may hold others, so the hashes are salted, slow and short, and only names of the
+form `--name` are stored.
 """
 
 import hashlib
@@ -14,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.utils import bounded_json
 from outlast.utils.background import run_briefly
+from outlast.utils.credentials import redact_arguments
 from outlast.utils.log import logger
 from outlast.utils.startup_notices import StartupNotice
 
@@ -60,15 +62,17 @@ def changed_arguments(address: str, args: Sequence[str], is_new: bool, replaces:
         is_new: Whether nothing has been trained, so that the stored options don't count.
         replaces: Whether to store these options in any case.
     """
-    remote, changed = RemoteFS(address), list[str]()
+    remote, changed, public_args = RemoteFS(address), list[str](), redact_arguments(args)
     try:
         stored = bounded_json.loads(remote.read(NAME, bounded_json.MAX_BYTES))
         old: Mapping[str, str] = dict(stored["hashes"])
-        new = hash_arguments(args, str(stored["salt"]))
-        changed = sorted(name[:60] for name in old.keys() | new.keys() if old.get(name) != new.get(name))
+        new = hash_arguments(public_args, str(stored["salt"]))
+        # Releases up to 0.5.0 hashed the secrets too.
+        earlier = new if public_args == [*args] else hash_arguments(args, str(stored["salt"]))
+        changed = sorted(n[:60] for n in old.keys() | new.keys() if old.get(n) not in (new.get(n), earlier.get(n)))
     except (FileNotFoundError, ValueError, KeyError, TypeError):
         is_new = True
     if is_new or replaces:
         salt = secrets.token_hex(16)
-        remote.publish(NAME, json.dumps({"salt": salt, "hashes": hash_arguments(args, salt)}).encode())
+        remote.publish(NAME, json.dumps({"salt": salt, "hashes": hash_arguments(public_args, salt)}).encode())
     return [] if is_new else changed

@@ -80,7 +80,7 @@ class StoreClaim:
             ForeignStoreError: It belongs to another run.
         """
         self.check_history(current, stored, until=0)
-        claim = self._read()
+        claim = self.read()
         if claim is None:
             return False
         found = first_difference(claim["trajectory"], fingerprint_at(current))
@@ -117,7 +117,7 @@ class StoreClaim:
 
     def is_held(self) -> bool:
         """Return whether a run has claimed the store, and has either committed a step or may still be alive."""
-        claim = self._read()
+        claim = self.read()
         return claim is not None and not self._is_abandoned(claim["time_s"])
 
     def check_download(self) -> None:
@@ -133,7 +133,7 @@ class StoreClaim:
                 return
             except Exception as e:  # each storage backend has its own exception types
                 problem = describe_error(e)
-            self._read()  # in an outage, this raises the driver's error
+            self.read()  # in an outage, this raises the driver's error
         raise ConfigError(
             f"{self._remote.address} accepts uploads, but a resume couldn't download them: {problem}; expected a "
             "server that answers requests for parts of a file, or use another checkpoint.store"
@@ -152,7 +152,8 @@ class StoreClaim:
         logs = [[*parse_events(self._remote.read(name).splitlines())] for name in files]
         return is_abandoned(logs, claimed_at, time.time())
 
-    def _read(self) -> dict[str, Any] | None:
+    def read(self) -> dict[str, Any] | None:
+        """Return the claim, or None if there is none. Driver errors propagate."""
         try:
             claim = bounded_json.loads(self._remote.read(CLAIM, bounded_json.MAX_BYTES + 1))
             time_s = float(claim.get("time_s", 0))  # which earlier releases didn't record

@@ -59,6 +59,8 @@ _C_DATA = (ctypes._SimpleCData, ctypes.Array, ctypes.Structure)
 MAX_C_DATA_BYTES = 1 << 20
 """The size of the largest ctypes object that is stored. Changes to a larger one are only named."""
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
+_MADE_ON_DEMAND = ("step", "_opt_called", "_iterator", "_zero_grad_profile_name")
+"""The attributes that PyTorch adds to an optimizer or a loader when it is used."""
 
 
 class LoopNumber(int):
@@ -181,6 +183,16 @@ class Scope:
             return {"__dict__": attributes(value)}
         return self._instance_members(value)
 
+    def hidden_attributes(self, value: Any) -> dict[str, Any]:
+        """Return the attributes of an object that `members` omits, although the object is incomplete without them."""
+        members = self.members(value, Kind.OBJECT)
+        hidden = {name: member for name, member in attributes(value).items() if name not in members}
+        if isinstance(value, nn.Module):
+            return {name: member for name, member in hidden.items() if name not in _MODULE_INTERNALS}
+        if isinstance(value, Optimizer | DataLoader):
+            return {name: member for name, member in hidden.items() if name not in _MADE_ON_DEMAND}
+        return hidden
+
     def _instance_members(self, value: Any) -> dict[str, Any]:
         """Return the attributes and slots of an instance that are inspected, and its class if that is the user's."""
         cls = type(value)
@@ -197,7 +209,7 @@ class Scope:
             found = self._module_members(value, found)
         elif issubclass(cls, Optimizer | DataLoader):
             saved = ("state", "param_groups", "defaults") if id(value) in self.registered else ()
-            for name in (*saved, "step", "_opt_called", "_iterator", "_zero_grad_profile_name"):
+            for name in (*saved, *_MADE_ON_DEMAND):
                 found.pop(name, None)
         for base, is_inspected in self.filters.items():
             if issubclass(cls, base):

@@ -21,8 +21,9 @@ from outlast.state.tracking.derived_tensors import DerivedTensors
 from outlast.state.tracking.frames import Frames
 from outlast.state.tracking.objects import MISSING, Kind, Scope, fill, holds_resource
 from outlast.state.tracking.ownership import ClockReadings, is_listed, prefixes
-from outlast.state.tracking.records import ITERATOR, Record, RecordReader, RecordWriter
+from outlast.state.tracking.records import ITERATOR, Record, RecordReader, RecordWriter, secret_members
 from outlast.state.tracking.snapshot import Change, Entry, Snapshot, array_hash, is_readable
+from outlast.utils import credentials
 from outlast.utils.module_wrappers import unwrap, unwrapped_name
 
 MAX_DATASET_BYTES = 256 << 20
@@ -101,7 +102,10 @@ class TrackedProgram:
         self.frames.globals |= {f"module {name}": variables for name, variables in self.frames.new_modules().items()}
         self.initial = self.snapshot(self._before_load)
         saved = set(map(id, self._saved().values()))
+        credentials.remember_process()
         for key, entry in self.initial.entries.items():
+            for member, secret in () if entry.sample_of else secret_members(entry.kind, entry.contents):
+                credentials.remember(entry.name_of(member), secret)
             is_view_of_saved = entry.kind is Kind.OPAQUE and issubclass(type(entry.value), Tensor)
             if entry.value in derived and not (key in saved or is_view_of_saved) and self.is_tracked(entry.name):
                 self.derived.add(entry)

@@ -16,12 +16,14 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils.data import DataLoader
 
 from outlast.parallel.devices import decode_device, encode_device
 from outlast.state.tracking.objects import MISSING, Kind, LoopNumber, assign, attributes, fill
 from outlast.state.tracking.ownership import CLOCKS
 from outlast.state.tracking.snapshot import Snapshot, is_equal_array
-from outlast.state.value_encoding import Encoder
+from outlast.state.value_encoding import Encoder, UnsupportedValue
+from outlast.utils import credentials
 from outlast.utils.stored_types import SCALARS, class_path, find_class
 
 KEEP = ["keep"]
@@ -102,6 +104,18 @@ def _decode_clock(reader: Reader, place: Place, clock: str, offset_s: float, exa
         return present
     now = CLOCKS[clock]() + offset_s
     return datetime.fromtimestamp(now, reader.decode(example).tzinfo) if example else now
+
+
+def encode_secret(concealed: str) -> list[Any]:
+    """Encode a string that `credentials.conceal` has changed."""
+    return ["secret", concealed]
+
+
+@_decodes("secret")
+def _decode_secret(_: Reader, place: Place, concealed: str) -> str:
+    if credentials.has_placeholder(text := credentials.reveal(concealed)):
+        raise UnsupportedValue
+    return text
 
 
 def encode_torch_device(device: torch.device) -> list[Any]:
@@ -302,6 +316,8 @@ def _is_shared(value: Any, members: Mapping[str, Any]) -> bool:
 def _create(cls: Any, buffers: Mapping[str, bool]) -> Any:
     """Return an instance without calling its constructor. `buffers` says which of a module's are persistent."""
     value = cls.__new__(cls)
+    if isinstance(value, DataLoader):
+        attributes(value)["_iterator"] = None
     if isinstance(value, nn.Module):
         nn.Module.__init__(value)
         for key, is_persistent in buffers.items():

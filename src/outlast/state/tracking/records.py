@@ -38,6 +38,7 @@ from outlast.state.tracking.objects import MISSING, Kind, assign, attributes, fi
 from outlast.state.tracking.ownership import ClockReadings
 from outlast.state.tracking.record_types import DECODERS, KEEP, SUBCLASSED, Place, is_blank, standard_base
 from outlast.state.tracking.snapshot import (
+    KEYED,
     Change,
     Entry,
     Snapshot,
@@ -57,11 +58,15 @@ from outlast.state.value_encoding import (
     assemble,
     split,
 )
+from outlast.utils import credentials
 from outlast.utils.stored_types import SCALARS
 
 MAX_VALUES = 1_000_000
 """The most values that are stored for one variable or attribute. A tensor counts as 20."""
 ITERATOR = "holds an iterator"
+SECRET = "holds a credential"
+_MAX_SETTINGS = 256
+"""A dictionary with more items is data, such as a vocabulary, whose keys don't name credentials."""
 
 
 class Record(NamedTuple):
@@ -72,7 +77,8 @@ class Record(NamedTuple):
         text: Its path, action and value as JSON, or "" if it isn't stored.
         tensors: The large tensors that the text refers to.
         problem: Why a new process can't rebuild the value, if so. A process that has made a similar one updates it.
-        is_optional: Whether it is a resource, an exhausted iterator, or a variable whose absence Python would report.
+        is_optional: Whether it is a resource, a secret, an exhausted iterator, or a variable whose absence Python would
+            report.
         is_in_place: Whether the object with that name has changed, as opposed to being replaced.
     """
 
@@ -148,6 +154,7 @@ class RecordWriter(_References, Encoder):
     ) -> None:
         super().__init__(snapshot, saved)
         self._at, self._clocks, self._verified = at, clocks, verified
+        credentials.remember_process()
         self._earlier: dict[int, tuple[Any, list[Any], dict[Kind, str]]] = {}
         self._originals: dict[tuple[str, int], Any] = {}
         self._trial = TrialReader(snapshot, saved, self._originals)
@@ -164,10 +171,8 @@ class RecordWriter(_References, Encoder):
 
     def write(self, change: Change) -> Record:
         """Return the record of a change."""
-        self.tensors, self._name, self._problems, self._count = [], change.name, dict[Kind, str](), 0
-        self._seen: dict[int, tuple[Any, list[Any], dict[Kind, str]]] = {}
         entry, action, value, text = change.entry, change.action, change.value, ""
-        self._is_history = entry.kind is Kind.SEQUENCE
+        self._begin_record(change.name, is_history=entry.kind is Kind.SEQUENCE)
         try:
             path = self.encode(change.path)
             if value is MISSING:
@@ -192,8 +197,13 @@ class RecordWriter(_References, Encoder):
             self._problems[Kind.OPAQUE] = problem
         is_resource = [*self._problems] == [Kind.RESOURCE] and self._is_resource(value)
         is_temporary = is_exhausted(value) or (change.is_new_variable and bool(text) and problem != ITERATOR)
-        is_optional = is_resource or is_temporary
+        is_optional = is_resource or is_temporary or problem == SECRET
         return Record(self._name, text, self.tensors, problem, is_optional, change.key is MISSING)
+
+    def _begin_record(self, name: str, is_history: bool) -> None:
+        self.tensors, self._name, self._problems, self._count = [], name, dict[Kind, str](), 0
+        self._seen: dict[int, tuple[Any, list[Any], dict[Kind, str]]] = {}
+        self._is_history = is_history
 
     def _round_trip(self, change: Change, text: str) -> str:
         """Decode a value whose name has new types, as a restarted process would. Return what is wrong, if anything."""
@@ -212,6 +222,7 @@ class RecordWriter(_References, Encoder):
         return kind is Kind.RESOURCE or is_own_iterator(value) or (is_new_handle and holds_resource(value))
 
     def _member(self, name: str, value: Any, initial: Any = None) -> Any:
+        credentials.remember(name, value, is_initial=False)
         if self._is_history or not (reading := self._clocks.describe(name, value, initial)):
             return self.encode(value)
         return record_types.encode_clock(self, value, *reading)
@@ -222,6 +233,8 @@ class RecordWriter(_References, Encoder):
 
     def encode(self, value: Any) -> Any:
         """Return a value as JSON. A part that can't be stored is marked, so that the loading process keeps its own."""
+        if type(value) is str:
+            return self._text(value)
         if type(value) in SCALARS:
             return ["id", self._saved_names[value]] if type(value) is int and value in self._saved_names else value
         if (name := self._saved_names.get(id(value))) and not isinstance(value, nn.Module):
@@ -249,6 +262,15 @@ class RecordWriter(_References, Encoder):
             outer |= self._problems
             self._problems = outer
 
+    def _text(self, text: str) -> Any:
+        concealed = credentials.conceal(text)
+        if concealed == text:
+            return text
+        if credentials.is_withheld(text, concealed):
+            self._problems[Kind.VALUE] = SECRET
+            return KEEP
+        return record_types.encode_secret(concealed)
+
     def _unsupported(self, value: Any, kind: Kind) -> list[str]:
         kind = Kind.RESOURCE if is_own_iterator(value) else kind
         self._problems[kind] = ITERATOR if kind is Kind.ITERATOR else f"holds an object of type {type(value).__name__}"
@@ -275,6 +297,8 @@ class RecordWriter(_References, Encoder):
         if contents is None or kind is Kind.VARIABLES:
             raise UnsupportedValue
         self._spend(1 if kind is Kind.GENERATOR else len(contents))
+        for key, secret in secret_members(kind, contents):
+            credentials.remember(f"{self._name}.{key}", secret, is_initial=False)
         if kind is not Kind.OBJECT and self.can_create_subclass(cls):
             return record_types.encode_subclass(self, value, contents)
         if kind is Kind.GENERATOR:
@@ -286,20 +310,30 @@ class RecordWriter(_References, Encoder):
             return [*head, [*map(self.encode, parts)]]
         if cls.__module__ in ("builtins", "functools") or isinstance(value, type):
             raise UnsupportedValue
-        can_create = self._can_recreate(value)
-        if not can_create:
-            self._unsupported(value, kind)
-        return record_types.encode_object(self, value, contents, can_create)
+        hidden = self.snapshot.scope.hidden_attributes(value)
+        if self._can_recreate(value, hidden):
+            return record_types.encode_object(self, value, contents | hidden, can_create=True)
+        self._unsupported(value, kind)
+        return record_types.encode_object(self, value, contents, can_create=False)
 
-    def _can_recreate(self, value: Any) -> bool:
-        """Return whether decoding may build an equivalent of an object from its attributes."""
+    def _can_recreate(self, value: Any, hidden: Mapping[str, Any]) -> bool:
+        """Return whether decoding may build a complete copy of an object, which includes the `hidden` attributes."""
         is_saved = id(value) in self._saved_names
         if isinstance(value, nn.Module):
-            if value._forward_hooks or value._forward_pre_hooks:
+            if value._forward_hooks or value._forward_pre_hooks or value._backward_hooks or value._backward_pre_hooks:
                 return False
             # The model's tensors are loaded before its new layers would be built, so those must have none of their own.
             is_saved = is_saved and has_own_tensors(value)
-        return self.can_create(type(value)) and not is_saved
+        return self.can_create(type(value)) and not is_saved and (not hidden or self._can_store(hidden))
+
+    def _can_store(self, members: Mapping[str, Any]) -> bool:
+        """Return whether some attributes can be encoded completely. This writer's state doesn't change."""
+        trial = RecordWriter(self.snapshot, self._saved, self._clocks, self._at, self._verified)
+        trial._begin_record(self._name, is_history=True)
+        trial._earlier = self._earlier | self._seen
+        for each in members.values():
+            trial.encode(each)
+        return not trial._problems
 
     def _array(self, value: Any) -> Any:
         """Return a tensor or array as an alias of a saved tensor, as a view of another one, or by its elements."""
@@ -483,6 +517,18 @@ class TrialReader(RecordReader):
                 return value
             case _:
                 return super().decode(plain, present, created)
+
+
+def secret_members(kind: Kind, contents: Any) -> list[tuple[str, str]]:
+    """Return the names and values of the secrets among an object's attributes, or the items of a small dictionary."""
+    if kind not in KEYED or contents is None or (kind is Kind.DICT and len(contents) > _MAX_SETTINGS):
+        return []
+    return [
+        (key, value)
+        for key, value in contents.items()
+        if type(key) is type(value) is str
+        if credentials.is_secret(key, value)
+    ]
 
 
 def _reordered(initial: Sequence[Any] | None, items: Sequence[Any]) -> tuple[np.ndarray, list[Any]]:

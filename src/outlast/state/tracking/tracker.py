@@ -7,6 +7,7 @@ import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from enum import Enum
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -16,15 +17,15 @@ from torch import Tensor, nn
 from outlast.config import remedies
 from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.earlier_attributes import EarlierFormat
-from outlast.state.stateful_objects import StatefulObjects
+from outlast.state.stateful_objects import StatefulObjects, display_name
 from outlast.state.tracking.derived_tensors import DerivedTensors
 from outlast.state.tracking.frames import user_frames
 from outlast.state.tracking.hook_flags import HookFlags
 from outlast.state.tracking.objects import MISSING, Kind, holds_resource, is_native_or_process
 from outlast.state.tracking.ownership import Comparison, is_listed, summarize
 from outlast.state.tracking.program import TrackedProgram
-from outlast.state.tracking.records import ITERATOR, Record
-from outlast.state.tracking.snapshot import Change, Entry, Limits, Snapshot, is_same
+from outlast.state.tracking.records import ITERATOR, SECRET, Record
+from outlast.state.tracking.snapshot import Change, Entry, Limits, Snapshot, is_exhausted, is_same
 from outlast.state.tracking.stored import TrackedState
 from outlast.utils.startup_notices import SEE_STATE, NoticeCode, StartupNotice
 
@@ -35,6 +36,10 @@ _MAX_COMPARED, _MAX_CHANGING = 500, 2000
 _DERIVED = (
     "warning: {} was computed from the training state inside `with outlast.run` and isn't saved, so a restart computes "
     "it from trained weights. If training depends on it, compute it above `outlast.run`"
+)
+_LATE_CLASS = (
+    "warning: the class of {} didn't exist when the run began, so a restart can't load the checkpoint. Define or "
+    "import it before training"
 )
 _HASHING_SHARE = 0.01
 """The share of the run's time that may go to hashing large arrays. Only the start and exported states may exceed it."""
@@ -82,8 +87,9 @@ class StateTracker:
         self._committed: Snapshot | None = None
         """Their state after the last commit, while a peer may ask for it."""
         self._records: list[Record] | None = None
-        self._reassigned: dict[str, tuple[Callable[[], Any], int]] = {}
-        """For each variable that gets a new iterator in every step: the last one seen, and `num_commits` then."""
+        self._reassigned: dict[str, tuple[Callable[[], Any], int, Callable[[], Any]]] = {}
+        """For each variable that gets a new iterator in every step: the last one seen, `num_commits` then, and a
+        function that reads the variable."""
         self._may_hash_at = 0.0
         self._optional: dict[str, Callable[[], Any]] = {}
         """References to the optional values that couldn't be stored at the last examination, by name."""
@@ -147,7 +153,7 @@ class StateTracker:
         self.hint = self.hint if self.loaded else ""
         self.loaded = self.summary = self._records = self._committed = None
         self.num_commits += 1
-        is_required = is_checkpoint or self.num_commits <= 2
+        is_required = self._has_kept_iterator() or is_checkpoint or self.num_commits <= 2
         if is_due := is_required or step.bit_count() == 1:
             is_complete, ranks = self._compare_large_arrays(is_required), self._objects.ranks
             records, self.summary = self._examine()
@@ -156,6 +162,19 @@ class StateTracker:
             self.compare([] if ranks.layout else ranks.all(self.summary), "ranks")  # each rank of a mesh saves its own
         self.program.clocks.is_starting = self.num_commits < 2
         return is_due
+
+    def _has_kept_iterator(self) -> bool:
+        """Return whether a variable that has had a new iterator in every step has kept one since the last commit."""
+        if self._reassigned:
+            self.program.read_frames()
+        is_kept = False
+        for name, (iterator, _, read) in [*self._reassigned.items()]:
+            value = read()
+            if value is iterator() and isinstance(value, Iterator) and not is_exhausted(value):
+                is_kept = True
+            else:
+                self._reassigned[name] = _reference(value), self.num_commits, read
+        return is_kept
 
     def _compare_large_arrays(self, is_required: bool) -> bool:
         """Hash the large arrays completely, if that is required or within their share of time. Return whether it is."""
@@ -220,7 +239,10 @@ class StateTracker:
         saved = [name for name in names if name not in reasons]
         message = "also saving what training has changed: {}. You can exclude a name"
         self.report(saved, message, "saved_values")
-        reasons |= self.program.ignored
+        self.report(sorted(map(display_name, self._objects.references.late_classes)), _LATE_CLASS)
+        withheld = [record.name for record in self.state().records if record.problem == SECRET]
+        withheld += map(display_name, self._objects.references.withheld)
+        reasons |= dict.fromkeys(sorted(withheld), f"it {SECRET}") | self.program.ignored
         for reason in sorted(set(reasons.values()) - {""}):
             self.report([name for name in reasons if reasons[name] == reason], f"not saving {{}}: {reason}")
 
@@ -253,10 +275,11 @@ class StateTracker:
         for change, record in zip(changes, records, strict=True):
             if not change.is_new_variable or record.problem != ITERATOR:
                 continue
-            iterator, num_commits = self._reassigned.pop(change.name, (None, 0))
+            iterator, num_commits, _ = self._reassigned.pop(change.name, (None, 0, None))
             is_reassigned = iterator and (iterator() is not change.value or num_commits == self.num_commits)
             if is_reassigned or self.num_commits <= 1:
-                self._reassigned[change.name] = _reference(change.value), self.num_commits
+                read = partial(change.entry.value.get, change.key)
+                self._reassigned[change.name] = _reference(change.value), self.num_commits, read
                 names.add(change.name)
         return [record._replace(is_optional=True) if record.name in names else record for record in records]
 
@@ -332,7 +355,8 @@ class StateTracker:
             self.report(
                 [record.name],
                 f"warning: {{}} has changed, but {record.problem}, which a restart can't restore. If training depends "
-                "on it, derive it from the step or epoch number, or use plain values and tensors",
+                "on it, create it before training, derive it from the step or epoch number, or use plain values and "
+                "tensors",
             )
 
     def compare(self, summaries: Sequence[Mapping[str, Any]], between: str = "groups") -> None:

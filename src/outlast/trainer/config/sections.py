@@ -23,6 +23,7 @@ from outlast.config.settings import (
 from outlast.config.store_urls import absolute_location
 from outlast.config.trainer_entry_points import DEFAULT_TRAINER
 from outlast.trainer.config.hub_ids import absolute_or_hub_id
+from outlast.utils.credentials import has_credential_name, is_secret
 
 
 def lora(default: Any) -> Any:
@@ -394,10 +395,12 @@ _BUILTIN_KEYS = {key for key, _ in leaf_values(Config()) if not key.startswith("
 def trajectory_fields(c: Config) -> dict[str, Any]:
     """Return the settings that affect the trained weights, by `section.key`.
 
-    Fields of custom sections are assumed to do so unless their metadata has `trajectory: False`.
+    Fields of custom sections are assumed to do so unless their metadata has `trajectory: False`, or they are
+    credentials, which any restart may set or replace.
     """
     return {
         key: value
         for key, value, marks in marked_values(c)
         if marks.get("trajectory", key not in _BUILTIN_KEYS) and (c.adapter.rank or not marks.get("lora"))
+        if not (is_secret(key, value) or (value in ("", None) and has_credential_name(key)))
     }

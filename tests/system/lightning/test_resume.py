@@ -1,0 +1,105 @@
+"""What a Lightning run checks and restores when it is started again."""
+
+import os
+import signal
+from pathlib import Path
+from typing import Any
+
+import lightning as L
+import pytest
+import torch
+import torchmetrics
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset
+
+from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
+from outlast.lightning import survive
+
+
+class Chunks(IterableDataset):
+    def __init__(self, module: L.LightningModule) -> None:
+        self.module = module
+
+    def __iter__(self) -> Any:
+        generator = torch.Generator().manual_seed(self.module.global_step)
+        for _ in range(6):
+            yield torch.randn(4, generator=generator) + 0.1 * self.module.global_step
+
+
+class Module(L.LightningModule):
+    def __init__(self, weights: list[float], stop: int) -> None:
+        super().__init__()
+        self.body, self.head = nn.Linear(4, 4), nn.Linear(4, 2)
+        self.class_weights, self._stop, self.num_batches = torch.tensor(weights), stop, 0
+
+    def on_train_start(self) -> None:
+        self.body.register_forward_hook(lambda _, __, output: 2 * output)
+        if self.trainer.is_global_zero:
+            self.file = Path(self.trainer.default_root_dir, "log").open("a" if self.global_step else "w")  # noqa: SIM115
+
+    def on_train_end(self) -> None:
+        with self.file:
+            self.file.write("ended\n")
+
+    def on_train_epoch_start(self) -> None:
+        self.scale = 1 / (self.current_epoch + 2)
+
+    def training_step(self, x: torch.Tensor) -> torch.Tensor:
+        return (self.head(self.body(x)).square() * self.class_weights).mean() * self.scale
+
+    def on_train_batch_end(self, *_: Any) -> None:
+        self.num_batches += 1
+        if self.global_step == self._stop:
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    def configure_optimizers(self) -> Any:
+        return torch.optim.AdamW(self.head.parameters(), 0.1)
+
+
+class Unfreezing(L.pytorch.callbacks.BaseFinetuning):
+    def freeze_before_training(self, module: Any) -> None:
+        self.freeze(module.body)
+
+    def finetune_function(self, module: Any, epoch: int, optimizer: Any) -> None:
+        if epoch == 1:
+            self.unfreeze_and_add_param_group(module.body, optimizer)
+
+
+class LateObjects(L.Callback):
+    metric = copy = None
+
+    def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
+        if self.metric is None:
+            self.metric, self.copy = torchmetrics.MeanMetric(), Module([1.0], -1)
+        self.metric.reset()
+        assert self.metric(1.0) == 1 and self.copy.dtype == torch.float32
+
+
+def fit(directory: Path, weights: Any = (1.0, 1.0), stop: int = -1, callback: Any = Unfreezing) -> tuple[Any, ...]:
+    torch.manual_seed(0)
+    module = Module([*weights], stop)
+    options = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False, "callbacks": [callback()]}
+    trainer = L.Trainer(
+        default_root_dir=directory, max_epochs=3, accumulate_grad_batches=2, accelerator="cpu", **options
+    )
+    survive(trainer).fit(module, DataLoader(Chunks(module)))
+    values = module.head(module.body(torch.ones(4))).tolist()
+    return values, trainer.global_step, module.scale, module.num_batches, len(trainer.optimizers[0].param_groups)
+
+
+def test_a_finished_run_is_returned_only_for_the_same_loss(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    expected = fit(tmp_path)
+    assert fit(tmp_path) == expected
+    assert "verified the finished run" in capsys.readouterr().out and (tmp_path / "log").read_text() == "ended\n" * 2
+    with pytest.raises(SystemExit, match=str(EXIT_REFUSED)):
+        fit(tmp_path, (1.0, 9.0))
+    assert "holds another experiment" in capsys.readouterr().err
+
+
+def test_a_stream_of_the_step_and_late_objects_resume(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
+        fit(tmp_path / "resumed", stop=5, callback=LateObjects)
+    out = capsys.readouterr().out
+    assert "LateObjects.metric has changed, but holds an object of type MeanMetric" in out
+    assert "LateObjects.copy has changed" not in out
+    assert fit(tmp_path / "resumed", callback=LateObjects) == fit(tmp_path / "undisturbed", callback=LateObjects)

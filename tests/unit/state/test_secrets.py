@@ -1,0 +1,110 @@
+"""A secret is in no fingerprint and no checkpoint, and replacing it changes nothing."""
+
+import dataclasses
+import json
+import re
+from pathlib import Path
+
+import pytest
+from tracked_scripts import train, train_until
+
+from outlast.config import kept_toml
+from outlast.errors import EXIT_REFUSED, UserError
+from outlast.state.fingerprint.entries import FingerprintEntries
+from outlast.state.storage.checkpoint_files import check_changes
+from outlast.state.storage.run_identity import NOTES, differences
+from outlast.trainer.config.sections import Config, trajectory_fields
+from outlast.utils import credentials
+from tests.unit.state.fingerprint.test_fingerprint import build, fingerprint
+from tests.unit.utils.test_credentials import forget_secrets, no_known_secrets  # noqa: F401
+
+EVERYWHERE = {
+    "setup": """
+model.hf_token, client, headers = "MARK_attribute_" + VERSION, Meter(), None
+client.settings = {"password": "MARK_item_" + VERSION}
+class Uploads:
+    def __init__(self):
+        self.api_key, self.count = "MARK_state_" + VERSION, 0
+    def state_dict(self):
+        return dict(vars(self))
+    def load_state_dict(self, state):
+        vars(self).update(state)
+others = [uploads := Uploads()]""",
+    "update": """
+uploads.count += 1
+if step == 1:
+    headers = {"Authorization": "Bearer " + os.environ["REPORT_API_KEY"], "X": client.settings["password"], "n": 1}
+    run.state["url"] = "https://host/?key=" + os.environ["REPORT_API_KEY"]""",
+    "result": "headers, vars(uploads), run.state['url']",
+}
+
+
+def files_with(folder: Path, mark: str) -> list[Path]:
+    files = (file for file in folder.rglob("*") if file.is_file() and file.name != "train.py")
+    return [file for file in files if mark.encode() in file.read_bytes()]
+
+
+def on_host(patch: pytest.MonkeyPatch, version: str) -> dict[str, str]:
+    """Act as a new process that has one version of all secrets, and return the script's lines."""
+    forget_secrets(patch)
+    patch.setenv("REPORT_API_KEY", f"MARK_variable_{version}")
+    return {place: text.replace("VERSION", repr(version)) for place, text in EVERYWHERE.items()}
+
+
+def test_a_resumed_run_has_the_new_hosts_secrets_wherever_it_had_the_old(tmp_path, monkeypatch, capsys):
+    expected = train(tmp_path / "undisturbed", on_host(monkeypatch, "2"))
+    train_until(tmp_path / "resumed", on_host(monkeypatch, "1"), 5)
+    assert train(tmp_path / "resumed", on_host(monkeypatch, "2")) == expected
+    assert not files_with(tmp_path, "MARK") and not re.search("warning|MARK|trained with", capsys.readouterr().out)
+    digests = {json.loads(file.read_text())["digest"] for file in tmp_path.glob("*/done.json")}
+    assert len(digests) == 1
+
+
+def test_a_secret_that_training_has_obtained_is_withheld_and_named_once(tmp_path, capsys):
+    lines = {"update": "access_token = f'MARK_login_{step}'\nrun.state['api_key'] = f'MARK_other_{step}'"}
+    train(tmp_path, lines, checkpoint_every=2)
+    out = capsys.readouterr().out
+    assert not files_with(tmp_path, "MARK") and "warning" not in out
+    assert len(re.findall(r"not saving .*access_token.*: it holds a credential", out)) == out.count("credential") == 1
+
+
+def test_a_token_that_changes_the_training_is_still_compared(tmp_path):
+    train_until(tmp_path, {"setup": "model.eos_token = '<|endoftext|>'"}, 2)
+    with pytest.raises(SystemExit, match=str(EXIT_REFUSED)):
+        train(tmp_path, {"setup": "model.eos_token = '<|im_end|>'"})
+
+
+def with_token(token: str | None) -> dict:
+    return fingerprint([*build(), FingerprintEntries({}, {"hparams": {"hf_token": token}})])
+
+
+def test_an_earlier_releases_secret_is_compared_but_never_shown_or_stored_again(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(credentials, "is_secret", lambda *_: False)
+        earlier = {key: value for key, value in with_token("MARK_first").items() if key != NOTES}
+    assert "MARK_first" in json.dumps(earlier)
+    same = with_token("MARK_first")
+    assert not differences(earlier, same) and "MARK" not in json.dumps(same)
+    assert not differences(earlier, json.loads(json.dumps(same))), "the store's claim matches the new checkpoints"
+    for token in ("MARK_second", None):
+        with pytest.raises(UserError, match=r"different contents of hparams\.hf_token") as error:
+            check_changes(earlier, with_token(token), (), "run", flags=False)
+        changes = check_changes(earlier, with_token(token), ["hparams.hf_token"], "run", flags=False)
+        assert "MARK" not in f"{error.value}{changes}"
+
+
+def test_a_custom_section_of_the_built_in_trainer_stores_no_secret():
+    @dataclasses.dataclass(frozen=True)
+    class Reports:
+        api_key: str = ""
+        every: int = 1
+
+    @dataclasses.dataclass(frozen=True)
+    class WithReports(Config):
+        reports: Reports = dataclasses.field(default_factory=Reports)
+
+    config = WithReports(reports=Reports("MARK_setting"))
+    assert trajectory_fields(config) == trajectory_fields(WithReports()) and "reports.every" in trajectory_fields(
+        config
+    )
+    assert "MARK" not in kept_toml(config)
