@@ -112,6 +112,10 @@ class EventBase(_C.Event):
     def __new__(cls, external: bool = False, **options: bool) -> "EventBase":
         return super().__new__(cls, device="cuda", **options)
 
+    def elapsed_time(self, end: "EventBase") -> float:
+        """Return one millisecond, because time isn't simulated. The inherited method accepts no subclass."""
+        return 1.0
+
 
 class GraphBase:
     """The base class of `torch.cuda.CUDAGraph`."""

@@ -16,13 +16,15 @@ model.db_password, model.hf_token = Path("password").read_text(), sys.argv[2]
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 print({"db_password": model.db_password}, sys.argv, os.environ["REPORT_API_KEY"])
 with outlast.run("run", model, optimizer, data=data, steps=4, checkpoint_every=1) as run:
+    if os.environ["FAILS"] == "at once":
+        raise RuntimeError(f"no access with {model.db_password} {model.hf_token} {os.environ['REPORT_API_KEY']}")
     for step in run:
         for x in step:
             model(x).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
         used = run.state["used"] = f"{model.db_password} {model.hf_token} {os.environ['REPORT_API_KEY']}"
-        if step == 3 and "FAILS" in os.environ:
+        if step == 3 and os.environ["FAILS"]:
             while not any(Path("../store/checkpoints").glob("*/manifest.json")):
                 time.sleep(0.05)
             print(f"retrying with {used}")
@@ -35,17 +37,18 @@ def test_marked_secrets_stay_on_the_host_and_can_be_replaced(tmp_path):
     (tmp_path / "alert.py").write_text(
         f"import sys; print(sys.argv, sys.stdin.read(), file=open({str(alerts)!r}, 'a'))"
     )
-    for number, env in enumerate([{"FAILS": "1"}, {}]):
+    for number, fails in enumerate(["at once", "in step 3", ""]):
         (host := tmp_path / f"host{number}").mkdir()
         (host / "train.py").write_text(SCRIPT)
         (host / "password").write_text(f"MARK_attribute_{number}")
         flags = ["--groups=1", "--run-dir=run", "--page=off", f"--checkpoint.store={store}"]
         flags += ["--alerts.to", f"{sys.executable} -S {tmp_path}/alert.py --token MARK_alert_{number}"]
         args = ["--", "--hf_token", f"MARK_argument_{number}"]
-        result = outlast("launch", "train.py", *flags, *args, cwd=host, REPORT_API_KEY=f"MARK_variable_{number}", **env)
-        assert bool(result.returncode) == bool(env), result.stdout + result.stderr
+        env = {"REPORT_API_KEY": f"MARK_variable_{number}", "FAILS": fails}
+        result = outlast("launch", "train.py", *flags, *args, cwd=host, **env)
+        assert bool(result.returncode) == bool(fails), result.stdout + result.stderr
         assert not [file for file in files_with(host / "run", "MARK") if file.stat().st_mode & 0o077]
     assert "resumed from step" in result.stdout and "warning" not in result.stdout, result.stdout
     assert not files_with(store, "MARK") and files_with(store, "login failed with <secret> <secret> <secret>")
     sent = alerts.read_text().replace("'--token', 'MARK_alert", "")
-    assert "login failed" in sent and "MARK" not in sent
+    assert "no access with <secret>" in sent and "MARK" not in sent
