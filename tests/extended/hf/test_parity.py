@@ -215,7 +215,7 @@ def test_a_second_call_of_train_continues_training_and_also_resumes(tmp_path: Pa
     for trainer in (plain, plain, wrapped, wrapped):
         trainer.train()
     assert_weights(wrapped, plain, 1e-4)
-    again = survive(make(tmp_path, optim="adamw_torch", callbacks=[on("on_step_begin", lambda **_: pytest.fail())]))
+    again = survive(make(tmp_path, optim="adamw_torch", callbacks=[on("on_step_end", lambda **_: pytest.fail())]))
     again.train()
     again.train()
     assert_weights(again, wrapped, 0.0)
