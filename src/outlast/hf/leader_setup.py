@@ -5,15 +5,13 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from torch.utils.hooks import RemovableHandle
-
 from outlast.api.integrations.callback_setup import RECORDS, SetupHook
 from outlast.api.integrations.interface import IntegrationRun
 from outlast.config.launch_context import launch_context
-from outlast.effects.program_watch import ProgramWatch
-from outlast.effects.watch import ONCE
+from outlast.effects.start_hook import undone_by
 from outlast.gradients.numerics.rng import RngState
 from outlast.state.tracking.objects import holds_resource
+from outlast.state.tracking.snapshot import Change
 from outlast.utils.patching import replaced
 
 
@@ -63,18 +61,14 @@ class LeaderSetup:
     def _undone(self, kept: Collection[str]) -> Iterator[None]:
         """Context manager that removes new torch hooks, and undoes changes except to resources and the `kept` names."""
         t = self._trainer
-        initialize = RemovableHandle.__init__
-        watch = ProgramWatch(self._run.tracker.program, limits=ONCE, reads_large_arrays=True)
         rng = RngState()
 
-        def remove_later(handle: RemovableHandle, *args: Any, **kwargs: Any) -> None:
-            initialize(handle, *args, **kwargs)
-            stack.enter_context(handle)
+        def is_kept(change: Change) -> bool:
+            return change.key in kept or holds_resource(change.value)
 
-        with ExitStack() as stack, replaced(RemovableHandle, "__init__", remove_later):
+        with ExitStack() as stack, undone_by(stack, self._run.tracker.program, is_kept) as lasting:
             with replaced(t, "control", copy.copy(t.control)):
                 yield
-        lasting = watch.undo(c for c in watch.changes() if c.key not in kept and not holds_resource(c.value))
         self._run.tracker.report(
             [change.name for change in lasting],
             "warning: on_train_begin has run again in a new leader and has changed {}, which can't be undone. If "
