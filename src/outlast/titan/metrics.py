@@ -1,6 +1,7 @@
 """torchtitan's TensorBoard and Weights & Biases output, as one run that the current leader writes."""
 
 import os
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,7 @@ import torch.distributed as dist
 from outlast.state.storage.tracker_ids import first_id
 from outlast.titan import internals, logger_internals
 from outlast.titan.starting_point import StartingPoint
+from outlast.trackers.wandb_client import REOPEN_INTERVAL_S
 from outlast.utils.default_env import default_env_vars
 from outlast.utils.log import logger
 
@@ -30,6 +32,8 @@ class LeaderLogger:
         self._trainer, self._start, self._store, self._is_leader = trainer, start, store, is_leader
         self._custom = logger_internals.close_configured_loggers(trainer)
         self._writers: list[Any] | None = None
+        self._retry_at_s: float | None = None
+        """The monotonic time at which a Weights & Biases run that has failed to open is tried again."""
 
     def log(self, metrics: dict[str, Any], step: int) -> None:
         """Write a step's metrics, if this group leads."""
@@ -37,6 +41,8 @@ class LeaderLogger:
             return
         if self._writers is None:
             self._writers = self._open()
+        elif self._retry_at_s is not None and time.monotonic() >= self._retry_at_s:
+            self._writers += self._open(is_retry=True)
         for each in (*self._custom, *self._writers):
             each.log(metrics, step)
         for each in self._writers:
@@ -49,7 +55,9 @@ class LeaderLogger:
         for each in writers:
             each.close()
 
-    def _open(self) -> list[Any]:
+    def _open(self, is_retry: bool = False) -> list[Any]:
+        """Return the configured writers, or with `is_retry` only that of Weights & Biases."""
+        self._retry_at_s = None
         config, writers = self._trainer.config, list[Any]()
         metrics, rank = config.metrics, dist.get_rank()
         is_metrics_rank = rank == internals.metrics_rank(self._trainer)
@@ -59,13 +67,18 @@ class LeaderLogger:
             if not is_metrics_rank and (configured.is_for_one_rank or not metrics.save_for_all_ranks):
                 continue
             if not issubclass(configured.cls, internals.metrics_module().WandBLogger):
-                writers.append(configured.build(log_dir=str(directory)))
+                if not is_retry:
+                    writers.append(configured.build(log_dir=str(directory)))
                 continue
+            began_s = time.monotonic()
             try:
                 own = os.environ.get("WANDB_RUN_ID") or f"{self._start.wandb}-{rank}"
                 run_id = first_id(self._store, f"wandb-titan-{rank}", own)
                 with default_env_vars(WANDB_RUN_ID=run_id, WANDB_RESUME="allow"):
                     writers.append(configured.build(log_dir=str(directory)))
             except Exception as e:  # training continues
-                logger.warning(f"warning: metrics are not sent to Weights & Biases: {e}")
+                if not is_retry:
+                    logger.warning(f"warning: metrics are not sent to Weights & Biases until a retry succeeds: {e}")
+                # An attempt blocks training, so the wait for the next one grows with its duration.
+                self._retry_at_s = time.monotonic() + max(REOPEN_INTERVAL_S, 20 * (time.monotonic() - began_s))
         return writers

@@ -14,6 +14,8 @@ _RETRY_SETTINGS = {"init_timeout": 86400.0, "x_graphql_retry_max": 10_000}
 """The settings with which `wandb.init` keeps trying for a day."""
 FINISH_TIMEOUT_S = 600.0
 """The default limit for a run's last upload, which otherwise keeps a finished job's host for a whole outage."""
+REOPEN_INTERVAL_S = 30.0
+"""The time after which a run that couldn't be opened is tried again."""
 _PRIVATE_NAMES = ("sdk.wandb_run.Run._finish", "sdk.lib.module.set_global", "sdk.lib.module.unset_globals")
 _RETRYING_MODULES = ("wandb.sdk.lib.retry", "opentelemetry.exporter.otlp.common.http")
 

@@ -8,6 +8,7 @@ import atexit
 import inspect
 import os
 import sys
+import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, wait
@@ -17,7 +18,7 @@ from typing import Any
 
 from outlast.config.launch_context import launch_context
 from outlast.trackers.leadership import leadership
-from outlast.trackers.wandb_client import background_settings, keep_running
+from outlast.trackers.wandb_client import REOPEN_INTERVAL_S, background_settings, keep_running
 from outlast.utils.background import DaemonThreadPool
 from outlast.utils.formatting import pluralize
 from outlast.utils.log import logger
@@ -58,6 +59,9 @@ class SharedRun:
         """The real run, unless it is closed."""
         self._closed: Future[None] | None = None
         self._is_opening = False
+        self._failed_at_s: float | None = None
+        """The monotonic time at which the current attempt to open the run was found to have failed."""
+        self._has_warned = False
         self._metrics, self._queued = list[Call](), deque[Call](maxlen=MAX_QUEUED_CALLS)
         self._logged: dict[str, Any] = {}
         """The last queued value of each metric."""
@@ -99,9 +103,7 @@ class SharedRun:
 
     def _open(self) -> Future[Any]:
         """Start to open the run, and wait for a short time."""
-        settings = background_settings(self._settings)
-        # With "create_new", the other thread leaves `wandb.run` alone.
-        self._opened = _in_background(partial(self._init, settings=settings, reinit="create_new", **self._config()))
+        self._opened = self._start_attempt()
         self._is_opening, self._num_interruptions = True, leadership.num_interruptions
         timeout_s = TRAINING_WAIT_S if self._is_online and _is_training() else SCRIPT_WAIT_S
         if not wait([self._opened], timeout_s).done:
@@ -111,9 +113,28 @@ class SharedRun:
             )
         return self._opened
 
+    def _start_attempt(self) -> Future[Any]:
+        self._failed_at_s = None
+        settings = background_settings(self._settings)
+        # With "create_new", the other thread leaves `wandb.run` alone.
+        return _in_background(partial(self._init, settings=settings, reinit="create_new", **self._config()))
+
+    def _retry_when_due(self, error: BaseException, is_urgent: bool) -> None:
+        """Follow a failed attempt to open the run with another. Calls are queued meanwhile."""
+        if not self._has_warned:
+            logger.warning(f"warning: metrics are not sent to Weights & Biases until a retry succeeds: {error}")
+        self._has_warned = True
+        self._failed_at_s = self._failed_at_s or time.monotonic()
+        if is_urgent or time.monotonic() >= self._failed_at_s + REOPEN_INTERVAL_S:
+            self._opened = self._start_attempt()
+
     def _finish_opening(self, timeout_s: float) -> None:
         """Give the program the real run if that opens in time, and send what the program has written meanwhile."""
-        if not (self._opened and self._is_opening and wait([self._opened], timeout_s).done):
+        if not (self._opened and self._is_opening):
+            return
+        if self._opened.done() and (error := self._opened.exception()):
+            self._retry_when_due(error, is_urgent=timeout_s > 0)
+        if not wait([self._opened], timeout_s).done or self._opened.exception():
             return
         self._is_opening, config = False, dict(self.handle.config)
         # A disabled run's summary also has the logged values, which the real run may aggregate.

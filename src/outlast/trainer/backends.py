@@ -17,7 +17,13 @@ from pathlib import Path
 from outlast.config.class_loader import load_class
 from outlast.trackers.leadership import leadership
 from outlast.trackers.tensorboard_files import order_event_files
-from outlast.trackers.wandb_client import background_settings, keep_running, lacks_api_key, protect_random_state
+from outlast.trackers.wandb_client import (
+    REOPEN_INTERVAL_S,
+    background_settings,
+    keep_running,
+    lacks_api_key,
+    protect_random_state,
+)
 from outlast.trainer.config import Metrics
 from outlast.utils.log import STDERR, logger
 
@@ -96,16 +102,29 @@ class WandB(Backend):
             resume="allow",
             settings=settings,
         )
+        self._is_open = False
+        self._failed_at_s: float | None = None
         self._open()
 
     def _open(self) -> None:
-        self.run, self._is_open = self._init(), True
+        """Open the run, unless an attempt has just failed."""
+        if self._failed_at_s is not None and time.monotonic() < self._failed_at_s + REOPEN_INTERVAL_S:
+            return
+        try:
+            self.run = self._init()
+        except Exception as e:
+            if self._failed_at_s is None:
+                logger.warning(f"warning: metrics are not sent to Weights & Biases until a retry succeeds: {e}")
+            self._failed_at_s = time.monotonic()
+            return
+        self._is_open = True
         self.run.define_metric("*", step_metric="step")  # steps repeat after resuming from a checkpoint
 
     def _log(self, values: dict[str, object]) -> None:
         if not self._is_open:
             self._open()
-        self.run.log(values)
+        if self._is_open:
+            self.run.log(values)
 
     def suspend(self) -> None:
         """Close the run until the next value is logged, without marking it as finished."""
@@ -123,7 +142,8 @@ class WandB(Backend):
         self._log({"step": step, name: wandb.Html(f"<pre>{html.escape(text)}</pre>")})
 
     def close(self) -> None:
-        self.run.finish()
+        if self._is_open:
+            self.run.finish()
 
 
 def load_backends(config: Metrics) -> list[type[Backend]]:

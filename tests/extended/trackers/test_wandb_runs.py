@@ -112,3 +112,28 @@ lead(False)
 wandb.log({"step": 1})
 """
     assert "lacks functions" in run(tmp_path, {"WANDB_MODE": "disabled"}, script)
+
+
+def test_a_run_that_a_new_leader_fails_to_open_is_tried_again(tmp_path: Path) -> None:
+    script = """
+wandb_shared_run.REOPEN_INTERVAL_S = 0.0
+wandb.init()
+assert not lead(False)
+(shared,) = outlast.api.wandb_runs.opened
+init, failures = shared._init, [wandb.errors.CommError("the proxy is restarting")] * 2
+
+def init_or_fail(**kwargs):
+    if failures and kwargs.get("mode") != "disabled":
+        raise failures.pop()
+    return init(**kwargs)
+
+shared._init = init_or_fail
+assert not lead()
+wandb.log({"step": 1})
+eventually(lead, "the run opens")
+wandb.log({"step": 2})
+launch_context.has_finished = True
+"""
+    with wandb_service() as service:
+        output = run(tmp_path, service.env(tmp_path), f"import outlast{script}")
+    assert output.count("until a retry succeeds") == 1 and service.history("step") == [1, 2]

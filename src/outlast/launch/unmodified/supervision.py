@@ -19,6 +19,7 @@ from outlast.launch.unmodified.output_dirs import OutputDirs
 from outlast.launch.unmodified.plain_loop import supervise_training
 from outlast.launch.unmodified.torchft_scripts import reject_managers
 from outlast.launch.unmodified.trainer_hooks import TrainerHooks
+from outlast.trackers.mlflow_callback import defer_during_outages
 from outlast.trackers.tensorboard_files import order_event_files
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.log import logger
@@ -49,6 +50,7 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
     records = Path(config.job.run_dir, RECORDS).absolute() if output_dirs else None
     if is_replicated:
         when_imported("wandb", partial(share_runs, records, config.checkpoint.store, os.environ.get("WANDB_RUN_ID")))
+        when_imported("transformers.integrations.integration_utils", defer_during_outages)
     if records:
         when_imported("transformers.trainer_callback", partial(initialize_once, records))
 
