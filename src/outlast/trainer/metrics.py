@@ -11,10 +11,12 @@ from pathlib import Path
 
 import torch
 
+from outlast.config.launch_context import launch_context
 from outlast.trainer.backends import Backends
 from outlast.trainer.config import Config
 from outlast.utils.formatting import format_duration
 from outlast.utils.log import logger
+from outlast.utils.rank_env import RankEnv
 
 
 class Metrics:
@@ -44,6 +46,8 @@ class Metrics:
         self._gpu = device if device is not None and device.type == "cuda" else None
         self._peak_flops = 1e12 * (config.metrics.peak_tflops or gpu_tflops(self._gpu))
         self._flops, self._ranks, self._is_cross_entropy = flops, ranks, is_cross_entropy
+        self._has_own_console = not launch_context.is_launched and RankEnv.from_env().rank == 0
+        """Whether this is rank 0 of a group that was started by hand, whose terminal shows no leader's lines."""
         self.restart_clock()
 
     def restart_clock(self) -> None:
@@ -79,12 +83,13 @@ class Metrics:
         if not any(step % every == 0 or step in (1, last) for step in steps):
             return
         step = steps[-1]
-        if speaks:
+        if speaks or self._has_own_console:
             seconds = max(time.perf_counter() - self._window_start, 1e-9)
             performance = self._performance_metrics(seconds, values.get("groups", 1.0))
             eta = (last - step) * seconds / self._steps
             logger.info(_format_step_line(step, last, {**values, **performance}, eta))
-            self.backends.scalars(step, {**values, **performance})
+            if speaks:
+                self.backends.scalars(step, {**values, **performance})
         self.restart_clock()
 
     def _performance_metrics(self, seconds: float, groups: float) -> dict[str, float]:

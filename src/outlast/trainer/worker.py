@@ -134,7 +134,7 @@ def _train(trainer: Trainer, ranks: Ranks, config: Config) -> tuple[int, str]:
     trainer.train()
     finished = trainer.step == config.training.steps or ranks.first(trainer.is_done())
     code, reason = (EXIT_OK, "finished") if finished else (EXIT_STOPPED, "stopped as asked")
-    if UNDER_TORCHRUN in os.environ:  # no launcher prints a summary, and only the leader logs its progress
+    if UNDER_TORCHRUN in os.environ:  # no launcher prints a summary
         trainer.say(f"{reason}: step {trainer.step}/{config.training.steps}")
     return code, reason
 
