@@ -31,7 +31,12 @@ metadata:
   name: outlast
 spec:
   # For GPUs, request GPU=1 here and nvidia.com/gpu in the workers' limits.
-  entrypoint: outlast launch /code/train.py --data-parallel 4 --ray auto --ray-resources CPU=2,GPU=0 --checkpoint.store s3://bucket/first
+  # KubeRay retries every failure, so the job counts as succeeded after `outlast stop`, whose exit code is 6.
+  # The trap makes the shell wait for the launcher when Ray stops the job.
+  entrypoint: >-
+    trap : TERM;
+    outlast launch /code/train.py --data-parallel 4 --ray auto --ray-resources CPU=2,GPU=0 --checkpoint.store s3://bucket/first
+    || [ $? = 6 ]
   submissionMode: HTTPMode
   backoffLimit: 3 # If the head is lost, a new cluster resumes from the bucket.
   shutdownAfterJobFinishes: true

@@ -4,7 +4,7 @@
 #
 # Before applying: create a Secret named `outlast` with OUTLAST_TOKEN and the bucket's credentials, make the
 # CUDA image of deploy/Dockerfile available to the nodes, and set the bucket and the node type below.
-# For CPUs, use the other image and remove the GPU limit.
+# For CPUs, use the other image and remove the GPU limit. For one host, set completions and parallelism to 1.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -38,10 +38,10 @@ spec:
         onExitCodes:
           operator: In
           values: [143]
-      - action: FailIndex # Rejected. Don't retry; the other pods continue.
+      - action: FailIndex # Rejected, or stopped by `outlast stop`. Don't retry; the other pods decide for themselves.
         onExitCodes:
           operator: In
-          values: [2]
+          values: [2, 6]
   template:
     metadata:
       labels: { app.kubernetes.io/name: outlast, app.kubernetes.io/instance: first }

@@ -33,5 +33,11 @@ setup: |
   ~/outlast-env/bin/pip install -c constraints.txt ".[hf,s3]"
 run: |
   # Replace the example, and its arguments after `--`, by your script. Any number of instances trains the same weights.
-  exec ~/outlast-env/bin/outlast launch -m outlast.examples.images.train --data-parallel 4 \
-    --checkpoint.store "$STORE" --with-others --preemption-notice "$PROVIDER" -- --images 30000 --epochs 30
+  ~/outlast-env/bin/outlast launch -m outlast.examples.images.train --data-parallel 4 \
+    --checkpoint.store "$STORE" --with-others --preemption-notice "$PROVIDER" -- --images 30000 --epochs 30 &
+  launcher=$!
+  trap 'kill $launcher' TERM INT
+  while kill -0 $launcher 2>/dev/null; do wait $launcher || true; done # a trapped signal interrupts the wait
+  wait $launcher && code=0 || code=$?
+  # SkyPilot restarts after every other code, so the job counts as succeeded after `outlast stop`.
+  exit $((code == 6 ? 0 : code))

@@ -3,6 +3,7 @@
 #
 #   sbatch --array=0-4 deploy/slurm.sh train.py --run-dir /shared/mine --data-parallel 4 --nodes-per-group 2
 #
+# For one host, omit --array and --nodes-per-group. Keep --run-dir or a store, from which a requeued job resumes.
 # Separate jobs fail separately, whereas Slurm ends a job of several nodes when the node of its batch script is lost.
 #SBATCH --nodes=1
 #SBATCH --exclusive
@@ -20,11 +21,12 @@ wait $launcher
 code=$?
 
 case $code in
-0 | 2) requeue= ;;       # finished or rejected
+0 | 2 | 6) requeue= ;;   # finished, rejected, or stopped by `outlast stop`
 143) requeue=1 ;;        # stopped at this task's time limit, or at that of its group's other hosts
 *) requeue=$timed_out ;; # a stop that loses steps exits with 3, but so does a task that can never write a checkpoint
 esac
 if [[ -n $requeue && -z $cancelled ]]; then
-    scontrol requeue "${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID"
+    job=${SLURM_ARRAY_JOB_ID:+${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID}
+    scontrol requeue "${job:-$SLURM_JOB_ID}"
 fi
 exit $code

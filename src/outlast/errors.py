@@ -27,6 +27,8 @@ EXIT_FAILED_AFTER_TRAINING = 4
 """Training finished, but the code after the program's training loop failed."""
 EXIT_CORRUPTION = 5
 """Silent data corruption was detected on this host."""
+EXIT_HALTED = 6
+"""Stopped by `outlast stop`. No committed step is lost, and schedulers don't restart the launch."""
 EXIT_STOPPED = 143
 """Stopped by SIGTERM or Ctrl-C. No committed step is lost."""
 PEER_FAILED = "another rank of this group exited or hangs"
@@ -87,6 +89,12 @@ class StoppedError(UserError):
     """The run was asked to stop before training began."""
 
     exit_code = EXIT_STOPPED
+
+
+class HaltedError(UserError):
+    """A launch has found that `outlast stop` is in force."""
+
+    exit_code = EXIT_HALTED
 
 
 class HurriedError(UserError):

@@ -418,8 +418,9 @@ class Stop(Record):
 
     @property
     def trigger(self) -> str:
-        """`preemption` after a notice, and otherwise the signal's name."""
-        return self.reason_code if self.reason_code == ReasonCode.PREEMPTION else self.signal
+        """`preemption` after a notice, `stop_command` after `outlast stop`, and otherwise the signal's name."""
+        has_cause = self.reason_code in (ReasonCode.PREEMPTION, ReasonCode.STOP_COMMAND)
+        return self.reason_code if has_cause else self.signal
 
 
 @_event("end", LAUNCHER_KINDS)
@@ -428,6 +429,7 @@ class End(Record):
 
     code: int
     reason: str = ""
+    reason_code: str = _lenient(str)
 
 
 @_event("chaos", LAUNCHER_KINDS)

@@ -15,6 +15,7 @@ from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.verdict import Audit, Comparison, audit_run, compare
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, UserError
 from outlast.events import known_steps
+from outlast.events.skipped_updates import are_most_skipped, describe_skipped
 from outlast.utils.cli_args import Parser
 from outlast.utils.formatting import pluralize, to_jsonable
 from outlast.utils.plain_text import single_line
@@ -181,21 +182,25 @@ def _summary(a: Audit, name: str) -> Table:
     if count:
         problems.append(pluralize(count, "violation"))
     verdict = f"[bold red]{', '.join(problems)}[/]" if a.broken else "[bold green]all checks passed[/]"
-    if a.finished and not a.rounds and (unchecked := a.steps - a.committed_steps):
-        verdict += f", but {pluralize(unchecked, 'step')} had no events to check"
+    if caveats := _caveats(a):
+        verdict += f", but {' and '.join(caveats)}"
     table.add_row("run", _literal(name))
     if a.failure:
         table.add_row("last launch", _literal(f"failed with {a.failure}"))
+    if a.earlier_failure:
+        table.add_row("a launch", _literal(f"failed with {a.earlier_failure}"))
     if _is_empty(a):
         table.add_row("verdict", "[bold]nothing to check[/]: no step was committed")
         table.add_row("groups, process starts", f"{a.groups}, {a.lives}")
         return table
     rounds = f" in {len(a.rounds.history)} rounds" if a.rounds else ""
     unfinished = "" if a.finished else " (not finished)"
+    skipped = describe_skipped([step.skipped for step in a.history if step.skipped], a.committed_steps)
     is_known = a.samples_exactly_once or a.broken
     rows = [
         ("verdict", verdict),
         ("steps committed", f"{a.committed_steps} of {known_steps(a.steps) or '?'}{rounds}{unfinished}"),
+        *([("updates skipped", _literal(skipped))] if skipped else ()),
         ("each microbatch used once", _yes_no(a.units_exactly_once)),
         ("each sample used once", _yes_no(a.samples_exactly_once) if is_known else "not guaranteed: see the notes"),
         *([("averaging weights correct", _yes_no(a.rounds.weights_right))] if a.rounds else ()),
@@ -213,6 +218,22 @@ def _summary(a: Audit, name: str) -> Table:
     for row in rows:
         table.add_row(*row)
     return table
+
+
+def _caveats(a: Audit) -> list[str]:
+    """Return what a reader must know besides the result of the checks."""
+    caveats = list[str]()
+    if a.failure:
+        caveats.append("the run has failed")
+    elif a.state in ("stopped", "preempted"):
+        caveats.append(f"{'its last launch' if a.finished else 'the run'} was {a.state}")
+    elif not a.finished:
+        caveats.append("the run isn't finished")
+    if are_most_skipped(a.skipped_updates, a.committed_steps):
+        caveats.append("most updates were skipped")
+    if a.finished and not a.rounds and (unchecked := a.steps - a.committed_steps):
+        caveats.append(f"{pluralize(unchecked, 'step')} had no events to check")
+    return caveats
 
 
 def _describe_shares(a: Audit) -> str:

@@ -28,7 +28,7 @@ from outlast.audit.sample_order import describe_reordering
 from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.semisync_history import RoundHistory, round_history
 from outlast.audit.suspects import find_suspect_steps
-from outlast.errors import EXIT_FAILED, EXIT_UNSAVED
+from outlast.events.launch_ends import LaunchEnd, deciding_end, last_failure
 from outlast.events.suspect_steps import SuspectSteps
 from outlast.state.storage.run_identity import (
     DATASET_ENTRIES,
@@ -95,6 +95,9 @@ class Audit:
         nondeterminism: Why the run isn't reproducible, such as an operation without a deterministic kernel, or "".
         shares: The terms and the shares per term of float accumulation, if all steps were added in that order.
         failure: The error with which the run's last launch has failed, or "".
+        earlier_failure: Otherwise, that of the latest launch which has failed or was rejected, or "".
+        state: `finished`, `failed`, `stopped` or `preempted`, or "" unless a launcher has ended since the last step.
+        skipped_updates: The number of committed steps whose update was skipped, as for a non-finite gradient.
     """
 
     steps: int
@@ -123,6 +126,9 @@ class Audit:
     nondeterminism: str = ""
     shares: tuple[int, int] | None = None
     failure: str = ""
+    earlier_failure: str = ""
+    state: str = ""
+    skipped_updates: int = 0
 
 
 @dataclass(frozen=True)
@@ -205,6 +211,7 @@ def _audit_steps(recorded: RecordedRun) -> Audit:
         redone_units=num_redone,
         checked_units=sum(c.checked for c in run.final_commits.values()),
         twice_committed=_twice_committed(run),
+        skipped_updates=sum(bool(step.skipped) for step in history),
         trajectory=fingerprint(current_start) if current_start else {},
         history=history,
         digests={step: same_step[-1].sha256 for step, same_step in logged.items()},
@@ -243,6 +250,7 @@ def _with_warm_up(result: Audit, warm_up: Audit) -> Audit:
         broken=(*warm_up.broken, *result.broken),
         notes=tuple(dict.fromkeys((*warm_up.notes, *result.notes))),
         suspect=warm_up.suspect,
+        skipped_updates=warm_up.skipped_updates,
     )
 
 
@@ -300,17 +308,23 @@ def _common_results(
         "suspect": suspect,
         "nondeterminism": run.nondeterminism,
         "shares": run.shares,
-        "failure": _last_failure(recorded),
+        **_launch_results(recorded),
     }
 
 
-def _last_failure(run: RecordedRun) -> str:
-    """Return the error of the launch that has ended last, unless a group has started or committed since."""
-    last = max((record for record in run.launcher if isinstance(record, End)), key=lambda end: end.t, default=None)
-    if last is None or last.code not in (EXIT_FAILED, EXIT_UNSAVED):
-        return ""
-    has_continued = any(x.first_t > last.t or (x.commits and x.commits[-1].t > last.t) for x in run.incarnations)
-    return "" if has_continued else f"exit code {last.code}: {last.reason}"
+def _launch_results(run: RecordedRun) -> dict[str, str]:
+    """Return the fields of an `Audit` that say how the run's launches have ended."""
+    ends = [LaunchEnd(r.t, r.code, r.reason, r.reason_code) for r in run.launcher if isinstance(r, End)]
+    committed_at = max((x.commits[-1].t for x in run.incarnations if x.commits), default=0.0)
+    continued_at = max([committed_at, *(x.first_t for x in run.incarnations)])
+    end = deciding_end(ends, committed_at)
+    state = end.state if end and end.t >= continued_at else ""
+    failure = last_failure(ends)
+    return {
+        "state": state,
+        "failure": str(end) if state == "failed" else "",
+        "earlier_failure": str(failure) if failure and state != "failed" else "",
+    }
 
 
 def _digests_equal(part: RecordedRun) -> bool:

@@ -15,6 +15,11 @@ def is_folder(address: str) -> bool:
     return "://" not in address
 
 
+def is_hub_bucket(address: str) -> bool:
+    """Return whether a location is in a bucket on the Hugging Face Hub, which has a small quota of requests."""
+    return address.startswith("hf://buckets/")
+
+
 def absolute_location(address: str) -> str:
     """Return a local path as an absolute one, and a URL or an empty string unchanged."""
     return str(Path(address).expanduser().absolute()) if address and is_folder(address) else address

@@ -15,6 +15,8 @@ class ReasonCode(StrEnum):
     """A step was retried only because a peer is still computing its first microbatch."""
     PREEMPTION = "preemption"
     """The launcher has received a preemption notice."""
+    STOP_COMMAND = "stop_command"
+    """The launcher has found that `outlast stop` was run."""
     OTHER = "other"
 
 

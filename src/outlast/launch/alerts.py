@@ -8,6 +8,7 @@ import shlex
 import shutil
 import time
 from dataclasses import asdict
+from pathlib import Path
 from subprocess import PIPE, Popen, TimeoutExpired
 
 from outlast.config import Alerts, is_address
@@ -51,6 +52,21 @@ def _is_command(text: str) -> bool:
     return bool(words) and shutil.which(words[0]) is not None
 
 
+def send_past_alerts(alerts: Alerts, run_dir: Path, began: float) -> None:
+    """Send the alerts for the events of a launch that has ended, and had begun at a Unix time."""
+    if not alerts.to:
+        return
+    with start_helper("outlast.tools.alerts.process", stdin=PIPE, stdout=None, stderr=None) as process:
+        try:
+            process.communicate(_settings_line(alerts, run_dir, began, 0) + b"over\n", timeout=SHUTDOWN_TIMEOUT_S)
+        except TimeoutExpired:
+            process.kill()
+
+
+def _settings_line(alerts: Alerts, run_dir: Path, began: float, save_every: int) -> bytes:
+    return json.dumps(dict(asdict(alerts), run_dir=str(run_dir), began=began, save_every=save_every)).encode() + b"\n"
+
+
 class AlertProcess:
     """Runs the alert subprocess, if any destination is configured, and prints its output.
 
@@ -70,12 +86,12 @@ class AlertProcess:
         if not self._alerts.to:
             return
         run_dir = self._loop.run_dir
-        settings = dict(asdict(self._alerts), run_dir=str(run_dir), began=time.time(), save_every=self._save_every)
+        settings = _settings_line(self._alerts, run_dir, time.time(), self._save_every)
         try:
             with (run_dir / "logs" / "alerts.log").open("ab") as log:
                 self._process = start_helper("outlast.tools.alerts.process", stdin=PIPE, stdout=PIPE, stderr=log)
             assert self._process.stdin and self._process.stdout
-            self._process.stdin.write(json.dumps(settings).encode() + b"\n")
+            self._process.stdin.write(settings)
             self._process.stdin.flush()
             self._loop.watch(self._process.stdout.fileno(), self._read_output)
         except OSError as e:

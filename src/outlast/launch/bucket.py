@@ -3,11 +3,7 @@
 import hashlib
 import re
 import socket
-import threading
-import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
-from itertools import count, takewhile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,11 +14,8 @@ from outlast.config.setting_types import types_of
 from outlast.config.store_urls import absolute_location, check_store, is_same_location
 from outlast.config.toml_writer import toml_value
 from outlast.errors import ConfigError
-from outlast.events import HEARTBEAT_S, EventLog, last_commit
+from outlast.events import last_commit
 from outlast.launch.front_end import LauncherFrontEnd
-from outlast.state.storage.event_sync import stored_chunks, upload_events, upload_latest_training
-from outlast.state.storage.remote_fs import RemoteFS
-from outlast.state.storage.run_id import check_run_id, read_run_id
 from outlast.state.storage.shared_settings import (
     NAME,
     SCRIPT,
@@ -31,15 +24,10 @@ from outlast.state.storage.shared_settings import (
     settings_to_share,
     write_settings,
 )
-from outlast.utils.background import run_briefly
 from outlast.utils.log import logger
 from outlast.utils.sockets import is_loopback
 
 _MAX_NAME = 200
-_LAST_UPLOAD_S = 10.0
-_MAX_FAILURE_LOG_BYTES = 1 << 20
-_uploading = threading.Lock()
-"""Keeps a slow upload from replacing a later one."""
 
 
 def default_run_dir(given: Decision) -> str:
@@ -160,67 +148,3 @@ def shared_event_store(config: Settings, uses_store: bool = False) -> str:
     """Return the absolute address of the bucket in which the run's hosts meet, if it has their events, else ""."""
     bucket = config.checkpoint.store if uses_store else config.fault_tolerance.bucket
     return absolute_location(bucket) if bucket == config.checkpoint.store else ""
-
-
-def upload_last_events(store: str, log: Path, has_trained: bool) -> None:
-    """Try briefly to upload the events that tell how this host's groups and launcher have ended.
-
-    Args:
-        store: The checkpoint store.
-        log: This launcher's event log.
-        has_trained: Whether the launch is known to be part of the store's run. If not, its groups must have uploaded
-            the beginning of the log, because a rejected launch must add nothing to a run.
-    """
-    run_briefly(lambda: _upload_events(store, log, has_trained), _LAST_UPLOAD_S)
-
-
-def upload_failure(store: str, log: Path) -> None:
-    """Try briefly to leave a failed launch's events and the ends of its groups' logs in the store.
-
-    That is worthwhile even if the launch has failed before it could tell whether the store holds its run. But the
-    events of its groups go there only if it does.
-
-    Args:
-        store: The checkpoint store.
-        log: This launcher's event log.
-    """
-    run_dir, remote = log.parent.parent, RemoteFS(store)
-
-    def upload() -> None:
-        with _uploading:
-            has_joined = bool(check_run_id(store, run_dir)) and bool(read_run_id(run_dir))
-            upload_events(run_dir, store, only=None if has_joined else log)
-        for file in run_dir.glob("logs/*.log"):
-            with file.open("rb") as text:
-                text.seek(max(0, file.stat().st_size - _MAX_FAILURE_LOG_BYTES))
-                if tail := text.read(_MAX_FAILURE_LOG_BYTES):
-                    remote.write(f"failures/{log.stem}/{file.name}", tail)
-
-    run_briefly(upload, _LAST_UPLOAD_S)
-
-
-def start_heartbeats(events: EventLog, store: Callable[[], str]) -> None:
-    """Keep showing the readers of a run's store that this host is alive, whatever its groups are doing.
-
-    Args:
-        events: This launcher's event log. Closing it ends the heartbeats.
-        store: Returns the checkpoint store, or "". A script may name one later.
-    """
-
-    def repeat() -> None:
-        for beat in takewhile(lambda _: not events.is_closed, count()):
-            if store():
-                events.emit("alive")
-                if beat:  # the groups make the first upload
-                    _upload_events(store(), events.path, False)
-            time.sleep(HEARTBEAT_S)
-
-    threading.Thread(target=repeat, name="heartbeats", daemon=True).start()
-
-
-def _upload_events(store: str, log: Path, has_trained: bool) -> None:
-    with _uploading, suppress(Exception):  # each driver has its own types; the next upload sends what is missing
-        check_run_id(store, log.parent.parent)
-        if has_trained or any(log.stem in name for name in stored_chunks(RemoteFS(store))):
-            upload_latest_training(log.parent.parent, store)
-            upload_events(log.parent.parent, store)

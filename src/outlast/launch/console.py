@@ -17,6 +17,7 @@ from rich.text import Text
 from outlast.errors import EXIT_OK
 from outlast.events import known_steps
 from outlast.events.checks import group_number
+from outlast.events.skipped_updates import SkippedUpdates
 from outlast.events.suspect_steps import SuspectTracker
 from outlast.launch.lost_time import Interruptions, StepCommit, is_routine_retry
 from outlast.launch.phase_times import PhaseTimes
@@ -104,6 +105,9 @@ class Progress:
         self._commits: list[StepCommit] = []
         """The first commit of each step, as far as `Interruptions.lost_time_s` needs it."""
         self.suspect_steps = SuspectTracker()
+        self.skipped_updates = SkippedUpdates()
+        self.first_step = 0
+        """The lowest step committed during this launch, or 0."""
         self._outage = StoreOutage()
         self._lineages: dict[str, str | None] = {}
         """The lineage of each incarnation's last commit."""
@@ -129,6 +133,7 @@ class Progress:
     def add(self, event: dict[str, Any]) -> None:
         """Update the progress with an event."""
         self.suspect_steps.add(event)
+        self.skipped_updates.add(event)
         self._outage.observe(event)
         self._shape.add(event)
         self._interruptions.add(event)
@@ -245,6 +250,7 @@ class Progress:
         self._step_times.clear()
 
     def _add_commit(self, event: dict[str, Any]) -> None:
+        self.first_step = min(self.first_step or event["step"], event["step"])
         if event["step"] > self.committed_step:
             self.committed_step = event["step"]
             self._keep_commit(StepCommit(event["step"], event["t"], frozenset(event.get("by") or ())))

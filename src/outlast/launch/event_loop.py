@@ -1,7 +1,6 @@
 """The launcher's event loop: watched file descriptors, signals, the event log and the console."""
 
 import contextlib
-import secrets
 import selectors
 import signal
 import socket
@@ -14,6 +13,9 @@ from outlast.config.launch_context import training_location, training_suffix
 from outlast.events import EventLog, EventTail
 from outlast.events.checks import DamageReporter, EventChecker
 from outlast.launch.console import Progress, Screen
+from outlast.launch.launch_log import LAUNCHER, LaunchLog
+from outlast.launch.store_reports import new_launch_name
+from outlast.launch.stored_text import text_for_store
 from outlast.utils.plain_text import escape_controls
 from outlast.utils.signals import handle_stop_signals, in_main_thread
 
@@ -43,7 +45,8 @@ class EventLoop:
         self._cleanup = contextlib.ExitStack()
         if in_main_thread():
             self._install_signal_handlers()
-        self.events = EventLog(run_dir, f"launch.{secrets.token_hex(4)}")  # process ids repeat across hosts
+        self.events = EventLog(run_dir, new_launch_name())
+        self.launch_log = LaunchLog(run_dir, self.events.path.stem)
         self.training = 1
         """The number of the latest training that a group has begun in this launch, which `progress` describes."""
         self._tails = {path: self._new_tail(path, past=False) for path in (run_dir, *run_dir.glob("trainings/*"))}
@@ -85,9 +88,12 @@ class EventLoop:
     def log(self, text: str) -> None:
         """Print a launcher message, which may quote a user's text."""
         self.screen.print_line(f"outlast launch: {escape_controls(text)}")
+        self.launch_log.append(LAUNCHER, [text])
 
     def emit(self, kind: str, **fields: Any) -> None:
         """Write a launcher event to the run's event log, and update the tracked progress with it."""
+        if "reason" in fields:  # it may quote the program
+            fields["reason"] = text_for_store(fields["reason"])
         self.progress.add(self.events.emit(kind, **fields))
 
     def read_events(self) -> None:

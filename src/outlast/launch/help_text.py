@@ -30,8 +30,8 @@ _SUMMARY = """\
   --ranks-per-group N      processes in each group, one per GPU (default: 1)
   --run-dir DIR            run directory; a run that it holds is resumed
   --checkpoint.store URL   bucket to upload checkpoints to, and to resume from
-  --checkpoint.interval N  steps between checkpoints
   --with-others            join other hosts with the same store or --run-dir
+  --preemption-notice NAME save and stop on a notice of aws, gcp or azure
   --allow-change NAME      resume although this has changed, such as steps
   --alerts.to URL          where to send alerts when the run needs attention
   --chaos SCHEDULE         faults to inject, such as "kill every 10s"

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from outlast.errors import EXIT_OK, EXIT_STOPPED
 from outlast.events.checks import group_number
+from outlast.events.launch_ends import CLEAN_EXITS
 from outlast.events.reason_codes import ReasonCode, reason_code
 from outlast.utils.formatting import format_duration
 
@@ -58,7 +58,7 @@ class Interruptions:
                 self.retried_steps.add(event["step"])
             case "leave":
                 self._leaves += [(event["t"], group) for group in event["groups"]]
-            case "end" if event["code"] in (EXIT_OK, EXIT_STOPPED) and reason_code(event) != ReasonCode.PREEMPTION:
+            case "end" if event["code"] in CLEAN_EXITS and reason_code(event) != ReasonCode.PREEMPTION:
                 self._stops.append(event["t"])
 
     def lost_time_s(self, commits: Sequence[StepCommit], max_groups: int) -> float:
@@ -99,6 +99,10 @@ class Interruptions:
         """Return `lost_time_s` as a fraction of the time between the commits, without the stops by the user."""
         elapsed_s = sum(end.t - start.t for start, end in pairwise(commits) if not self._was_stopped(start, end))
         return min(self.lost_time_s(commits, max_groups) / elapsed_s, 1.0) if elapsed_s > 0 else 0.0
+
+    def was_stopped_after(self, t: float) -> bool:
+        """Return whether a launcher has ended on the user's request after a Unix time."""
+        return any(stopped_at >= t for stopped_at in self._stops)
 
     def _was_stopped(self, previous: StepCommit, commit: StepCommit) -> bool:
         """Return whether the user stopped the entire run between two commits."""

@@ -10,7 +10,6 @@ from dataclasses import astuple
 from functools import partial
 from pathlib import Path
 
-from outlast.errors import UserError
 from outlast.events import rollback_log
 from outlast.launch.multinode.pool_end import EndWatcher
 from outlast.lifecycle import effects
@@ -24,6 +23,7 @@ from outlast.state.outputs.selection import FINISHED, find_left_out, is_in_lost_
 from outlast.state.outputs.transfer import copy_files, update_index
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS, describe_error
+from outlast.state.storage.retries import backoff, retry
 from outlast.state.storage.run_id import check_run_id
 from outlast.utils.background import run_cancellable
 from outlast.utils.file_lock import file_lock
@@ -33,7 +33,7 @@ INTERVAL_S = 30.0
 """Interval between copies while the program runs."""
 CHECKPOINT_TURN_S = 600.0
 """The longest time for which such a copy leaves the link to a checkpoint's upload."""
-RETRY_DELAYS_S = (1, 2, 4, 8)
+RETRY_DELAYS_S = tuple(backoff(patience_s=15))
 """Delays between the attempts at the last copy."""
 
 
@@ -82,7 +82,9 @@ class OutputCopier:
             partial(self._copy_last, effect.is_complete) if isinstance(effect, effects.CopyOutputs) else self._publish
         )
         try:
-            run_cancellable(partial(_retry, call), lambda: TimeoutError("time ran out") if is_late() else None)
+            run_cancellable(
+                lambda: retry(call, RETRY_DELAYS_S), lambda: TimeoutError("time ran out") if is_late() else None
+            )
         except Exception as e:  # each driver has its own types
             return f"the outputs can't all be copied to {self._address}: {describe_error(e)}"
         return self.model_error if isinstance(effect, effects.Publish) else ""
@@ -156,14 +158,3 @@ class OutputCopier:
         journal.note("stored", f"{FINISHED}{step}", astuple(OutputVersion(time.time(), step - 1, rollbacks)))
         update_index(journal, is_finished=True)
         RemoteFS(self._address).write(f"{FINISHED}{step}", b"")
-
-
-def _retry(call: Callable[[], None]) -> None:
-    for delay_s in RETRY_DELAYS_S:
-        try:
-            return call()
-        except UserError:
-            raise
-        except Exception:  # the last attempt reports it
-            time.sleep(delay_s)
-    return call()

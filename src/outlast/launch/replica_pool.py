@@ -22,6 +22,7 @@ from outlast.launch.exit_notifier import ExitNotifier
 from outlast.launch.forkserver_client import ForkServerClient
 from outlast.launch.options import LaunchOptions, group_config, threads_per_rank
 from outlast.launch.replica_process import ProcessOutput, RankProcess, ReplicaGroup
+from outlast.launch.restart_count import RestartCount
 from outlast.launch.restart_policy import LaunchResult, Outcome, RestartDecision
 from outlast.launch.run_directory import RunDirectory
 from outlast.launch.traceback_dedup import ExceptionInfo
@@ -29,10 +30,13 @@ from outlast.replication.lighthouse.hang_limits import KILLED_BY_WATCHDOG, longe
 from outlast.utils.process_handle import ProcessHandle
 from outlast.utils.rank_env import torchrun_variables
 from outlast.utils.sockets import LOOPBACK, listen
+from outlast.utils.stack_dump import request_stacks
 from outlast.utils.startup_notices import NoticeDeduplicator
 
 MAX_PENDING_FORKS = 32
 """Limit on pending fork requests. With hundreds, the launcher and the fork server would deadlock on full sockets."""
+PEER_QUERY_TIMEOUT_S = 3.0
+"""Maximum wait for the lighthouse to say whether another host holds the weights."""
 
 
 @dataclass(frozen=True)
@@ -70,7 +74,7 @@ class ReplicaPool:
         self.options = job.options
         self.groups: list[ReplicaGroup] = []
         self.fatal_error: LaunchResult | None = None
-        """The launch's result if the fork server keeps failing, so that no group can be started. Otherwise None."""
+        """The launch's result if the fork server or the whole run keeps failing. Otherwise None."""
         self.last_error = ""
         """The error with which a group has failed last."""
         self.ending = False
@@ -81,11 +85,16 @@ class ReplicaPool:
         self._shown_errors: list[ExceptionInfo] = []
         self._shown_notices = NoticeDeduplicator()
         self._fork_server_output = ProcessOutput(
-            "forkserver", job.run_dir.log_path("template"), loop.screen.print_line, self._shown_errors
+            "forkserver",
+            job.run_dir.log_path("template"),
+            loop.screen.print_line,
+            self._shown_errors,
+            launch_log=loop.launch_log,
         )
         self._fork_server_due_s: float | None = 0.0
         self._fork_server_failures = 0
         self._exits: list[Outcome] = []
+        self._restart_count = RestartCount(job.run_dir.path)
         self._replaced_restarts = 0
         """Restarts of the groups whose numbers have since been reused."""
 
@@ -142,6 +151,8 @@ class ReplicaPool:
         """Kill the groups that didn't exit within their grace period, and start those whose (re)start is due."""
         for group in self.groups:
             if group.kill_at_s is not None and now_s >= group.kill_at_s:
+                if _may_hang(group):
+                    group.log_stacks()
                 group.kill_at_s, group.survivors_killed = None, bool(group.exits)
                 group.signal(signal.SIGKILL)
         if self.ending:
@@ -169,6 +180,18 @@ class ReplicaPool:
         if self._loop.progress.committed.total():
             return None
         return restart_policy.check_common_error([g.raised for g in self.present()])
+
+    def error_of_exit(self, code: int) -> str:
+        """Return what a rank has printed before it ended its group with an exit code, or "" if none has."""
+        for group in self.groups:
+            failed = {rank for rank, exit_code, _ in group.exits if exit_code == code}
+            if member := next((member for member in group.members if member.rank in failed), None):
+                return member.output.error
+        return ""
+
+    def log_stacks(self) -> None:
+        """Have all ranks that are still running print their Python stacks."""
+        request_stacks(lambda number: [group.signal(number) for group in self.groups])
 
     def is_active(self) -> bool:
         """Return whether any group is running or being forked."""
@@ -231,7 +254,14 @@ class ReplicaPool:
         for rank in ranks:
             name = f"g{number}.{rank}" if rank else f"g{number}"
             printer = None if rank else self._loop.screen.print_line  # only rank 0 prints to the console
-            output = ProcessOutput(name, self._run_dir.log_path(name), printer, self._shown_errors, self._shown_notices)
+            output = ProcessOutput(
+                name,
+                self._run_dir.log_path(name),
+                printer,
+                self._shown_errors,
+                self._shown_notices,
+                self._loop.launch_log,
+            )
             members.append(RankProcess(rank, output))
         config = group_config(
             self.options.config,
@@ -250,6 +280,7 @@ class ReplicaPool:
     def _kill_on_purpose(self, group: ReplicaGroup, reason: str) -> None:
         self._loop.log(f"killing {group.name}: {reason}")
         group.killed = True
+        group.log_stacks()
         group.signal(signal.SIGKILL)
 
     def _fork(self, group: ReplicaGroup) -> None:
@@ -352,6 +383,8 @@ class ReplicaPool:
         if code in (EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING):
             output = group.member(rank).output
             self.last_error = detail or (output.raised.text if output.raised else output.last)
+        elif code < 0 and not (group.killed or group.leaving or self.ending):
+            self.last_error = detail or self._describe_signal(group, rank, code)
         if not group.killed:
             self._count_failure(group, code)
         decision = self._decide(group, code)
@@ -370,6 +403,13 @@ class ReplicaPool:
         )
         self._apply_decision(group, decision, reason)
 
+    def _describe_signal(self, group: ReplicaGroup, rank: int, code: int) -> str:
+        """Return what is known about the signal that has ended a rank."""
+        if KILLED_BY_WATCHDOG in (last_line := group.member(rank).output.last):
+            return last_line
+        hint = ", perhaps because the host ran out of memory" if code == -signal.SIGKILL else ""
+        return restart_policy.describe_exit(code) + hint
+
     def _has_sent_kill(self, group: ReplicaGroup, rank: int) -> bool:
         """Return whether the launcher or a rank's watchdog has killed a rank, or may have."""
         return group.killed or group.leaving or self.ending or KILLED_BY_WATCHDOG in group.member(rank).output.last
@@ -386,13 +426,37 @@ class ReplicaPool:
         timed_out = longest_killed_s(self._loop.training_dir, self._loop.member(group.name, group.incarnation)) > 0
         step, commits = progress.reached.get(group.incarnation, 0) + 1, progress.committed[group.incarnation]
         group.failures = group.failures.add(restart_policy.Failure(code, step, commits, timed_out))
+        group.counts_as_restart = not (timed_out or group.was_preempted or code == -signal.SIGTERM)
+
+    def _limit_restarts(self, group: ReplicaGroup, decision: RestartDecision) -> None:
+        """Count a failure that no group has survived, and fail the launch if there were too many since a checkpoint."""
+        numbers = [each.number for each in self.present()]
+        if not self._restart_count.have_all_failed(group.number, numbers) or self._has_survivor(group):
+            return
+        store = self._loop.progress.store or self.options.config.checkpoint.store
+        count, step = self._restart_count.add(store, self._loop.training, group.incarnation)
+        if decision.outcome == "restart":
+            self.fatal_error = self.fatal_error or restart_policy.check_restarts(count, step, self.last_error)
+
+    def _has_survivor(self, failed: ReplicaGroup) -> bool:
+        """Return whether a group on any host still holds the trained weights."""
+        holders = self._loop.progress.holders
+        if any(g.state == "running" and holders.get(g.number) == g.incarnation for g in self.groups):
+            return True
+        member = self._loop.member(failed.name, failed.incarnation)
+        may_have_peers = (
+            self.options.with_others or self.options.lighthouse or self._loop.progress.members - {*self.numbers}
+        )
+        return bool(may_have_peers) and self._exit_notifier.has_peer([member], PEER_QUERY_TIMEOUT_S)
 
     def _apply_decision(self, group: ReplicaGroup, decision: RestartDecision, reason: str) -> None:
         self._release(group)
         group.outcome, group.reason = decision.outcome, reason
+        if group.counts_as_restart and decision.outcome in ("restart", "given up") and not self.check_common_error():
+            self._limit_restarts(group, decision)
         if (wait_s := decision.restart_in_s) is not None:
             group.state, group.due_s = "waiting", time.monotonic() + wait_s
-            if not self.check_common_error():  # which ends the launch instead
+            if not (self.fatal_error or self.check_common_error()):  # which end the launch instead
                 reason += f"; restarting in {wait_s:g} s" if wait_s else "; restarting"
         self._loop.log(f"{group.name}: {reason}")
         self._exits.append(decision.outcome)
@@ -445,3 +509,9 @@ class ReplicaPool:
             self.fatal_error = LaunchResult(exit_code, f"cannot start any group: see {self._fork_server_output.log}")
         else:
             self._fork_server_due_s = time.monotonic() + decision.restart_in_s
+
+
+def _may_hang(group: ReplicaGroup) -> bool:
+    """Return whether a group's remaining ranks are killed for taking too long, and not because a signal ended one."""
+    has_signal = any(code < 0 for _, code, _ in group.exits)
+    return not has_signal or any(KILLED_BY_WATCHDOG in member.output.last for member in group.members)

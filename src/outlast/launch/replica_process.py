@@ -9,14 +9,19 @@ from pathlib import Path
 from typing import Literal
 
 from outlast.config import Settings
+from outlast.launch.launch_log import LaunchLog
 from outlast.launch.output_lines import LineSplitter
 from outlast.launch.restart_policy import FailureStreak, Outcome
 from outlast.launch.traceback_dedup import ExceptionInfo, TracebackDeduplicator
+from outlast.utils.log import split_label
 from outlast.utils.process_handle import ProcessHandle
+from outlast.utils.stack_dump import request_stacks
 from outlast.utils.startup_notices import NoticeDeduplicator
 
 MAX_CAUSE_CHARS = 200
 """Maximum number of characters of a process's last line that are quoted as the cause of its failure."""
+MAX_ERROR_CHARS = 2000
+"""The same for a rejection, whose message ends with the remedy."""
 
 
 class ProcessOutput:
@@ -28,6 +33,7 @@ class ProcessOutput:
         print_line: Prints a line to the console. If None, output goes only to the log.
         shown: Exceptions whose tracebacks were already printed, shared by all outputs on one console.
         notices: The startup notices that were already printed, shared likewise.
+        launch_log: The launch's log, which gets every line too.
     """
 
     def __init__(
@@ -37,6 +43,7 @@ class ProcessOutput:
         print_line: Callable[[str], None] | None,
         shown: list[ExceptionInfo],
         notices: NoticeDeduplicator | None = None,
+        launch_log: LaunchLog | None = None,
     ) -> None:
         self.name = name
         self.log = log
@@ -44,6 +51,8 @@ class ProcessOutput:
         """The read end of the current process's pipe."""
         self.last = ""
         """The current process's last line, which after a failure is the error message."""
+        self._last_line = self._last_report = ""
+        self._launch_log = launch_log
         self._print_line = print_line
         self._notices = notices or NoticeDeduplicator()
         self._lines = LineSplitter()
@@ -58,6 +67,7 @@ class ProcessOutput:
     def begin(self) -> None:
         """Forget how the previous process ended."""
         self.last, self._tracebacks.last = "", None
+        self._last_line = self._last_report = ""
 
     def feed(self, data: bytes) -> None:
         """Forward a piece of the process's output."""
@@ -72,6 +82,11 @@ class ProcessOutput:
     def raised(self) -> ExceptionInfo | None:
         """The last exception that the current process printed with a traceback."""
         return self._tracebacks.last
+
+    @property
+    def error(self) -> str:
+        """Why the process has been rejected: outlast's last error, or else the last line, as after a usage error."""
+        return (self._last_report or self._last_line).removeprefix("outlast: ")[:MAX_ERROR_CHARS]
 
     def read(self) -> bool:
         """Forward the process's available output to the log and the console. Return False at end of file."""
@@ -98,6 +113,12 @@ class ProcessOutput:
         if not lines:
             return
         self.last = lines[-1].removeprefix("outlast: ")[:MAX_CAUSE_CHARS]
+        for line in filter(str.strip, lines):
+            self._last_line = line
+            if line.startswith("outlast: ") and not split_label(line)[0]:
+                self._last_report = line
+        if self._launch_log:
+            self._launch_log.append(self.name, lines)
         # A full disk must not end the run.
         with contextlib.suppress(OSError), self.log.open("a", encoding="utf-8") as log:
             log.writelines(f"{line}\n" for line in lines)
@@ -155,6 +176,10 @@ class ReplicaGroup:
     """Whether the launcher killed the remaining ranks, so that later SIGKILL exits aren't the cause of the failure."""
     killed: bool = False
     """Whether this incarnation was killed on purpose, as by fault injection, so that its exit isn't a failure."""
+    was_preempted: bool = False
+    """Whether this incarnation was lost with its node."""
+    counts_as_restart: bool = False
+    """Whether this incarnation has ended by a fault of its own, rather than a preemption or a deliberate kill."""
     terminate: bool = False
     """Whether the group was asked to stop. Ranks that are forked later get SIGTERM immediately."""
     leaving: bool = False
@@ -188,6 +213,11 @@ class ReplicaGroup:
         for member in self.members:
             member.signal(number)
 
+    def log_stacks(self) -> None:
+        """Have the ranks that are still running print their Python stacks, before they are killed as hung."""
+        if any(member.handle for member in self.members):
+            request_stacks(self.signal)
+
     def kill_by(self, time_s: float) -> None:
         """Set the monotonic time at which the remaining ranks are killed, unless an earlier one is set."""
         self.kill_at_s = min(time_s, self.kill_at_s or time_s)
@@ -196,6 +226,7 @@ class ReplicaGroup:
         """Reset the group's state for a start or restart, just before its ranks are forked."""
         self.state, self.incarnation, self.killed = "forking", incarnation, False
         self.exits, self.kill_at_s, self.survivors_killed = [], None, False
+        self.was_preempted = self.counts_as_restart = False
         for member in self.members:
             member.state, member.pid = "forking", 0
 

@@ -12,6 +12,8 @@ from outlast.lifecycle.ending import LaunchResult
 
 MAX_FAILURES = 6
 """A process is no longer restarted after this many consecutive failures at the same point."""
+MAX_RESTARTS = 6
+"""A launch fails once the whole run has had to restart this often since its newest checkpoint."""
 FEW_COMMITS = 2
 """A restarted group that fails with the same exit code within this many steps counts as making no progress."""
 FIRST_BACKOFF_S = 0.5
@@ -181,6 +183,21 @@ def end_of_run(outcomes: Iterable[Outcome], last_error: str = "") -> LaunchResul
         return LaunchResult(EXIT_STOPPED, "the group was stopped" if is_single else "all groups were stopped")
     reason = "the group was rejected; see its log" if is_single else "all groups were rejected; see their logs"
     return LaunchResult(EXIT_REFUSED, reason)
+
+
+def check_restarts(count: int, checkpoint_step: int, last_error: str) -> LaunchResult | None:
+    """Return a failed launch result if a run has restarted too often from one checkpoint, or else None.
+
+    Args:
+        count: The failures that no group has survived since that checkpoint, in all launches.
+        checkpoint_step: Its step, or 0 if the run has no checkpoint.
+        last_error: The error of the last of those failures, if it is known.
+    """
+    if count < MAX_RESTARTS:
+        return None
+    since = f"since its checkpoint of step {checkpoint_step}" if checkpoint_step else "before its first checkpoint"
+    cause = f": {last_error}" if last_error else "; see the groups' logs"
+    return LaunchResult(EXIT_FAILED, f"giving up, because the whole run has failed {count} times {since}{cause}")
 
 
 def check_enough_groups(outcomes: Mapping[str, Outcome], min_groups: int, num_others: int) -> LaunchResult | None:

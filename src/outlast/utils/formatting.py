@@ -1,6 +1,7 @@
 """Formatting of durations, counts and JSON values for reports."""
 
 import math
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -10,6 +11,27 @@ def format_duration(seconds: float) -> str:
     minutes, s = divmod(round(seconds), 60)
     hours, m = divmod(minutes, 60)
     return f"{hours}:{m:02d}:{s:02d}" if hours else f"{m}:{s:02d}"
+
+
+def format_age(seconds: float) -> str:
+    """Format seconds roughly, in one unit: `12 s`, `5 min`, `3 h` or `4 days`."""
+    for unit, unit_s in (("days", 86_400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * unit_s:
+            return f"{seconds // unit_s:.0f} {unit}"
+    return f"{seconds:.0f} s"
+
+
+def format_bytes(num_bytes: int) -> str:
+    """Format a size with a decimal prefix, such as `1.5 GB`."""
+    for unit, unit_bytes in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if num_bytes >= unit_bytes:
+            return f"{num_bytes / unit_bytes:.1f} {unit}"
+    return f"{num_bytes} B"
+
+
+def format_time(unix_time: float) -> str:
+    """Format a Unix time in UTC, which reads the same on all hosts."""
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(unix_time))
 
 
 def pluralize(number: int, noun: str, suffix: str = "s") -> str:

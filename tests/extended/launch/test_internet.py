@@ -39,7 +39,7 @@ def test_a_site_joins_without_a_config(tmp_path: Path, capsys: pytest.CaptureFix
     assert f"to verify: outlast audit {bucket}" in second.output()
     assert {frozenset(groups_of(e)) for e in read_events(bucket) if e["kind"] == "commit"} == {frozenset({0, 100})}
     shown = RunFollower(tmp_path / "a").state
-    eventually(lambda: len(shown.launches) == 2 and shown.end, "the dashboard shows that both sites have ended")
+    eventually(lambda: len(shown.launchers.launches) == 2 and shown.end, "the dashboard shows both sites' ends")
     assert audit_command([str(bucket)]) == 0
     assert audit_command([str(tmp_path / "a"), "--with", str(tmp_path / "b")]) == 0
     capsys.readouterr()

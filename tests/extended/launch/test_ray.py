@@ -361,8 +361,9 @@ def test_the_job_of_the_kuberay_manifest_trains_without_a_working_directory(site
     site.slow.unlink()
     job = MANIFEST[1]["spec"]
     command = job["entrypoint"].replace("/code", str(site.directory)).replace("s3://bucket/first", STORE)
+    command = shlex.quote(command.replace(" ||", f" -- {site.slow} ||"))
     env = json.dumps(yaml.safe_load(job["runtimeEnvYAML"]))
-    site.run(f"ray job submit --address {DASHBOARD} --runtime-env-json '{env}' -- {command} -- {site.slow}")
+    site.run(f"ray job submit --address {DASHBOARD} --runtime-env-json '{env}' -- sh -c {command}")
     site.end(EXIT_OK)
     site.check_final_model(flags=["--data-parallel=4"])
 

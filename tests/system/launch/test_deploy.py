@@ -21,7 +21,7 @@ from manual import code_block
 from paths import ROOT
 
 from outlast import __version__, errors
-from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
+from outlast.errors import EXIT_HALTED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.trainer.config import Checkpoint
 
 DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()
@@ -56,24 +56,37 @@ kill -$SIGNAL $PPID
 for _ in {1..6000}; do sleep 0.01; done
 """
 """Stands in for the launcher, and sends Slurm's signal to the batch script."""
+FINAL_CODES = {EXIT_OK, EXIT_REFUSED, EXIT_HALTED}
+
+
+def run_script(script: str, home: Path, shell: str = "bash", **variables: object) -> subprocess.CompletedProcess[str]:
+    """Run a scheduler's script with stand-ins for the launcher and for `scontrol`."""
+    commands = home / "outlast-env/bin"
+    commands.mkdir(parents=True, exist_ok=True)
+    for name, text in {"outlast": LAUNCHER, "scontrol": '#!/bin/sh\necho "$@"\n'}.items():
+        (commands / name).write_text(text)
+        (commands / name).chmod(0o755)
+    env = {"PATH": f"{commands}:{os.defpath}", "HOME": str(home)} | {key: str(each) for key, each in variables.items()}
+    return subprocess.run([shell, "-c", script], env=env, capture_output=True, text=True, timeout=60)
 
 
 @pytest.mark.parametrize("sent", ["", "USR1", "TERM"])
 @pytest.mark.parametrize("script", BATCH_SCRIPTS)
 def test_slurm_requeues_an_unfinished_task_at_its_time_limit(script: str, sent: str, tmp_path: Path) -> None:
-    for name, text in {"outlast": LAUNCHER, "scontrol": '#!/bin/sh\necho "$@"\n'}.items():
-        (tmp_path / name).write_text(text)
-        (tmp_path / name).chmod(0o755)
-    env = {"PATH": f"{tmp_path}:{os.defpath}", "SLURM_ARRAY_JOB_ID": "6", "SLURM_ARRAY_TASK_ID": "1", "SIGNAL": sent}
+    env = {"SLURM_ARRAY_JOB_ID": 6, "SLURM_ARRAY_TASK_ID": 1, "SIGNAL": sent}
     requeued = set[int]()
     for code in EXIT_CODES:
-        command = ["bash", "-c", BATCH_SCRIPTS[script]]
-        task = subprocess.run(command, env=env | {"CODE": str(code)}, capture_output=True, text=True, timeout=60)
+        task = run_script(BATCH_SCRIPTS[script], tmp_path, CODE=code, **env)
         assert task.returncode == code, task.stderr
         if task.stdout == "requeue 6_1\n":
             requeued.add(code)
     stopped_by_peers = {EXIT_STOPPED} if script == "deploy" else set()  # only a group that spans hosts can be
-    assert requeued == {"": stopped_by_peers, "USR1": {*EXIT_CODES} - {EXIT_OK, EXIT_REFUSED}, "TERM": set()}[sent]
+    assert requeued == {"": stopped_by_peers, "USR1": {*EXIT_CODES} - FINAL_CODES, "TERM": set()}[sent]
+
+
+def test_slurm_requeues_a_job_that_is_no_array(tmp_path: Path) -> None:
+    task = run_script(BATCH_SCRIPTS["deploy"], tmp_path, CODE=EXIT_STOPPED, SIGNAL="USR1", SLURM_JOB_ID=7)
+    assert task.stdout == "requeue 7\n"
 
 
 # --- Kubernetes ------------------------------------------------------------------------------------
@@ -99,7 +112,8 @@ def failure_action(code: int, conditions: set[str]) -> str:
 def test_pod_is_replaced_a_few_times_unless_it_is_rejected_or_stopped() -> None:
     for code in {*EXIT_CODES} - {EXIT_OK}:
         assert failure_action(code, {"DisruptionTarget"}) == "Ignore"
-        assert failure_action(code, set()) == {EXIT_REFUSED: "FailIndex", EXIT_STOPPED: "Ignore"}.get(code, "Count")
+        expected = {EXIT_REFUSED: "FailIndex", EXIT_HALTED: "FailIndex", EXIT_STOPPED: "Ignore"}
+        assert failure_action(code, set()) == expected.get(code, "Count")
     assert JOB["spec"]["backoffLimitPerIndex"] == 10
     assert not {"backoffLimit", "maxFailedIndexes"} & JOB["spec"].keys()  # either would fail the whole job
 
@@ -145,6 +159,22 @@ def test_task_restarts_without_limit_only_after_a_clean_stop() -> None:
     assert recovery["max_restarts_on_errors"] == 10
 
 
+@pytest.mark.parametrize("sent", ["", "TERM"])
+def test_task_passes_on_signals_and_every_exit_code_but_that_of_outlast_stop(sent: str, tmp_path: Path) -> None:
+    for code in EXIT_CODES:
+        assert run_script(TASK["run"], tmp_path, CODE=code, SIGNAL=sent).returncode == (code != EXIT_HALTED) * code
+
+
+# --- KubeRay ---------------------------------------------------------------------------------------
+
+
+def test_ray_job_is_not_retried_after_outlast_stop(tmp_path: Path) -> None:
+    _, job = yaml.safe_load_all((ROOT / "deploy/kuberay.yaml").read_text())
+    entrypoint = job["spec"]["entrypoint"]
+    succeeded = {code for code in EXIT_CODES if not run_script(entrypoint, tmp_path, "sh", CODE=code).returncode}
+    assert succeeded == {EXIT_OK, EXIT_HALTED}
+
+
 # --- systemd ---------------------------------------------------------------------------------------
 
 
@@ -155,16 +185,32 @@ def test_unit_sets_the_batch_and_has_time_to_checkpoint() -> None:
     assert "--data-parallel" in service["ExecStart"].split()
     assert int(service["TimeoutStopSec"]) > Checkpoint().stop_grace_s + 10
     assert int(service["SuccessExitStatus"]) == EXIT_STOPPED
-    assert str(EXIT_REFUSED) in service["RestartPreventExitStatus"].split()
+    assert {EXIT_REFUSED, EXIT_HALTED} <= {*map(int, service["RestartPreventExitStatus"].split())}
 
 
 # --- Docker ----------------------------------------------------------------------------------------
 
 
+def filtered_context(clone: Path) -> Path:
+    """Return a directory with what `.dockerignore` admits. The last rule that matches a path or a parent decides."""
+    rules = [line for line in (clone / ".dockerignore").read_text().splitlines() if line and not line.startswith("#")]
+    context = clone.parent / "context"
+    for file in (path for path in clone.rglob("*") if path.is_symlink() or path.is_file()):
+        name, is_sent = str(file.relative_to(clone)), True
+        for rule in rules:
+            pattern = re.escape(rule.lstrip("!")).replace(r"\*\*/", "(.+/)?").replace(r"\*", "[^/]*")
+            if re.fullmatch(f"{pattern}(/.+)?", name):
+                is_sent = rule.startswith("!")
+        if is_sent:
+            (context / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(file, context / name, follow_symlinks=False)
+    return context
+
+
 def build_context(clone: Path) -> Path:
     """Return a directory with what the Docker client sends for a build, as received by a stand-in for the engine."""
     if not shutil.which("docker"):
-        pytest.skip("the Docker client is not installed")
+        return filtered_context(clone)
     archive = BytesIO()
 
     class Engine(BaseHTTPRequestHandler):
@@ -206,3 +252,5 @@ def test_build_context_has_the_package_and_no_private_files(tmp_path: Path) -> N
     context = build_context(clone)
     assert [name for name in needed if not (context / name).exists()] == []
     assert [name for name in private if (context / name).exists()] == []
+    launched = re.findall(r"outlast\.(examples\.[\w.]+)", "".join(map(Path.read_text, (ROOT / "deploy").iterdir())))
+    assert launched and all((context / "src/outlast" / f"{name.replace('.', '/')}.py").exists() for name in launched)

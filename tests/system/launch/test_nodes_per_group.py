@@ -119,7 +119,7 @@ def test_a_host_dies_for_good_and_the_other_group_finishes(hosts: Hosts, dead: i
     dashboard = RunState()
     for file in (hosts.run_dir / "events").iterdir():
         dashboard.add_lines(file.stem, file.read_bytes().splitlines())
-    assert dashboard.end and dashboard.end["code"] == 0 and not dashboard.num_damaged
+    assert dashboard.end and dashboard.end.code == 0 and not dashboard.num_damaged
     if dead == 0:
         causes = re.findall(r'"cause": "([^"]+)"', alerts.read_text())
         assert (causes.count("given up"), causes.count("finished")) == (1, 1), causes

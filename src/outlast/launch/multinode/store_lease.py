@@ -18,6 +18,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 
 from outlast.config.placement import Local, Placement, RayCluster, SharedDirectory, SharedStore
+from outlast.config.store_urls import is_hub_bucket
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.utils import bounded_json
 from outlast.utils.background import run_briefly, run_with_timeout
@@ -25,6 +26,8 @@ from outlast.utils.background import run_briefly, run_with_timeout
 HOLDER, WAITING = "holder.json", "waiting.json"
 INTERVAL_S = 5.0
 """Interval at which each launcher reads the lease, and the holder renews it."""
+HUB_INTERVAL_S = 20.0
+"""The same in a bucket on the Hugging Face Hub, where a write takes two requests of a small quota."""
 EXPIRY_READS = 8
 """A lease that is unchanged in this many consecutive reads has expired."""
 POOL_EXPIRY_READS = 3
@@ -152,7 +155,7 @@ class StoreLease:
         while not self._is_closed:
             if self._store():
                 self.poll()
-            self._wake.wait(INTERVAL_S)
+            self._wake.wait(HUB_INTERVAL_S if is_hub_bucket(self._store()) else INTERVAL_S)
             self._wake.clear()
 
     def _update(self) -> None:

@@ -172,6 +172,7 @@ class RayPool(ReplicaPool):
             detail = f"its Ray actor failed: {str(error).strip().splitlines()[-1][:MAX_CAUSE_CHARS]}"
         if group.state == "waiting":
             self._begin_incarnation(group)
+        group.was_preempted = isinstance(error, RayActorError) and not error.actor_init_failed
         self._loop.read_events()
         progress = self._loop.progress
         has_finished = progress.step == progress.steps > 0 or (self.ending and not group.terminate)

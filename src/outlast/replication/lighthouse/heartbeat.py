@@ -36,6 +36,7 @@ from outlast.utils.parent_death import die_with_parent
 from outlast.utils.process_handle import ProcessHandle
 from outlast.utils.process_state import CpuWaitTimer, state
 from outlast.utils.signals import block_stop_signals
+from outlast.utils.stack_dump import print_stacks_on_request, request_stacks
 
 STOPPED = "its process is stopped"
 LATE = "no progress within the expected time"
@@ -112,6 +113,7 @@ class Heartbeat:
                     )
                 finally:
                     os._exit(1)
+        print_stacks_on_request()
         self._compilations = CompilationTracker(partial(setattr, self._shared, "compiled_until"))
 
     @property
@@ -296,6 +298,7 @@ class _Watchdog:
         return f"with a limit of at least {hang_limits.GROWTH * elapsed_s:.0f} s"
 
     def _kill(self, message: str) -> None:
+        request_stacks(self._process.send_signal)  # first, because the launcher reads the cause from the last line
         with contextlib.suppress(OSError):
             os.write(2, os.fsencode(f"outlast: {hang_limits.KILLED_BY_WATCHDOG}{message}\n"))
         self._process.send_signal(signal.SIGKILL)

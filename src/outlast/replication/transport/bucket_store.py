@@ -6,6 +6,7 @@ Nothing is encrypted: that is left to the store's HTTPS and access control.
 """
 
 import hashlib
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -15,6 +16,7 @@ from typing import Any, NamedTuple, TypeVar
 from outlast.errors import ConfigError
 from outlast.replication.transport.errors import TransportError
 from outlast.state.storage.remote_fs import RemoteFS, describe_error, is_permanent, rejects_credentials
+from outlast.state.storage.retries import backoff, retry
 from outlast.state.storage.signed_json import SignatureError, sign, verify
 from outlast.utils.background import run_cancellable
 
@@ -48,7 +50,11 @@ class Part(NamedTuple):
 
 def pause(waited_s: float, check: Check) -> None:
     """Sleep between two requests, for a tenth of the time waited so far. That bounds both the delay and the cost."""
-    until = time.monotonic() + min(max(waited_s / 10, MIN_PAUSE_S), MAX_PAUSE_S)
+    _sleep(min(max(waited_s / 10, MIN_PAUSE_S), MAX_PAUSE_S), check)
+
+
+def _sleep(seconds: float, check: Check) -> None:
+    until = time.monotonic() + seconds
     while (left_s := until - time.monotonic()) > 0:
         check()
         time.sleep(min(left_s, 0.1))
@@ -192,17 +198,20 @@ class BucketStore:
                 message = f"the bucket {self._fs.address} has been unavailable for {self._outage_s:g} s: {problem}"
                 raise TransportError(message, unanswered=1)
 
+        def on_failure(error: Exception, delay_s: float) -> None:
+            nonlocal problem
+            if isinstance(error, TransportError):
+                raise error
+            problem, self.failed_at = describe_error(error) + _RENEW * rejects_credentials(error), time.monotonic()
+            self._report(request, problem)
+
         try:
-            while True:
-                try:
-                    result = run_cancellable(request, check_all, "bucket")
-                    break
-                except TransportError:
-                    raise
-                except Exception as e:  # each driver has its own types
-                    problem, self.failed_at = describe_error(e) + _RENEW * rejects_credentials(e), time.monotonic()
-                    self._report(request, problem)
-                    pause(5 * (time.monotonic() - began_at), check_all)
+            result = retry(
+                lambda: run_cancellable(request, check_all, "bucket"),
+                backoff(math.inf, MIN_PAUSE_S, MAX_PAUSE_S),  # `check_all` has the limit
+                on_failure,
+                lambda delay_s: _sleep(delay_s, check_all),
+            )
         finally:
             self._failing.discard(request)
         self._report(request, "")

@@ -4,6 +4,7 @@ A thread uploads whatever is scheduled at once, however long the running step ta
 first, so a store outage never stops training; missing uploads are retried later.
 """
 
+import itertools
 import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -23,6 +24,7 @@ from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_store import CheckpointStore, valid_checkpoints
 from outlast.state.storage.event_sync import upload_events
 from outlast.state.storage.remote_fs import RemoteFS, describe_error, is_permanent
+from outlast.state.storage.retries import backoff, retry
 from outlast.state.storage.run_id import check_run_id, share_run_id
 from outlast.state.storage.run_identity import Metadata, differences, fork_between
 from outlast.state.storage.starting_checkpoint import LOCAL_DIR, StartingCheckpoint
@@ -35,7 +37,7 @@ from outlast.utils.file_lock import file_lock
 
 EVENTS_S = 30.0
 """Interval between checks for new events to upload."""
-TRIES_S = (1, 2, 4, 8, 16, 32)
+TRIES_S = tuple(backoff())
 """Delays between retries. A blocking caller gives up after the last; background uploads retry indefinitely."""
 ROLLBACK_S = 15.0
 """Seconds to wait for a rollback to be recorded in the remote store. After that, the next start records it."""
@@ -364,40 +366,54 @@ class StoreSync:
             StorageError: The store can't be read now, and there is no local checkpoint to resume from.
         """
         checkpoint_files.checkpoints_dir(self.run_dir).mkdir(parents=True, exist_ok=True)
-        error = ""
+        attempts = itertools.count()
+
+        def attempt() -> None:
+            self._try_download(validate, has_live_peers, load_step, is_last=next(attempts) == len(TRIES_S))
+
+        def announce(error: Exception, delay_s: float) -> None:
+            self._log(f"{self.store.address} can't be read, retrying in {delay_s} s: {describe_error(error)}")
+
         with file_lock(checkpoint_files.checkpoints_dir(self.run_dir) / ".fetching.lock", DOWNLOAD_TURN_S):
-            for wait_s in (*TRIES_S, None):
-                local, steps = checkpoint_files.newest_step(self.run_dir, None), None
-                try:
-                    steps = self.store.steps()
-                    candidates = self._candidates(steps, validate, load_step)
-                    if candidates and (self._prefers_store or load_step() is not None or not has_live_peers()):
-                        self._download_first(candidates, validate)
-                    self._reachable = True
-                    return
-                except UserError:
-                    raise
-                except Exception as e:  # each storage backend has its own exception types
-                    error = describe_error(e)
-                    if steps is None and not local and is_permanent(e):
-                        raise ConfigError(
-                            f'checkpoint.store = "{self.store.address}" can\'t be read: {error}; '
-                            "check the URL and credentials"
-                        ) from None
-                # A store that could be listed has a newer checkpoint, and a retry reuses the files that have arrived.
-                if (local and (steps is None or wait_s is None)) or has_live_peers():
-                    what = "resuming from the local checkpoint" if local else "recovering the state from other groups"
-                    self._log(f"{self.store.address} can't be read; {what}: {error}")
-                    self._unusable_step = max(steps, default=0) if local and steps else 0
-                    return
-                if wait_s is None:
-                    break
-                self._log(f"{self.store.address} can't be read, retrying in {wait_s} s: {error}")
-                time.sleep(wait_s)
-        raise StorageError(
-            f"{self.store.address} can't be read, and there is no checkpoint on disk to resume: {error}; check "
-            "checkpoint.store, the credentials and the network"
-        )
+            try:
+                retry(attempt, TRIES_S, announce)
+            except UserError:
+                raise
+            except Exception as e:  # each storage backend has its own exception types
+                raise StorageError(
+                    f"{self.store.address} can't be read, and there is no checkpoint on disk to resume: "
+                    f"{describe_error(e)}; check checkpoint.store, the credentials and the network"
+                ) from None
+
+    def _try_download(
+        self,
+        validate: Validator,
+        has_live_peers: Callable[[], bool],
+        load_step: Callable[[], int | None],
+        is_last: bool,
+    ) -> None:
+        """Make one attempt at `download`. The driver's error propagates unless the group can do without the store."""
+        local, steps = checkpoint_files.newest_step(self.run_dir, None), None
+        try:
+            steps = self.store.steps()
+            candidates = self._candidates(steps, validate, load_step)
+            if candidates and (self._prefers_store or load_step() is not None or not has_live_peers()):
+                self._download_first(candidates, validate)
+            self._reachable = True
+        except UserError:
+            raise
+        except Exception as e:  # each storage backend has its own exception types
+            error = describe_error(e)
+            if steps is None and not local and is_permanent(e):
+                raise ConfigError(
+                    f'checkpoint.store = "{self.store.address}" can\'t be read: {error}; check the URL and credentials'
+                ) from None
+            # A store that could be listed has a newer checkpoint, and a retry reuses the files that have arrived.
+            if not ((local and (steps is None or is_last)) or has_live_peers()):
+                raise
+            what = "resuming from the local checkpoint" if local else "recovering the state from other groups"
+            self._log(f"{self.store.address} can't be read; {what}: {error}")
+            self._unusable_step = max(steps, default=0) if local and steps else 0
 
     def _candidates(
         self, steps: Mapping[int, Metadata | None], validate: Validator, load_step: Callable[[], int | None]

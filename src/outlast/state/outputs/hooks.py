@@ -17,6 +17,7 @@ from outlast.state.outputs.restore import FileRestorer, restore_logs
 from outlast.state.outputs.selection import path_of, version_of
 from outlast.state.outputs.transfer import awaited_outputs, copy_files, update_index
 from outlast.state.storage.remote_fs import RemoteFS, describe_error
+from outlast.state.storage.retries import backoff, retry
 from outlast.state.storage.script_arguments import warn_of_other_arguments
 from outlast.utils.background import run_briefly, run_cancellable
 from outlast.utils.file_lock import file_lock
@@ -31,7 +32,7 @@ SMALL_FILE_BYTES = 16 << 20
 """A checkpoint doesn't wait for a larger file in a trainer's own checkpoint, which is uploaded after it."""
 RESTORE_TURN_S = 600.0
 """How long a group leaves the download of outputs to another one of its host. After that, both download."""
-RESTORE_RETRY_DELAYS_S = (1, 4)
+RESTORE_RETRY_DELAYS_S = tuple(backoff(patience_s=5))
 FOLLOWER_NOTE_S = 10.0
 """The interval at which a host that writes no checkpoints notes the step, so that a rollback can discard its files."""
 
@@ -73,23 +74,21 @@ def restore_outputs(
     max_gb = journal.read()["setting"].get("max_restore_gb")
     max_bytes = math.inf if max_gb is None else max_gb * 1e9
 
-    def restore(delay_s: float) -> None:
-        if delay_s:
-            time.sleep(delay_s)
+    def restore() -> None:
         num_bytes = _restore_files(journal, step, is_cancelled, max_bytes) if step else 0
         if not has_logs:
             restore_logs(journal, is_cancelled, max_bytes - num_bytes)
 
-    error = ""
-    for delay_s in (0, *RESTORE_RETRY_DELAYS_S):
-        try:
-            run_cancellable(partial(restore, delay_s), lambda: InterruptedError() if is_cancelled() else None)
-            return
-        except Exception as e:  # each driver has its own types
-            if is_cancelled():
-                return
-            error = describe_error(e)
-    logger.warning(f"warning: the files that the script wrote earlier can't be downloaded: {error}")
+    def give_up_if_cancelled(error: Exception, delay_s: float) -> None:
+        if is_cancelled():
+            raise error
+
+    try:
+        attempts = partial(retry, restore, RESTORE_RETRY_DELAYS_S, give_up_if_cancelled)
+        run_cancellable(attempts, lambda: InterruptedError() if is_cancelled() else None)
+    except Exception as e:  # each driver has its own types
+        if not is_cancelled():
+            logger.warning(f"warning: the files that the script wrote earlier can't be downloaded: {describe_error(e)}")
 
 
 def _restore_files(journal: Journal, step: int, is_cancelled: Callable[[], bool], max_bytes: float) -> int:

@@ -6,10 +6,11 @@ Object stores can't append, so a file is split into chunks, and the last chunk i
 depend only on the file's contents, so two hosts that upload the same file write the same chunks. Imports no torch.
 """
 
+import itertools
 import mmap
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from outlast.config.launch_context import training_location
@@ -18,6 +19,7 @@ from outlast.state.storage.remote_fs import RemoteFS, explain_read_errors
 
 PART = 1 << 20
 """Maximum size in bytes of one uploaded chunk of an event log."""
+_BATCH_CHUNKS = 16
 _SENT = ".sent"
 """The file in `RUN/events/` that each upload touches."""
 
@@ -37,16 +39,23 @@ def upload_events(run_dir: Path, address: str, min_interval_s: float = 0.0, only
     files, marker, remote = [only] if only else event_files(run_dir), run_dir / "events" / _SENT, RemoteFS(address)
     if not files or (marker.exists() and abs(time.time() - marker.stat().st_mtime) < min_interval_s):
         return False
-    stored = stored_chunks(remote)
+    missing = _missing_chunks(files, stored_chunks(remote))
+    while batch := dict(itertools.islice(missing, _BATCH_CHUNKS)):
+        remote.publish_all(batch)
+    if not only:
+        marker.touch()
+    return True
+
+
+def _missing_chunks(files: Iterable[Path], stored: Mapping[str, int]) -> Iterator[tuple[str, bytes]]:
+    """Yield the name and the contents of each chunk that a store lacks, or has with another size."""
     for file in files:
-        for start, end in _chunks(file):
+        for start, end in chunk_ranges(file):
             name = f"events/{file.stem}.{start:08}.jsonl"
             if stored.get(name) != end - start:
                 with file.open("rb") as f:
                     f.seek(start)
-                    remote.publish(name, f.read(end - start))
-    marker.touch()
-    return True
+                    yield name, f.read(end - start)
 
 
 def upload_latest_training(run_dir: Path, address: str) -> None:
@@ -69,8 +78,8 @@ def source_of(file: Path) -> str:
     return chunk[1] if chunk else file.stem
 
 
-def _chunks(file: Path) -> Iterator[tuple[int, int]]:
-    """Yield the start and end byte offsets of the chunks in which an event log is uploaded, split at line ends."""
+def chunk_ranges(file: Path) -> Iterator[tuple[int, int]]:
+    """Yield the start and end byte offsets of the chunks in which a log is uploaded, split at line ends."""
     if not file.stat().st_size:
         return
     with file.open("rb") as f, mmap.mmap(f.fileno(), 0, access=mmap.ACCESS_READ) as text:

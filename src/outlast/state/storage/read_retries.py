@@ -1,30 +1,25 @@
 """Reads of a store without which a process can't start. Imports no torch."""
 
-import time
 from collections.abc import Callable
 from typing import TypeVar
 
-from outlast.errors import UserError
 from outlast.state.storage.remote_fs import describe_error, explain_read_errors, is_permanent
+from outlast.state.storage.retries import backoff, retry
 from outlast.utils.log import logger
 
-RETRY_DELAYS_S = (1, 2, 4, 8, 16, 32)
+RETRY_DELAYS_S = tuple(backoff())
 
 T = TypeVar("T")
 
 
 def read_with_retries(store: str, read: Callable[[], T]) -> T:
     """Return the result of a call that reads a store, or raise `StorageError` if it keeps failing."""
-    for delay_s in RETRY_DELAYS_S:
-        try:
-            return read()
-        except UserError:
-            raise
-        except Exception as e:  # each driver has its own types
-            logger.info(f"{store} can't be read, retrying in {delay_s} s: {describe_error(e)}")
-            time.sleep(delay_s)
+
+    def announce(error: Exception, delay_s: float) -> None:
+        logger.info(f"{store} can't be read, retrying in {delay_s} s: {describe_error(error)}")
+
     with explain_read_errors(store):
-        return read()
+        return retry(read, RETRY_DELAYS_S, announce)
 
 
 def read_if_usable(store: str, read: Callable[[], T]) -> T | None:

@@ -16,9 +16,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path, PurePath
 from typing import Any, TypeVar
 
-from outlast.config import is_folder
+from outlast.config.store_urls import is_folder, is_hub_bucket
 from outlast.errors import StorageError, UserError
 from outlast.state.storage import s3_transfer
+from outlast.state.storage.retries import backoff, retry
 from outlast.utils.atomic_fs import sync, unique_suffix
 from outlast.utils.background import run_cancellable
 
@@ -35,7 +36,7 @@ COPY_POLL_S = 1.0
 
 S3_MAX_PARTS = 10_000
 
-CONFLICT_WAITS_S = (0.1, 0.5, 2.0)
+CONFLICT_WAITS_S = tuple(backoff(patience_s=2.6, first_s=0.1))
 """Seconds to wait before each retry of a conditional write, when another interferes (HTTP 409, or 429 on R2)."""
 
 T = TypeVar("T")
@@ -95,6 +96,24 @@ class RemoteFS:
 
         return self._call(list_files)
 
+    def directories(self, directory: str = "") -> list[str]:
+        """Return the directories directly in a directory, by path relative to the root.
+
+        Raises:
+            FileNotFoundError: The bucket doesn't exist or, with most drivers, the directory doesn't.
+        """
+
+        def list_directories(fs: Any, root: str, _: _Progress) -> list[str]:
+            path = f"{root}/{directory}".rstrip("/")
+            found = {info["name"].rstrip("/") for info in fs.ls(path, detail=True) if info["type"] == "directory"}
+            return sorted(name.removeprefix(root).lstrip("/") for name in found - {path})
+
+        return self._call(list_directories)
+
+    def read_range(self, name: str, start: int, end: int) -> bytes:
+        """Return a file's bytes from one offset up to another."""
+        return self._call(lambda fs, root, _: fs.cat_file(f"{root}/{name}", start=start, end=end))
+
     def read(self, name: str | PurePath, max_bytes: int | None = None) -> bytes:
         """Return the contents of a small file, truncated to `max_bytes` if that is given."""
         return self._call(lambda fs, root, _: _read(fs, f"{root}/{name}", max_bytes))
@@ -131,6 +150,14 @@ class RemoteFS:
                 fs.pipe_file(path, data)
 
         self._call(publish)
+
+    def publish_all(self, files: Mapping[str, bytes]) -> None:
+        """Call `publish` for some files in order, or write them with one request if the store has a quota of those."""
+        if len(files) > 1 and is_hub_bucket(self.address):
+            self._call(lambda fs, root, _: fs.write_batch({f"{root}/{name}": data for name, data in files.items()}))
+            return
+        for name, data in files.items():
+            self.publish(name, data)
 
     def create(self, name: str | PurePath, data: bytes) -> bool:
         """Write a small file unless it exists.
@@ -244,6 +271,10 @@ class RemoteFS:
 
         if is_folder(self.address):
             return fsspec.filesystem("file", auto_mkdir=True), str(Path(self.address).expanduser().absolute())
+        if is_hub_bucket(self.address):
+            from outlast.state.storage.hub_bucket import HubBucket
+
+            return HubBucket(), self.address.removeprefix("hf://")
         # s3fs reports an object as missing if a cached listing lacks it.
         options = {"use_listings_cache": False} if self.address.startswith("s3") else {}
         return fsspec.core.url_to_fs(self.address, **options)
@@ -349,7 +380,8 @@ def _create_object(fs: Any, path: str, data: bytes) -> bool:
 
     The write is conditional. The object is also read before and after, because some servers ignore the condition.
     """
-    for wait_s in (*CONFLICT_WAITS_S, None):
+
+    def attempt() -> bool:
         fs.invalidate_cache()
         with suppress(FileNotFoundError):
             _read(fs, path, 1)  # without a range, s3fs begins with a HEAD request, whose errors name no cause
@@ -359,14 +391,20 @@ def _create_object(fs: Any, path: str, data: bytes) -> bool:
         except Exception as error:  # each driver has its own types
             if _exists_already(error):
                 return False
-            if _http_status(error) in (409, 429) and wait_s is not None:
-                time.sleep(wait_s)
-                continue
-            if not _lacks_conditional_writes(error):
+            if _is_conflict(error) or not _lacks_conditional_writes(error):
                 raise
             fs.pipe_file(path, data)
-        break
-    return _read(fs, path, len(data) + 1) == data
+        return True
+
+    def give_up_unless_conflict(error: Exception, delay_s: float) -> None:
+        if not _is_conflict(error):
+            raise error
+
+    return retry(attempt, CONFLICT_WAITS_S, give_up_unless_conflict) and _read(fs, path, len(data) + 1) == data
+
+
+def _is_conflict(error: Exception) -> bool:
+    return _http_status(error) in (409, 429)
 
 
 def _replace_if_exclusive(fs: Any, path: str, data: bytes) -> None:

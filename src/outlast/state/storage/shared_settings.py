@@ -6,15 +6,15 @@ Only settings on a fixed list are written or read. None of them names a class, a
 """
 
 import dataclasses
-import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from outlast.config import Settings, is_folder, job_token
 from outlast.config.settings import leaf_fields, leaf_values
-from outlast.errors import ConfigError, StorageError
+from outlast.errors import ConfigError, StorageError, UserError
 from outlast.state.storage.remote_fs import RemoteFS, describe_error, is_permanent
+from outlast.state.storage.retries import backoff, retry
 from outlast.state.storage.signed_json import SignatureError, sign, verify
 from outlast.utils import bounded_json
 from outlast.utils.log import logger
@@ -24,7 +24,6 @@ SCRIPT = "script"
 """The `program` of a run that trains with a user's script or module."""
 OUTAGE_S = 600.0
 """How long a starting site waits for an unavailable bucket."""
-RETRY_INTERVAL_S = 2.0
 
 _SHARED_KEYS = (
     *(f"checkpoint.{key}" for key in ("enable", "interval", "keep_latest_k", "keep_every", "keep_best", "store")),
@@ -116,23 +115,20 @@ def write_settings(bucket: str, settings: SharedSettings, should_replace: Callab
 
 
 def _retrying(bucket: str, request: Callable[[], T]) -> T:
-    deadline, logged = time.monotonic() + OUTAGE_S, False
-    while True:
-        try:
-            return request()
-        except Exception as e:  # each driver has its own types
-            problem = describe_error(e)
-            if is_permanent(e) or isinstance(e, NotADirectoryError | FileExistsError):
-                raise ConfigError(
-                    f"the bucket {bucket} can't be used: {problem}; expected an existing bucket, and credentials that "
-                    "may read, write, list and delete"
-                ) from None
-        if time.monotonic() > deadline:
-            raise StorageError(
-                f"the bucket {bucket} has been unavailable for {OUTAGE_S:g} s: {problem}; check the URL, credentials "
-                "and network"
-            )
-        if not logged:
-            logger.info(f"outlast launch: waiting for the bucket {bucket}: {problem}")
-        logged = True
-        time.sleep(RETRY_INTERVAL_S)
+    def on_failure(error: Exception, delay_s: float) -> None:
+        if is_permanent(error) or isinstance(error, NotADirectoryError | FileExistsError):
+            raise ConfigError(
+                f"the bucket {bucket} can't be used: {describe_error(error)}; expected an existing bucket, and "
+                "credentials that may read, write, list and delete"
+            ) from None
+        logger.info(f"outlast launch: waiting for the bucket {bucket}: {describe_error(error)}")
+
+    try:
+        return retry(request, backoff(OUTAGE_S), on_failure)
+    except UserError:
+        raise
+    except Exception as e:  # each driver has its own types
+        raise StorageError(
+            f"the bucket {bucket} has been unavailable for {OUTAGE_S:g} s: {describe_error(e)}; check the URL, "
+            "credentials and network"
+        ) from None

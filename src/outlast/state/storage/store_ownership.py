@@ -17,13 +17,14 @@ from outlast.errors import ConfigError
 from outlast.events import SILENCE_S, event_files, parse_events
 from outlast.state.storage.event_sync import source_of, stored_chunks
 from outlast.state.storage.remote_fs import RemoteFS, describe_error
+from outlast.state.storage.retries import backoff, retry
 from outlast.state.storage.run_identity import Metadata, fingerprint_at, first_difference, fork_between
 from outlast.utils import bounded_json
 
 CLAIM = "run.json"
 _MAX_START_BYTES = 16 << 20
 """More events than this are taken to include a commit."""
-_DOWNLOAD_ATTEMPTS = 3
+_DOWNLOAD_DELAYS_S = tuple(backoff(patience_s=0.25, first_s=0.1))
 
 
 def is_abandoned(logs: Sequence[Sequence[Mapping[str, Any]]], claimed_at: float, now: float) -> bool:
@@ -36,6 +37,7 @@ def is_abandoned(logs: Sequence[Sequence[Mapping[str, Any]]], claimed_at: float,
     """
     if any(event["kind"] == "commit" for log in logs for event in log):
         return False
+    logs = [log for log in logs if not _is_newcomer(log, claimed_at)]
     ends = [event["t"] for log in logs for event in log if event["kind"] == "end"]
     launchers = [log for log in logs if any(event["kind"] == "launch" for event in log)]
     running = [log for log in launchers if not any(event["kind"] == "end" for event in log)]
@@ -43,6 +45,12 @@ def is_abandoned(logs: Sequence[Sequence[Mapping[str, Any]]], claimed_at: float,
     if max(ends, default=0) < claimed_at:  # its launcher hasn't been heard of, or it has none
         signs_of_life.append(claimed_at)
     return now > max(signs_of_life, default=0) + SILENCE_S
+
+
+def _is_newcomer(log: Sequence[Mapping[str, Any]], claimed_at: float) -> bool:
+    """Return whether events are those of a launcher that came after a claim, and may not belong to that run."""
+    heartbeats = [event for event in log if event["kind"] == "alive"]
+    return bool(heartbeats and heartbeats[-1].get("is_starting")) and log[0]["t"] > claimed_at
 
 
 class ForeignStoreError(ConfigError):
@@ -126,18 +134,14 @@ class StoreClaim:
         Raises:
             ConfigError: Downloads fail repeatedly, although the store answers other requests.
         """
-        problem = ""
-        for _ in range(_DOWNLOAD_ATTEMPTS):
-            try:
-                self._remote.check_download(CLAIM)
-                return
-            except Exception as e:  # each storage backend has its own exception types
-                problem = describe_error(e)
+        try:
+            retry(lambda: self._remote.check_download(CLAIM), _DOWNLOAD_DELAYS_S, lambda *_: self._read())
+        except Exception as e:  # each storage backend has its own exception types
             self._read()  # in an outage, this raises the driver's error
-        raise ConfigError(
-            f"{self._remote.address} accepts uploads, but a resume couldn't download them: {problem}; expected a "
-            "server that answers requests for parts of a file, or use another checkpoint.store"
-        )
+            raise ConfigError(
+                f"{self._remote.address} accepts uploads, but a resume couldn't download them: {describe_error(e)}; "
+                "expected a server that answers requests for parts of a file, or use another checkpoint.store"
+            ) from None
 
     def _events_of_others(self) -> dict[str, int]:
         """Return the names and sizes of the store's event files that don't come from this run directory."""

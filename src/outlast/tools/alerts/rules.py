@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from outlast.config.launch_context import training_location
-from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_STOPPED
+from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_HALTED, EXIT_OK, EXIT_STOPPED
 from outlast.events import describe_exclusion, describe_outage, known_steps
+from outlast.events.skipped_updates import SkippedUpdates, are_most_skipped, describe_skipped
 from outlast.events.suspect_steps import SuspectTracker
 from outlast.state.storage.store_outage import SETTLE_S, StoreOutage, is_store_failure
 from outlast.utils.formatting import format_duration
@@ -76,6 +77,8 @@ class AlertRules:
         self._suspect_steps[self._training_dir], self._suspect_hosts = SuspectTracker(), set[str]()
         self._step, self._steps, self._checkpoint_step = 0, 0, 0
         self._num_nonfinite, self._last_nonfinite_step = 0, 0
+        self._skipped_updates = SkippedUpdates()
+        self._first_step = 0
         self._excluded_in: dict[str, int] = {}
         self._open = {name: key for name, key in self._open.items() if not name.startswith(_CAUSES_WITHIN_TRAINING)}
 
@@ -92,6 +95,8 @@ class AlertRules:
         self._outage.observe(event)
         if (training := event.get("training", 1)) > self._training:
             self._begin_training(training)
+        if training == self._training:
+            self._skipped_updates.add(event)
         match event["kind"]:
             case "start" | "commit" if training < self._training:
                 pass  # a restarted group passes through the finished trainings
@@ -125,7 +130,7 @@ class AlertRules:
                 yield from self._open_problem("excluded", describe_exclusion(event), event["round"], group)
             case "suspect" | "undo":
                 yield from self._on_suspect_steps(event)
-            case "end" if event["code"] != EXIT_STOPPED:
+            case "end" if event["code"] not in (EXIT_STOPPED, EXIT_HALTED):
                 yield self._final_alert(event)
 
     def on_tick(self, now: float) -> Iterator[Alert]:
@@ -164,8 +169,13 @@ class AlertRules:
             for directory, tracker in self._suspect_steps.items()
             for suspect in tracker.suspects()
         ]
-        text = "; ".join([f"{outcome}, {self._progress()}", *suspects])
-        return self._message("finished" if done else "failed", text, not done or bool(suspects), self._step)
+        reasons = self._skipped_updates.reasons(self._step)
+        num_steps = self._step - self._first_step + 1
+        text = "; ".join(
+            filter(None, [f"{outcome}, {self._progress()}", describe_skipped(reasons, num_steps), *suspects])
+        )
+        needs_you = not done or bool(suspects) or are_most_skipped(len(reasons), num_steps)
+        return self._message("finished" if done else "failed", text, needs_you, self._step)
 
     def _on_suspect_steps(self, event: Mapping[str, Any]) -> Iterator[Alert]:
         tracker = self._suspect_steps[self._training_dir]
@@ -188,6 +198,7 @@ class AlertRules:
         if event["step"] == self._step:  # every group reports the same commit
             return
         self._step = event["step"]
+        self._first_step = min(self._first_step or self._step, self._step)
         loss = event["loss"]
         if event["tokens"]:
             self._num_nonfinite = 0 if loss is not None and math.isfinite(loss) else self._num_nonfinite + 1

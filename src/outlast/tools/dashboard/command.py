@@ -18,9 +18,9 @@ from outlast.state.checkpoint.download import cached_run_dir
 from outlast.state.storage.event_sync import source_of
 from outlast.tools.dashboard.other_sites import remove_stale_copies
 from outlast.tools.dashboard.run_model import POLL_INTERVAL_S, RunFollower
-from outlast.tools.dashboard.status import run_status
+from outlast.tools.dashboard.status import describe_at_risk, run_status
 from outlast.utils.cli_args import Parser
-from outlast.utils.formatting import format_duration, pluralize
+from outlast.utils.formatting import format_duration
 
 
 class StatusLine:
@@ -37,19 +37,21 @@ class StatusLine:
         lost_time = format_lost_time(status["lost_s"] or 0.0)
         self._condition = status["state"], status["damaged"], status["at_risk"]["steps"]
         age_s = status["step_age_s"]
+        at_risk = describe_at_risk(status["at_risk"])
         parts = [
             f"[training {status['training']}]" if status["training"] > 1 else "",
             f"reading: {self._run.fraction_read:.0%}" if self._run.fraction_read < 1 else status["state"],
             f"step {status['step']}/{status['steps'] or '?'}" if status["step"] or status["steps"] else "",
             f"({format_duration(age_s)} ago)" if age_s is not None else "",
             _format_checkpoint(status["save"], status["step"]),
-            _format_at_risk(status["at_risk"]),
+            f"at risk: {at_risk}" if at_risk else "",
             f"loss {status['loss']:.4f}" if status["loss"] is not None else "",
             _format_evaluations(status["evaluation"], status["best"]),
             format_rate(status["rate"] or 0.0, status["rate_unit"]),
             format_groups(len(members), status["max_groups"]) if has_groups else "",
             f"ETA {format_duration(status['left_s'])}" if status["left_s"] is not None else "",
             status["why"] if status["why"] != status["state"] else "",
+            status["skipped"],
             *status["suspect"],
             status["damaged"],
             f"lost to failures: {lost_time}" if lost_time else "",
@@ -77,16 +79,6 @@ def _format_evaluations(latest: Mapping[str, Any] | None, best: Mapping[str, Any
     if best:
         label = "best" if best["name"] == latest["name"] else f"best {best['name']}"
         text += f" ({label} {best['value']:.4f} at step {best['step']})"
-    return text
-
-
-def _format_at_risk(at_risk: Mapping[str, Any]) -> str:
-    """Describe the work that no checkpoint has yet, or return "" if there is none."""
-    if not (at_risk["steps"] or at_risk["unreported_s"]):
-        return ""
-    text = f"at risk: {pluralize(at_risk['steps'], 'step')} ({format_duration(at_risk['seconds'])})"
-    if at_risk["unreported_s"]:
-        text += f" and up to {format_duration(at_risk['unreported_s'])} unreported"
     return text
 
 

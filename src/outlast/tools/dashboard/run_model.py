@@ -1,7 +1,6 @@
 """The dashboard's model of a run, updated incrementally as events are written."""
 
 import contextlib
-import functools
 import math
 import threading
 import time
@@ -12,7 +11,7 @@ from typing import Any
 from outlast.audit.incident_causes import Disruption
 from outlast.audit.labels import Labels
 from outlast.config.launch_context import training_location
-from outlast.events import is_silent, known_steps, parse_event
+from outlast.events import SCRIPT_TRAINER, is_silent, known_steps, parse_event
 from outlast.events.checks import (
     FIELD_TYPES,
     EventChecker,
@@ -21,11 +20,15 @@ from outlast.events.checks import (
     group_number,
     read_field,
 )
+from outlast.events.launch_ends import LaunchEnd, deciding_end
+from outlast.events.skipped_updates import SkippedUpdates
 from outlast.events.suspect_steps import SuspectTracker
 from outlast.launch.lost_time import Interruptions
 from outlast.launch.phase_times import PhaseTimes
 from outlast.launch.throughput import StepShape
+from outlast.state.outputs.finished import read_finished_step
 from outlast.state.storage.checkpoint_store import CheckpointStore
+from outlast.state.storage.stop_request import StopRequest, read_stop_request
 from outlast.state.storage.store_outage import is_store_failure
 from outlast.tools.dashboard import other_sites
 from outlast.tools.dashboard.evaluations import Evaluations
@@ -38,11 +41,14 @@ from outlast.tools.dashboard.event_reader import (
     peek_time,
 )
 from outlast.tools.dashboard.incidents import EventSummary
+from outlast.tools.dashboard.launchers import Launchers
 from outlast.tools.dashboard.step_series import MAX_STEPS, StepSeries
 from outlast.tools.dashboard.timeline import GroupTimeline, IncarnationSpan
 
 POLL_INTERVAL_S = 0.5
 """The interval at which the event files are polled."""
+SKIPPED_MARKER = b'"skipped":"'
+"""Occurs in the line of a `commit` event whose update was skipped."""
 _TIMESTAMP_ONLY = frozenset((b"unit", b"digest", b"fragment", b"snapshot"))
 """Event kinds of which only the timestamp is used. They make up most of a run's events."""
 _NEWEST_ONLY = frozenset((b"quorum", b"plan"))
@@ -69,6 +75,8 @@ class RunState:
         """The number of trainings that the program has begun."""
         self.stored_checkpoint: Event | None = None
         """The newest checkpoint that a listing of that store shows. The event about its upload arrives later."""
+        self.finished_step: int | None = None
+        """The step at which that store marks the run as finished, with all of its outputs."""
         self.steps = StepSeries()
         self.timeline = GroupTimeline()
         self.total_steps = 0
@@ -87,10 +95,14 @@ class RunState:
         """The completion of each prompt, by step."""
         self.checkpoint_events: dict[str, Event] = {}
         """The newest `checkpoint` event of each action. Upload failures are under `store_fail`."""
-        self.launches: dict[str, tuple[float, Event | None]] = {}
-        """Each launch's start time and, once written, its `end` event."""
-        self.lost_launches: set[str] = set()
-        """The launches whose hosts were lost, and which therefore write no `end` event."""
+        self.launchers = Launchers()
+        self.stop_request: StopRequest | None = None
+        """The stop that `outlast stop` has requested, while it is in force."""
+        self.is_script = False
+        """Whether a user's program has trained the run."""
+        self.last_exit: LaunchEnd | None = None
+        """The latest exit of a group, which stands for the end of a launch in a run without a launcher."""
+        self.skipped_updates = SkippedUpdates()
         self.disruptions: list[Disruption] = []
         """The faults, joins and leaves as of the last call of `update_disruptions`, in time order."""
         self.newest: dict[str, Event] = {}
@@ -108,6 +120,7 @@ class RunState:
         self.store_used_at = -math.inf
         """The Unix time of the latest event that shows that the run has a checkpoint store."""
         self._alive_at = -math.inf
+        self._checkpoints = CheckpointStore(training_location(store, training))
         self._summary = EventSummary()
         self._checker = EventChecker()
 
@@ -181,10 +194,12 @@ class RunState:
         step, t = peek_int(line, b"step"), peek_time(line)
         attempt = hash(peek_string(line, b"key") or source)
         known = self.steps.is_known(step, attempt, t)
-        if known and incarnation and incarnation.training_since < math.inf and b'"round"' not in line:
+        is_ordinary = b'"round"' not in line and SKIPPED_MARKER not in line
+        if known and incarnation and incarnation.training_since < math.inf and is_ordinary:
             return
         if not (event := self._parse(source, line)) or event["kind"] != "commit":
             return
+        self.skipped_updates.add(event)
         by: dict[str, str] = event.get("by") or {"": "0"}  # a run without fault tolerance has one unnamed member
         counts = {_group_of(name, event): count_microbatches(held) for name, held in by.items()}
         if not known:
@@ -199,6 +214,7 @@ class RunState:
         """Record an event of a kind that is rare enough to be parsed every time."""
         self.shape.add(event)
         self.interruptions.add(event)
+        self.skipped_updates.add(event)
         self.phase_times.add(event)
         self._track_training(source, event, line)
         self._track_launches(source, event)
@@ -210,6 +226,8 @@ class RunState:
                 self._on_start(source, event, line)
             case "exit" if incarnation := self.timeline.incarnations.get(source):
                 incarnation.exited_at = event["t"]
+                if type(event.get("code")) is int and not (self.last_exit and self.last_exit.t > event["t"]):
+                    self.last_exit = LaunchEnd(event["t"], event["code"], str(event.get("reason", "")))
             case "validation" | "evaluation":
                 self.evaluations.add(event)
             case "prompts":
@@ -224,6 +242,7 @@ class RunState:
     def _on_start(self, source: str, event: Event, line: bytes) -> None:
         """Adopt the run's length and labels from a new incarnation, and record its host."""
         self.total_steps = known_steps(event["steps"])
+        self.is_script |= event.get("trainer") == SCRIPT_TRAINER
         self.labels = Labels.of(event.get("trainer", ""), event.get("trajectory", {}))
         if incarnation := self._incarnation(source, line):
             incarnation.host = event.get("host", "")
@@ -238,34 +257,48 @@ class RunState:
             self.store_used_at = max(self.store_used_at, event["t"])
 
     def _track_launches(self, source: str, event: Event) -> None:
-        """Follow which launchers are running, and when they start groups."""
+        """Follow which launchers are running, and when they start and stop groups."""
+        self.launchers.add(source, event)
         match event["kind"]:
-            case "launch":
-                self.launches[source] = event["t"], None
-                if event.get("has_store"):
-                    self.store_used_at = max(self.store_used_at, event["t"])
-            case "end" if source in self.launches:
-                self.launches[source] = self.launches[source][0], event
-            case "lost":
-                self.lost_launches.add(event["launch"])
+            case "launch" if event.get("has_store"):
+                self.store_used_at = max(self.store_used_at, event["t"])
             case "spawn":
                 self.timeline.spawns.setdefault(event["group"], []).append(event["t"])
+            case "stop":
+                self.timeline.stops |= {member.replace(":", "."): event["t"] for member in event["members"]}
             case "alive":
                 self._alive_at = max(self._alive_at, event["t"])
 
+    def list_checkpoints(self) -> None:
+        """Update `stored_checkpoint` and `finished_step` from the store. The driver's errors propagate."""
+        steps = self._checkpoints.valid_steps()
+        newest = max(steps, default=0)
+        self.stored_checkpoint = {"step": newest, "path": self._checkpoints.checkpoint_url(newest)}
+        if self.num_trainings == 1:  # otherwise the marker doesn't say which training it follows
+            self.finished_step = read_finished_step(self._checkpoints.address, steps, self._checkpoints.rollbacks())
+
     @property
-    def end(self) -> Event | None:
-        """The event with which the run's last launcher exited, or None if one is still running or there was none."""
-        ends = [end for source, (_, end) in self.launches.items() if end or source not in self.lost_launches]
-        began, last = max(self.launches.values(), key=lambda launch: launch[0], default=(0.0, None))
+    def end(self) -> LaunchEnd | None:
+        """The end that decides the run's state, or None if a launcher is still running or there was none."""
+        launchers = self.launchers
         # A host that vanished writes no end, but neither has it written anything since its successor began.
-        is_running = None in ends and (not last or self.timeline.has_survivor_after(began))
-        return None if is_running else max(filter(None, ends), key=lambda e: e["t"], default=None)
+        latest = launchers.latest
+        if latest and launchers.unended and (not latest.end or self.timeline.has_survivor_after(latest.t)):
+            return None
+        return deciding_end(launchers.ends, self.steps.last_commit_at)
+
+    @property
+    def unended_at(self) -> float:
+        """The Unix time of the last sign of life of a launcher that hasn't ended or, without any, of such a group."""
+        if self.launchers.launches:
+            return max((launch.last_event_at for launch in self.launchers.unended), default=-math.inf)
+        groups = (x for x in self.timeline.incarnations.values() if x.exited_at == math.inf)
+        return max((x.last_event_at for x in groups), default=-math.inf)
 
     @property
     def last_launch_at(self) -> float:
         """The Unix time at which the latest launcher started, or 0."""
-        return max((t for t, _ in self.launches.values()), default=0.0)
+        return latest.t if (latest := self.launchers.latest) else 0.0
 
     @property
     def has_store(self) -> bool:
@@ -300,7 +333,7 @@ class RunFollower:
             threading.Thread(target=target, name=f"follow {run_dir.name}", daemon=True).start()
 
     def _download(self) -> None:
-        store, open_store = self.state.store, functools.cache(CheckpointStore)
+        store = self.state.store
         while True:
             if store:
                 error = other_sites.download_trainings(self.run_dir, store, self.state.training)
@@ -309,11 +342,10 @@ class RunFollower:
             state = self._select_training()
             state.download_error = error
             state.downloaded_at = state.downloaded_at if error else time.time()
-            if store and not error:
-                with contextlib.suppress(Exception):  # each driver has its own types; the next download reports it
-                    checkpoints = open_store(training_location(store, state.training))
-                    step = max(checkpoints.valid_steps(), default=0)
-                    state.stored_checkpoint = {"step": step, "path": checkpoints.checkpoint_url(step)}
+            with contextlib.suppress(Exception):  # each driver has its own types; the next download reports it
+                if store and not error:
+                    state.list_checkpoints()
+                state.stop_request = read_stop_request(store or str(self.run_dir))
             time.sleep(other_sites.INTERVAL_S)
 
     def _select_training(self) -> RunState:

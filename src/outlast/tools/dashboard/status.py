@@ -1,5 +1,6 @@
 """Summarizes a run's current state and metrics."""
 
+import dataclasses
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -8,15 +9,17 @@ from typing import Any
 import numpy as np
 
 from outlast.config.launch_context import training_location
-from outlast.errors import EXIT_OK, EXIT_STOPPED
+from outlast.errors import EXIT_OK
 from outlast.events import HEARTBEAT_S, SILENCE_S, describe_outage
-from outlast.events.reason_codes import ReasonCode, reason_code
+from outlast.events.launch_ends import deciding_end, last_failure
+from outlast.events.skipped_updates import describe_skipped
 from outlast.launch.console import round_status
 from outlast.launch.throughput import ETA_COMMITS, estimate_remaining_s
 from outlast.state.storage.store_outage import SILENT_S
 from outlast.tools.dashboard.run_model import Event, RunState
 from outlast.tools.dashboard.step_series import Column
 from outlast.tools.dashboard.timeline import STATES, GroupTimeline
+from outlast.utils.formatting import format_duration, pluralize
 
 WINDOW_S = 20.0
 """The window for rates. It is short enough that a loss of groups is visible."""
@@ -28,7 +31,7 @@ DEAD_S = 120.0
 """A run without `alive` events is presumed dead after this long without events, and at least ten step times."""
 
 
-RUNNING_STATES = ("training", "waiting", "starting", "finishing")
+RUNNING_STATES = ("training", "waiting", "starting", "finishing", "stopping")
 """The states of a run that is still in progress."""
 
 
@@ -45,6 +48,8 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
     """Return a run's status at a Unix time, as JSON-compatible data. `run_dir` appears in suggested commands."""
     steps, times = _recent_steps(run)
     step, step_at = (int(steps[-1]), float(times[-1])) if len(steps) else (0, 0.0)
+    if run.stored_checkpoint and step:  # the last commit may be that of a group which was catching up
+        step = max(step, run.stored_checkpoint["step"])
     step_s = _step_s(times, steps)
 
     all_lost = run.update_disruptions(now)
@@ -53,6 +58,12 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
     state, reason = _state(run, judged_at, step, step_at, step_s, all_lost)
     if run.store and state in (*RUNNING_STATES, "silent") and now > run.downloaded_at + SILENCE_S:
         state, reason = "unknown", f"waiting for an answer from {run.store}"
+    if state in ("stopped", "preempted", "silent") and run.finished_step == step > 0:
+        state, reason = "finished", ""  # a host was stopped or lost after the results had been stored
+    elif run.stop_request and state in RUNNING_STATES:
+        state, reason = "stopping", "the hosts haven't reported their exit yet"
+    elif run.stop_request and state == "preempted":
+        state, reason = "stopped", "no host is training"
     running = state in RUNNING_STATES
 
     save = _checkpoint_status(run)
@@ -72,6 +83,9 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
     lost_fraction = run.interruptions.lost_fraction(commits, max_groups) if is_fault_tolerant else 0.0
     loss = _last_finite_loss(run, steps)
     rounds = [commit for commit in run.rounds if commit["t"] > run.last_event_at - 10 * WINDOW_S]
+    lost_s = run.interruptions.lost_time_s(commits, max_groups) + _ongoing_stall_s(run, state, now, step_at, step_s)
+    skipped = run.skipped_updates.reasons(step)
+    failure = last_failure(run.launchers.ends)
     location = "RUN" if run.store else training_location(run_dir, run.training)
     return {
         "state": state,
@@ -93,9 +107,15 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
         "groups": groups,
         "members": members,
         "max_groups": max_groups,
-        "spares": _spares(run, step, members, max_groups),
+        "spares": _spares(run, min(step, run.steps.last), members, max_groups),
         "hosts": _hosts(run),
-        "lost_s": run.interruptions.lost_time_s(commits, max_groups) if is_fault_tolerant else None,
+        "live_hosts": _live_hosts(run, members, now) if running else [],
+        "machine_hours": run.launchers.machine_seconds(run.last_event_at) / 3600 if run.launchers.launches else None,
+        "lost_s": lost_s if is_fault_tolerant else None,
+        "num_skipped": len(skipped),
+        "skipped": describe_skipped(skipped, step),
+        "last_failure": dataclasses.asdict(failure) if failure else None,
+        "stop": str(run.stop_request or ""),
         "time_spent": run.phase_times.describe(lost_fraction),
         "save": save,
         "at_risk": {"steps": unsaved, "seconds": unsaved * step_s, "unreported_s": unreported_s},
@@ -105,6 +125,37 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
         "heard": run.last_event_at,
         "now": now,
     }
+
+
+def describe_at_risk(at_risk: Mapping[str, Any]) -> str:
+    """Describe the work that no checkpoint has yet, given that field of `run_status`, or return "" if there is none."""
+    if not (at_risk["steps"] or at_risk["unreported_s"]):
+        return ""
+    text = f"{pluralize(at_risk['steps'], 'step')} ({format_duration(at_risk['seconds'])})"
+    if at_risk["unreported_s"]:
+        text += f" and up to {format_duration(at_risk['unreported_s'])} unreported"
+    return text
+
+
+def _ongoing_stall_s(run: RunState, state: str, now: float, step_at: float, step_s: float) -> float:
+    """Return for how long a failure has kept the run from its next step. A long step or evaluation is no failure."""
+    if not step_at or run.interruptions.was_stopped_after(step_at):
+        return 0.0
+    if state in ("waiting", "starting"):
+        has_fault = any(d.t >= step_at and d.kind not in ("join", "leave") for d in run.disruptions)
+        has_lost_host = any(end.t >= step_at for end in run.launchers.ends) or run.last_launch_at > step_at
+        if not (has_fault or has_lost_host):
+            return 0.0
+    elif state not in ("silent", "preempted"):
+        return 0.0
+    return max(0.0, now - step_at - step_s)
+
+
+def _live_hosts(run: RunState, members: Sequence[str], now: float) -> list[str]:
+    """Return the hosts of a run that is in progress, including those that are still starting."""
+    hosts = _hosts(run)
+    starting = {launch.host for launch in run.launchers.reporting(now)}
+    return sorted(({hosts.get(name, "") for name in members} | starting) - {""})
 
 
 def _recent_steps(run: RunState) -> tuple[Column, Column]:
@@ -202,17 +253,18 @@ def _state(run: RunState, now: float, step: int, step_at: float, step_s: float, 
         return "starting", f"no events in {run.store} yet"
     if run.training < run.num_trainings:
         return "finished", ""
-    if end := run.end:
-        if end["code"] == EXIT_STOPPED and reason_code(end) == ReasonCode.PREEMPTION:
+    # A host that is rejected at once may report its end before the others report their next steps.
+    if (end := run.end) and not (end.state == "failed" and run.launchers.reporting(run.downloaded_at)):
+        if end.state == "preempted":
             return "preempted", "no host is training; to resume, launch the run again"
-        state = {EXIT_OK: "finished", EXIT_STOPPED: "stopped"}.get(end["code"], "failed")
-        return state, end["reason"]
+        return end.state, end.reason
     silent = now - run.last_event_at
     if run.total_steps and step >= run.total_steps:
         return _state_after_last_step(run, all_lost or silent > DEAD_S)
     incarnations = run.timeline.incarnations.values()
-    if not run.launches and incarnations and all(x.exited_at < math.inf for x in incarnations):
-        return "stopped", ""
+    if not run.launchers.launches and incarnations and all(x.exited_at < math.inf for x in incarnations):
+        last_exit = run.last_exit
+        return (last_exit.state, last_exit.reason) if last_exit and last_exit.state != "stopped" else ("stopped", "")
     outage = run.newest.get("bucket")
     if outage and outage["why"] and silent < SILENT_S and run.steps.time_after(outage["t"]) == math.inf:
         return "waiting", describe_outage(outage)
@@ -229,8 +281,8 @@ def _state(run: RunState, now: float, step: int, step_at: float, step_s: float, 
 
 def _state_after_last_step(run: RunState, is_silent: bool) -> tuple[str, str]:
     """Return the result of `_state` while a launcher hasn't ended. Its script may yet save a model or train again."""
-    last_end = max((end for _, end in run.launches.values() if end), key=lambda end: end["t"], default=None)
-    if not run.launches or (last_end and last_end["code"] == EXIT_OK and last_end["t"] >= run.last_launch_at):
+    end = deciding_end(run.launchers.ends, run.steps.last_commit_at)
+    if not run.launchers.launches or (end and end.code == EXIT_OK and end.t >= run.last_launch_at):
         return "finished", ""
     reason = "all steps are trained, but no launcher has reported the end of the program"
     return "silent" if is_silent else "finishing", reason

@@ -32,6 +32,8 @@ class StepSeries:
     def __init__(self) -> None:
         self.last = 0
         """The highest committed step."""
+        self.last_commit_at = 0.0
+        """The Unix time of the latest commit."""
         self._columns = {name: np.full(1024, fill, dtype) for name, (dtype, fill) in _COLUMNS.items()}
         self._counts: dict[int, Column] = {}
         """The number of microbatches that each group computed in each step."""
@@ -72,6 +74,7 @@ class StepSeries:
                 self._counts[group] = np.zeros(len(self._columns["t"]), np.uint16)
             self._counts[group][step] = min(count, 0xFFFF)
         self.last = max(self.last, step)
+        self.last_commit_at = max(self.last_commit_at, t)
 
     def between(self, first: int, last: int) -> Column:
         """Return the committed steps from `first` to `last`, inclusive. Semi-synchronous runs may skip numbers."""

@@ -46,6 +46,8 @@ class GroupTimeline:
     """The incarnations, by the name of their event file."""
     spawns: dict[int, list[float]] = field(default_factory=dict)
     """The times at which the launcher started each group."""
+    stops: dict[str, float] = field(default_factory=dict)
+    """When its launcher asked an incarnation to stop, as at a preemption, by the name of its event file."""
 
     def has_survivor_after(self, t: float) -> bool:
         """Return whether a process wrote an event after a Unix time, and isn't known to have ended."""
@@ -66,7 +68,8 @@ class GroupTimeline:
 
     def spans(self, group: int, now: float) -> Iterator[tuple[str, float, float]]:
         """Yield (state, start, end) intervals in which a group was training, healing, paused or gone until `now`."""
-        incarnations = sorted((x for x in self.incarnations.values() if x.group == group), key=lambda x: x.began)
+        sources = sorted((name for name, x in self.incarnations.items() if x.group == group), key=self._began)
+        incarnations = [self.incarnations[source] for source in sources]
         spawns, gone_since = sorted(self.spawns.get(group, ())), math.inf
         for i, incarnation in enumerate(incarnations):
             before = incarnations[i - 1].last_event_at if i else -math.inf
@@ -75,12 +78,16 @@ class GroupTimeline:
             if gone_since < begin:
                 yield "gone", gone_since, begin
             yield "healing", begin, min(incarnation.training_since, end)
-            if incarnation.training_since < end:
-                yield "training", incarnation.training_since, end
+            # A stopping group only saves, and its exit may never reach the store.
+            if incarnation.training_since < (trained_until := min(end, self.stops.get(sources[i], end))):
+                yield "training", incarnation.training_since, trained_until
             yield from ((state, a, min(b, end)) for state, a, b in incarnation.interruptions if a < end)
             gone_since = math.inf if incarnation.exited_at < math.inf else end
         if gone_since < now:
             yield "gone", gone_since, now
+
+    def _began(self, source: str) -> float:
+        return self.incarnations[source].began
 
 
 def bin_states(spans: Iterable[tuple[str, float, float]], edges: Sequence[float]) -> list[int]:

@@ -11,6 +11,7 @@ from outlast.config.flags import UnknownArgumentError
 from outlast.config.parser import Sources
 from outlast.errors import EXIT_OK, ConfigError
 from outlast.launch import forkserver_client
+from outlast.launch.failed_start import reporting_failed_start
 from outlast.launch.help_text import HELP_FLAGS, exit_if_help
 from outlast.launch.inspector import Inspector
 from outlast.launch.lighthouse import choose_address
@@ -77,6 +78,12 @@ def launch_command(
         if not shutil.which(e.argument):
             raise
         raise ConfigError(f"{e}, or put the command first: outlast launch {e.argument} [OPTIONS] -- ARGS") from None
+    with reporting_failed_start(options):
+        return _supervise(options, args, preload, entry)
+
+
+def _supervise(options: LaunchOptions, args: Sequence[str], preload: Sequence[str], entry: str) -> int:
+    """Prepare the corpus and the run directory, and run the groups."""
     check_gpus(options, shards=True)
     from outlast.trainer.corpus.build import check_inputs  # imports numpy, which `--help` doesn't need
 

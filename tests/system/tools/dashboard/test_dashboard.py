@@ -1,5 +1,6 @@
 """Tests of the dashboard's data and access control, without a browser."""
 
+import contextlib
 import time
 from pathlib import Path
 
@@ -11,9 +12,10 @@ from werkzeug.test import Client
 
 from outlast.audit import audit
 from outlast.config.launch_context import training_suffix
-from outlast.events import OPEN_ENDED_STEPS
-from outlast.launch.bucket import upload_last_events
+from outlast.events import OPEN_ENDED_STEPS, EventLog
 from outlast.launch.console import Progress
+from outlast.launch.launch_log import LaunchLog
+from outlast.launch.store_reports import StoreReporter
 from outlast.state.storage import event_sync
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.event_sync import upload_events
@@ -157,7 +159,8 @@ def test_a_later_training_is_followed(tmp_path: Path, monkeypatch: pytest.Monkey
     upload_events(run_dir / "trainings/2", f"{store}/trainings/2")
     write_run(run_dir / "trainings/2", second.run(3).events[1:])
     write_run(run_dir, [{"v": 1, "t": second.t, "kind": "end", "code": 1, "reason": "out of memory"}])
-    upload_last_events(store, run_dir / "events/launch.1.jsonl", has_trained=True)
+    with contextlib.closing(EventLog(run_dir, "launch.1")) as events:
+        StoreReporter(events, LaunchLog(run_dir, "launch.1"), lambda: store).report_end(1, has_trained=True)
     wait_for("[training 2]  failed  step 3/900")
 
     client = Client(app)

@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 from fake_run import FakeRun, pick
 
-from outlast.tools.dashboard.chart_data import RunView, StepRange
+from outlast.tools.dashboard.chart_data import RunView, StepRange, build_charts
 from outlast.tools.dashboard.command import StatusLine
 from tests.unit.audit.test_lost_hosts import pool, preempted, read, vanish
-from tests.unit.tools.dashboard.test_dashboard import with_hosts
+from tests.unit.tools.dashboard.test_dashboard import states_of, with_hosts
 
 
 def status_line(tmp_path: Path, run: FakeRun, age_s: float = 0.0) -> str:
@@ -72,3 +72,19 @@ def test_the_last_step_is_not_the_end_of_a_script(tmp_path: Path, age_s: int, st
     run.run(8).end()
     run.emit("alive")
     assert status_line(tmp_path, run, age_s).startswith(f"{state}  step 8/8")
+
+
+def test_the_lost_time_includes_a_stall_that_goes_on(tmp_path: Path) -> None:
+    run = preempted()
+    run.events.insert(0, {"v": 1, "t": 99.0, "kind": "launch"})
+    run.emit("end", code=143, reason="any words", reason_code="preemption")
+    assert "lost to failures: 1:00:" in status_line(tmp_path, run, age_s=3610)
+
+
+def test_a_preempted_host_that_is_saving_is_not_slow(tmp_path: Path) -> None:
+    run = pool(2)
+    run.emit("stop", members=[run.name(1)], signal="SIGTERM", reason_code="preemption")
+    life = vanish(run, 1)[1]
+    run.run(12).events.append({"v": 1, "t": run.t, "kind": "times", "group": 1, "life": life, "phases": {}})
+    state = read(tmp_path, run.events)[1].state
+    assert "slow" not in states_of(build_charts(state, StepRange(), run.t), "g1")

@@ -33,12 +33,11 @@ const draw = (id, traces, overrides, label) => {
 
 const stepsAxis = (part) => ({ range: [part[0] - 0.5, Math.max(part[1], part[0] + 1) + 0.5], tickformat: ",d", hoverformat: ",d", nticks: 7 });
 
-// Returns a y range without the highest values, because the first steps of a long run would flatten the rest.
-// It includes `latestEvaluation`, which overfitting makes the highest value.
-function limits(values, latestEvaluation = -Infinity) {
+// Returns a y range that contains all values.
+function limits(values) {
   const sorted = values.filter(Number.isFinite).sort((a, b) => a - b);
   if (!sorted.length) return undefined;
-  const [low, high] = [sorted[0], Math.max(sorted[Math.floor(0.985 * (sorted.length - 1))], latestEvaluation)];
+  const [low, high] = [sorted[0], sorted.at(-1)];
   const margin = 0.06 * (high - low) || 0.1;
   return [low - margin, high + margin];
 }
@@ -61,10 +60,10 @@ function curve(view, color, name) {
 export function curves(view, others) {
   const { part, curves: { loss, smooth, validation }, incidents } = view;
   const all = others.map(({ view: other, name, color }) => curve(other, color, asText(name))).flat();
-  const values = [view, ...others.map((o) => o.view)].flatMap((v) => [...v.curves.loss[1], ...v.curves.validation[1]]);
+  const values = [view, ...others.map((o) => o.view)].flatMap((v) => [...v.curves.loss[2], ...v.curves.loss[3], ...v.curves.validation[1]]);
   const shapes = incidents.map((i) => ({ type: "line", x0: i.step, x1: i.step, yref: "paper", y0: 0, y1: 1, layer: "below",
     line: { color: faint(css("trouble"), 0.45), width: 1, dash: "dot" } }));
-  const range = limits(values, validation[1].at(-1));
+  const range = limits(values);
   const floor = range ? range[0] + 0.012 * (range[1] - range[0]) : 0;
   const marks = { x: incidents.map((i) => i.step), y: incidents.map(() => floor), text: incidents.map((i) => asText(incident(i))), mode: "markers", showlegend: false,
     marker: { symbol: "triangle-up", size: 8, color: css("trouble") }, hovertemplate: "%{text}<extra></extra>", cliponaxis: false };

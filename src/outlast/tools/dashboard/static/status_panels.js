@@ -31,6 +31,7 @@ const clock = (t, withDay) =>
 function whatHappened({ kind, stopped_by: trigger }) {
   if (!trigger) return KINDS[kind] ?? kind;
   if (trigger === "preemption") return "was preempted";
+  if (trigger === "stop_command") return "was stopped (outlast stop)";
   // Many providers and schedulers announce a preemption only with SIGTERM, but so does `kill`.
   return trigger === "SIGTERM" ? "was preempted or stopped (SIGTERM)" : `was stopped (${trigger})`;
 }
@@ -74,7 +75,7 @@ function dots({ groups, hosts, spares }) {
 
 export function now(view) {
   const n = view.now, $ = (id) => document.getElementById(id);
-  const running = ["training", "waiting", "starting", "finishing"].includes(n.state);
+  const running = ["training", "waiting", "starting", "finishing", "stopping"].includes(n.state);
   document.title = `${n.step}/${n.steps || "?"} · ${view.name}`;
   $("name").textContent = view.name;
   trainingLinks(n);
@@ -88,7 +89,13 @@ export function now(view) {
   $("why").hidden = !n.why || n.state === "training" || n.state === "finished";
   $("why").textContent = (n.stalled_s != null ? `Training has been stalled for ${seconds(n.stalled_s)}: ` : "") + n.why;
   // Replacing unchanged text would clear the selection of someone who is copying the command.
-  const warnings = n.suspect.map((text) => `Warning: ${text}`);
+  const failure = n.state !== "failed" && n.last_failure;
+  const warnings = [
+    ...n.suspect.map((text) => `Warning: ${text}`),
+    failure && `A launch failed on ${clock(failure.t, true)} with exit code ${failure.code}: ${failure.reason}`,
+    n.skipped,
+    n.stop,
+  ].filter(Boolean);
   if ($("suspect").textContent !== warnings.join("")) $("suspect").replaceChildren(...warnings.map((text) => make("p", text, "why")));
   $("damaged").hidden = !n.damaged;
   $("damaged").textContent = n.damaged && `The dashboard ${n.damaged}`;

@@ -1,0 +1,56 @@
+"""Tells a launcher that `outlast stop` was run on its store or its run directory."""
+
+import contextlib
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+from outlast.errors import HaltedError
+from outlast.state.storage import stop_request
+from outlast.state.storage.stop_request import StopRequest, read_stop_request
+from outlast.utils.background import run_briefly
+
+INTERVAL_S = 10.0
+"""Interval at which a launcher looks for a stop."""
+REQUEST_TIMEOUT_S = 10.0
+
+
+class StopWatcher:
+    """Looks for a stop in the background. A store that doesn't answer counts as having none.
+
+    Args:
+        run_dir: The run directory.
+        store: The checkpoint store, or "".
+
+    Attributes:
+        request: The stop, once one has been found.
+
+    Raises:
+        HaltedError: A stop is in force already.
+    """
+
+    def __init__(self, run_dir: Path, store: str) -> None:
+        self._run_dir = run_dir
+        self._is_closed = threading.Event()
+        self.request = self._find(store)
+        if self.request:
+            raise HaltedError(f"this launch trains nothing, because {self.request}")
+
+    def start(self, store: Callable[[], str]) -> None:
+        """Begin to poll. `store` returns the checkpoint store, or "", because a script may name one later."""
+
+        def poll() -> None:
+            while not (self.request or self._is_closed.wait(INTERVAL_S)):
+                self.request = self._find(store())
+
+        threading.Thread(target=poll, name="stop request", daemon=True).start()
+
+    def close(self) -> None:
+        """Stop polling."""
+        self._is_closed.set()
+
+    def _find(self, store: str) -> StopRequest | None:
+        with contextlib.suppress(OSError):
+            if (self._run_dir / stop_request.NAME).exists():  # which spares a run without a store its imports
+                return read_stop_request(str(self._run_dir))
+        return run_briefly(lambda: read_stop_request(store), REQUEST_TIMEOUT_S) if store else None

@@ -1,0 +1,1 @@
+"""The commands that manage runs from any machine: `outlast ls`, `status`, `logs`, `stop` and `rm`. None imports torch."""

@@ -1,0 +1,109 @@
+"""Loads the dashboard's model of a run once, from the few events that its current state depends on.
+
+A long run has gigabytes of events. Of each chunk, only the last few of each kind and the skipped updates are parsed,
+and a cache keeps those, so a chunk is downloaded only once.
+"""
+
+import contextlib
+import re
+import time
+from collections import defaultdict, deque
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from outlast.config.store_urls import is_folder
+from outlast.state.checkpoint.download import cached_run_dir
+from outlast.state.storage import stop_request
+from outlast.state.storage.event_sync import chunk_ranges, source_of
+from outlast.state.storage.remote_fs import explain_read_errors
+from outlast.tools.dashboard.run_model import SKIPPED_MARKER, RunState
+from outlast.tools.dashboard.status import run_status
+from outlast.tools.runs.location import EVENT_FILE, RunLocation, in_parallel
+from outlast.utils.atomic_fs import write_atomic
+
+KEPT_OF_EACH_KIND = 10
+_KIND = re.compile(rb'"kind":"(?:(checkpoint)"[^\n]*?"action":")?(\w+)"')
+
+
+def read_status(location: RunLocation, is_brief: bool = False) -> tuple[RunState, dict[str, Any]]:
+    """Return the model of a run's latest training, and its `run_status`.
+
+    Args:
+        location: The run.
+        is_brief: Whether to leave out the middle of each event log. That changes only the count of skipped updates.
+
+    Raises:
+        StorageError: The run can't be read.
+    """
+    logs = _event_logs(location)
+    training = max((number for number, _ in logs), default=1)
+    state = RunState("" if location.is_run_dir else location.address, training)
+    wanted = [
+        (source, name)
+        for (number, source), names in logs.items()
+        if number == training or source.startswith("launch")
+        for name in (names[:1] + names[1:][-2:] if is_brief else names)
+    ]
+    with explain_read_errors(location.address):
+        excerpts = in_parallel(lambda name: _read_excerpt(location, name), [name for _, name in wanted])
+        if stop_request.NAME in location.files:
+            state.stop_request = stop_request.read_stop_request(location.address)
+    for (source, _), excerpt in zip(wanted, excerpts, strict=True):
+        if lines := excerpt.splitlines():
+            state.add_lines(source, lines)
+    if state.store:
+        with explain_read_errors(location.address):
+            state.list_checkpoints()
+    state.downloaded_at = time.time()
+    return state, run_status(state, state.downloaded_at, location.address)
+
+
+def excerpt_of(events: bytes) -> bytes:
+    """Return the lines of a chunk that the state depends on, in order. Each checkpoint action counts as a kind."""
+    latest = defaultdict[tuple[bytes, bytes], deque[int]](lambda: deque(maxlen=KEPT_OF_EACH_KIND))
+    events = events[: events.rfind(b"\n") + 1]
+    for match in _KIND.finditer(events):
+        latest[match[1], match[2]].append(match.start())
+    offsets = [offset for kept in latest.values() for offset in kept]
+    offsets += [match.start() for match in re.finditer(re.escape(SKIPPED_MARKER), events)]
+    starts = sorted({events.rfind(b"\n", 0, offset) + 1 for offset in offsets})
+    return b"".join(events[start : events.index(b"\n", start) + 1] for start in starts)
+
+
+def _event_logs(location: RunLocation) -> dict[tuple[int, str], list[str]]:
+    """Return the files of each event log in order, by the number of its training and the name of its writer."""
+    logs = defaultdict[tuple[int, str], list[str]](list)
+    for name in sorted(location.files, key=lambda name: (len(name), name)):
+        if (match := EVENT_FILE.fullmatch(name)) and location.files[name]:
+            logs[int(match[1] or 1), source_of(Path(name))].append(name)
+    return logs
+
+
+def _read_excerpt(location: RunLocation, name: str) -> bytes:
+    with contextlib.suppress(FileNotFoundError):  # it has been deleted since the listing
+        if is_folder(location.address):
+            return b"".join(map(excerpt_of, _local_chunks(Path(location.address, name))))
+        return _download_excerpt(location, name)
+    return b""
+
+
+def _local_chunks(file: Path) -> Iterator[bytes]:
+    with file.open("rb") as stream:
+        for start, end in chunk_ranges(file):
+            yield stream.read(end - start)
+
+
+def _download_excerpt(location: RunLocation, name: str) -> bytes:
+    """Return a stored chunk's excerpt. Its copy in the cache begins with the size that the chunk had."""
+    cached = cached_run_dir(location.address) / "excerpts" / name
+    with contextlib.suppress(OSError):
+        size, _, excerpt = cached.read_bytes().partition(b"\n")
+        if size == b"%d" % location.files[name]:
+            return excerpt
+    data = location.remote.read(name, location.files[name])
+    excerpt = excerpt_of(data)
+    with contextlib.suppress(OSError):
+        cached.parent.mkdir(parents=True, exist_ok=True)
+        write_atomic(cached, f"{len(data)}\n{excerpt.decode(errors='replace')}")
+    return excerpt

@@ -1,0 +1,178 @@
+"""The command `outlast rm`, which frees a finished run's checkpoints, or deletes a whole run."""
+
+import contextlib
+import shlex
+import sys
+import time
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from outlast.config.store_urls import is_folder
+from outlast.errors import EXIT_FAILED, EXIT_OK, StorageError, UserError
+from outlast.events import HEARTBEAT_S, SILENCE_S
+from outlast.state.outputs.index import OutputIndex
+from outlast.state.storage.remote_fs import describe_error, explain_read_errors
+from outlast.state.storage.run_lock import find_lock_holders
+from outlast.tools.dashboard.run_model import RunState
+from outlast.tools.dashboard.status import RUNNING_STATES
+from outlast.tools.runs.location import RunLocation, find_run, in_parallel, make_parser
+from outlast.tools.runs.own_files import CHECKPOINT_PARTS, Part, parts_of_run_dir, parts_of_store
+from outlast.tools.runs.reader import read_status
+from outlast.tools.runs.report import print_table
+from outlast.utils.formatting import format_age, format_bytes, join_some, pluralize
+from outlast.utils.plain_text import single_line
+
+WATCH_S = 2 * HEARTBEAT_S
+"""How long a store must stay unchanged if the end of a launch is unknown. The hosts' clocks may differ from this one."""
+CLOCK_ERROR_S = 86_400.0
+"""A host whose last sign of life is older than this is gone, however wrong its clock was."""
+_LABELS = {
+    "checkpoints": CHECKPOINT_PARTS,
+    "outputs": (Part.OUTPUTS,),
+    "events, logs and records": tuple(part for part in Part if part not in (*CHECKPOINT_PARTS, Part.OUTPUTS)),
+}
+
+
+@dataclass(frozen=True)
+class Removal:
+    """What `outlast rm` is about to do.
+
+    Attributes:
+        location: The run, with its files.
+        own: The part of each file that outlast has written.
+        parts: The parts to delete.
+    """
+
+    location: RunLocation
+    own: Mapping[str, Part]
+    parts: Collection[Part]
+
+    def names_in(self, parts: Collection[Part]) -> list[str]:
+        """Return the files of some parts."""
+        return sorted(name for name, part in self.own.items() if part in parts)
+
+    def describe(self, names: Collection[str]) -> str:
+        """Return the number of some files and their size."""
+        return f"{pluralize(len(names), 'file')}, {format_bytes(sum(self.location.files[name] for name in names))}"
+
+
+def rm_command(args: Sequence[str]) -> int:
+    """Run `outlast rm RUN [--all] [--yes]`, and return the exit code."""
+    parser = make_parser("rm", "Delete a finished run's checkpoints. Files that outlast hasn't written always stay.")
+    parser.add_argument("--all", action="store_true", help="delete the whole run with its outputs, finished or not")
+    parser.add_argument("-y", "--yes", action="store_true", help="don't ask for confirmation")
+    options = parser.parse_args(args)
+    location = find_run(options.run)
+    state, status = read_status(location, is_brief=True)
+    _check_not_live(location, state, status["state"])
+    if not options.all and status["state"] != "finished":
+        raise UserError(
+            f"the run in {location.address} isn't finished (its state is {status['state']}), so it needs its "
+            "checkpoints: finish it first, or delete the whole run with --all"
+        )
+    removal = Removal(location, _own_files(location, state), tuple(Part) if options.all else CHECKPOINT_PARTS)
+    if not (names := removal.names_in(removal.parts)):
+        print(single_line(f"{location.address} has no checkpoints; --all deletes the whole run"))
+        return EXIT_OK
+
+    print(single_line(f"{location.address}: {status['state']} at step {status['step']}"))
+    _print_plan(removal, options.all)
+    if not (options.yes or _confirm(f"Delete {removal.describe(names)}? This can't be undone.")):
+        print("nothing was deleted")
+        return EXIT_FAILED
+    _check_unchanged(location, state)
+    _delete(removal)
+    print(f"deleted {removal.describe(names)}")
+    return EXIT_OK
+
+
+def _own_files(location: RunLocation, state: RunState) -> dict[str, Part]:
+    names = [name for name in location.files if not _is_behind_link(location.address, name)]
+    if location.is_run_dir:
+        return parts_of_run_dir(names, is_script=state.is_script or "script.json" in names)
+    with explain_read_errors(location.address):
+        return parts_of_store(names, OutputIndex.read(location.address).uploads.keys(), bool(state.rounds))
+
+
+def _is_behind_link(address: str, name: str) -> bool:
+    """Return whether a local path leads through a symbolic link, which outlast never creates."""
+    return is_folder(address) and Path(address, name).resolve() != Path(address).resolve() / name
+
+
+def _check_not_live(location: RunLocation, state: RunState, word: str) -> None:
+    """Raise `UserError` if a process may still be using a run."""
+    if location.is_run_dir:
+        problem = "".join(f"a {holder} is using it" for holder in _lock_holders(location)[:1])
+    elif (age_s := time.time() - state.unended_at) < SILENCE_S:
+        problem = f"a host has reported {format_age(max(age_s, 0.0))} ago"
+    else:
+        problem = f"it is {word}" if word in RUNNING_STATES and state.last_event_at else ""
+    if problem:
+        raise UserError(
+            f"the run in {location.address} is live, because {problem}: wait for its end, or end it with "
+            f"`outlast stop {shlex.quote(location.address)}`"
+        )
+
+
+def _lock_holders(location: RunLocation) -> list[object]:
+    root = Path(location.address)
+    return [holder for run_dir in (root, *root.glob("trainings/*")) for holder in find_lock_holders(run_dir)]
+
+
+def _check_unchanged(location: RunLocation, state: RunState) -> None:
+    """Raise `UserError` if anything has been written to a run since it was listed."""
+    is_in_doubt = time.time() - state.unended_at < CLOCK_ERROR_S or not state.last_event_at
+    if is_in_doubt and not location.is_run_dir:
+        print(f"a host hasn't reported its end, so making sure for {WATCH_S:g} s that it is gone", flush=True)
+        time.sleep(WATCH_S)
+    now = RunLocation.at(location.address).files
+    changed = sorted(name for name, size in now.items() if location.files.get(name) != size)
+    if changed:
+        raise UserError(
+            f"{location.address} has changed meanwhile ({join_some(changed, limit=1)}), so nothing was deleted: "
+            "expected a run that no host is using; see `outlast status`"
+        )
+
+
+def _print_plan(removal: Removal, is_whole_run: bool) -> None:
+    rows = [
+        ("delete" if set(parts) <= set(removal.parts) else "keep", label, removal.describe(names))
+        for label, parts in _LABELS.items()
+        if (names := removal.names_in(parts))
+    ]
+    if others := sorted(removal.location.files.keys() - removal.own.keys()):
+        rows.append(("keep", "other files", f"{removal.describe(others)}: {join_some(others, limit=3)}"))
+    print_table(rows)
+    if is_whole_run:
+        print("A later launch with this location starts a new run.")
+        return
+    print("Without checkpoints, the run can't be extended, rolled back, replayed or exported.")
+    has_results = any(not name.startswith("outputs/_") or "/_root/" in name for name in removal.names_in([Part.OUTPUTS]))
+    if not has_results:
+        print("warning: no output of the run is here, so these checkpoints may be the only copy of its model")
+
+
+def _confirm(question: str) -> bool:
+    if not (sys.stdin and sys.stdin.isatty()):
+        raise UserError("nothing was deleted, because there is no terminal to ask in: to confirm, pass --yes")
+    try:
+        return input(f"{question} [y/N] ").strip().lower() in ("y", "yes")
+    except EOFError:
+        return False
+
+
+def _delete(removal: Removal) -> None:
+    address = removal.location.address
+    for part in sorted(removal.parts):
+        try:
+            in_parallel(removal.location.remote.remove, removal.names_in([part]))
+        except Exception as e:  # each driver has its own types
+            raise StorageError(
+                f"{address} was only partly deleted: {describe_error(e)}; check the credentials, and repeat the command"
+            ) from None
+    if is_folder(address):
+        directories = {parent for name in removal.names_in(removal.parts) for parent in Path(name).parents}
+        for directory in sorted(directories, key=lambda path: len(path.parts), reverse=True):
+            with contextlib.suppress(OSError):  # it isn't empty
+                Path(address, directory).rmdir()

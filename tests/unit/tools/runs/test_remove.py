@@ -1,0 +1,185 @@
+"""`outlast rm` deletes what outlast has written, of a run that nothing uses, after asking. It deletes nothing else."""
+
+import json
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from fake_run import FakeRun, write_run
+from paths import DATA_DIR
+
+from outlast.cli import main
+from outlast.errors import EXIT_FAILED, EXIT_REFUSED
+from outlast.state.storage.remote_fs import RemoteFS
+from outlast.state.storage.run_lock import LockHolder
+from outlast.tools.runs import own_files, remove
+from tests.unit.tools.runs.test_commands import Capture, add_launch, launched, stored
+
+STEP = "checkpoints/step-00000008"
+CHECKPOINT = {f"{STEP}/manifest.json", f"{STEP}/0123456789ab-state.json", f"trainings/2/{STEP}/manifest.json"}
+RESULTS = {"outputs/model.pt", "outputs/_finished/8", "outputs/train.log", "outputs/_appended/train.log", "run_id"}
+USERS = {
+    *("notes.txt", "settings", "config.toml", "data/train.jsonl", "events/clicks.jsonl", "logs/mine.log"),
+    *("checkpoints/best.pt", f"{STEP}/notes.txt", "checkpoints/step-8/manifest.json", "outputs/by-hand.pt"),
+    *("startup/script.sh", "machines/list.txt", "rounds/1.csv", "trainings/2/notes.txt", "rolled-back/mine/x"),
+    *(f"nested/{STEP}/manifest.json", "nested/run_id", f"outputs/copy/{STEP}/manifest.json"),
+}
+
+
+def finished() -> FakeRun:
+    run = launched().run(8)
+    run.end()
+    run.emit("end", code=0, reason="finished")
+    return run
+
+
+def fill(directory: Path, names: set[str]) -> None:
+    for name in names:
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text("{}")
+
+
+def make_store(tmp_path: Path, run: FakeRun) -> Path:
+    for event in run.events:
+        event |= {"life": "0123abcd"} if "life" in event else {}
+    store = Path(stored(tmp_path, run))
+    fill(store, CHECKPOINT | RESULTS | USERS | {"output-index/0123abcd-1.json"})
+    index = {"stored": {"model.pt": [1.0], "../notes.txt": [1.0]}, "awaited": {}, "deleted": {}}
+    (store / "output-index/0123abcd-1.json").write_text(json.dumps(index))
+    return store
+
+
+def names_in(directory: Path) -> set[str]:
+    return {str(path.relative_to(directory)) for path in directory.rglob("*") if path.is_file()}
+
+
+def answer(monkeypatch: pytest.MonkeyPatch, reply: Callable[[], str]) -> None:
+    monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
+    monkeypatch.setattr("builtins.input", lambda question: reply())
+
+
+def test_only_checkpoints_go_by_default_and_the_users_files_always_stay(tmp_path: Path, capsys: Capture) -> None:
+    store = make_store(tmp_path, finished())
+    fill(tmp_path / "store-2", CHECKPOINT)
+    before = names_in(store)
+    assert main(["rm", str(store), "--yes"]) == 0
+    assert names_in(store) == before - CHECKPOINT
+    assert main(["status", str(store)]) == 0
+    assert main(["rm", f"{store}/", "--all", "--yes"]) == 0
+    assert names_in(store) == USERS and names_in(tmp_path / "store-2") == CHECKPOINT
+    assert "warning" not in capsys.readouterr().out
+
+
+def test_every_file_of_the_golden_endings_is_recognized() -> None:
+    """Those are the files that real launches leave."""
+    ids = {"checkpoints": 12, "programs": 16, "start": 16, "written": 12}
+    for ending in json.loads((DATA_DIR / "golden_endings.json").read_text()).values():
+        in_dir, in_store = (
+            {name.replace("ID", "1" * ids.get(name.partition("/")[0], 8)) for name in ending[place]}
+            for place in ("run directory", "store")
+        )
+        outputs = [Path(name).name for name in in_store if Path(name).parent == Path("outputs")]
+        assert own_files.parts_of_run_dir(in_dir, is_script=True).keys() == in_dir
+        assert own_files.parts_of_store(in_store, outputs, is_semi_sync=False).keys() == in_store
+
+
+@pytest.mark.parametrize("reply", ["", "n", "yes please", "y"])
+def test_it_asks_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reply: str) -> None:
+    store = make_store(tmp_path, finished())
+    before = names_in(store)
+    assert main(["rm", str(store)]) == EXIT_REFUSED, "there is no terminal"
+    answer(monkeypatch, lambda: reply)
+    assert main(["rm", str(store)]) == (0 if reply == "y" else EXIT_FAILED)
+    assert names_in(store) == (before - CHECKPOINT if reply == "y" else before)
+
+
+@pytest.mark.parametrize("code", [1, 2, 3, 6, 143])
+def test_an_unfinished_run_keeps_its_checkpoints(tmp_path: Path, code: int) -> None:
+    run = launched().run(8)
+    run.emit("end", code=code, reason="the code after the loop hasn't run")
+    store = make_store(tmp_path, run)
+    (store / "outputs/_finished/8").unlink()
+    assert main(["rm", str(store), "--yes"]) == EXIT_REFUSED and names_in(store) > CHECKPOINT
+
+
+@pytest.mark.parametrize("age_s", [30, -3600], ids=["now", "with a clock that is ahead"])
+def test_a_host_that_is_starting_to_extend_a_run_makes_it_live(tmp_path: Path, capsys: Capture, age_s: int) -> None:
+    store = make_store(tmp_path, finished())
+    add_launch(str(store), time.time() - age_s, code=None)
+    before = names_in(store)
+    assert main(["rm", str(store), "--all", "--yes"]) == EXIT_REFUSED and names_in(store) == before
+    assert "is live" in capsys.readouterr().err
+
+
+def test_a_host_whose_clock_is_behind_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = make_store(tmp_path, finished())
+    add_launch(str(store), time.time() - 3600, code=None)
+    before = names_in(store)
+
+    def report_while_waiting(seconds: float) -> None:
+        with (store / "events/launch.2.00000000.jsonl").open("a") as file:
+            file.write("\n")
+
+    monkeypatch.setattr(time, "sleep", report_while_waiting)
+    assert main(["rm", str(store), "--all", "--yes"]) == EXIT_REFUSED and names_in(store) == before
+    monkeypatch.setattr(time, "sleep", lambda seconds: None)
+    assert main(["rm", str(store), "--all", "--yes"]) == 0 and names_in(store) == USERS
+
+
+def test_a_launch_during_the_question_cancels_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = make_store(tmp_path, finished())
+    answer(monkeypatch, lambda: add_launch(str(store), time.time(), code=None) or "y")
+    assert main(["rm", str(store)]) == EXIT_REFUSED and names_in(store) > CHECKPOINT
+
+
+def test_one_training_of_a_program_is_rejected(tmp_path: Path) -> None:
+    store = make_store(tmp_path, finished())
+    run = finished()
+    del run.events[0], run.events[-1]
+    stored(tmp_path, run, "store/trainings/2")
+    assert main(["rm", str(store / "trainings/2"), "--yes"]) == EXIT_REFUSED
+
+
+def test_an_interrupted_deletion_leaves_nothing_that_looks_complete_and_can_be_repeated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    delete = RemoteFS.remove
+    for number, fatal in enumerate(sorted(CHECKPOINT | RESULTS)):
+        store = make_store(tmp_path / str(number), finished())
+
+        def delete_or_fail(remote: RemoteFS, name: str, fatal: str = fatal) -> None:
+            if name == fatal:
+                raise OSError("the network is unreachable")
+            delete(remote, name)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(RemoteFS, "remove", delete_or_fail)
+            assert main(["rm", str(store), "--all", "--yes"]) == EXIT_FAILED
+        left = names_in(store)
+        assert "outputs/_finished/8" not in left or left > RESULTS
+        assert f"{STEP}/manifest.json" not in left or f"{STEP}/0123456789ab-state.json" in left
+        monkeypatch.setattr(remove, "WATCH_S", 0.0)
+        assert main(["rm", str(store), "--all", "--yes"]) == 0 and names_in(store) == USERS
+
+
+def test_a_run_directory_keeps_the_users_files_and_what_links_lead_to(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    run_dir, run = tmp_path / "run", finished()
+    for event in run.events:
+        event |= {"life": "0123abcd"} if "life" in event else {}
+    write_run(run_dir, run.events)
+    users = {"train.py", "config.toml", "model.pt", f"{STEP}/notes.txt", "checkpoints/epoch=1.ckpt", "logs/mine.log"}
+    fill(run_dir, users | {"script.json", f"{STEP}/manifest.json", f"{STEP}/state.json", "logs/g0.log"})
+    fill(tmp_path / "other", {"manifest.json"})
+    (run_dir / "checkpoints/step-00000004").symlink_to(tmp_path / "other")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(remove, "find_lock_holders", lambda run_dir: [LockHolder("launch")])
+        assert main(["rm", str(run_dir), "--all", "--yes"]) == EXIT_REFUSED
+    assert main(["rm", str(run_dir), "--yes"]) == 0
+    assert "only copy of its model" in capsys.readouterr().out
+    assert main(["rm", str(run_dir), "--all", "--yes"]) == 0
+    assert names_in(run_dir) == users and (run_dir / "checkpoints/step-00000004/manifest.json").exists()
