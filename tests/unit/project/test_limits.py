@@ -50,6 +50,7 @@ CONSTANTS = {
     "Consecutive failed attempts at a step": "replication/protocol/state_machine.py:MAX_FAILURES",
     "Consecutive exclusions by peers": "replication/protocol/state_machine.py:MAX_EXCLUSIONS",
     "Consecutive failures at the same point": "launch/restart_policy.py:MAX_FAILURES",
+    "Failures of the whole run since its newest checkpoint": "launch/restart_policy.py:MAX_RESTARTS",
     "Size of an event": "events/__init__.py:MAX_EVENT_BYTES",
     "Nesting of an event": "events/__init__.py:MAX_EVENT_DEPTH",
     "Steps by which a commit is ahead": "events/__init__.py:MAX_STEP_GAP",
