@@ -9,7 +9,6 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from outlast.errors import UserError
 from outlast.events import rollback_log
 from outlast.launch.multinode.pool_end import EndWatcher
 from outlast.lifecycle import effects
@@ -30,6 +29,7 @@ from outlast.state.outputs.selection import UNEXPECTED, Selection, is_in_lost_mo
 from outlast.state.outputs.transfer import FileUploader
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS, describe_error
+from outlast.state.storage.retries import backoff, retry
 from outlast.state.storage.run_id import check_run_id
 from outlast.utils.background import run_briefly, run_cancellable
 from outlast.utils.file_lock import file_lock
@@ -39,7 +39,7 @@ INTERVAL_S = 30.0
 """Interval between copies while the program runs."""
 CHECKPOINT_TURN_S = 600.0
 """The longest time for which such a copy leaves the link to a checkpoint's upload."""
-RETRY_DELAYS_S = (1, 2, 4, 8)
+RETRY_DELAYS_S = tuple(backoff(patience_s=15))
 """Delays between the attempts at the last copy."""
 SMALL_FILE_BYTES = 16 << 20
 """A checkpoint doesn't wait for a larger file in a trainer's own checkpoint, which is uploaded after it."""
@@ -105,7 +105,9 @@ class OutputCopier:
             partial(self._copy_last, effect.is_complete) if isinstance(effect, effects.CopyOutputs) else self._publish
         )
         try:
-            run_cancellable(partial(_retry, call), lambda: TimeoutError("time ran out") if is_late() else None)
+            run_cancellable(
+                lambda: retry(call, RETRY_DELAYS_S), lambda: TimeoutError("time ran out") if is_late() else None
+            )
         except Exception as e:  # each driver has its own types
             return f"the outputs can't all be copied to {self._address}: {describe_error(e)}"
         return self.model_error if isinstance(effect, effects.Publish) else ""
@@ -250,14 +252,3 @@ class OutputCopier:
         journal.note(Transfer(f"{FINISHED}{step}", None, uploaded=OutputVersion(time.time(), step - 1, rollbacks)))
         self._uploader.update_index(is_finished=True)
         RemoteFS(self._address).write(f"{FINISHED}{step}", b"")
-
-
-def _retry(call: Callable[[], None]) -> None:
-    for delay_s in RETRY_DELAYS_S:
-        try:
-            return call()
-        except UserError:
-            raise
-        except Exception:  # the last attempt reports it
-            time.sleep(delay_s)
-    return call()
