@@ -15,7 +15,7 @@ from outlast.events.checks import DamageReporter, EventChecker
 from outlast.launch.console import Progress, Screen
 from outlast.launch.launch_log import LAUNCHER, LaunchLog
 from outlast.launch.store_reports import new_launch_name
-from outlast.launch.stored_text import text_for_store
+from outlast.utils.credentials import redact_output
 from outlast.utils.plain_text import escape_controls
 from outlast.utils.signals import handle_stop_signals, in_main_thread
 
@@ -93,7 +93,7 @@ class EventLoop:
     def emit(self, kind: str, **fields: Any) -> None:
         """Write a launcher event to the run's event log, and update the tracked progress with it."""
         if "reason" in fields:  # it may quote the program
-            fields["reason"] = text_for_store(fields["reason"])
+            fields["reason"] = redact_output(fields["reason"])
         self.progress.add(self.events.emit(kind, **fields))
 
     def read_events(self) -> None:

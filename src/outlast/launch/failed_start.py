@@ -13,9 +13,9 @@ from outlast.launch import launch_log
 from outlast.launch.alerts import send_past_alerts
 from outlast.launch.options import LaunchOptions
 from outlast.launch.store_reports import LAST_UPLOAD_S, describe_failure, describe_launcher, new_launch_name
-from outlast.launch.stored_text import text_for_store
 from outlast.state.storage.event_sync import upload_events
 from outlast.utils.background import run_briefly
+from outlast.utils.credentials import redact_output, remember_process
 
 
 @contextlib.contextmanager
@@ -27,7 +27,8 @@ def reporting_failed_start(options: LaunchOptions) -> Iterator[None]:
         code, reason = describe_failure(error)
         if code not in CLEAN_EXITS and (options.config.checkpoint.store or options.alerts.to):
             with contextlib.suppress(Exception):  # such as a full disk, which must not hide the error
-                _report(options, code, text_for_store(reason))
+                remember_process()
+                _report(options, code, redact_output(reason))
         raise
 
 

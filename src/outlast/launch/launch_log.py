@@ -15,9 +15,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from outlast.launch.stored_text import text_for_store
 from outlast.state.storage.event_sync import chunk_ranges
 from outlast.state.storage.remote_fs import RemoteFS
+from outlast.utils.credentials import redact_output, remember_process
 
 DIRECTORY = "logs"
 LAUNCHER = "launcher"
@@ -51,6 +51,7 @@ class LaunchLog:
     """
 
     def __init__(self, run_dir: Path, launch: str) -> None:
+        remember_process()
         self._launch = launch
         self._file = run_dir / DIRECTORY / f"{launch}.log"
         self._host = "-".join(socket.gethostname().split()) or "-"
@@ -61,7 +62,7 @@ class LaunchLog:
     def append(self, process: str, lines: Iterable[str]) -> None:
         """Add lines that a process has printed. A full disk loses them."""
         prefix = f"{datetime.now(UTC).isoformat(timespec='milliseconds')} {self._host} {process}"
-        text = "".join(f"{prefix} {line}\n" for line in text_for_store("\n".join(lines)).split("\n"))
+        text = "".join(f"{prefix} {line}\n" for line in redact_output("\n".join(lines)).split("\n"))
         with contextlib.suppress(OSError), self._file.open("ab") as file:
             file.write(text.encode(errors="backslashreplace"))
 

@@ -14,7 +14,7 @@ from outlast.launch.output_lines import LineSplitter
 from outlast.launch.restart_policy import FailureStreak, Outcome
 from outlast.launch.secret_announcements import without_secrets
 from outlast.launch.traceback_dedup import ExceptionInfo, TracebackDeduplicator
-from outlast.utils.credentials import redact_assignments, remember_process
+from outlast.utils.credentials import redact_output, remember_process
 from outlast.utils.log import split_label
 from outlast.utils.process_handle import ProcessHandle
 from outlast.utils.stack_dump import request_stacks
@@ -124,7 +124,7 @@ class ProcessOutput:
             self._launch_log.append(self.name, lines)
         # A full disk must not end the run.
         with contextlib.suppress(OSError), self.log.open("a", encoding="utf-8") as log:
-            log.writelines(f"{redact_assignments(line)}\n" for line in lines)
+            log.writelines(f"{redact_output(line)}\n" for line in lines)
         self._show(self._tracebacks.feed(lines))
 
     def _show(self, lines: list[str]) -> None:

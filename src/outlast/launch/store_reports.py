@@ -18,12 +18,12 @@ from outlast.errors import EXIT_FAILED, UserError
 from outlast.events import HEARTBEAT_S, EventLog, event_files
 from outlast.launch import launch_log
 from outlast.launch.launch_log import LaunchLog
-from outlast.launch.stored_text import text_for_store
 from outlast.state.storage.event_sync import source_of, stored_chunks, upload_events, upload_latest_training
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.state.storage.run_id import check_run_id, read_run_id
 from outlast.state.storage.store_ownership import ForeignStoreError
 from outlast.utils.background import run_briefly
+from outlast.utils.credentials import redact_output
 from outlast.utils.process_state import started_at
 
 LAST_UPLOAD_S = 10.0
@@ -128,6 +128,6 @@ class StoreReporter:
             if not launch_log.FILE.fullmatch(f"logs/{file.name}"):
                 with file.open("rb") as stream:
                     stream.seek(max(0, file.stat().st_size - _MAX_FAILURE_LOG_BYTES))
-                    tail = text_for_store(stream.read(_MAX_FAILURE_LOG_BYTES).decode(errors="replace"))
+                    tail = redact_output(stream.read(_MAX_FAILURE_LOG_BYTES).decode(errors="replace"))
                 if tail:
                     RemoteFS(self._store()).write(f"failures/{self._events.path.stem}/{file.name}", tail.encode())

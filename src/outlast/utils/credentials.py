@@ -34,7 +34,7 @@ _CREDENTIAL = re.compile(
 )
 _WORD_LIKE = re.compile(r"[A-Z]?[a-z]+|.*[^\w.~+/=:-].*", re.ASCII | re.DOTALL)
 """Matches a value that is taken for text if its name is just `token` or `secret`, such as `<|endoftext|>`."""
-_ASSIGNMENT = re.compile(r"""(?<![\w-])([\w-]{5,64})["']?(?:=|: )(?=["']([^"']{8,})["']|([^\s"',;)}&]{8,}))""")
+_ASSIGNMENT = re.compile(r"""(?<![\w-])([\w-]{5,64})["']?(?:=|: )(?=["']([^"'\n]{8,})["']|([^\s"',;)}&]{8,}))""")
 _PLACEHOLDER = re.compile(r"<secret:([^<>]+)>")
 
 _placeholders: dict[str, str] = {}
@@ -165,12 +165,12 @@ def redact_json(value: Any) -> Any:
     return redact(value) if isinstance(value, str) else value
 
 
-def redact_assignments(line: str) -> str:
-    """Return a line of a log without the secrets that it names, as in `api_key='…'`, even if they aren't known yet."""
-    for name, quoted, unquoted in _ASSIGNMENT.findall(line):
+def redact_output(text: str) -> str:
+    """Like `redact`, but also remove the unknown secrets that a program's output names, as in `api_key='…'`."""
+    for name, quoted, unquoted in _ASSIGNMENT.findall(text):
         if is_secret(name, quoted or unquoted):
-            line = line.replace(quoted or unquoted, HIDDEN)
-    return line
+            text = text.replace(quoted or unquoted, HIDDEN)
+    return redact(text)
 
 
 # Stored values -----------------------------------------------------------------------------------

@@ -205,7 +205,7 @@ def test_logs_are_complete_across_chunks_and_hosts(
     assert texts()[:-1] == expected and texts("--tail", "31")[:-1] == expected[-30:]
     assert len(texts("--all-ranks")) == 201
     assert main(["logs", store, "--tail", "1"]) == 0
-    assert capsys.readouterr().out.endswith(" outlast launch: \\x1b]0;title\\x07 ***\n")
+    assert capsys.readouterr().out.endswith(" outlast launch: \\x1b]0;title\\x07 <secret>\n")
 
     reader = logs.LogReader(RunLocation.at(store).remote, has_all_ranks=False)
     reader.read_tail(RunLocation.at(store).files, 1)
