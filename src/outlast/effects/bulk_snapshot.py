@@ -106,5 +106,6 @@ def _member_dicts(entry: Entry) -> list[Mapping[Any, Any]]:
         return []
     if not issubclass(cls, nn.Module):
         return [attributes(value)]
-    has_wrapped_child = any(entry.contents.get(name) is not child for name, child in value._modules.items())
+    members = entry.contents or {}
+    has_wrapped_child = any(members.get(name) is not child for name, child in value._modules.items())
     return [] if has_wrapped_child else [vars(value), value._modules, value._parameters, value._buffers]

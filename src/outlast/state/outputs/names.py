@@ -26,7 +26,8 @@ class Namer:
 
     def __init__(self, location: OutputLocation) -> None:
         self._prefix = location.cwd.removesuffix("/") + "/"
-        self._resolve: Callable[[str], str] = cache(os.path.realpath)
+        realpath: Callable[[str], str] = os.path.realpath
+        self._resolve = cache(realpath)
 
     def name_of(self, path: str) -> str:
         """Return a path's name among the outputs. A symbolic link has its own name, and not that of its target."""

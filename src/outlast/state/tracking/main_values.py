@@ -352,8 +352,12 @@ def _from_text(text: str) -> list[Record]:
     def as_tensor(dtype: str, shape: Sequence[int], data: str) -> Tensor:
         return tensor_from_bytes(base64.b64decode(data), dtype_named(dtype), shape)
 
-    records = (Record(*fields) for fields in json.loads(text))
-    return [record._replace(tensors=[as_tensor(*each) for each in record.tensors]) for record in records]
+    def as_record(fields: Sequence[Any]) -> Record:
+        values = dict(zip(Record._fields, fields, strict=True))
+        values["tensors"] = [as_tensor(*each) for each in values["tensors"]]
+        return Record(**values)
+
+    return [*map(as_record, json.loads(text))]
 
 
 def _digest(records: Sequence[Record]) -> str:
