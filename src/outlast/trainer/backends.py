@@ -10,7 +10,6 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -25,6 +24,7 @@ from outlast.trackers.wandb_client import (
     protect_random_state,
 )
 from outlast.trainer.config import Metrics
+from outlast.utils.exclusive_creation import create_exclusive
 from outlast.utils.log import STDERR, logger
 
 
@@ -88,8 +88,7 @@ class WandB(Backend):
         settings = background_settings(wandb.Settings(console="off", silent=True, disable_git=True))
         (run_dir / "wandb").mkdir(exist_ok=True)
         id_file, given = run_dir / "wandb" / "id", os.environ.get("WANDB_RUN_ID")
-        with suppress(FileExistsError), id_file.open("x") as f:
-            f.write(given or new_id(run_dir))
+        create_exclusive(id_file, (given or new_id(run_dir)).encode())
         shared = first_id(store, "wandb-trainer", id_file.read_text())
         if lacks_api_key(wandb):
             raise RuntimeError("no Weights & Biases API key found: run `wandb login`, or set WANDB_MODE=offline")

@@ -1,12 +1,11 @@
 """The directory of an integration's run, and the values with which all processes in that directory start."""
 
 import json
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from outlast.errors import ConfigError
-from outlast.utils.atomic_fs import move, staging_dir
+from outlast.utils.exclusive_creation import create_with_directory
 
 
 def run_dir_in(output_dir: str | Path, label: object = None) -> Path:
@@ -27,10 +26,7 @@ def first_values(file: Path, values: dict[str, Any], writes: bool = True) -> dic
     """
     try:
         if writes and not file.exists():
-            with staging_dir(file.parent) as staged:
-                (staged / file.name).write_text(json.dumps(values))
-                with suppress(OSError):  # another group was first
-                    move(staged, file.parent, marker=file.name)
+            create_with_directory(file, json.dumps(values))
         return values | json.loads(file.read_text()) if writes or file.exists() else values
     except (OSError, ValueError, TypeError) as e:
         raise ConfigError(

@@ -15,8 +15,9 @@ from outlast.state.storage.remote_fs import RemoteFS, describe_error, is_permane
 from outlast.state.storage.run_id import read_run_id, share_run_id
 from outlast.state.storage.run_lock import GONE_S
 from outlast.utils import file_heartbeat
-from outlast.utils.atomic_fs import refresh, unique_suffix, write_atomic
+from outlast.utils.atomic_fs import PRIVATE, refresh, write_atomic
 from outlast.utils.background import run_with_timeout
+from outlast.utils.exclusive_creation import create_exclusive
 
 REQUEST_TIMEOUT_S = 15.0
 """Maximum wait for a request to a store, including the driver's retries."""
@@ -101,8 +102,7 @@ class DirectoryFiles:
         return (self._dir / name).read_text(encoding="utf-8")
 
     def create(self, name: str, text: str) -> bool:
-        (self._dir / name).parent.mkdir(parents=True, exist_ok=True)
-        return create_exclusive(self._dir / name, text)
+        return create_exclusive(self._dir / name, text.encode(), mode=PRIVATE, needs_links=True, is_durable=False)
 
     def write(self, name: str, text: str) -> None:
         write_atomic(self._dir / name, text)
@@ -227,18 +227,3 @@ class StoreFiles:
             raise
         except Exception as e:  # each driver has its own types
             raise (FileNotFoundError if isinstance(e, FileNotFoundError) else OSError)(describe_error(e)) from e
-
-
-def create_exclusive(file: Path, text: str) -> bool:
-    """Atomically create a file with mode 0600, and return False if it exists. Of concurrent callers, one succeeds."""
-    temporary = file.with_name(f".{unique_suffix()}")
-    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as f:
-        f.write(text)
-    try:
-        os.link(temporary, file)
-    except FileExistsError:
-        with temporary.open("rb") as linked:  # NFS reports this error if the link was made but the reply was lost
-            return os.fstat(linked.fileno()).st_nlink == 2
-    finally:
-        temporary.unlink()
-    return True

@@ -20,8 +20,9 @@ from outlast.config.store_urls import is_folder, is_hub_bucket
 from outlast.errors import StorageError, UserError
 from outlast.state.storage import s3_transfer
 from outlast.state.storage.retries import backoff, retry
-from outlast.utils.atomic_fs import sync, unique_suffix
+from outlast.utils.atomic_fs import unique_suffix
 from outlast.utils.background import run_cancellable
+from outlast.utils.exclusive_creation import create_exclusive
 
 STALLED_S = 600.0
 """Seconds without progress after which a remote file operation fails. Most drivers time out sooner."""
@@ -179,7 +180,7 @@ class RemoteFS:
 
         def create(fs: Any, root: str, _: _Progress) -> bool:
             path = f"{root}/{name}"
-            return _create_file(Path(path), data) if _is_local(fs) else _create_object(fs, path, data)
+            return create_exclusive(Path(path), data) if _is_local(fs) else _create_object(fs, path, data)
 
         return self._call(create)
 
@@ -344,42 +345,6 @@ def _is_local(fs: Any) -> bool:
     from fsspec.implementations.local import LocalFileSystem
 
     return isinstance(fs, LocalFileSystem)
-
-
-def _create_file(path: Path, data: bytes) -> bool:
-    """Create a local file atomically unless it exists, and return whether it was created.
-
-    The complete file is published with a hard link, which is atomic and exclusive even on NFS.
-    """
-    if path.exists():
-        return False
-    path.parent.mkdir(parents=True, exist_ok=True)
-    staged = path.with_name(f".{path.name}.{unique_suffix()}")
-    try:
-        _write_new_file(staged, data)
-        try:
-            os.link(staged, path)
-        except FileExistsError:
-            return path.samefile(staged)  # NFS repeats a request whose reply was lost
-        except OSError:  # no hard links, as on mounted buckets, which publish a file when it is closed
-            _write_new_file(path, data)
-        sync(path.parent)
-    except FileExistsError:
-        return False
-    finally:
-        staged.unlink(missing_ok=True)
-    return True
-
-
-def _write_new_file(path: Path, data: bytes) -> None:
-    with path.open("xb") as file:
-        try:
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
-        except OSError:
-            path.unlink(missing_ok=True)
-            raise
 
 
 def _create_object(fs: Any, path: str, data: bytes) -> bool:

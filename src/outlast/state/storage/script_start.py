@@ -4,7 +4,6 @@ RUN/start/values.json     written by the first process of the run
 RUN/hash_seed/values.json the run's PYTHONHASHSEED
 """
 
-import contextlib
 import dataclasses
 import json
 import os
@@ -18,8 +17,9 @@ from outlast.errors import ConfigError, StorageError
 from outlast.events import last_commit
 from outlast.state.storage import checkpoint_files
 from outlast.utils import bounded_json
-from outlast.utils.atomic_fs import move, staging_dir, write_atomic
+from outlast.utils.atomic_fs import write_atomic
 from outlast.utils.batch_multiplier import batch_multiplier
+from outlast.utils.exclusive_creation import create_with_directory
 from outlast.utils.log import STDERR, logger
 
 HASH_SEED = "PYTHONHASHSEED"
@@ -46,10 +46,7 @@ def first_value(run_dir: Path, name: str, value: object) -> object:
     file = run_dir / name / "values.json"
     try:
         if not file.parent.exists():
-            with staging_dir(file.parent) as staged:
-                (staged / file.name).write_text(json.dumps(value))
-                with contextlib.suppress(OSError):  # another process was first
-                    move(staged, file.parent)
+            create_with_directory(file, json.dumps(value))
         return bounded_json.load(file)
     except (ValueError, FileNotFoundError) as e:
         raise _damaged(file, e) from None
