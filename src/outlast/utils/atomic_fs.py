@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from outlast.utils import file_heartbeat
+from outlast.utils.owner_death import OwnerTimeout, is_alive_by_lock, is_dead
 
 ABANDONED_S = 120.0
 """Seconds without a heartbeat after which the staging directory of a writer on another host is removed."""
@@ -145,12 +146,13 @@ def writer_progress(parent: Path) -> int:
 
     Does not block. A writer on another host counts until repeated calls have seen no heartbeat for a few seconds.
     """
+    timeout = OwnerTimeout(silence=file_heartbeat.MIN_SILENCE_S)
     found = 0
     for directory in _staging_dirs(parent):
         lock = _lock_path(directory)
         with contextlib.suppress(OSError), _liveness(directory) as alive:
             if alive is None and lock.exists():
-                alive = file_heartbeat.observed_silence_s(lock) < file_heartbeat.MIN_SILENCE_S
+                alive = not is_dead(timeout, silence=file_heartbeat.observed_silence_s(lock))
             if alive:
                 found += 1
                 found += sum(file.stat().st_size for file in directory.iterdir())
@@ -179,7 +181,7 @@ def sweep(parent: Path, name: str = "") -> None:
                 stale[lock] = directory
     # Confirm by watching: a clock may be wrong, or an outage of the file server may have held up all heartbeats.
     with contextlib.suppress(OSError):
-        for lock in stale.keys() - file_heartbeat.find_alive(stale, file_heartbeat.MIN_SILENCE_S):
+        for lock in stale.keys() - file_heartbeat.find_alive(stale):
             _discard(stale[lock])
 
 
@@ -194,7 +196,7 @@ def claim(destination: Path) -> Iterator[bool]:
         others = [
             each for each in _staging_dirs(destination.parent, destination.name) - {staged} if not _is_local(each)
         ]
-        alive = file_heartbeat.find_alive([_lock_path(directory) for directory in others], file_heartbeat.MIN_SILENCE_S)
+        alive = file_heartbeat.find_alive([_lock_path(directory) for directory in others])
         for directory in others:
             if _lock_path(directory) not in alive:
                 with contextlib.suppress(OSError):
@@ -219,19 +221,20 @@ def _liveness(directory: Path) -> Iterator[bool | None]:
 
     A free lock is held meanwhile, so that a writer that is just starting notices and chooses another name.
     """
-    alive = None
+    is_local = _is_local(directory)
+    is_locked = None
     with contextlib.ExitStack() as stack:
         # elsewhere even a held lock proves little: servers keep a crashed host's locks for a while
-        if _is_local(directory):
+        if is_local:
             try:
                 lock = os.open(_lock_path(directory), os.O_RDWR)
                 stack.callback(os.close, lock)
-                alive = None if (taken := _try_lock(lock)) is None else not taken
+                is_locked = None if (taken := _try_lock(lock)) is None else not taken
             except FileNotFoundError:
-                alive = False  # the lock file is created before the directory and removed after it
+                is_locked = False  # the lock file is created before the directory and removed after it
             except PermissionError:
                 pass
-        yield alive
+        yield is_alive_by_lock(is_locked, is_same_domain=is_local)
 
 
 def _discard(directory: Path) -> None:

@@ -1,6 +1,7 @@
 """Liveness of processes that share a directory, possibly from several hosts. Imports no torch.
 
-Each process locks its own file and updates the file's modification time every second.
+Each process locks its own file and updates the file's modification time every second. This module gathers that
+evidence for `outlast.utils.owner_death`.
 
 A held lock proves that the process is alive. A free lock proves that it is dead only within one *lock domain*: one
 mount of the file system on one kernel. Lustre's `localflock`, NFS's `nolock` and most FUSE drivers keep locks local to
@@ -20,6 +21,9 @@ import threading
 import time
 from collections.abc import Callable, Collection
 from pathlib import Path
+from typing import Generic, TypeVar
+
+from outlast.utils.owner_death import OwnerTimeout, Silence, is_dead
 
 INTERVAL_S = 1.0
 """Seconds between updates of a heartbeat file's modification time."""
@@ -27,6 +31,9 @@ MIN_SILENCE_S = 5.0
 """Minimum number of seconds that a heartbeat file must be seen unchanged before its process can count as dead."""
 _POLL_S = 0.1
 _MAX_OBSERVED = 4096
+
+File = TypeVar("File")
+T = TypeVar("T")
 
 
 def boot_id() -> str:
@@ -102,20 +109,41 @@ def last_heartbeat(file: Path) -> float | None:
         raise
 
 
-_observed: dict[Path, tuple[float | None, float]] = {}
-"""For each file, its last heartbeat and the monotonic time at which this process first saw that value."""
+class SilenceTimer(Generic[File, T]):
+    """Times the silence of heartbeat files over several calls, without waiting.
+
+    Args:
+        read: Returns a file's last heartbeat.
+    """
+
+    def __init__(self, read: Callable[[File], T]) -> None:
+        self._read = read
+        self._first_seen: dict[File, tuple[T, float]] = {}
+        """For each file, its last heartbeat and the monotonic time at which this timer first saw that value."""
+
+    def measure(self, file: File) -> Silence[T]:
+        """Read a file's heartbeat, and return it with the seconds since this timer first saw it.
+
+        The first read and this one don't count, because a slow read may return what was true at any moment of it.
+        """
+        started = time.monotonic()
+        heartbeat = self._read(file)
+        if file in self._first_seen:
+            previous, seen_at = self._first_seen[file]
+            if heartbeat == previous:
+                return Silence(heartbeat, max(0.0, started - seen_at))
+        if len(self._first_seen) >= _MAX_OBSERVED:
+            self._first_seen.clear()  # only delays a verdict
+        self._first_seen[file] = heartbeat, time.monotonic()
+        return Silence(heartbeat)
+
+
+_timer = SilenceTimer(last_heartbeat)
 
 
 def observed_silence_s(file: Path) -> float:
     """Return the seconds since this process first saw a heartbeat file's current timestamp. Does not block."""
-    started, heartbeat = time.monotonic(), last_heartbeat(file)
-    previous = _observed.get(file)
-    if previous is not None and previous[0] == heartbeat:
-        return max(0.0, started - previous[1])
-    if len(_observed) >= _MAX_OBSERVED:
-        _observed.clear()  # only delays a verdict
-    _observed[file] = (heartbeat, time.monotonic())
-    return 0.0
+    return _timer.measure(file).duration
 
 
 def apparent_age_s(file: Path) -> float:
@@ -134,18 +162,22 @@ def apparent_age_s(file: Path) -> float:
     return now - heartbeat
 
 
-def find_alive(files: Collection[Path], timeout_s: float, on_wait: Callable[[float], None] | None = None) -> set[Path]:
+def find_alive(
+    files: Collection[Path], min_age_s: float = 0.0, on_wait: Callable[[float], None] | None = None
+) -> set[Path]:
     """Return the heartbeat files whose processes are alive, by watching each until it changes or times out.
 
     Args:
         files: Heartbeat files of other processes.
-        timeout_s: Silence after which a process counts as dead. A file's apparent age shortens the wait, down to
-            `MIN_SILENCE_S`.
+        min_age_s: The age that a heartbeat must reach before its process counts as dead. However old it appears, the
+            file is watched for `MIN_SILENCE_S`.
         on_wait: Called once, with the remaining seconds, if the wait exceeds `MIN_SILENCE_S`.
     """
+    timeout = OwnerTimeout(silence=MIN_SILENCE_S, age_s=min_age_s)
     pending = {file: heartbeat for file in files if (heartbeat := last_heartbeat(file)) is not None}
-    limits_s = {file: max(MIN_SILENCE_S, timeout_s - max(0.0, apparent_age_s(file))) for file in pending}
-    alive, waited_s = set[Path](), 0.0
+    initial_ages_s = {file: max(0.0, apparent_age_s(file)) for file in pending}
+    alive: set[Path] = set()
+    waited_s = 0.0
     while pending:
         time.sleep(_POLL_S)
         waited_s += _POLL_S  # time spent blocked on the file server does not count: the others were blocked too
@@ -153,9 +185,18 @@ def find_alive(files: Collection[Path], timeout_s: float, on_wait: Callable[[flo
             heartbeat = last_heartbeat(file)
             if heartbeat not in (before, None):
                 alive.add(file)
-            if heartbeat != before or waited_s >= limits_s[file]:
+            if heartbeat != before or is_dead(timeout, silence=waited_s, age_s=initial_ages_s[file] + waited_s):
                 del pending[file]
         if on_wait and pending and waited_s > MIN_SILENCE_S:
-            on_wait(max(limits_s[file] for file in pending) - waited_s)
+            on_wait(min_age_s - min(initial_ages_s[file] for file in pending) - waited_s)
             on_wait = None
     return alive
+
+
+def find_dead(files: Collection[Path], min_age_s: float) -> set[Path]:
+    """Return the heartbeat files whose processes are dead. Unlike `find_alive`, don't wait for a recent one to age.
+
+    A timestamp that is as far in the future counts as old too. Otherwise a host whose clock was ahead would never die.
+    """
+    old = {file for file in files if abs(apparent_age_s(file)) >= min_age_s}
+    return old - find_alive(old)

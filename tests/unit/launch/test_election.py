@@ -14,9 +14,10 @@ from outlast.launch.multinode.election import (
     Observation,
     decide_action,
 )
+from outlast.utils.owner_death import Silence
 
 SECOND = LighthouseRecord(2, "10.0.0.1", 9)
-LOST = Observation(UNRESPONSIVE_S + 1, unchanged_s=UNRESPONSIVE_S)
+LOST = Observation(UNRESPONSIVE_S + 1, launcher=Silence(0.0, UNRESPONSIVE_S))
 CUT_OFF = Observation(UNRESPONSIVE_S + 1, num_heartbeats=3)
 seeds = pytest.mark.parametrize("seed", range(by_check(4, full=200)))
 
@@ -31,8 +32,8 @@ seeds = pytest.mark.parametrize("seed", range(by_check(4, full=200)))
         (SECOND, 0, Observation(1.0), "wait"),
         (SECOND, 0, LOST, "take"),
         (SECOND, 2, LOST, "follow"),
-        (SECOND, 0, Observation(HUNG_S - 1, is_listening=True, unchanged_s=HUNG_S - 1), "wait"),
-        (SECOND, 0, Observation(HUNG_S + 1, is_listening=True, unchanged_s=HUNG_S + 1), "take"),
+        (SECOND, 0, Observation(HUNG_S - 1, is_listening=True, launcher=Silence(0.0, HUNG_S - 1)), "wait"),
+        (SECOND, 0, Observation(HUNG_S + 1, is_listening=True, launcher=Silence(0.0, HUNG_S + 1)), "take"),
     ],
 )
 def test_launcher_follows_waits_or_takes_over(published, serving, seen, action) -> None:

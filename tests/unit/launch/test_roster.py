@@ -20,6 +20,7 @@ from outlast.launch.multinode.roster_file import KEPT_VERSIONS, RosterFile
 from outlast.launch.multinode.shared_files import DirectoryFiles
 from outlast.launch.restart_policy import MAX_FAILURES, FailureStreak, LaunchResult
 from outlast.network.keys import JobKey
+from outlast.utils.owner_death import Silence
 
 PAIRS = Layout(nodes=2, ranks=4, groups=2)
 STOPPED = LaunchResult(143, "stopped")
@@ -163,8 +164,9 @@ def test_a_host_is_lost_only_if_its_file_is_silent_too_while_the_observer_runs()
     cut_off = dead = Liveness()
     for second in range(5):
         cut_off, dead = cut_off.after_missed_probe(second, 1.0), dead.after_missed_probe(0, 1.0)
-    assert cut_off.silent_s == 0 and min(cut_off.unreachable_s, dead.silent_s) > MIN_LOST_S
-    assert Liveness(0.3, 0.3, 0).after_missed_probe(0, 600.0).silent_s < MIN_LOST_S
+    assert cut_off.silence.duration == 0 and cut_off.unreachable_s > MIN_LOST_S
+    assert dead.is_lost(MIN_LOST_S) and not dead.is_lost(dead.silence.duration)
+    assert not Liveness(0.3, Silence(0, 0.3)).after_missed_probe(0, 600.0).is_lost(MIN_LOST_S)
 
 
 def test_a_probe_recognizes_the_launcher(tmp_path: Path) -> None:

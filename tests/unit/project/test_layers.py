@@ -15,6 +15,7 @@ from outlast.config import trainer_entry_points
 
 SOURCE = Path(outlast.__file__).parent
 LAYERS = (
+    ("utils.owner_death",),
     ("utils.plain_text", "utils.file_heartbeat", "utils.credentials"),
     ("utils.atomic_fs",),
     ("errors",),

@@ -21,7 +21,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from itertools import count
 
 from outlast.config import host_port
@@ -154,7 +154,7 @@ class Discovery:
                 return ""
             self._observe(published)
         except OSError:
-            self._seen = replace(self._seen, unchanged_s=0.0)  # the outage may have stopped the heartbeats too
+            self._seen = self._seen.after_outage()
             raise
         has_older = False
         if self._seen.silent_s and self.lighthouse and self.lighthouse != published:

@@ -10,6 +10,7 @@ from typing import Literal
 
 from outlast.config import host_port
 from outlast.network.addresses import Endpoint
+from outlast.utils.owner_death import OwnerTimeout, Silence, is_dead
 
 UNRESPONSIVE_S = 3.0
 """A lighthouse that is unresponsive for this many seconds is replaced by one on another host.
@@ -81,16 +82,14 @@ class Observation:
     Attributes:
         silent_s: How long the lighthouse has not responded, or 0 if it responds.
         is_listening: Whether its port accepts connections.
-        heartbeat: The timestamp of its launcher's last heartbeat, which is only compared with the next one.
-        unchanged_s: For how long that timestamp has been the same.
-        num_heartbeats: How often it has changed.
+        launcher: The timestamp of its launcher's last heartbeat, and for how long that has been the same.
+        num_heartbeats: How often that timestamp has changed.
         is_new: Whether the lighthouse was published while this host was watching, but has never responded to it.
     """
 
     silent_s: float = 0.0
     is_listening: bool = False
-    heartbeat: float | None = None
-    unchanged_s: float = 0.0
+    launcher: Silence[float | None] = field(default=Silence(None))
     num_heartbeats: int = 0
     is_new: bool = False
 
@@ -103,14 +102,18 @@ class Observation:
         self, silent_s: float, is_listening: bool, heartbeat: float | None, elapsed_s: float
     ) -> "Observation":
         """Return a copy updated with a poll that ended `elapsed_s` after the previous one."""
-        seen = replace(self, silent_s=silent_s, is_listening=is_listening, heartbeat=heartbeat, unchanged_s=0.0)
+        seen = replace(self, silent_s=silent_s, is_listening=is_listening, launcher=Silence(heartbeat))
         if not self.silent_s:
             return seen
-        if heartbeat == self.heartbeat:
-            return replace(seen, unchanged_s=self.unchanged_s + min(elapsed_s, MAX_POLL_S))
+        if heartbeat == self.launcher.heartbeat:
+            return replace(seen, launcher=self.launcher.after_read(heartbeat, min(elapsed_s, MAX_POLL_S)))
         if is_listening and silent_s <= HUNG_S:  # a launcher sends a few more heartbeats when its lighthouse hangs
             return seen
         return replace(seen, num_heartbeats=self.num_heartbeats + 1)
+
+    def after_outage(self) -> "Observation":
+        """Return a copy that times the launcher anew, because the outage may have stopped its heartbeats too."""
+        return replace(self, launcher=Silence(self.launcher.heartbeat))
 
 
 def may_take_back(since_published_s: float, since_takeover_s: float) -> bool:
@@ -158,7 +161,8 @@ def decide_action(
     if serving and has_older and can_take_back and not allows_partitions:
         return ElectionDecision("take back", f"taking the lighthouse back: this host was taken for lost, but {reason}")
     is_patient = (seen.shows_partition or seen.is_new) and not allows_partitions
-    if seen.unchanged_s >= (PARTITION_TIMEOUT_S if is_patient else HEARTBEAT_TIMEOUT_S):
+    timeout = OwnerTimeout(silence=PARTITION_TIMEOUT_S if is_patient else HEARTBEAT_TIMEOUT_S)
+    if is_dead(timeout, silence=seen.launcher.duration):
         return ElectionDecision("take", reason)
     if not seen.shows_partition:
         return ElectionDecision("wait", reason)

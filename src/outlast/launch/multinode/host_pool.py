@@ -139,7 +139,7 @@ class HostPool(ReplicaPool):
     def _remove_lost_hosts(self) -> None:
         observed = self._liveness.observed
         for host in self._file.read().hosts:
-            if host.id in observed and observed[host.id].silent_s > self._lost_s:
+            if host.id in observed and observed[host.id].is_lost(self._lost_s):
                 detail = f"{host.name} has not responded for {self._lost_s:g} s"
                 if self._file.update(partial(transitions.remove, host=host.id, detail=detail, witness=self._id)):
                     self._loop.emit("lost", launch=host.id, host=host.name)

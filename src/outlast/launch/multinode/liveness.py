@@ -7,11 +7,12 @@ cut off from the network must not remove all the others. A probe asks a `Listene
 """
 
 import contextlib
+import math
 import threading
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from outlast.errors import UserError
@@ -22,6 +23,7 @@ from outlast.network.connections import PROBE, Dialer
 from outlast.network.keys import JobKey
 from outlast.network.listener import Listener
 from outlast.utils import file_heartbeat
+from outlast.utils.owner_death import OwnerTimeout, Silence, is_dead
 from outlast.utils.sockets import listen
 
 PROBE_INTERVAL_S = 0.25
@@ -37,19 +39,20 @@ class Liveness:
 
     Attributes:
         unreachable_s: How long it hasn't answered probes, or 0 if it answered the last one.
-        silent_s: How long its heartbeat file hasn't changed either.
-        heartbeat: The file's last timestamp.
+        silence: Its heartbeat file's last timestamp, and for how long that hasn't changed either.
     """
 
     unreachable_s: float = 0.0
-    silent_s: float = 0.0
-    heartbeat: float | None = None
+    silence: Silence[float | None] = field(default=Silence(None))
 
     def after_missed_probe(self, heartbeat: float | None, elapsed_s: float) -> "Liveness":
         """Return a copy updated with a missed probe. Time in which the observer itself was stalled doesn't count."""
         elapsed_s = min(elapsed_s, PROBE_INTERVAL_S + PROBE_TIMEOUT_S)
-        silent_s = self.silent_s + elapsed_s if heartbeat == self.heartbeat else 0.0
-        return Liveness(self.unreachable_s + elapsed_s, silent_s, heartbeat)
+        return Liveness(self.unreachable_s + elapsed_s, self.silence.after_read(heartbeat, elapsed_s))
+
+    def is_lost(self, limit_s: float) -> bool:
+        """Return whether the host has been silent for more than `limit_s`. Missed probes can add up to exactly that."""
+        return is_dead(OwnerTimeout(silence=math.nextafter(limit_s, math.inf)), silence=self.silence.duration)
 
 
 def answers(key: JobKey, host: Host) -> bool:

@@ -228,7 +228,7 @@ def _is_alive(files: StoreFiles, group: int, holder: str = "") -> bool:
     name = f"place-{group // REPLICA_IDS_PER_LAUNCHER}"
     with contextlib.suppress(FileNotFoundError):
         # Clocks may differ, and after an outage a live launcher needs a moment to show itself.
-        is_silent = files.silence_s(name) > 1.5 * files.heartbeat_s and files.is_abandoned(name)
+        is_silent = files.is_abandoned(name, min_silence_s=1.5 * files.heartbeat_s)
         return not is_silent and holder in ("", files.read(name))
     return False
 

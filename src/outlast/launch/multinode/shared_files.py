@@ -18,6 +18,7 @@ from outlast.utils import file_heartbeat
 from outlast.utils.atomic_fs import PRIVATE, refresh, write_atomic
 from outlast.utils.background import run_with_timeout
 from outlast.utils.exclusive_creation import create_exclusive
+from outlast.utils.owner_death import OwnerTimeout, is_dead
 
 REQUEST_TIMEOUT_S = 15.0
 """Maximum wait for a request to a store, including the driver's retries."""
@@ -117,8 +118,7 @@ class DirectoryFiles:
         return file_heartbeat.last_heartbeat(self._dir / name)
 
     def is_abandoned(self, name: str) -> bool:
-        is_recent = abs(file_heartbeat.apparent_age_s(file := self._dir / name)) <= GONE_S
-        return not (is_recent or file_heartbeat.find_alive([file], file_heartbeat.MIN_SILENCE_S))
+        return bool(file_heartbeat.find_dead([self._dir / name], GONE_S))
 
 
 class StoreFiles:
@@ -141,8 +141,7 @@ class StoreFiles:
         self.answered_at = 0.0
         """The monotonic time of the last request that succeeded."""
         self._touched_at: dict[str, float] = {}
-        self._seen: dict[str, tuple[float, float]] = {}
-        """Name -> the file's time, and when this process first saw that."""
+        self._timer = file_heartbeat.SilenceTimer[str, float](lambda name: self._read(name)[1])
 
     def open(self) -> str:
         import fsspec.utils
@@ -194,16 +193,16 @@ class StoreFiles:
             return self._read(name)[1]
         return None
 
-    def silence_s(self, name: str) -> float:
-        """Return for how long the calls of this method have found a file untouched."""
-        started, written_at = time.monotonic(), self._read(name)[1]
-        if name not in self._seen or self._seen[name][0] != written_at:
-            self._seen[name] = written_at, time.monotonic()
-        return max(0.0, started - self._seen[name][1])
+    def is_abandoned(self, name: str, min_silence_s: float = 0.0) -> bool:
+        """Return whether a file's timestamp is old, and the calls of this method have seen it for `min_silence_s`.
 
-    def is_abandoned(self, name: str) -> bool:
-        # With a wrong clock, two launchers may get the same group numbers. That only makes their logs ambiguous.
-        return time.time() - self._read(name)[1] > GONE_S
+        Without a silence, a wrong clock may give two launchers the same group numbers. That only makes their logs
+        ambiguous.
+        """
+        now = time.time()
+        silence = self._timer.measure(name)
+        timeout = OwnerTimeout(silence=min_silence_s, age_s=GONE_S)
+        return is_dead(timeout, silence=silence.duration, age_s=now - silence.heartbeat)
 
     def _sign(self, name: str, text: str) -> bytes:
         return signed_json.sign(self._token, f"machines/{name}", [text, time.time()])

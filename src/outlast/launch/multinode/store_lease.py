@@ -22,6 +22,7 @@ from outlast.config.store_urls import is_hub_bucket
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.utils import bounded_json
 from outlast.utils.background import run_briefly, run_with_timeout
+from outlast.utils.owner_death import OwnerTimeout, Silence, is_dead
 
 HOLDER, WAITING = "holder.json", "waiting.json"
 INTERVAL_S = 5.0
@@ -77,26 +78,37 @@ class LeaseView:
     """What one launcher knows of the lease.
 
     Attributes:
-        holder: The record that it has read last, or None if there was none.
-        num_reads: In how many consecutive reads it has found that record.
+        silence: The record that it has read last, and in how many further reads. None before the first read.
         rival: A launcher that it has seen writing the lease, and can't train with.
     """
 
-    holder: LeaseRecord | None = None
-    num_reads: int = 0
+    silence: Silence[LeaseRecord | None] | None = None
     rival: LeaseRecord | None = None
+
+    @property
+    def holder(self) -> LeaseRecord | None:
+        """The record that this launcher has read last, or None if there was none."""
+        return self.silence.heartbeat if self.silence else None
 
     def after_read(self, found: LeaseRecord | None, me: LeaseRecord) -> "LeaseView":
         """Return a copy updated with a read. The first record that a launcher finds may be a lost host's."""
-        if found == self.holder or not self.num_reads:
-            return LeaseView(found, self.num_reads + 1, self.rival)
-        return LeaseView(found, 1, None if found is None or found.trains_with(me) else found)
+        if self.silence is None:
+            return LeaseView(Silence(found))
+        rival = self.rival
+        if found != self.holder:
+            rival = None if found is None or found.trains_with(me) else found
+        return LeaseView(self.silence.after_read(found, elapsed=1), rival)
+
+    def after_outage(self) -> "LeaseView":
+        """Return a copy that counts the reads anew, because the outage may have stopped the holder's writes too."""
+        return replace(self, silence=Silence(self.holder)) if self.silence else self
 
     def may_write(self, me: LeaseRecord) -> bool:
         """Return whether the lease is free, has expired, or is this launcher's own."""
-        if self.holder is None or self.holder.launcher == me.launcher:
+        if self.silence is None or self.holder is None or self.holder.launcher == me.launcher:
             return True
-        return self.num_reads > (POOL_EXPIRY_READS if self.holder.trains_with(me) else EXPIRY_READS)
+        timeout = OwnerTimeout(silence=POOL_EXPIRY_READS if self.holder.trains_with(me) else EXPIRY_READS)
+        return is_dead(timeout, silence=self.silence.duration)
 
 
 class StoreLease:
@@ -142,7 +154,7 @@ class StoreLease:
         try:
             self._update()
         except Exception:  # each driver has its own types; the uploads report an outage
-            self._view = replace(self._view, num_reads=min(self._view.num_reads, 1))  # it may hit the holder too
+            self._view = self._view.after_outage()
 
     def close(self) -> None:
         """Stop polling, and try briefly to release the lease. A pool's lease stays, for its other launchers."""
@@ -166,7 +178,8 @@ class StoreLease:
             return
         if self._view.may_write(self._me):
             self._report_waiting_launch()
-            self._view, self.has_held = LeaseView(self._write(HOLDER), 1), True
+            self._view = LeaseView(Silence(self._write(HOLDER)))
+            self.has_held = True
         elif self._view.rival and not self._has_announced:
             self._write(WAITING)
         self._has_announced = self._view.rival is not None

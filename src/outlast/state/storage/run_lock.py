@@ -23,6 +23,7 @@ from outlast.errors import ConfigError, StorageError, UnavailableError
 from outlast.utils import bounded_json, file_heartbeat
 from outlast.utils.atomic_fs import refresh, unique_suffix
 from outlast.utils.log import STDERR, logger
+from outlast.utils.owner_death import OwnerTimeout, is_alive_by_lock, is_dead
 from outlast.utils.rank_env import SchedulerTask
 
 GONE_S = 30.0
@@ -105,10 +106,10 @@ def find_lock_holders(run_dir: Path, own_file: Path | None = None) -> list[LockH
             alive = _is_alive(file, other)
             if alive is not False:
                 found[file] = other
-                if alive is None and abs(file_heartbeat.apparent_age_s(file)) >= GONE_S:
+                if alive is None:
                     unconfirmed.append(file)
     with contextlib.suppress(OSError):
-        for file in {*unconfirmed} - file_heartbeat.find_alive(unconfirmed, file_heartbeat.MIN_SILENCE_S):
+        for file in file_heartbeat.find_dead(unconfirmed, GONE_S):
             del found[file]
             _remove_file(file)
     return list(found.values())
@@ -194,8 +195,8 @@ class RunLock:
             if file != self._file:
                 if other := _read(file):
                     yield file, other
-                elif _is_locked(file) is False and file_heartbeat.apparent_age_s(file) > GONE_S:
-                    _remove_file(file)  # its process died before writing it
+                elif _died_while_registering(file):
+                    _remove_file(file)
 
     def _check_conflicts(self, run_dir: Path, me: LockHolder) -> dict[Path, LockHolder]:
         """Raise `ConfigError` if a live process of another run on this host uses the run directory.
@@ -303,10 +304,16 @@ def _read(file: Path) -> LockHolder | None:
 
 def _is_alive(file: Path, holder: LockHolder) -> bool | None:
     """Return whether the process that owns a lock file is alive, or None if only its heartbeat can show that."""
-    locked = _is_locked(file)
     domain = file.stem.rpartition("-")[0]  # earlier releases recorded only the boot id
     local = holder.boot == _boot_id() and domain in ("", file_heartbeat.lock_domain(file.parent))
-    return locked if locked or local else None
+    return is_alive_by_lock(_is_locked(file), is_same_domain=local)
+
+
+def _died_while_registering(file: Path) -> bool:
+    """Return whether the owner of a lock file without a record is dead. It sends no heartbeats until it has one."""
+    if _is_locked(file) is not False:
+        return False
+    return is_dead(OwnerTimeout(age_s=GONE_S), age_s=file_heartbeat.apparent_age_s(file))
 
 
 def _is_locked(file: Path) -> bool | None:

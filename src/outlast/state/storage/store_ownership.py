@@ -20,6 +20,7 @@ from outlast.state.storage.remote_fs import RemoteFS, describe_error
 from outlast.state.storage.retries import backoff, retry
 from outlast.state.storage.run_identity import Metadata, fingerprint_at, first_difference, fork_between
 from outlast.utils import bounded_json
+from outlast.utils.owner_death import OwnerTimeout, is_dead
 
 CLAIM = "run.json"
 _MAX_START_BYTES = 16 << 20
@@ -44,7 +45,7 @@ def is_abandoned(logs: Sequence[Sequence[Mapping[str, Any]]], claimed_at: float,
     signs_of_life = [log[-1]["t"] for log in running]
     if max(ends, default=0) < claimed_at:  # its launcher hasn't been heard of, or it has none
         signs_of_life.append(claimed_at)
-    return now > max(signs_of_life, default=0) + SILENCE_S
+    return is_dead(OwnerTimeout(age_s=SILENCE_S), age_s=now - max(signs_of_life, default=0))
 
 
 def _is_newcomer(log: Sequence[Mapping[str, Any]], claimed_at: float) -> bool:
