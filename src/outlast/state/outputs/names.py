@@ -4,7 +4,7 @@ Paths and names are strings here and in `selection`, because a `Path` for each o
 """
 
 import os
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from fnmatch import fnmatch
 from functools import cache
 from pathlib import Path
@@ -21,13 +21,16 @@ RUN_FILES = (*RUN_LOGS, "profile/**/*", "wandb/offline-*/**/*", "samples.md")
 """What the launcher and the built-in trainer write into the run directory, besides checkpoints and events."""
 
 
+def _real_path(path: str) -> str:
+    return os.path.realpath(path)
+
+
 class Namer:
     """Gives a program's files their names. It resolves each directory once, so use it only briefly."""
 
     def __init__(self, location: OutputLocation) -> None:
         self._prefix = location.cwd.removesuffix("/") + "/"
-        realpath: Callable[[str], str] = os.path.realpath
-        self._resolve = cache(realpath)
+        self._resolve = cache(_real_path)
 
     def name_of(self, path: str) -> str:
         """Return a path's name among the outputs. A symbolic link has its own name, and not that of its target."""
