@@ -38,7 +38,7 @@ def train(config: Config, incidents: Sequence[str] = ()) -> Audit:
     try:
         load_trainer(config.job.trainer)(config, events).train()
     finally:
-        events.emit("exit", code=0, step=0, reason="")
+        events.emit("exit", code=0, step=config.training.steps, reason="")
         events.close()
     return audited(Path(config.job.run_dir), incidents)
 
