@@ -75,7 +75,7 @@ class FitLoop(Mixin):
                     session.end_check()
                 except StateReplaced:
                     self.trainer.lightning_module._current_fx_name = None
-                    if session.step is not None and not session.is_loaded:
+                    if session.step is not None and not session.state.is_loaded:
                         with suppress(StateReplaced):
                             session.commit()
         self._restarting = False
@@ -96,7 +96,7 @@ class FitLoop(Mixin):
 
     def _train(self, session: Session) -> None:
         """Run epochs until training ends, or until loading a checkpoint's or peer's state raises `StateReplaced`."""
-        if session.is_loaded:
+        if session.state.is_loaded:
             self._restore(session)
         self._start()
         is_done = False
@@ -130,8 +130,8 @@ class FitLoop(Mixin):
         The start hooks run again, because they create what a checkpoint doesn't hold. Their effects on what it does
         hold are undone.
         """
-        trainer, attributes, progress = self.trainer, session.attributes, self.epoch_progress.current
-        session.apply_state(attributes=False)
+        trainer, attributes, progress = self.trainer, session.state.attributes, self.epoch_progress.current
+        session.state.apply(attributes=False)
         if attributes.loaded is None:
             _reopen_epoch(self, session)
         self.continues_epoch = progress.ready > progress.processed
@@ -142,13 +142,13 @@ class FitLoop(Mixin):
             with self.leader_role.muted():
                 self._start()
                 for epoch in sorted(epochs):
-                    session.apply_state(attributes=False)
+                    session.state.apply(attributes=False)
                     if attributes.loaded:
                         attributes.write(attributes.loaded, epoch)
                     self._replay_epoch_start(epoch)
         if self.continues_epoch and current in epochs:
             session.data.enter(current)
-        session.apply_state()
+        session.state.apply()
         session.accept_state()
         session.write_lost_checkpoints()
         has_batches = self.continues_epoch and self.epoch_loop.batch_progress.current.ready
@@ -176,7 +176,7 @@ class FitLoop(Mixin):
             return
         if not self.continues_epoch:
             epoch = self.epoch_progress.current.processed
-            with self.session.attributes.starting_epoch(epoch):
+            with self.session.state.attributes.starting_epoch(epoch):
                 self._start_epoch(epoch)
             self.session.data.enter(epoch)
 
@@ -187,7 +187,7 @@ class FitLoop(Mixin):
         """
         session = self.session
         if session and session.step is not None:
-            session.leave_step()
+            session.batches.leave_step()
             session.reader.release()
             is_stopping = self.trainer.should_stop and self._can_stop_early
             is_at_limit = 0 <= self.max_steps <= self.trainer.global_step
@@ -209,7 +209,7 @@ def _reopen_epoch(loop: Any, session: Session) -> None:
     if epochs.current.ready == epochs.current.processed and 0 < batches < session.data.length:
         for counters in (epochs.current, epochs.total):
             counters.processed = counters.completed = counters.ready - 1
-        session.progress.loaded = session.progress.read()
+        session.state.progress.loaded = session.state.progress.read()
 
 
 def _check_module(loop: Any, fetcher: Any) -> None:

@@ -93,7 +93,7 @@ class LoggerConnector(Mixin):
     def on_batch_start(self, batch: Any, *args: Any, **kwargs: Any) -> None:
         """Record the state of a training batch, to detect whether `on_train_batch_start` modifies it."""
         if (session := self.trainer.fit_loop.session) and self.trainer.training:
-            session.note_batch(batch)
+            session.batches.note_batch(batch)
         super().on_batch_start(batch, *args, **kwargs)
 
 
@@ -106,7 +106,7 @@ class Optimization(Mixin):
                 return self.output_result_cls(None)
             kwargs["batch"] = unread.read()
         result, loop = super()._training_step(kwargs), self.trainer.fit_loop
-        if loop.session and result.closure_loss is not None and (factor := loop.session.loss_factor()) != 1:
+        if loop.session and result.closure_loss is not None and (factor := loop.session.batches.loss_factor()) != 1:
             result.closure_loss = result.closure_loss * factor
         return result
 
@@ -131,6 +131,6 @@ class _Closure:
         if self.pending is None:
             return run()
         (session, index, batch), self.pending = self.pending, None
-        result = session.compute(self, run, index, batch)
-        session.logged.merge_sums()
+        result = session.batches.compute(self, run, index, batch)
+        session.state.logged.merge_sums()
         return result

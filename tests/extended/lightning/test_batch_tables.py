@@ -34,7 +34,8 @@ def test_a_group_without_microbatches_keeps_watching_a_long_list(tmp_path):
     """Each group is timed for two steps, so the fifth gets no microbatch while its snapshots are still thorough."""
     hook = """
     def on_train_epoch_end(self):
-        is_watched = id(self.by_class[1]) in self.trainer.fit_loop.session.attributes.watcher.watch().objects.entries
+        watcher = self.trainer.fit_loop.session.state.attributes.watcher
+        is_watched = id(self.by_class[1]) in watcher.watch().objects.entries
         with open("watched", "a") as file:
             print(is_watched, file=file)
     def configure_optimizers"""

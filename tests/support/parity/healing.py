@@ -107,6 +107,5 @@ class InProcessHeal:
         with ExitStack() as stack:
             stack.enter_context(mock.patch("outlast.engine.factory.LocalCoordinator", build))
             if "outlast.lightning.session" in sys.modules:  # it exchanges the batches' effects only when launched
-                always = mock.PropertyMock(return_value=True)
-                stack.enter_context(mock.patch("outlast.lightning.session.Session._is_replicated", always, create=True))
+                stack.enter_context(mock.patch("outlast.lightning.session._is_replicated", return_value=True))
             yield

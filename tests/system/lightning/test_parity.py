@@ -5,7 +5,7 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
-from unittest.mock import Mock, PropertyMock
+from unittest.mock import Mock
 
 import lightning as L
 import pytest
@@ -136,8 +136,7 @@ def test_shared_batches_have_a_hooks_edits_of_a_mapping(tmp_path: Path, monkeypa
             batch[1] = -batch[1]
 
     expected = outcome(fit(Edits, tmp_path, 3, plain, max_epochs=2))
-    always = PropertyMock(return_value=True)
-    monkeypatch.setattr("outlast.lightning.session.Session._is_replicated", always, raising=False)
+    monkeypatch.setattr("outlast.lightning.session._is_replicated", lambda *_: True)
     assert_same(outcome(fit(Edits, tmp_path, 3, max_epochs=2)), expected, rtol=1e-3)
 
 
@@ -146,8 +145,7 @@ def test_a_group_reads_lists_and_skips_batches_as_lightning_does(
     kind: type, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expected = train_with_logs(kind, 3, tmp_path, plain)
-    always = PropertyMock(return_value=True)
-    monkeypatch.setattr("outlast.lightning.session.Session._is_replicated", always, raising=False)
+    monkeypatch.setattr("outlast.lightning.session._is_replicated", lambda *_: True)
     assert_same(train_with_logs(kind, 3, tmp_path, survive), expected, rtol=1e-3)
 
 
