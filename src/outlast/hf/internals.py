@@ -61,14 +61,14 @@ class TrainerOverrides(Trainer):
         """Log, save and evaluate as `Trainer` does after each step and epoch, using the loss of all groups."""
         session = self._session
         assert session
-        tr_loss.fill_(session.microbatches.loss)  # even if this process made no step, for the final mean loss
+        tr_loss.fill_(session.state.totals.loss)  # even if this process made no step, for the final mean loss
         if session.skips_epoch_end:
             for name in ("should_log", "should_evaluate", "should_save"):
                 setattr(self.control, name, False)
         else:
             with self._evaluated_weights(session):
                 super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
-            session.microbatches.loss = float(tr_loss)
+            session.state.totals.loss = float(tr_loss)
         session.after_log_save_evaluate()
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
@@ -150,13 +150,14 @@ class TrainerOverrides(Trainer):
 
     def _load_best_model(self) -> None:
         """Restore the best weights from memory, and save them if their checkpoint was lost with an earlier leader."""
-        if not (self._session and self._session.best and self._session.checkpoint_dirs.has_best_weights):
+        session = self._session
+        if not (session and session.run and session.state.best and session.checkpoint_dirs.has_best_weights):
             with self._on_ranks(reads=True):
                 super()._load_best_model()
             return
-        self._session.best.restore()
+        session.state.best.restore()
         if self._is_leader_group():
-            self._session.checkpoint_dirs.write_best_if_lost()
+            session.checkpoint_dirs.write_best_if_lost()
 
     def _disable_distributed(self) -> None:
         """Make transformers and accelerate see a single process: the run divides microbatches among ranks itself."""

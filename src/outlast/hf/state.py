@@ -13,7 +13,7 @@ from transformers.trainer_utils import speed_metrics
 
 from outlast.api.integrations.relocation import WORKING_DIR, relocate, replace_dirs, working_dir
 from outlast.effects.buffers.recorder import running_statistics
-from outlast.hf.microbatches import MicrobatchRunner
+from outlast.hf.totals import TrainerTotals
 from outlast.hf.trl import TrlMetrics
 from outlast.state.object_keys import unique_labels
 from outlast.state.stateful_objects import SummarizedState
@@ -28,8 +28,8 @@ class TrainerCounters:
     _outlast_label = "Counts"
     names = ("global_step", "epoch", "num_input_tokens_seen", "total_flos", "best_metric", "best_global_step")
 
-    def __init__(self, trainer: Any, microbatches: MicrobatchRunner, metrics: TrlMetrics | None) -> None:
-        self._trainer, self._microbatches, self._metrics = trainer, microbatches, metrics
+    def __init__(self, trainer: Any, totals: TrainerTotals, metrics: TrlMetrics | None) -> None:
+        self._trainer, self._totals, self._metrics = trainer, totals, metrics
 
     def state_dict(self) -> dict[str, Any]:
         """Return the trainer's counters, callback states and TRL metrics."""
@@ -37,7 +37,7 @@ class TrainerCounters:
         return {
             **{name: getattr(t.state, name, None) for name in self.names},
             "flos": t.current_flos,
-            "loss": self._microbatches.loss,
+            "loss": self._totals.loss,
             "total loss": t._total_loss_scalar,
             "last logged": t._globalstep_last_logged,
             "callbacks": [callback.state()["attributes"] for callback in _exportable_callbacks(t)],
@@ -48,7 +48,7 @@ class TrainerCounters:
         """Restore the trainer's counters, callback states and TRL metrics."""
         t = self._trainer
         vars(t.state).update({name: values[name] for name in self.names})
-        t.current_flos, self._microbatches.loss = values["flos"], values["loss"]
+        t.current_flos, self._totals.loss = values["flos"], values["loss"]
         t._total_loss_scalar, t._globalstep_last_logged = values["total loss"], values["last logged"]
         self.load_callbacks(values["callbacks"])
         if self._metrics:

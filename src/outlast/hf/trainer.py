@@ -163,20 +163,21 @@ class FaultTolerantMixin(TrainerOverrides):
 
     def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:
         assert self._session
-        self._session.before_loader()
+        self._session.data.before_loader()
         return super()._inner_training_loop(*args, **kwargs)
 
     def get_train_dataloader(self) -> Any:
         """Return the trainer's DataLoader, wrapped to yield steps if the training loop is the caller."""
-        if not (session := self._session):
+        if not self._session:
             return super().get_train_dataloader()
-        with session.view.counting_all_ranks(), grouping_by_length(self, session.sampling.num_ranks):
+        data = self._session.data
+        with data.view.counting_all_ranks(), grouping_by_length(self, data.sampling.num_ranks):
             loader = super().get_train_dataloader()
-        return session.view.loader(session.wrap(loader) if session.wants_loader else loader)
+        return data.view.loader(data.wrap(loader) if data.wants_loader else loader)
 
     def get_total_train_batch_size(self, args: Any) -> int:
         """Return the number of samples in a step, on all ranks together."""
-        return super().get_total_train_batch_size(args) * (self._session.view.num_ranks if self._session else 1)
+        return super().get_total_train_batch_size(args) * (self._session.data.view.num_ranks if self._session else 1)
 
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> tuple[list[Any], Any]:
         """Return dummy batches for the next step; the real batches are loaded when they are computed."""
@@ -197,7 +198,7 @@ class FaultTolerantMixin(TrainerOverrides):
     def compute_loss(self, *args: Any, **kwargs: Any) -> Any:
         """Return the trainer's loss, divided by the accumulation steps if transformers fails to average it."""
         loss = super().compute_loss(*args, **kwargs)
-        return self._session.microbatches.corrected(loss) if self._session and self._session.run else loss
+        return self._session.microbatches.computer.corrected(loss) if self._session and self._session.run else loss
 
     def floating_point_ops(self, inputs: Any) -> int:
         """Return the estimated FLOPs of a batch, or 0 for a dummy batch: real batches are counted separately."""
@@ -205,7 +206,7 @@ class FaultTolerantMixin(TrainerOverrides):
 
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         """Log as the trainer does. What a microbatch logs is logged by all groups, in microbatch order."""
-        if not (self._session and self._session.run and self._session.microbatches.defer_log(logs)):
+        if not (self._session and self._session.run and self._session.microbatches.computer.defer_log(logs)):
             super().log(logs, *args, **kwargs)
 
     @timed_as("evaluating")
@@ -222,5 +223,5 @@ class FaultTolerantMixin(TrainerOverrides):
 
     def prediction_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run an evaluation step, with this process as the main process."""
-        with self._as_main_process(), self._session.view.generating() if self._session else nullcontext():
+        with self._as_main_process(), self._session.data.view.generating() if self._session else nullcontext():
             return super().prediction_step(*args, **kwargs)

@@ -48,7 +48,7 @@ def test_a_run_whose_generation_batch_was_not_multiplied_resumes_as_it_began(
 ) -> None:
     monkeypatch.setenv(BATCH_MULTIPLIER, "2")
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr("outlast.hf.session.scale_generation_batch", lambda *_: None)
+        earlier_release.setattr("outlast.hf.trainer_data.scale_generation_batch", lambda *_: None)
         whole = trained(survive(build(model, tmp_path / "whole", steps_per_generation=1)))
         with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
             trained(survive(build(model, tmp_path / "parts", steps_per_generation=1)), terminate(2))

@@ -14,7 +14,7 @@ from transformers import TrainerCallback
 
 from outlast.api import collectives
 from outlast.hf import survive
-from outlast.hf.session import Session
+from outlast.hf.trainer_data import TrainerData
 from outlast.state.release_behavior import ReleaseBehavior
 from outlast.utils.batch_multiplier import DATA_PARALLEL
 from tests.system.hf.test_parity import assert_weights
@@ -69,7 +69,7 @@ def test_the_length_omits_a_batch_that_not_every_rank_has(tmp_path: Path) -> Non
 def test_a_resumed_run_keeps_its_counts(tmp_path: Path, capfd: Any, is_earlier_release: bool) -> None:
     with pytest.MonkeyPatch.context() as patch:
         if is_earlier_release:
-            patch.setattr(Session, "_num_viewed_ranks", lambda _: 1)
+            patch.setattr(TrainerData, "_num_viewed_ranks", lambda _: 1)
             patch.setattr(ReleaseBehavior, "metadata", lambda _: {"omits_cleared_losses": True})
         whole = trained(tmp_path / "whole")
         with pytest.raises(SystemExit):
@@ -84,7 +84,7 @@ def test_a_process_that_learns_of_an_earlier_release_too_late_warns(tmp_path: Pa
     monkeypatch.setattr(ReleaseBehavior, "metadata", lambda _: {"omits_cleared_losses": True})
     with pytest.raises(SystemExit):
         trained(tmp_path, terminate(1), max_steps=2)
-    monkeypatch.setattr("outlast.hf.session.stored_metadata", lambda *_: None)
+    monkeypatch.setattr("outlast.hf.trainer_data.stored_metadata", lambda *_: None)
     trained(tmp_path, max_steps=2)
     assert "found no checkpoint at its start" in "".join(capfd.readouterr())
 
