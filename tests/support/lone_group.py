@@ -58,7 +58,9 @@ class LoneGroup(ReplicatedCoordinator):
             link_rate=lambda: math.inf,
         )
         items = SimpleNamespace(forget=lambda *_: None)
-        links = SimpleNamespace(collectives=collectives, recovery=self.recovery, items=items, transport=None)
+        links = SimpleNamespace(
+            collectives=collectives, recovery=self.recovery, items=items, transport=None, network=None
+        )
         rules = ProtocolRules(self.name, spec.microbatches, engine.total_steps, 1, 1, True, {})
         replica = self.build_member(StepStateMachine(rules, custom_loop=spec.is_user_program))
         warnings = QuorumWarnings(self.name, engine.log)
