@@ -4,7 +4,9 @@ A run records those losses (its *origin*). They are recomputed if the run has fi
 verify, and would return its model without training. If a custom loop loads its own data, of which the fingerprint has
 no hashes, they are also recomputed if the run is resumed by a different command.
 
-A custom loop's body runs once more for that. An integration computes only one microbatch, and makes no update.
+A custom loop's body runs once more for that. An integration computes only one microbatch, and makes no update. The
+files that either writes meanwhile are discarded. A custom loop with `data=` isn't checked, because its script needn't
+expect a repeated step, and not every effect of that can be prevented.
 """
 
 import base64
@@ -24,6 +26,7 @@ from outlast.api.step_driver import StepDriver
 from outlast.api.workload import CustomLoop
 from outlast.config import remedies
 from outlast.config.launch_context import launch_context
+from outlast.effects.diverted_writes import diverting_writes
 from outlast.engine.rescaling import accumulate_locally
 from outlast.engine.step_plan import StepPlan
 from outlast.errors import UserError
@@ -50,12 +53,18 @@ def command_hash(run_dir: str) -> str:
     return xxhash.xxh3_64_hexdigest(ascii([script_text(), redact_arguments(sys.argv[1:]), [], _calls[folder]]).encode())
 
 
-def why_incomparable(metadata: Mapping[str, Any], allow_change: Collection[str]) -> str:
-    """Return why the first step of a checkpoint's run can't be compared with this program's, or an empty string."""
+def why_incomparable(metadata: Mapping[str, Any], allow_change: Collection[str], has_data_hashes: bool) -> str:
+    """Return why the first step of a checkpoint's run can't be compared with this program's, or an empty string.
+
+    A loss may depend on the run's length. Without `has_data_hashes`, an extended run is compared nevertheless, because
+    nothing else would detect other data.
+    """
     if not (metadata.get("origin") or {}).get("losses"):
         return "it has no recorded loss of step 1"
     if any(key != "steps" for _, key, *_ in metadata["changes"]):
         return "its settings were changed on purpose"
+    if metadata["changes"] and has_data_hashes:
+        return "its length was changed, on which a loss may depend"
     return "allow_change permits another loss" if {DATA, COMPUTATION} & {*allow_change} else ""
 
 
@@ -100,7 +109,7 @@ class DataCheck:
         driver: Drives its microbatches.
         user_values: `run.state`.
         is_pure: Step 1 can be expected to have the same losses in each process.
-        has_data_hashes: The fingerprint covers the data, so that only a finished run is checked.
+        has_data_hashes: The fingerprint covers the data, as an integration's does, so only a finished run is checked.
 
     Attributes:
         is_due: Whether the first step has to be recomputed.
@@ -123,7 +132,7 @@ class DataCheck:
     def _decide(self, metadata: Mapping[str, Any]) -> bool:
         """Decide from a checkpoint's metadata whether the first step must be recomputed; set and return `is_due`."""
         engine = self._engine
-        self.obstacle = why_incomparable(metadata, engine.config.checkpoint.allow_change)
+        self.obstacle = why_incomparable(metadata, engine.config.checkpoint.allow_change, self._has_data_hashes)
         is_finished = metadata["ends"] or metadata["step"] >= engine.total_steps
         if self.obstacle:
             self.is_due = False
@@ -143,8 +152,10 @@ class DataCheck:
         if follows_first and self._driver.has_changed_structure():
             state.origin = {**state.origin, "losses": {}}
         if self._engine.step == 0 and not state.origin:
-            encoded = base64.b64encode(side_values.encode(self._user_values)).decode()
-            self._beginning = {"weights": self._weights(), "state": encoded}
+            objects = self._loop.objects
+            key = objects.references.stateful[id(self._user_values)]  # the placeholders of its secrets begin with it
+            encoded = side_values.encode(self._user_values, key, objects.references)
+            self._beginning = {"weights": self._weights(), "state": base64.b64encode(encoded).decode()}
 
     def record(self, plan: StepPlan) -> None:
         """Record the first step's microbatch losses after its all-reduce, for a later resume to compare against."""
@@ -162,7 +173,7 @@ class DataCheck:
     def first_step(self) -> Iterator[Step]:
         """Yield the run's first step again at the initial weights, to check its losses against the recorded ones.
 
-        No events are emitted, and the resumed state is restored afterwards.
+        No events are emitted, the script's writes to files are discarded, and the resumed state is restored afterwards.
 
         Raises:
             UserError: Its losses aren't those that the run recorded.
@@ -178,26 +189,20 @@ class DataCheck:
                 yield from self._recompute(origin)
             else:
                 self.obstacle = "it began with other initial weights"
-        if self._has_data_hashes and not self._has_fixed_loop:
-            self._loop.tracker.restore()  # the rest of the epoch's code must not take the step for a new best
         if is_comparable:
             self._state.origin = {**origin, "command": self._command}
         if is_finished:
             self._loop.verifier.report_finished_run(self.obstacle)
-
-    @property
-    def _has_fixed_loop(self) -> bool:
-        return self._loop.objects.front_end.has_fixed_loop
 
     def _recompute(self, origin: Mapping[str, Any]) -> Iterator[Step]:
         """Yield the first step, once the state is the initial one."""
         engine = self._engine
         engine.log(f"recomputing step {origin['step']} to check that the data is that of the run in {engine.run_dir}")
         self._user_values.clear()
-        self._user_values.update(side_values.decode(base64.b64decode(origin["state"])))
+        self._user_values.update(side_values.decode(base64.b64decode(origin["state"]), self._loop.objects.references))
         step, numbers = Step(origin["step"]), [int(number) for number in origin["losses"]]
-        with assigned(engine, "events", NullEventLog(**engine.events.common)):
-            if self._has_fixed_loop:  # it leaves the step without an update
+        with assigned(engine, "events", NullEventLog(**engine.events.common)), diverting_writes():
+            if self._loop.objects.front_end.has_fixed_loop:  # it leaves the step without an update
                 with closing(self._driver.body(step, self._first_microbatch(step, numbers[0]))) as body:
                     yield next(body)
             else:

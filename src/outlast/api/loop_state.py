@@ -132,8 +132,10 @@ class CustomLoopState:
         else:
             for line in self.notices:
                 self._engine.log(line)
+        self.objects.references.lacking_secrets.clear()  # the script may have set them since the state was loaded
         self._captured = self.objects.capture()
         self.tracker.begin()
+        self.tracker.report_lacking_secrets()
         if self._engine.sync.is_synchronous:
             self.unsaved = summarize_unsaved(self.tracker.program.initial)
             self.compare_unsaved(self._loaded_unsaved)
@@ -278,6 +280,8 @@ class CustomLoopState:
         with self.tracker.program.loading():
             self.load_objects(stored)
         self.tracker.load(stored)
+        if self.is_healed:
+            self.tracker.report_lacking_secrets()
         self._loaded_unsaved = stored.facts.get("layout", {}).get(UNSAVED_TENSORS, {})
         self.compare_unsaved(self._loaded_unsaved)
 

@@ -59,6 +59,7 @@ from outlast.state.front_end import CUSTOM_LOOP, FrontEnd
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.script_sources import report_sources
 from outlast.utils.batch_multiplier import batch_multiplier, batch_size_notices
+from outlast.utils.credentials import lacks_secret
 from outlast.utils.patching import assigned
 from outlast.utils.rank_env import UNDER_TORCHRUN, RankEnv, SchedulerTask
 from outlast.utils.signals import install_graceful_stop, program_handlers
@@ -124,10 +125,12 @@ class Run:
 
     def _make_data_check(self, driver: StepDriver, check: Check, check_data: bool) -> DataCheck | None:
         """Return the object that records and recomputes the first step, if this run can do that."""
-        if self._feed or self.front_end.hashes_data:
+        if self.front_end.hashes_data:
             is_possible = check_data and check and self._engine.sync.is_synchronous
             return DataCheck(self._loop, driver, self.state, True, has_data_hashes=True) if is_possible else None
-        return DataCheck(self._loop, driver, self.state, check is True, has_data_hashes=False) if check_data else None
+        if self._feed or not check_data:
+            return None
+        return DataCheck(self._loop, driver, self.state, check is True, has_data_hashes=False)
 
     @property
     def is_leader(self) -> bool:
@@ -266,7 +269,9 @@ class Run:
         return self._num_epochs or math.ceil(len(self) / self._epochs.steps_per_epoch())
 
     def _begin_loop(self) -> None:
-        self.state.update(self._resumed_values)  # what the script has set by now are the values of a new run
+        for key, value in self._resumed_values.items():  # what the script has set by now are the values of a new run
+            if not (key in self.state and lacks_secret(value)):
+                self.state[key] = value
         self._resumed_values = {}
         objects, training = self._loop.objects, self._engine.config.training
         device = self._ranks.device = device_of([objects.model, *objects.others])  # the script may have moved it
@@ -501,6 +506,8 @@ class Run:
         report_sources(engine.config.checkpoint.store or str(engine.run_dir), engine.step, is_finished)
         if is_finished and not (self._data_check and self._data_check.is_due):
             obstacle = self._data_check and self._data_check.obstacle
+            if self._feed and not self.front_end.has_fixed_loop:
+                obstacle = "that would repeat the loop's body"
             self._loop.verifier.report_finished_run(obstacle or "step 1 isn't recomputed with these settings")
 
     def _call_displaced_handlers(self) -> None:

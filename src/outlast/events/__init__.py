@@ -341,7 +341,7 @@ def to_line(event: Mapping[str, Any]) -> str:
     """Return an event's line, without secrets. It has no spaces, because readers search lines without parsing them."""
     line = json.dumps(event, separators=(",", ":"))
     if credentials.has_secret(line):
-        redacted = credentials.redact_json(dict(event)) | {"kind": event["kind"]}
+        redacted = credentials.redact_event(event) | {"kind": event["kind"]}
         line = json.dumps(redacted, separators=(",", ":"))
     return line + "\n"
 

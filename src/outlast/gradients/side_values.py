@@ -11,10 +11,10 @@ from torch import Tensor
 from outlast.errors import UserError
 from outlast.gradients.numerics.tensor_hash import dtype_named, tensor_bytes, tensor_from_bytes
 from outlast.parallel.devices import decode_device, encode_device
-from outlast.state.checkpoint.serialization import flatten, unflatten
+from outlast.state.checkpoint.serialization import NO_REFERENCES, References, flatten, unflatten
 
 
-def encode(values: Mapping[str, Any], what: str = "microbatch.values") -> bytes:
+def encode(values: Mapping[str, Any], what: str = "microbatch.values", references: References = NO_REFERENCES) -> bytes:
     """Serialize nested Python values and tensors, which an error calls `what`. An empty mapping becomes empty bytes.
 
     Raises:
@@ -24,7 +24,7 @@ def encode(values: Mapping[str, Any], what: str = "microbatch.values") -> bytes:
         return b""
     tensors: dict[str, Tensor] = {}
     try:
-        plain = flatten(dict(values), what, tensors)
+        plain = flatten(dict(values), what, tensors, references)
     except UserError as e:
         raise UserError(f"{what} can't be sent to other groups: {e}") from None
     tensors = {name: t.to_dense().resolve_conj().resolve_neg() for name, t in tensors.items()}
@@ -32,7 +32,7 @@ def encode(values: Mapping[str, Any], what: str = "microbatch.values") -> bytes:
     return b"".join([json.dumps([plain, layout]).encode(), b"\n", *map(tensor_bytes, tensors.values())])
 
 
-def decode(encoded: bytes) -> dict[str, Any]:
+def decode(encoded: bytes, references: References = NO_REFERENCES) -> dict[str, Any]:
     """Deserialize a microbatch's `microbatch.values` from the bytes that `encode` produced."""
     if not encoded:
         return {}
@@ -44,7 +44,7 @@ def decode(encoded: bytes) -> dict[str, Any]:
         end = start + math.prod(shape) * dtype.itemsize
         t = tensor_from_bytes(encoded[start:end], dtype, shape)
         tensors[name], start = t.to(decode_device(*device) if device else "cpu"), end
-    return unflatten(plain, tensors)
+    return unflatten(plain, tensors, references)
 
 
 def join(parts: Sequence[bytes]) -> bytes:

@@ -47,7 +47,7 @@ def fingerprint_entries(trainer: Any, steps: StepLoader, others: Mapping[str, An
         "config": _model_config(getattr(model, "config", None)),
         "peft_config": {name: _adapter(adapter) for name, adapter in getattr(model, "peft_config", {}).items()},
         "trainer class": type(trainer).__name__,
-        "trainer": SettingsOf(trainer, attributes),
+        "trainer": SettingsOf(trainer, attributes, user_attributes(trainer)),
         "compute_loss_func": trainer.compute_loss_func,
         "len(train_dataset)": len(steps.dataset) if has_length(steps.dataset) else None,
         **{name: value for name, value in trainer._run_options.items() if name == "prompts_per_item"},

@@ -3,6 +3,7 @@
 import contextlib
 import hashlib
 import shlex
+from collections.abc import Collection
 from pathlib import Path
 
 from outlast.config.parser import new_run_dir
@@ -12,13 +13,16 @@ from outlast.launch.run_directory import make_run_dir
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.run_id import read_run_id, stored_run_id
+from outlast.utils.atomic_fs import write_atomic
 from outlast.utils.background import run_briefly
 from outlast.utils.log import logger
 
 COMMAND_FILE = "command.sha256"
 
 
-def choose_run_dir(options: LaunchOptions, name: str | None, command: str, program: str) -> Path:
+def choose_run_dir(
+    options: LaunchOptions, name: str | None, command: str, program: str, with_secrets: tuple[str, str] | None = None
+) -> Path:
     """Return a launch's run directory, and create it if it is new.
 
     Args:
@@ -26,6 +30,7 @@ def choose_run_dir(options: LaunchOptions, name: str | None, command: str, progr
         name: The script or config file after which a new directory is named.
         command: The whole command. With a store, its earlier directory on this disk is reused if that is up to date.
         program: The part of the command that says what is trained. Without a store, a warning names its unfinished run.
+        with_secrets: The same two before their secrets were removed, as releases up to 0.5.0 recorded them.
 
     Raises:
         ConfigError: The directory can't be created or written.
@@ -33,24 +38,30 @@ def choose_run_dir(options: LaunchOptions, name: str | None, command: str, progr
     settings, has_fixed_name = options.config.checkpoint, bool(options.lighthouse or options.ray)
     if options.run_dir or has_fixed_name:
         return make_run_dir(options.run_dir, name, settings.enable, has_fixed_name)
-    digest = hashlib.sha256((command if settings.store else program).encode()).hexdigest()  # it may contain secrets
-    earlier = _earlier_dirs(Path(new_run_dir(name)).parent, digest)
+    digest = _digest(command, program, settings.store)
+    released_digest = _digest(*with_secrets, settings.store) if with_secrets else digest
+    earlier = _earlier_dirs(Path(new_run_dir(name)).parent, {digest, released_digest})
     if settings.store and earlier and (kept := run_briefly(lambda: _find_current(earlier, settings.store))):
-        return make_run_dir(str(kept), name, settings.enable)
-    run_dir = make_run_dir("", name, settings.enable)
+        run_dir = make_run_dir(str(kept), name, settings.enable)
+    else:
+        run_dir = make_run_dir("", name, settings.enable)
     with contextlib.suppress(OSError):
-        (run_dir / COMMAND_FILE).write_text(digest)
+        write_atomic(run_dir / COMMAND_FILE, digest)
     if not settings.store:
         _warn_of_unfinished_run(earlier)
     return run_dir
 
 
-def _earlier_dirs(parent: Path, digest: str) -> list[tuple[int, Path]]:
+def _digest(command: str, program: str, store: str) -> str:
+    return hashlib.sha256((command if store else program).encode()).hexdigest()  # it may have unrecognized secrets
+
+
+def _earlier_dirs(parent: Path, digests: Collection[str]) -> list[tuple[int, Path]]:
     """Return the directories of a command that have a checkpoint, each with its newest step, the highest first."""
     found = list[tuple[int, Path]]()
     with contextlib.suppress(OSError):
         for file in parent.glob(f"*/{COMMAND_FILE}"):
-            if file.read_text() == digest and (step := checkpoint_files.newest_unverified_step(file.parent)):
+            if file.read_text() in digests and (step := checkpoint_files.newest_unverified_step(file.parent)):
                 found.append((step, file.parent.absolute()))
     return sorted(found, reverse=True)
 

@@ -47,7 +47,7 @@ def fingerprint_entries(trainer: Any, data: TrainingData) -> FingerprintEntries:
     settings = {
         "hparams": SettingsOf(module, module.hparams) if isinstance(module.hparams, Mapping) else module.hparams,
         "module": _public(module, Mapping),
-        "datamodule": SettingsOf(datamodule, data_settings),
+        "datamodule": SettingsOf(datamodule, data_settings, _public(datamodule, object) if datamodule else ()),
         "trainer": {name: getattr(trainer, name) for name in _TRAINER_SETTINGS},
         "loader": {name: getattr(loader, name, None) for name in _LOADER_SETTINGS},
         "batches in an epoch": data.length if data.source.is_indexed else str(trainer.num_training_batches),

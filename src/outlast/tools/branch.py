@@ -59,7 +59,7 @@ def branch_command(args: Sequence[str]) -> int:
                 shutil.copytree(run_dir / name, staged / name, ignore=shutil.ignore_patterns("output-*"))
             rollback_log.append_new(staged, (rollback_log.Rollback(*entry) for entry in hosts["barred"].items()))
             if config:
-                write_atomic(staged / CONFIG, kept_toml(config))
+                write_atomic(staged / CONFIG, kept_toml(config), PRIVATE if config.alerts.to else 0o644)
             if rollback_log.read_all(run_dir) != rollbacks:
                 raise StorageError(f"{run_dir} was rolled back while it was being read: repeat the command")
             sync(staged)

@@ -2,6 +2,8 @@
 
 A *secret* is a string of at least eight characters in an environment variable, an argument or an attribute that has the
 name of a credential. Once it is known, it is also removed from any other text that contains it.
+One that looks like ordinary words, such as `training` or `client_id`, may be in a value by coincidence. So it is
+removed from messages, but from values only under the name of a credential.
 
 Messages and fingerprints get `HIDDEN` in its place. Stored values get a placeholder with the name under which it was
 found, such as `<secret:$HF_TOKEN>`, and the process that loads them fills in its own secret of that name.
@@ -11,7 +13,7 @@ import json
 import os
 import re
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 from urllib.parse import quote
@@ -34,6 +36,8 @@ _CREDENTIAL = re.compile(
 )
 _WORD_LIKE = re.compile(r"[A-Z]?[a-z]+|.*[^\w.~+/=:-].*", re.ASCII | re.DOTALL)
 """Matches a value that is taken for text if its name is just `token` or `secret`, such as `<|endoftext|>`."""
+_WORDS = re.compile(r"([A-Z]?[a-z]{1,15}([ _.-][a-z]{1,15}){0,2}|[A-Z]{1,15}(_[A-Z]{1,15}){0,2})_?\d{0,2}")
+"""Matches a secret that another value may equal or contain by coincidence."""
 _ASSIGNMENT = re.compile(r"""(?<![\w-])([\w-]{5,64})["']?(?:=|: )(?=["']([^"'\n]{8,})["']|([^\s"',;)}&]{8,}))""")
 _PLACEHOLDER = re.compile(r"<secret:([^<>]+)>")
 
@@ -41,7 +45,7 @@ _placeholders: dict[str, str] = {}
 """Each known secret -> what is stored in its place. Longer secrets come first, because they may contain others."""
 _by_name: dict[str, str] = {}
 _spellings: tuple[str, ...] = ()
-"""The known secrets as they are, and as `repr`, JSON and URLs escape them."""
+"""The known secrets as they are, as `repr`, JSON and URLs escape them, and the lines of those that have several."""
 
 on_new_secret: list[Callable[[str], None]] = []
 """Functions that are called with each secret when it becomes known."""
@@ -73,6 +77,10 @@ def _credential_name(name: str) -> str:
     return snake_case if _CREDENTIAL.search(snake_case) else ""
 
 
+def _is_words(secret: str) -> bool:
+    return bool(_WORDS.fullmatch(secret))
+
+
 # Finding secrets ---------------------------------------------------------------------------------
 
 
@@ -89,7 +97,8 @@ def remember(name: str, value: object, is_initial: bool = True) -> None:
     assert isinstance(value, str)
     if is_initial:
         _by_name[name] = value
-    if not any(secret in value for secret in _placeholders):  # otherwise it is made of one, as in "Bearer …"
+    # Otherwise it is made of a known one, as in "Bearer …".
+    if not any(secret in value and not _is_words(secret) for secret in _placeholders):
         add_secret(value, f"<secret:{name}>" if name in _by_name else HIDDEN)
 
 
@@ -100,6 +109,8 @@ def add_secret(secret: str, placeholder: str = HIDDEN) -> None:
         return
     known = _placeholders | {secret: placeholder}
     spellings = {*_spellings, secret, repr(secret)[1:-1], json.dumps(secret)[1:-1], quote(os.fsencode(secret), safe="")}
+    lines = map(str.strip, secret.splitlines())  # logs are redacted line by line
+    spellings |= {line for line in lines if len(line) >= MIN_LENGTH}
     _spellings = tuple(sorted(spellings, key=len, reverse=True))
     _placeholders = {each: known[each] for each in sorted(known, key=len, reverse=True)}
     for notify in on_new_secret:
@@ -120,11 +131,17 @@ def remember_process() -> None:
 
 def remember_arguments(args: Sequence[str]) -> None:
     """Take note of the secrets in a command, in the forms `--name value`, `--name=value` and `name=value`."""
+    for _, readings in _named_arguments(args):
+        for name, value in readings:
+            remember(name, value)
+
+
+def _named_arguments(args: Sequence[str]) -> Iterator[tuple[str, list[tuple[str, str]]]]:
+    """Yield each argument with the ways to read it as a name and a value."""
     for previous, arg in zip(["", *args], args, strict=False):
         name, _, value = arg.partition("=")
-        remember(name, value)
-        if previous.startswith("-") and "=" not in previous and not arg.startswith("--"):
-            remember(previous, arg)
+        follows_name = previous.startswith("-") and "=" not in previous and not arg.startswith("--")
+        yield arg, [(name, value), *([(previous, arg)] if follows_name else [])]
 
 
 # Messages ----------------------------------------------------------------------------------------
@@ -135,10 +152,10 @@ def has_secret(text: str) -> bool:
     return any(spelling in text for spelling in _spellings)
 
 
-def redact(text: str) -> str:
-    """Return a text with `HIDDEN` in place of each known secret."""
+def redact(text: str, keeps_words: bool = False) -> str:
+    """Return a text with `HIDDEN` in place of each known secret, optionally except those that are ordinary words."""
     for spelling in _spellings:
-        if spelling in text:
+        if spelling in text and not (keeps_words and _is_words(spelling)):
             text = text.replace(spelling, HIDDEN)
     return text
 
@@ -153,16 +170,26 @@ def redact_arguments(args: Sequence[str]) -> list[str]:
     """Return a command without its secrets, so that it identifies a run whichever ones it has."""
     remember_process()
     remember_arguments(args)
-    return [*map(redact, args)]
+    return [
+        redact(arg, keeps_words=not any(is_secret(name, value) for name, value in readings))
+        for arg, readings in _named_arguments(args)
+    ]
 
 
-def redact_json(value: Any) -> Any:
-    """Return nested lists and dictionaries with `redact` applied to the strings among their values."""
+def redact_event(event: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an event without secrets. Ordinary words are removed only from sentences, which no reader interprets."""
+    return {
+        name: redact(value) if isinstance(value, str) and " " in value else _redact_field(name, value)
+        for name, value in event.items()
+    }
+
+
+def _redact_field(name: str, value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: redact_json(item) for key, item in value.items()}
+        return {key: _redact_field(str(key), item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [*map(redact_json, value)]
-    return redact(value) if isinstance(value, str) else value
+        return [_redact_field(name, item) for item in value]
+    return redact(value, keeps_words=not is_secret(name, value)) if isinstance(value, str) else value
 
 
 def redact_output(text: str) -> str:
@@ -182,9 +209,22 @@ def conceal(text: str, name: str = "", is_initial: bool = False) -> str:
         return text
     remember(name, text, is_initial)
     for secret, placeholder in _placeholders.items():
-        if secret in text:
+        if secret in text and (is_secret(name, text) or not _is_words(secret)):
             text = text.replace(secret, placeholder)
     return HIDDEN if is_secret(name, text) else text
+
+
+def leave_to_process(text: str, path: str, concealed: str) -> str:
+    """Return what to store for a concealed string, so that a process that loads it keeps its own secret at that path.
+
+    A copy of another name's secret keeps that name's placeholder, which a process can fill in without having the path.
+    """
+    name = path.replace("<", "").replace(">", "")
+    own = f"<secret:{name}>"
+    if is_secret(name, text) and (concealed in (HIDDEN, own) or _by_name.get(name) == text):
+        _by_name[name] = text
+        return own
+    return concealed
 
 
 def reveal(text: str) -> str:
@@ -198,6 +238,11 @@ def reveal(text: str) -> str:
 def is_withheld(text: str, concealed: str) -> bool:
     """Return whether `conceal` has removed a secret that arose during training, which no other process can fill in."""
     return concealed.count(HIDDEN) > text.count(HIDDEN)
+
+
+def lacks_secret(value: object) -> bool:
+    """Return whether a loaded value is a string whose secret this process couldn't fill in."""
+    return isinstance(value, str) and (value == HIDDEN or ("<secret:" in value and has_placeholder(value)))
 
 
 def has_placeholder(text: str) -> bool:

@@ -79,29 +79,38 @@ def test_other_data_can_be_allowed(tmp_path: Path):
     assert train(tmp_path, fold=1, allow_change=["data"])[1] == [(4, True), (5, True)]
 
 
-WITH_DATA = {
-    "setup": "weight, best = 1.0, 9.0",
-    "microbatch": "loss = loss * weight",
-    "tail": "if (score := model(dataset.x).sub(1).square().mean().item()) < best:\n"
-    "    best = score; (FOLDER / 'best').write_text(repr(score))",
-    "result": "best",
-}
+def test_the_check_of_a_finished_run_keeps_its_best_model(tmp_path: Path):
+    def train_and_save() -> bytes:
+        torch.manual_seed(0)
+        model, best = nn.Linear(4, 1), 9.0
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        with outlast.run(str(tmp_path), model, optimizer, steps=4) as run:
+            for step in run:
+                for microbatch in step:
+                    microbatch.backward(model(torch.ones(4)).square().sum() / 4, 1)
+                optimizer.step()
+                if step.loss < best:
+                    best = step.loss
+                    torch.save(model.state_dict(), tmp_path / "best.pt")
+        return (tmp_path / "best.pt").read_bytes()
+
+    assert train_and_save() == train_and_save()
 
 
-@pytest.mark.parametrize("microbatches", [1, 4, 12])
-def test_a_finished_run_with_data_is_verified_and_keeps_its_best_model(tmp_path: Path, capsys, microbatches: int):
-    expected = tracked_scripts.train(tmp_path, WITH_DATA, microbatches=microbatches)
-    best = (tmp_path / "best").read_text()
-    assert tracked_scripts.train(tmp_path, WITH_DATA, microbatches=microbatches) == expected
-    assert (tmp_path / "best").read_text() == best and "verified the finished run" in capsys.readouterr().out
-    with pytest.raises(SystemExit, match=str(EXIT_REFUSED)):
-        tracked_scripts.train(tmp_path, WITH_DATA | {"microbatch": "loss = loss * 2"}, microbatches=microbatches)
-    assert "holds another experiment" in capsys.readouterr().err
+def test_a_finished_run_with_data_runs_no_body_and_is_said_not_to_be_verified(tmp_path: Path, capsys):
+    lines = {"update": "print('body')", "tail": "torch.save(model.state_dict(), FOLDER / 'last.pt')"}
+    expected = tracked_scripts.train(tmp_path, lines)
+    last = (tmp_path / "last.pt").read_bytes()
+    capsys.readouterr()
+    assert tracked_scripts.train(tmp_path, lines) == expected and (tmp_path / "last.pt").read_bytes() == last
+    out = capsys.readouterr().out
+    assert "wasn't verified against this script and its data" in out and "body" not in out.splitlines()
 
 
-def test_a_finished_run_without_recorded_losses_is_said_not_to_be_verified(tmp_path: Path, capsys):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(data_check.DataCheck, "record", lambda *_: None)
-        expected = tracked_scripts.train(tmp_path, WITH_DATA)
-    assert tracked_scripts.train(tmp_path, WITH_DATA) == expected
-    assert "wasn't verified against this script and its data, because it has no recorded" in capsys.readouterr().out
+def test_a_trainers_run_is_not_compared_without_losses_or_after_an_extension():
+    metadata = {"origin": {"losses": {"0": "1.0"}}, "changes": []}
+    extended = metadata | {"changes": [[4, "steps", 4, 8]]}
+    assert not data_check.why_incomparable(metadata, (), has_data_hashes=True)
+    assert "no recorded loss" in data_check.why_incomparable(metadata | {"origin": {}}, (), has_data_hashes=True)
+    assert "length" in data_check.why_incomparable(extended, (), has_data_hashes=True)
+    assert not data_check.why_incomparable(extended, (), has_data_hashes=False), "nothing else detects other data"

@@ -128,6 +128,8 @@ def test_a_new_run_points_to_an_unfinished_one_of_the_same_program(tmp_path, cap
     write_checkpoint(first, 7)
     assert not warning("--lr 2")
     assert f"step 7: to resume that, add --run-dir {first}" in warning("--lr 1")
+    choose_run_dir(options, "train.py", "<secret>", "<secret>", with_secrets=("--lr 1", "--lr 1"))
+    assert caplog.text.count(f"--run-dir {first}") == 2, "earlier releases hashed a command with its secrets"
     checkpoint_files.mark_done(first, step=7)
     assert not warning("--lr 1")
 

@@ -1,5 +1,6 @@
 """A secret is in no fingerprint and no checkpoint, and replacing it changes nothing."""
 
+import base64
 import dataclasses
 import json
 import re
@@ -8,11 +9,13 @@ from pathlib import Path
 import pytest
 from tracked_scripts import train, train_until
 
+import outlast
 from outlast.config import kept_toml
 from outlast.errors import EXIT_REFUSED, UserError
 from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.state.storage.checkpoint_files import check_changes
 from outlast.state.storage.run_identity import NOTES, differences
+from outlast.state.storage.store_ownership import ForeignStoreError, StoreClaim
 from outlast.trainer.config.sections import Config, trajectory_fields
 from outlast.utils import credentials
 from tests.unit.state.fingerprint.test_fingerprint import build, fingerprint
@@ -91,6 +94,93 @@ def test_an_earlier_releases_secret_is_compared_but_never_shown_or_stored_again(
             check_changes(earlier, with_token(token), (), "run", flags=False)
         changes = check_changes(earlier, with_token(token), ["hparams.hf_token"], "run", flags=False)
         assert "MARK" not in f"{error.value}{changes}"
+
+
+def test_an_earlier_releases_store_stays_the_runs_own_once_its_secret_is_replaced(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(credentials, "is_secret", lambda *_: False)
+        earlier = {key: value for key, value in with_token("MARK_first").items() if key != NOTES}
+    stored = {2: {"step": 2, "trajectory": json.loads(json.dumps(earlier))}}
+    StoreClaim(str(tmp_path / "store"), tmp_path / "first").acquire(stored[2], {})
+    claim = StoreClaim(str(tmp_path / "store"), tmp_path / "second")
+    removal = {"trajectory": with_token(None), "changes": [[2, "hparams.hf_token", "#secret", "#secret"]]}
+    for current in ({"step": 4, "trajectory": with_token("MARK_second")}, {"step": 4, **removal}):
+        assert claim.check(current, stored)
+        claim.check_history(current, stored)
+    with pytest.raises(ForeignStoreError, match="seed"):
+        claim.check({"step": 4, "trajectory": with_token("MARK_second") | {"seed": 77}}, stored)
+
+
+SESSION = """
+class Session:
+    def state_dict(self):
+        return dict(vars(self))
+    def load_state_dict(self, state):
+        vars(self).update(state)
+others = [session := Session()]
+session.access_token = {}"""
+
+
+def test_a_refreshed_token_leaves_the_new_process_its_own(tmp_path, monkeypatch, capsys):
+    def lines(token: str) -> dict[str, str]:
+        forget_secrets(monkeypatch)
+        monkeypatch.setattr(credentials, "MAX_SECRETS", 1)  # as after many refreshes
+        return {
+            "setup": SESSION.format(repr(token)),
+            "entered": f"run.state['api_key'] = '{token}_other'",
+            "update": "if step < 4: session.access_token = f'MARK_refreshed_{step}'",
+            "result": "session.access_token, run.state['api_key']",
+        }
+
+    train_until(tmp_path, lines("MARK_first"), 5)
+    assert train(tmp_path, lines("MARK_second")).endswith("'MARK_second', 'MARK_second_other']")
+    assert not files_with(tmp_path, "MARK") and "warning" not in capsys.readouterr().out
+
+
+def test_a_secret_that_the_new_process_lacks_is_named(tmp_path, monkeypatch, capsys):
+    lines = {"setup": SESSION.format(None), "update": "if step == 1: session.access_token = os.environ['HF_TOKEN']"}
+    monkeypatch.setenv("HF_TOKEN", "MARK_variable")
+    train_until(tmp_path, lines, 5)
+    forget_secrets(monkeypatch)
+    monkeypatch.delenv("HF_TOKEN")
+    train(tmp_path, lines)
+    assert capsys.readouterr().out.count("warning: Session.access_token held a secret") == 1
+
+
+def test_a_password_that_is_a_word_is_replaced_only_under_its_own_name(tmp_path, monkeypatch):
+    lines = {
+        "setup": "model.mode, phase, login, db_password = 'training', None, None, None",
+        "update": """
+if step == 1:
+    phase = run.state["phase"] = "training started"
+    db_password = os.environ["PGPASSWORD"]
+    login = {"password": db_password, "role": "training"}""",
+        "result": "phase, run.state['phase'], db_password, login",
+    }
+    monkeypatch.setenv("PGPASSWORD", "training")
+    train_until(tmp_path, lines, 5)
+    forget_secrets(monkeypatch)
+    monkeypatch.setenv("PGPASSWORD", "sunshine")
+    expected = "'training started', 'training started', 'sunshine', {'password': 'sunshine', 'role': 'training'}]"
+    assert train(tmp_path, lines).endswith(expected)
+
+
+def test_the_record_of_step_1_has_no_secret(tmp_path, monkeypatch):
+    def tokens_seen(token: str) -> list[str]:
+        forget_secrets(monkeypatch)
+        model, optimizer, *others = build()
+        seen = []
+        with outlast.run(str(tmp_path), model, optimizer, *others, steps=1, untracked=["seen"]) as run:
+            run.state["hf_token"] = token
+            for step in run:
+                for microbatch in step:
+                    microbatch.backward(sum(p.sum() for p in model.parameters()), 1)
+                seen.append(run.state["hf_token"])
+        return seen
+
+    assert tokens_seen("MARK_first") == ["MARK_first"] and tokens_seen("MARK_second") == ["MARK_second"]
+    (file,) = tmp_path.glob("checkpoints/*/state.json")
+    assert b"MARK" not in base64.b64decode(json.loads(file.read_text())["origin"]["state"])
 
 
 def test_a_custom_section_of_the_built_in_trainer_stores_no_secret():

@@ -16,7 +16,7 @@ from tiny_runs import tiny_config
 from outlast.audit import Audit, audit
 from outlast.audit.run_model import read_run
 from outlast.cli import main
-from outlast.config import with_run_dir
+from outlast.config import Alerts, kept_toml, with_run_dir
 from outlast.errors import ConfigError
 from outlast.events import EventLog, last_commit, read_events, to_line
 from outlast.tools.dashboard.event_reader import EventChunkReader
@@ -74,6 +74,14 @@ def parent(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_branch_without_skips_repeats_its_parent(parent: Path, tmp_path: Path) -> None:
     (tmp_path / "new").mkdir()
     assert train(branch(parent, tmp_path / "new", "--step", "4")).digests == audited(parent).digests
+
+
+def test_only_its_owner_can_read_a_config_with_an_alerts_command(parent: Path, tmp_path: Path) -> None:
+    copy = shutil.copytree(parent, tmp_path / "parent")
+    config = dataclasses.replace(stored(copy), alerts=Alerts(("notify --loud",)))
+    (copy / "config.toml").write_text(kept_toml(config))
+    assert branch(copy, tmp_path / "new", "--step", "4").alerts.to
+    assert (tmp_path / "new/config.toml").stat().st_mode & 0o777 == 0o600
 
 
 def test_branch_from_the_start(parent: Path, tmp_path: Path) -> None:

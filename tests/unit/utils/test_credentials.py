@@ -71,6 +71,25 @@ def test_an_event_stays_readable_whatever_the_secret_is(monkeypatch):
     assert json.loads(to_line(event)) == event | {"why": ["login <secret> failed"]}
 
 
+@pytest.mark.parametrize("word", ["training", "client_id", "sks_person", "DISABLED", "resnet50"])
+def test_a_secret_that_is_a_word_stays_in_other_values_and_in_an_events_fields(monkeypatch, word):
+    monkeypatch.setenv("PGPASSWORD", word)
+    assert credentials.redact_arguments(["--mode", word, "--password", word])[1::2] == [word, "<secret>"]
+    assert credentials.conceal(f"a {word}", "prompt") == f"a {word}" and word not in credentials.conceal(
+        word, "password"
+    )
+    event = {"kind": "exit", "phase": word, "path": f"/runs/{word}", "trajectory": {"modes": f"['a', '{word}']"}}
+    assert json.loads(to_line(event | {"reason": f"{word} was denied"})) == event | {"reason": "<secret> was denied"}
+
+
+def test_a_log_has_no_line_of_a_key(tmp_path, monkeypatch):
+    monkeypatch.setenv(
+        "SSH_PRIVATE_KEY", key := f"-----BEGIN KEY-----\n{'MARK1' * 12}\nMARK2abc==\n-----END KEY-----\n"
+    )
+    ProcessOutput("g0", tmp_path / "log", None, []).feed(f"using {key}".encode())
+    assert (tmp_path / "log").read_text() == "using " + "<secret>\n" * 4
+
+
 def test_a_message_has_no_secret(monkeypatch, capsys):
     monkeypatch.setenv("HF_TOKEN", "hf_abc1234")
     logger.warning("warning: %s was rejected", "hf_abc1234")

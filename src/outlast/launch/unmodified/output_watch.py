@@ -161,7 +161,7 @@ def _record_move(source: Path, path: Path, deletes: bool) -> None:
 def _note_save(file: Any, kind: WriteKind = "file") -> None:
     """Note a file that native code is about to write. Even in a cache, such a file may be the model."""
     journal = Journal.of_this_rank()
-    if journal and not _belongs_to_system(journal, path := _target(file)):
+    if journal and not launch_context.diverts_writes and not _belongs_to_system(journal, path := _target(file)):
         _note_write(path, kind)
 
 

@@ -62,6 +62,8 @@ class References:
         """`id` of a parameter -> its name."""
         self.withheld = set[str]()
         """The paths of the strings with a secret that training has produced, which no other process can restore."""
+        self.lacking_secrets = set[str]()
+        """The paths of the loaded strings that still have a placeholder, because this process has no such secret."""
         self.late_classes = set[str]()
         """The paths of the values whose class is newer than the run, so that a restart lacks it when it loads them."""
         self._is_stored = stateful is not None
@@ -75,10 +77,16 @@ class References:
 
     def conceal(self, text: str, path: str) -> str:
         """Return a string of the training state with a placeholder for each secret; see `utils.credentials`."""
-        concealed = credentials.conceal(text, path, is_initial=self._is_open) if self._is_stored else text
-        if concealed is not text and credentials.is_withheld(text, concealed):
+        if not self._is_stored:
+            return text
+        if credentials.lacks_secret(text):
+            self.lacking_secrets.add(path)
+        concealed = credentials.conceal(text, path, is_initial=self._is_open)
+        if concealed == text:
+            return text
+        if credentials.is_withheld(text, concealed):
             self.withheld.add(path)
-        return concealed
+        return credentials.leave_to_process(text, path, concealed)
 
     def close(self) -> None:
         """Stop registering objects to be stored by name, because other processes may lack those created from now on."""
@@ -126,14 +134,14 @@ class _Typed(dict[str, Any]):
         return repr(value if key == "value" else {key: value})
 
 
-_NO_REFERENCES = References()
+NO_REFERENCES = References()
 
 
 def flatten(
     value: Any,
     name: str,
     tensors: dict[str, Tensor],
-    references: References = _NO_REFERENCES,
+    references: References = NO_REFERENCES,
     cache: EncodingCache | None = None,
 ) -> Any:
     """Split a nested value into JSON and named tensors, from which `unflatten` rebuilds it.
@@ -154,7 +162,7 @@ def flatten(
         raise UserError(f"{name} contains itself, so it can't be saved: expected values without cycles") from None
 
 
-def unflatten(value: Any, tensors: Mapping[str, Tensor], references: References = _NO_REFERENCES) -> Any:
+def unflatten(value: Any, tensors: Mapping[str, Tensor], references: References = NO_REFERENCES) -> Any:
     """Rebuild a nested value from the JSON and the named tensors that `flatten` produced.
 
     Raises:

@@ -36,3 +36,7 @@ class AnnotatedEntries:
     def add_defaults(self, names: Iterable[str]) -> None:
         """Note that some settings have their default values."""
         self.notes |= EntryNotes(defaults=frozenset(names).intersection(self.entries))
+
+    def add_unselected(self, names: Iterable[str]) -> None:
+        """Note that some settings exist, although their values have no entry."""
+        self.notes |= EntryNotes(loose=dict.fromkeys(names, "not selected"))

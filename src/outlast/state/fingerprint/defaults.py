@@ -2,16 +2,23 @@
 
 import dataclasses
 import inspect
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Any
 
 
 class SettingsOf(dict[str, Any]):
-    """Some settings of an object, whose class declares their defaults."""
+    """Some settings of an object, whose class declares their defaults.
 
-    def __init__(self, owner: object, settings: Mapping[str, Any]) -> None:
+    Args:
+        owner: The object.
+        settings: The settings.
+        names: The names from which those were selected by their values. A run that has left one out still has it.
+    """
+
+    def __init__(self, owner: object, settings: Mapping[str, Any], names: Iterable[str] = ()) -> None:
         super().__init__(settings)
+        self.unselected = [name for name in names if name not in settings]
         self.declared_by = type(owner)
 
 

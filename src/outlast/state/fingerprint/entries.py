@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.state.fingerprint.annotated_entries import AnnotatedEntries
 from outlast.state.fingerprint.dataset import DatasetDigest
+from outlast.state.fingerprint.defaults import SettingsOf
 from outlast.state.fingerprint.hyperparameters import (
     NOT_SETTINGS,
     View,
@@ -60,6 +61,9 @@ class FingerprintEntries:
         self.left_out: dict[str, Any] = {}
         self.settings = AnnotatedEntries.of(partial(self._settings_entries, settings or {}))
         self.settings.add_defaults(key for name, v in (settings or {}).items() for key in default_settings(name, v))
+        for name, value in (settings or {}).items():
+            if isinstance(value, SettingsOf):
+                self.settings.add_unselected(f"{name}.{key}" for key in value.unselected)
         self.hashes = _hash_entries(hashed, self.dataset, omits_directories=False)
         data = {name: value for name, value in hashed.items() if not isinstance(value, nn.Module)}
         self.moved_hashes = _hash_entries(data, self.dataset.moved or self.dataset, omits_directories=True)

@@ -1,13 +1,15 @@
 """The differences between two fingerprints of a script that are harmless if the run's losses are reproduced.
 
-They are a field that only one side has, with its default value; the same names in another order; and data that has
-moved. A process with such differences adopts the run's entries, so peers and stores see one fingerprint for the run.
+They are a field that only one side has, with its default value; the same names in another order; data that has
+moved; and a secret that only one side has, if that is the whole entry. A process with such differences adopts the run's
+entries, so peers and stores see one fingerprint for the run.
 """
 
 from collections.abc import Collection, Mapping
 from typing import Any
 
 from outlast.state.storage.run_identity import NOTES, EntryNotes, is_allowed, numerics_version
+from outlast.utils.credentials import HIDDEN
 
 
 def harmless_differences(
@@ -40,7 +42,7 @@ def adopted(stored: Mapping[str, Any], current: Mapping[str, Any], keys: Collect
 def _is_harmless(key: str, stored: Mapping[str, Any], current: Mapping[str, Any]) -> bool:
     old, new = EntryNotes.of(stored), EntryNotes.of(current)
     if (key in old.secret) != (key in new.secret):  # as when a host has no token, and needs none
-        return NOTES in stored
+        return NOTES in stored and repr(HIDDEN) in (stored.get(key), current.get(key))
     if old.loose.get(key, stored.get(key)) == new.loose.get(key, current.get(key)):
         return True
     return _is_new_default(key, stored, current) or _is_new_default(key, current, stored)

@@ -391,11 +391,12 @@ def fingerprint_at(metadata: Metadata, step: int = 0) -> dict[str, Any]:
 def first_difference(stored: Mapping[str, Any], current: Mapping[str, Any], stored_is_older: bool = True) -> str:
     """Describe the first setting in which two run fingerprints differ, or return "" if they match.
 
-    As in a resume of the built-in trainer, an entry that only the older one has is no difference.
+    As in a resume of the built-in trainer, an entry that only the older one has is no difference. Nor is a secret that
+    an earlier release has stored, which a store's claim and its older checkpoints keep after it has been replaced.
     """
     found = differences(stored, current) if stored_is_older else differences(current, stored)
     order = 1 if stored_is_older else -1
-    rows = ((display_name(key), *values[::order]) for key, values in found.items())
+    rows = ((display_name(key), *values[::order]) for key, values in found.items() if _UNSHOWN not in values)
     return next(("{} = {!r} there and {!r} here".format(*row) for row in rows), "")
 
 

@@ -109,6 +109,13 @@ class TooLarge(Exception):
     """A value has more parts than are stored."""
 
 
+class _NamedSecret(NamedTuple):
+    """Stands for a string that is secret by its name, which the encoder of a nested value doesn't know otherwise."""
+
+    name: str
+    text: str
+
+
 class _References:
     """The objects that every process has: those of a snapshot, and those in `saved`, by name."""
 
@@ -222,7 +229,8 @@ class RecordWriter(_References, Encoder):
         return kind is Kind.RESOURCE or is_own_iterator(value) or (is_new_handle and holds_resource(value))
 
     def _member(self, name: str, value: Any, initial: Any = None) -> Any:
-        credentials.remember(name, value, is_initial=False)
+        if type(value) is str:
+            return self._text(value, name)
         if self._is_history or not (reading := self._clocks.describe(name, value, initial)):
             return self.encode(value)
         return record_types.encode_clock(self, value, *reading)
@@ -235,6 +243,8 @@ class RecordWriter(_References, Encoder):
         """Return a value as JSON. A part that can't be stored is marked, so that the loading process keeps its own."""
         if type(value) is str:
             return self._text(value)
+        if type(value) is _NamedSecret:
+            return self._text(value.text, value.name)
         if type(value) in SCALARS:
             return ["id", self._saved_names[value]] if type(value) is int and value in self._saved_names else value
         if (name := self._saved_names.get(id(value))) and not isinstance(value, nn.Module):
@@ -262,8 +272,8 @@ class RecordWriter(_References, Encoder):
             outer |= self._problems
             self._problems = outer
 
-    def _text(self, text: str) -> Any:
-        concealed = credentials.conceal(text)
+    def _text(self, text: str, name: str = "") -> Any:
+        concealed = credentials.conceal(text, name)
         if concealed == text:
             return text
         if credentials.is_withheld(text, concealed):
@@ -298,7 +308,9 @@ class RecordWriter(_References, Encoder):
             raise UnsupportedValue
         self._spend(1 if kind is Kind.GENERATOR else len(contents))
         for key, secret in secret_members(kind, contents):
-            credentials.remember(f"{self._name}.{key}", secret, is_initial=False)
+            credentials.remember(name := f"{self._name}.{key}", secret, is_initial=False)
+            if kind is Kind.DICT:  # an object's attributes are encoded with their names
+                contents = {**contents, key: _NamedSecret(name, secret)}
         if kind is not Kind.OBJECT and self.can_create_subclass(cls):
             return record_types.encode_subclass(self, value, contents)
         if kind is Kind.GENERATOR:

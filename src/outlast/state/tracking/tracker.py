@@ -43,6 +43,10 @@ _LATE_CLASS = (
     "warning: the class of {} didn't exist when the run began, so a restart can't load the checkpoint. Define or "
     "import it before training"
 )
+_LACKING_SECRET = (
+    "warning: {} held a secret that this process doesn't have, and now holds a placeholder. Set the secret before "
+    "training, or obtain it again in load_state_dict()"
+)
 _HASHING_SHARE = 0.01
 """The share of the run's time that may go to hashing large arrays. Only the start and exported states may exceed it."""
 _SIZED = (Kind.ARRAY, Kind.SEQUENCE, Kind.DICT, Kind.SET)
@@ -130,6 +134,10 @@ class StateTracker:
         if new := [name for name in names if (text, summarize([name])) not in self._reported]:
             self._reported |= {(text, summarize([name])) for name in new}
             self._log(StartupNotice(code, text.replace("{}", summarize(new)) + SEE_STATE))
+
+    def report_lacking_secrets(self) -> None:
+        """Name the stateful objects' values that were loaded with a placeholder in place of a secret."""
+        self.report(sorted(map(display_name, self._objects.references.lacking_secrets)), _LACKING_SECRET)
 
     # Steps -----------------------------------------------------------------------------------------
 

@@ -5,6 +5,7 @@ import json
 import os
 import random
 import signal
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 
@@ -15,10 +16,12 @@ from torch import nn
 import outlast
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.state.fingerprint.dataset import digest_datasets
+from outlast.state.fingerprint.defaults import SettingsOf
 from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.state.storage.harmless_changes import adopted, harmless_differences
 from outlast.state.storage.run_identity import NOTES, differences, shared_entries
 from tests.unit.state.fingerprint.test_fingerprint import build, fingerprint
+from tests.unit.utils.test_credentials import no_known_secrets  # noqa: F401
 
 DEFAULTS = [None, False, True, 0, 0.5, "linear", (), ("q", "v")]
 DIRECTORIES = ["data", "my data", "./other/place", "{root}/data", "{root}/my data/v 2"]
@@ -120,6 +123,37 @@ def test_a_layers_tensor_that_becomes_none_is_no_new_field():
     assert "Net.weights" in differences(stored, after_adoption(stored, current))
 
 
+def with_settings(settings: Any) -> dict[str, Any]:
+    return json.loads(json.dumps(fingerprint([*build(), FingerprintEntries({}, {"trainer": settings})])))
+
+
+class Clipping:
+    def __init__(self, clip_value: float | None = 1.0) -> None:
+        self.steps, self.clip_value = 3, clip_value
+
+    def settings(self) -> SettingsOf:
+        return SettingsOf(self, {name: value for name, value in vars(self).items() if value}, vars(self))
+
+
+def test_an_attribute_whose_value_had_no_entry_is_no_new_field():
+    off, default = (with_settings(each.settings()) for each in (Clipping(None), Clipping()))
+    assert differences(off, after_adoption(off, default)) and differences(default, after_adoption(default, off))
+    absent = with_settings({"steps": 3})
+    assert not differences(absent, after_adoption(absent, default))
+
+
+@pytest.mark.usefixtures("no_known_secrets")
+def test_a_new_token_excuses_no_other_change_in_its_entry():
+    token, large = "hf_Abc1234", {f"option{i}": i for i in range(300)}
+    for one, other, is_harmless in [
+        ({"hf_token": None}, {"hf_token": token}, True),
+        (large | {"hf_token": None}, large | {"hf_token": token, "option0": 7}, False),
+        ({"flags": ["slow"]}, {"flags": ["fast", token]}, False),
+    ]:
+        for stored, current in permutations(map(with_settings, (one, other))):
+            assert bool(differences(stored, after_adoption(stored, current))) != is_harmless
+
+
 def train(run_dir: Path, names: list[str], stop: int = 0, uses_order: bool = False, **options: Any) -> list[Any]:
     torch.manual_seed(0)
     model, data = Net(names), [torch.randn(2, 4) for _ in range(4)]
@@ -140,13 +174,14 @@ def stop_after_step_2(run_dir: Path, **options: Any) -> None:
         train(run_dir, ["a", "b"], stop=2, **options)
 
 
-def test_a_reproduced_loss_makes_it_a_notice_on_a_new_host_and_in_a_finished_run(tmp_path, capsys):
+def test_a_reproduced_loss_makes_it_a_notice_on_a_new_host(tmp_path, capsys):
     expected, store = train(tmp_path / "undisturbed", ["a", "b"]), str(tmp_path / "store")
     stop_after_step_2(tmp_path / "first", store=store)
-    for _ in range(2):
-        assert train(tmp_path / "second", ["b", "a"], store=store) == expected
-        out = capsys.readouterr().out
-        assert out.count("notice: the run was trained with Net.names = ['a', 'b']") == 1 and "warning" not in out
+    assert train(tmp_path / "second", ["b", "a"], store=store) == expected
+    out = capsys.readouterr().out
+    assert out.count("notice: the run was trained with Net.names = ['a', 'b']") == 1 and "warning" not in out
+    assert train(tmp_path / "second", ["b", "a"], store=store) == expected
+    assert "warning: the run was trained with Net.names" in capsys.readouterr().out, "the finished run has no next loss"
 
 
 def test_without_a_verified_loss_it_is_a_warning(tmp_path, capsys):
