@@ -35,7 +35,7 @@ _INTERMEDIARIES = ("outlast.effects.", "fsspec.", "filelock.")
 """Like the standard library, these write on behalf of their caller."""
 _NATIVE_SAVERS = (
     (torch.serialization, "_open_zipfile_writer", 0, "name_or_buffer"),
-    (torch.jit.RecursiveScriptModule, "save", 1, "f"),
+    (torch.jit.RecursiveScriptModule, "save", 1, "f"),  # pyright: ignore[reportPrivateImportUsage]
     (safetensors.torch, "serialize_file", 1, "filename"),
 )
 """The owner and the name of each function, and the position and the name of the argument that is the file."""
