@@ -16,7 +16,6 @@ from outlast.config.launch_context import launch_context
 from outlast.state.storage import checkpoint_files
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
-from outlast.utils.background import run_briefly
 
 RESTART_S = 600.0
 """A group that no launcher started counts as restarted if it starts within this time of the run's end."""
@@ -65,17 +64,23 @@ def reopen(
 
 
 def is_repeated_launch(step: int, log: Callable[[str], None]) -> bool:
-    """Return whether a launch only repeats the command of a stored run that ended at a step, and log if it does."""
+    """Return whether a launch only repeats the command of a stored run that ended at a step, and log if it does.
+
+    Raises:
+        StorageError: The store can't be read.
+    """
     plan = launch_context.plan
     if not plan.outputs:
         return False
     from outlast.state.outputs.finished import repeats_stored_command  # only a run with a store loads its code
+    from outlast.state.storage.read_retries import read_if_usable
 
-    if run_briefly(lambda: repeats_stored_command(plan)) is False:
+    if read_if_usable(plan.outputs.store, lambda: repeats_stored_command(plan)) is False:
         return False
     log(
-        f"the run ended early at step {step}, and the same script with the same arguments doesn't continue it; to "
-        "train further, pass --allow-change steps"
+        f"the run ended early at step {step}, and repeating an earlier command doesn't continue it; to train further, "
+        "edit the script or change its arguments"
+        + ("" if "steps" in plan.config.checkpoint.allow_change else ", or pass --allow-change steps")
     )
     return True
 

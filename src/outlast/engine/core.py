@@ -201,8 +201,9 @@ class Engine:
             self.log(StartupNotice("mixed_hardware", message))
         self.shares.on_start()
         if launch_context.plan.outputs:
-            from outlast.state.outputs.hooks import on_start  # only a run with a store loads its code
+            from outlast.state.outputs.hooks import note_start, on_start  # only a run with a store loads its code
 
+            note_start(self.config, self.ranks.rank, self.step)
             self.ranks.wait_first(lambda: on_start(self.config, self.step, lambda: self.stop.requested))
         self._committed_at = time.perf_counter()
         (microbatches, microbatch_samples), ft = self.sync.step_shape, self.config.fault_tolerance

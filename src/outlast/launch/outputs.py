@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -16,8 +17,8 @@ from outlast.lifecycle.effects import drive
 from outlast.lifecycle.ending import store_outputs
 from outlast.state.outputs import copy_requests
 from outlast.state.outputs.copy_requests import CopyRequest
-from outlast.state.outputs.disk import scan, version_of
-from outlast.state.outputs.finished import is_edited
+from outlast.state.outputs.disk import scan, traceless_paths, version_of
+from outlast.state.outputs.finished import differs_from_results, finishing_launches, is_edited
 from outlast.state.outputs.finished import is_finished as is_store_finished
 from outlast.state.outputs.hooks import lost_outputs
 from outlast.state.outputs.index import OutputIndex, by_reason
@@ -124,8 +125,10 @@ class OutputCopier:
                     journal.has_overflowed
                     or journal.file.stat().st_size > 2 * self._compacted_bytes + JOURNAL_SLACK_BYTES
                 ):
-                    disk = scan(journal, journal.read())
-                    journal.rewrite([file.ctime_ns for file in (*disk.files, *disk.run_files)])
+                    history = journal.read()
+                    disk = scan(journal, history)
+                    ctimes_ns = [file.ctime_ns for file in (*disk.files, *disk.run_files)]
+                    journal.rewrite(ctimes_ns, traceless_paths(history, disk))
                     self._compacted_bytes = journal.file.stat().st_size
 
     def _answer_requests(self) -> None:
@@ -198,14 +201,24 @@ class OutputCopier:
 
     def _copy_last(self, is_finished: bool) -> None:
         journal = self.journal
-        if self._has_come_too_late() and not is_edited(journal.store, journal.read().launch.sources):
-            journal.note(Overtaken(time.time_ns(), has_finished=True))
+        is_earlier_version = False
+        if self._has_come_too_late():
+            hashes = sources.hashes if (sources := journal.read().sources) else {}
+            launches = finishing_launches(journal.store)
+            if not is_edited(hashes, launches):
+                journal.note(Overtaken(time.time_ns(), has_finished=True))
+                is_earlier_version = differs_from_results(hashes, launches)
         selection = self._copy(lambda: False, is_last=True, is_finished=is_finished)
         history = journal.read()
         if history.launch.is_superseded:
+            remedy = (
+                "they are from a later version of the script; to go back to this one, add a comment to it and repeat "
+                "the command"
+                if is_earlier_version
+                else "see `outlast docs machines`"
+            )
             self.summary = (
-                f"the run had finished, so none of the script's files in {self._address} is replaced; see "
-                "`outlast docs machines`"
+                f"the run had finished, so none of the script's files in {self._address} is replaced; {remedy}"
             )
             return
         index = OutputIndex.read(journal.store)
@@ -237,7 +250,7 @@ class OutputCopier:
     def _publish(self) -> None:
         journal = self.journal
         history = journal.read()
-        has_results = history.leads and bool(history.starts)  # a spare host has none
+        has_results = history.leads and any(start.rank == 0 for start in history.starts)  # a spare host has none
         step = self.end.finished_step if self.end else 0  # that host may have been lost before the last write
         if not step:
             if not has_results:
@@ -245,10 +258,19 @@ class OutputCopier:
             step = max(CheckpointStore(journal.store).valid_steps(), default=0)
             if self.end:
                 self.end.mark_finished()
-        if has_results and history.launch.sources:
-            journal.note(Sources(history.launch.sources, published_s=time.time()))
+        if has_results and history.sources:
+            self._note_publication(history.sources, has_trained=history.last_start.step < step)
         # The marker belongs to the last step, so a rollback to an earlier one withdraws it.
         rollbacks = [each.machine for each in rollback_log.read_all(journal.run_dir)]
         journal.note(Transfer(f"{FINISHED}{step}", None, uploaded=OutputVersion(time.time(), step - 1, rollbacks)))
         self._uploader.update_index(is_finished=True)
         RemoteFS(self._address).write(f"{FINISHED}{step}", b"")
+
+    def _note_publication(self, sources: Sources, has_trained: bool) -> None:
+        """Record that this launch's code has written the results, and so supersedes the code that trained the run."""
+        now_s = time.time()
+        if not has_trained:
+            for trained in (each for each in finishing_launches(self.journal.store) if not each.published_s):
+                # That lacks the modules which are imported after training.
+                self.journal.note(Sources({**sources.hashes, **trained.hashes}, published_s=now_s - 1))
+        self.journal.note(replace(sources, published_s=now_s))

@@ -1,6 +1,7 @@
 """A host's journal loses no record, stays small, and can be continued from an earlier release's."""
 
 import json
+import os
 import random
 import shutil
 from pathlib import Path
@@ -12,10 +13,16 @@ from outlast.state.outputs.index import OutputIndex
 from outlast.state.outputs.journal import Journal
 from outlast.state.outputs.precedence import is_behind_store
 from outlast.state.outputs.records import FileVersion, LogTransfer, OutputVersion, Step, Transfer, Write
+from outlast.utils.log import logger
 from tests.unit.state.test_outputs import Host
 
 
-def test_records_wait_in_memory_while_the_disk_rejects_them(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_memfd", [True, False])
+def test_records_wait_in_memory_while_the_disk_rejects_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_memfd: bool
+) -> None:
+    if not has_memfd:
+        monkeypatch.delattr(os, "memfd_create", raising=False)
     journal = Journal.create("store", str(tmp_path), "/cwd")
     journal.note(Write("/a"), LogTransfer("log", 1, ""))
     assert journal.read().written == {"/a"}
@@ -31,6 +38,14 @@ def test_records_wait_in_memory_while_the_disk_rejects_them(tmp_path: Path) -> N
     journal.rewrite([])
     next_launch = Journal("store", str(tmp_path), "/cwd")
     assert not journal.has_overflowed and journal.read() == next_launch.read() == history
+
+
+def test_a_launcher_without_a_file_in_memory_warns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    warnings = list[str]()
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    monkeypatch.setattr("outlast.state.outputs.journal.SHARED_MEMORY", str(tmp_path / "absent"))
+    monkeypatch.setattr(logger, "warning", warnings.append)
+    assert not Journal.create("store", str(tmp_path), "/cwd").overflow and "is full" in warnings[0]
 
 
 def test_a_line_that_was_cut_off_costs_no_other_record(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 import atexit
 import functools
+import inspect
 import os
 import re
 import sys
@@ -12,11 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config.launch_context import launch_context
-from outlast.state.outputs.hooks import on_process_start
+from outlast.state.outputs.hooks import note_sources, on_process_start
 from outlast.state.outputs.journal import Journal, note
-from outlast.state.outputs.names import parent_of, root_of
-from outlast.state.outputs.records import Checkpoint, Delete, Directory, Sources, Write, WriteKind
-from outlast.state.storage.script_sources import relative_source_hashes
+from outlast.state.outputs.names import SHARED_MEMORY, parent_of, root_of
+from outlast.state.outputs.records import Checkpoint, Delete, Directory, Write, WriteKind
 from outlast.utils.import_hooks import when_imported
 
 _EVENTS = {"open", "os.mkdir", "os.rename", "os.link", "os.symlink", "os.remove", "shutil.rmtree"}
@@ -25,6 +25,8 @@ _CACHE_VARIABLE = re.compile(r".*CACHE.*|(HF|TORCH)_HOME")
 
 _kinds = dict[str, WriteKind]()
 """The kind of each file that holds tensors, which it keeps if it is renamed."""
+_unique = set[str]()
+"""The paths that `tempfile` has chosen among the program's own files, as for an atomic write."""
 
 
 def _on_torch_save(obj: Any, f: Any, *_: Any, **__: Any) -> None:
@@ -32,12 +34,14 @@ def _on_torch_save(obj: Any, f: Any, *_: Any, **__: Any) -> None:
 
 
 def _has_model(value: Any, depth: int = 2) -> bool:
-    """Return whether a value is a module or its state dict, or a dictionary that contains one."""
-    if isinstance(value, sys.modules["torch"].nn.Module):
+    """Return whether a value is a module or its state dict, or a dictionary that contains one. Runs no user code."""
+    if issubclass(type(value), sys.modules["torch"].nn.Module):
         return True
-    if not isinstance(value, dict):
+    if not issubclass(type(value), dict):
         return False
-    return hasattr(value, "_metadata") or (depth > 0 and any(_has_model(each, depth - 1) for each in value.values()))
+    if inspect.getattr_static(value, "_metadata", None) is not None:
+        return True
+    return depth > 0 and any(_has_model(each, depth - 1) for each in dict.values(value))
 
 
 def _on_transformers_checkpoint(trainer: Any, *_: Any, **__: Any) -> None:
@@ -70,7 +74,7 @@ for _package in ("lightning.pytorch", "pytorch_lightning"):
 
 
 def watch_outputs() -> None:
-    """Record the files that this process and its forks write from now on, and finally the code that has done so."""
+    """Record the files that this process and its forks write from now on, and finally the modules that it has added."""
     for target, record in _CALLS.items():
         module, _, name = target.partition(":")
         when_imported(module, functools.partial(_wrap, name, record))
@@ -79,7 +83,7 @@ def watch_outputs() -> None:
     on_process_start()
     temporary = _TemporaryFiles()
     atexit.register(temporary.note_remaining)
-    atexit.register(lambda: note(Sources(relative_source_hashes())))
+    atexit.register(note_sources)
 
     def on_event(event: str, args: tuple[Any, ...]) -> None:
         if event not in _EVENTS or (event == "open" and not args[2] & (os.O_WRONLY | os.O_RDWR)):
@@ -93,14 +97,14 @@ def watch_outputs() -> None:
                 on_operation(event, _path_of_event(event, args), args)
 
     def on_operation(event: str, path: str, args: tuple[Any, ...]) -> None:
-        if path in temporary or _belongs_to_system(journal, path):
+        if temporary.is_unlisted(path) or _belongs_to_system(journal, path):
             return
-        if cache := _cache_of(journal, path):
+        if cache := temporary.root_of(path) or _cache_of(journal, path):
             if launch_context.has_begun and event in ("open", "os.rename"):
                 note(Directory(cache, "cache"))
         elif event in ("os.rename", "os.link"):
             source = _absolute(args[0])
-            _record_move(Path(source), Path(path), deletes=event == "os.rename" and source not in temporary)
+            _record_move(Path(source), Path(path), deletes=event == "os.rename" and not temporary.root_of(source))
         else:
             _record(event, path, args)
 
@@ -112,20 +116,30 @@ class _TemporaryFiles:
 
     def __init__(self) -> None:
         self._roots = set[str]()
+        self._from_before_training = set[str]()
         self._from_training = set[str]()
 
     def add(self, path: str, is_outlasts: bool) -> None:
         """Take note of a file or directory that is about to be created."""
-        if is_outlasts or parent_of(path) == tempfile.tempdir:
+        if is_outlasts:
             self._roots.add(path)
-            if launch_context.has_begun and not is_outlasts:
-                self._from_training.add(path)
+        elif parent_of(path) == tempfile.tempdir:
+            self._roots.add(path)
+            (self._from_training if launch_context.has_begun else self._from_before_training).add(path)
+        else:
+            _unique.add(path)
 
-    def __contains__(self, path: str) -> bool:
-        return root_of(path, self._roots) is not None
+    def root_of(self, path: str) -> str | None:
+        """Return the temporary file or directory that a path is or lies in, if any."""
+        return root_of(path, self._roots)
+
+    def is_unlisted(self, path: str) -> bool:
+        """Return whether a path is temporary and a write to it needs no record now; see `note_remaining`."""
+        root = self.root_of(path)
+        return root is not None and root not in self._from_before_training
 
     def note_remaining(self) -> None:
-        """Record those that the script hasn't deleted. Recording each at once would bloat the journal."""
+        """Record those from training that remain. Recording each at once would bloat the journal."""
         for path in filter(os.path.lexists, [*self._from_training]):
             note(Directory(path, "cache"))
 
@@ -143,19 +157,26 @@ def _record(event: str, path: str, args: tuple[Any, ...]) -> None:
         _note_write(path, "log" if args[2] & os.O_APPEND else "file", replaces)
     elif event == "os.mkdir":
         is_new = not (Path(path).is_dir() and any(Path(path).iterdir()))
-        note(Directory(path, "new" if is_new else "named"))
+        note(Directory(path, "new" if is_new else "named"), may_be_forgotten=_is_unique(path))
     elif event == "os.symlink":
         _note_write(path, replaces=not os.path.lexists(path))
     elif launch_context.has_begun and args[1] in (None, -1):  # otherwise the path is relative to a descriptor
-        note(Delete(path))
+        _note_delete(path)
 
 
 def _record_move(source: Path, path: Path, deletes: bool) -> None:
     """Note that a file or directory is about to get another path, which `deletes` the earlier one."""
-    for file in source.rglob("*") if source.is_dir() and not source.is_symlink() else [source]:
+    files = [each for each in source.rglob("*") if not _is_directory(each)] if _is_directory(source) else [source]
+    for file in files:
         _note_write(str(path / file.relative_to(source)), _kinds.get(str(file), "file"))
     if deletes and launch_context.has_begun:
-        note(Delete(str(source)))
+        # The store may have further files of a directory, which this host can't give their new names.
+        for deleted in [source] if _is_unique(str(source)) else files:
+            _note_delete(str(deleted))
+
+
+def _is_directory(path: Path) -> bool:
+    return path.is_dir() and not path.is_symlink()
 
 
 def _note_save(file: Any, kind: WriteKind = "file") -> None:
@@ -168,7 +189,16 @@ def _note_save(file: Any, kind: WriteKind = "file") -> None:
 def _note_write(path: str, kind: WriteKind = "file", replaces: bool = True) -> None:
     if kind in ("tensors", "model"):
         _kinds[path] = kind
-    note(Write(path, kind, launch_context.has_begun, replaces))
+    note(Write(path, kind, launch_context.has_begun, replaces), may_be_forgotten=_is_unique(path))
+
+
+def _note_delete(path: str) -> None:
+    is_unique = _is_unique(path)
+    note(Delete(path, is_unique), may_be_forgotten=is_unique)
+
+
+def _is_unique(path: str) -> bool:
+    return root_of(path, _unique) is not None
 
 
 def _is_called_by_outlast() -> bool:
@@ -185,7 +215,8 @@ def _belongs_to_system(journal: Journal, path: str) -> bool:
     checkpoints = f"{run_dir}/checkpoints"
     if path == checkpoints or path.startswith((f"{checkpoints}/step-", f"{checkpoints}/.", f"{run_dir}/.random_init")):
         return True
-    return "/__pycache__/" in f"{path}/" or bool(_root_among(journal, path, ["/dev", "/proc", "/sys", journal.store]))
+    devices = [] if root_of(path, [SHARED_MEMORY]) else ["/dev", "/proc", "/sys"]
+    return "/__pycache__/" in f"{path}/" or bool(_root_among(journal, path, [*devices, journal.store]))
 
 
 def _cache_of(journal: Journal, path: str) -> str | None:
@@ -194,7 +225,7 @@ def _cache_of(journal: Journal, path: str) -> str | None:
     home = os.path.expanduser("~")  # noqa: PTH111 (never raises)
     if path.startswith(f"{home}/."):
         roots.append(f"{home}/{path.removeprefix(f'{home}/').partition('/')[0]}")
-    return _root_among(journal, path, [*roots, sys.prefix])
+    return _root_among(journal, path, [*roots, sys.prefix, SHARED_MEMORY])
 
 
 def _root_among(journal: Journal, path: str, roots: list[str]) -> str | None:
@@ -204,7 +235,7 @@ def _root_among(journal: Journal, path: str, roots: list[str]) -> str | None:
 
 def _wrap(name: str, record: Callable[..., object], module: Any) -> None:
     def noting(*args: Any, **kwargs: Any) -> Any:
-        with suppress(OSError, TypeError):  # a file object, or a call that is about to fail
+        with suppress(Exception):  # as for a file object. An error here would make the script's own call fail
             record(*args, **kwargs)
         return function(*args, **kwargs)
 

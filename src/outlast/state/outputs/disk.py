@@ -4,13 +4,23 @@ import errno
 import os
 import stat
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 
 from outlast.state.outputs.history import History
 from outlast.state.outputs.journal import Journal
-from outlast.state.outputs.names import LOGS, RUN_FILES, RUN_LOGS, Namer, parent_of, path_of, root_of, upwards
+from outlast.state.outputs.names import (
+    LOGS,
+    RUN_FILES,
+    RUN_LOGS,
+    SHARED_MEMORY,
+    Namer,
+    parent_of,
+    path_of,
+    root_of,
+    upwards,
+)
 from outlast.state.outputs.records import FileVersion
 from outlast.state.outputs.selection import Disk, LocalFile, is_foreign, select_outputs
 from outlast.utils.download_caches import download_caches
@@ -30,8 +40,8 @@ def scan(journal: Journal, history: History) -> Disk:
         paths.update(_files_below(directory))
     if journal.is_private:
         paths.update(path for path in _files_below(journal.cwd) if not path.endswith(".pyc"))
-    files = _files(paths, namer, history)
-    shared_dirs = {"", *upwards(journal.cwd), os.path.expanduser("~"), tempfile.gettempdir()}  # noqa: PTH111 (never raises)
+    shared_dirs = _shared_dirs(journal)
+    files = _files(paths, namer, history, shared_dirs)
     named = {*history.caches, *history.checkpoints, *history.launch.lost, *history.launch.deleted}
     return Disk(
         files=files,
@@ -44,13 +54,38 @@ def scan(journal: Journal, history: History) -> Disk:
 
 def find_logs(journal: Journal, history: History) -> dict[str, LocalFile]:
     """Return the logs among the outputs by name, without looking at the program's other files."""
-    disk = Disk(_files(history.logs, Namer(journal), history), _run_files(journal))
+    disk = Disk(_files(history.logs, Namer(journal), history, _shared_dirs(journal)), _run_files(journal))
     return {name: file for name, file in select_outputs(history, disk).outputs.items() if file.is_log}
 
 
-def _files(paths: Iterable[str], namer: Namer, history: History) -> list[LocalFile]:
+def traceless_paths(history: History, disk: Disk) -> set[str]:
+    """Return the paths that `tempfile` has chosen and the program has deleted, if nothing of them is in the store."""
+    if not (deleted := history.launch.deleted_unique):
+        return set()
+    stored = {above for name in history.transfers for above in upwards(name)}
+    return {path for path in deleted if disk.names[path] not in stored and not os.path.lexists(path)}
+
+
+def _shared_dirs(journal: Journal) -> set[str]:
+    home = os.path.expanduser("~")  # noqa: PTH111 (never raises)
+    return {"", *upwards(journal.cwd), home, tempfile.gettempdir(), SHARED_MEMORY}
+
+
+def _files(paths: Collection[str], namer: Namer, history: History, shared_dirs: set[str]) -> list[LocalFile]:
+    directories = {above for directory in {*map(parent_of, paths)} for above in upwards(directory)}
+    private_dirs = {*filter(_is_private_dir, (directories & history.named_dirs) - shared_dirs)}
     found = (_describe(path, namer.name_of(path), path in history.logs) for path in sorted(paths))
-    return [file for file in found if file]
+    return [file._replace(is_private=True) if root_of(file.path, private_dirs) else file for file in found if file]
+
+
+def _is_private_dir(path: str) -> bool:
+    with suppress(OSError, ValueError):
+        return _is_private(Path(path).stat())
+    return False
+
+
+def _is_private(status: os.stat_result) -> bool:
+    return not status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
 
 
 def _run_files(journal: Journal) -> list[LocalFile]:
@@ -97,9 +132,8 @@ def _describe(path: str, name: str, is_log: bool = False, may_be_directory: bool
     is_link = stat.S_ISLNK(status.st_mode)
     if not (stat.S_ISREG(status.st_mode) or is_link or (may_be_directory and _entries(path))):
         return None
-    is_private = not status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
     version = FileVersion(status.st_size, status.st_mtime_ns)
-    return LocalFile(path, name, version, status.st_ctime_ns, is_log, is_link, is_private)
+    return LocalFile(path, name, version, status.st_ctime_ns, is_log, is_link, _is_private(status))
 
 
 def _entries(directory: str, skipped_prefixes: tuple[str, ...] = ()) -> list[str]:

@@ -3,16 +3,17 @@
 The mark outlasts the run's checkpoints, which a user may delete.
 """
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from outlast.config.rank_plan import RankPlan
 from outlast.events.rollback_log import Rollback
 from outlast.state.outputs.index import OutputIndex, pending_rollbacks
 from outlast.state.outputs.names import FINISHED
+from outlast.state.outputs.records import Sources
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS
-from outlast.state.storage.script_arguments import changed_arguments
+from outlast.state.storage.script_arguments import changed_arguments, differing_arguments
 from outlast.state.storage.script_sources import edited_sources, read_sources, relative_source_hashes
 
 
@@ -37,19 +38,40 @@ def is_finished(address: str) -> bool:
     return read_finished_step(store.address, store.valid_steps(), store.rollbacks()) is not None
 
 
-def is_edited(store: str, hashes: Mapping[str, str]) -> bool:
-    """Return whether source files differ from those that wrote a store's results. The driver's errors propagate."""
+def finishing_launches(store: str) -> list[Sources]:
+    """Return the launches that have stored a run's results, oldest first. The driver's errors propagate.
+
+    If none is recorded, as by releases up to 0.5.0, the code that has trained the run stands for one.
+    """
     if published := OutputIndex.read(store).published:
-        return bool(edited_sources(hashes, published.hashes))
-    with suppress(FileNotFoundError, ValueError, TypeError):  # releases up to 0.5.0 stored only the code that trained
-        return bool(edited_sources(hashes, read_sources(store)))
-    return False
+        return published
+    with suppress(FileNotFoundError, ValueError, TypeError):
+        return [Sources(read_sources(store))]
+    return []
+
+
+def differs_from_results(hashes: Mapping[str, str], launches: Sequence[Sources]) -> bool:
+    """Return whether source files differ from those of the last of some `finishing_launches`."""
+    return bool(launches and edited_sources(hashes, launches[-1].hashes))
+
+
+def is_edited(hashes: Mapping[str, str], launches: Sequence[Sources]) -> bool:
+    """Return whether source files are a new version. A late host may still have that of an earlier launch."""
+    comparable = (each.hashes for each in launches if each.hashes.keys() & hashes.keys())
+    return differs_from_results(hashes, launches) and all(edited_sources(hashes, each) for each in comparable)
 
 
 def repeats_stored_command(plan: RankPlan) -> bool:
-    """Return whether this rank has the script and the arguments of the run in its store. Driver errors propagate."""
-    if not (plan.outputs and plan.program) or plan.config.checkpoint.allow_change:
+    """Return whether this rank asks for nothing that an earlier launch of its run hasn't. Driver errors propagate."""
+    if not (plan.outputs and plan.program):
         return False
     store = plan.outputs.store
-    has_other_arguments = changed_arguments(store, plan.program.args, is_new=False, replaces=False)
-    return not (has_other_arguments or is_edited(store, relative_source_hashes()))
+    args = plan.program.args
+    allowed = {*plan.config.checkpoint.allow_change}
+    launches = finishing_launches(store)
+    if is_edited(relative_source_hashes(), launches):
+        return False
+    if commands := [each for each in launches if each.arguments]:
+        alike = (each for each in commands if not differing_arguments(args, each.arguments))
+        return any(allowed <= {*each.allow_change} for each in alike)
+    return not (allowed or changed_arguments(store, args, is_new=False, replaces=False))

@@ -2,12 +2,13 @@
 
 import bisect
 import copy
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from operator import attrgetter
 from typing import Self, TypeVar
 
+from outlast.state.outputs.names import root_of
 from outlast.state.outputs.records import (
     Checkpoint,
     Delete,
@@ -19,6 +20,7 @@ from outlast.state.outputs.records import (
     LogTransfer,
     OutputVersion,
     Overtaken,
+    Preparation,
     Record,
     Removal,
     Sources,
@@ -38,16 +40,20 @@ class CurrentLaunch:
     """What holds only until the next launcher begins on this disk."""
 
     leaders: dict[str, bool] = field(default_factory=dict)
-    """Each rank that has committed a step -> whether it leads."""
+    """Each rank that has committed a step -> whether it leads. The latest change comes last."""
     is_superseded: bool = False
     """Whether another launch has finished the run without this one."""
     replaced: set[str] = field(default_factory=set)
     """The files that the program has written from their beginning, during or after training."""
     deleted: set[str] = field(default_factory=set)
+    deleted_unique: set[str] = field(default_factory=set)
+    """The subset of those paths that `tempfile` has chosen."""
     outdated: dict[str, FileVersion | None] = field(default_factory=dict)
     lost: dict[str, Checkpoint] = field(default_factory=dict)
-    sources: Mapping[str, str] = field(default_factory=dict)
-    """The hashes of the program's source files, once it has ended."""
+    preparing_since_ns: dict[int, int] = field(default_factory=dict)
+    """Each group that is running the part of the program before training -> since when."""
+    sources: dict[str, Sources] = field(default_factory=dict)
+    """By rank. One that was restarted after an edit has other code than the rest."""
 
 
 @dataclass
@@ -61,7 +67,9 @@ class History:
     """In the order of their times."""
     overtaken_ns: int = 0
     """The last time at which the groups were killed, because another launch had their steps already."""
-    published: Sources | None = None
+    preparations_ns: list[tuple[int, int]] = field(default_factory=list)
+    """The earlier periods in which a group ran the part of the program before training."""
+    published: list[Sources] = field(default_factory=list)
 
     written: set[str] = field(default_factory=set)
     """All files that the program has opened for writing. The next four are subsets."""
@@ -107,6 +115,8 @@ class History:
                 self._add_write(record)
             case Delete():
                 self.launch.deleted.add(record.path)
+                if record.is_unique:
+                    self.launch.deleted_unique.add(record.path)
             case Directory():
                 self._add_directory(record)
             case Checkpoint():
@@ -115,22 +125,28 @@ class History:
                 self._add_finding(record)
             case Launch():
                 self.launches.append(record)
+                self.preparations_ns += [(each, record.time_ns) for each in self.launch.preparing_since_ns.values()]
                 self.launch = CurrentLaunch()
+            case Preparation():
+                self.launch.preparing_since_ns.setdefault(record.group, record.time_ns)
             case Start():
                 self.starts.append(record)
+                if since_ns := self.launch.preparing_since_ns.pop(record.group, None):
+                    self.preparations_ns.append((since_ns, record.time_ns))
             case Step():
                 first = bisect.bisect_left(self.steps, record.time_ns, key=_TIME)
                 self.steps[first : bisect.bisect_right(self.steps, record.time_ns, key=_TIME)] = [record]
             case Leader():
+                self.launch.leaders.pop(record.rank, None)
                 self.launch.leaders[record.rank] = record.leads
             case Overtaken() if record.has_finished:
                 self.launch.is_superseded = True
             case Overtaken():
                 self.overtaken_ns = max(self.overtaken_ns, record.time_ns)
             case Sources() if record.published_s:
-                self.published = record
+                self.published.append(record)
             case Sources():
-                self.launch.sources = record.hashes
+                self.launch.sources[record.rank] = record
             case Transfer():
                 self._add_transfer(record)
             case LogTransfer():
@@ -202,6 +218,15 @@ class History:
         return not launch.is_superseded and (not launch.leaders or any(launch.leaders.values()))
 
     @property
+    def sources(self) -> Sources | None:
+        """The code and the command of this launch. If its ranks have different versions, the leader's counts."""
+        launch = self.launch
+        leading = (rank for rank, leads in launch.leaders.items() if leads and rank in launch.sources)
+        records = [launch.sources[rank] for rank in (*launch.sources, *leading)]
+        hashes = {name: value for record in records for name, value in record.hashes.items()}
+        return replace(records[-1], hashes=hashes) if records else None
+
+    @property
     def launched_ns(self) -> int:
         """The time of the run's first launch on this disk."""
         return min(map(_TIME, self.launches), default=0)
@@ -226,6 +251,12 @@ class History:
         """The checkpoints that the store no longer needs, because there is a better one."""
         return set() if self.last_start.uploads_all else self.ever_best - {*self.best.values()} - self.only_weights
 
+    def was_preparing(self, time_ns: int) -> bool:
+        """Return whether a group was running the part of the program before training at a time."""
+        if any(since_ns <= time_ns for since_ns in self.launch.preparing_since_ns.values()):
+            return True
+        return any(since_ns <= time_ns < until_ns for since_ns, until_ns in self.preparations_ns)
+
     def sent(self, name: str) -> FileVersion | None:
         """Return the local version of an output that was last uploaded or downloaded."""
         return self.transfers[name].version if name in self.transfers else None
@@ -244,10 +275,11 @@ class History:
         return self.steps[position - 1] if position else Step(0, 0)
 
 
-def compact(records: Iterable[Record], ctimes_ns: Collection[int]) -> list[Record]:
+def compact(records: Iterable[Record], ctimes_ns: Collection[int], traceless: Collection[str] = ()) -> list[Record]:
     """Return fewer records that lead to the same decisions, given the times at which the host's files last changed.
 
     Their number follows the number of files that the program has written, and not the length of the run.
+    `traceless` has the deleted paths that can be forgotten; see `disk.traceless_paths`.
     """
     latest = dict[object, Record]()
     for record in records:
@@ -259,6 +291,12 @@ def compact(records: Iterable[Record], ctimes_ns: Collection[int]) -> list[Recor
         dates_a_file = bisect.bisect(times_ns, step.time_ns) < bisect.bisect(times_ns, following.time_ns)
         if not dates_a_file and step.has_led == following.has_led and step.step <= following.step:
             del latest[key_of(step)]
+    forgotten = set[str]()
+    for key, record in reversed([*latest.items()]):  # the program may have written such a path again since
+        if isinstance(record, Delete) and record.path in traceless:
+            forgotten.add(record.path)
+        if isinstance(record, Write | Delete | Directory) and root_of(record.path, forgotten):
+            del latest[key]
     return [*latest.values()]
 
 

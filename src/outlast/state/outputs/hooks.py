@@ -4,6 +4,7 @@ import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
 
 from outlast.config import Settings
@@ -14,12 +15,13 @@ from outlast.state.outputs.disk import version_of
 from outlast.state.outputs.index import OutputIndex, describe_lost, withdraw
 from outlast.state.outputs.journal import Journal, note
 from outlast.state.outputs.names import path_of
-from outlast.state.outputs.records import Finding, Leader, Start, Step
+from outlast.state.outputs.records import Finding, Leader, Preparation, Sources, Start, Step
 from outlast.state.outputs.restore import FileRestorer, restore_logs
 from outlast.state.outputs.transfer import FileUploader
 from outlast.state.storage.remote_fs import describe_error
 from outlast.state.storage.retries import backoff, retry
-from outlast.state.storage.script_arguments import warn_of_other_arguments
+from outlast.state.storage.script_arguments import describe_arguments, warn_of_other_arguments
+from outlast.state.storage.script_sources import relative_source_hashes
 from outlast.utils.background import run_briefly, run_cancellable
 from outlast.utils.file_lock import file_lock
 from outlast.utils.formatting import join_some
@@ -38,12 +40,42 @@ FOLLOWER_NOTE_S = 10.0
 _committed_step = 0
 _process_started_ns: int | None = None
 _step_noted_at = time.monotonic()
+_sources: Sources | None = None
 
 
 def on_process_start() -> None:
     """Note that this rank is about to run the program."""
     global _process_started_ns
     _process_started_ns = time.time_ns()
+    note(Preparation(_process_started_ns, launch_context.group))
+
+
+def note_start(config: Settings, rank: int, step: int) -> None:
+    """Record that training begins. Every rank calls this, because a group's hosts have separate journals."""
+    global _sources
+    if journal := Journal.of_this_rank():
+        start = Start(
+            time.time_ns(),
+            launch_context.training,
+            uploads_all=config.checkpoint.upload_trainer_checkpoints == "all",
+            max_restore_gb=config.checkpoint.max_restore_gb,
+            group=launch_context.group,
+            rank=rank,
+            step=step,
+        )
+        journal.note(start, *(Finding(path, "prepared", version_of(path)) for path in journal.read().preparing))
+        if not _sources and (program := launch_context.plan.program):
+            allow_change = launch_context.config.checkpoint.allow_change
+            _sources = Sources({}, describe_arguments(program.args), allow_change, rank=f"g{start.group}.{rank}")
+        note_sources()
+
+
+def note_sources() -> None:
+    """Record the code of a rank that has begun to train. A file keeps its first hash, as a later edit doesn't run."""
+    global _sources
+    if _sources:
+        _sources = replace(_sources, hashes={**relative_source_hashes(), **_sources.hashes})
+        note(_sources)
 
 
 def on_start(config: Settings, step: int, is_cancelled: Callable[[], bool]) -> None:
@@ -57,9 +89,6 @@ def on_start(config: Settings, step: int, is_cancelled: Callable[[], bool]) -> N
             note_step(step, _process_started_ns)
         elif step:
             note_step(step)
-        uploads_all = config.checkpoint.upload_trainer_checkpoints == "all"
-        start = Start(time.time_ns(), launch_context.training, uploads_all, config.checkpoint.max_restore_gb)
-        journal.note(start, *(Finding(path, "prepared", version_of(path)) for path in history.preparing))
         if withdrawn := run_briefly(lambda: withdraw(journal.store, rollbacks), 120.0):
             logger.info(f"the rollback has withdrawn the later outputs from the store: {join_some(withdrawn)}")
         restore_outputs(journal, step, is_cancelled)

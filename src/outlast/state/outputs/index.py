@@ -22,6 +22,7 @@ from outlast.state.outputs.history import History
 from outlast.state.outputs.journal import Journal
 from outlast.state.outputs.names import FINISHED, OUTSIDE, upwards
 from outlast.state.outputs.records import OutputVersion, Sources
+from outlast.state.outputs.selection import Reason
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.state.storage.rollback import archive_of
@@ -44,8 +45,8 @@ class OutputIndex:
         working_dirs: Name -> the working directories of the hosts that have uploaded it. Releases up to 0.4.0 didn't
             record them.
         left_out: Name -> why a host hasn't uploaded that file or directory; see `selection.Reason`.
-        published: The code that has last completed the run and stored its results. Releases up to 0.5.0 recorded
-            neither this nor `left_out`.
+        published: Each launch that has completed the run and stored its results, oldest first. Releases up to 0.5.0
+            recorded neither this nor `left_out`.
     """
 
     uploads: dict[str, list[OutputVersion]] = field(default_factory=lambda: defaultdict(list))
@@ -53,7 +54,7 @@ class OutputIndex:
     deleted_at: dict[str, float] = field(default_factory=dict)
     working_dirs: dict[str, set[PurePosixPath]] = field(default_factory=lambda: defaultdict(set))
     left_out: dict[str, str] = field(default_factory=dict)
-    published: Sources | None = None
+    published: list[Sources] = field(default_factory=list)
 
     @classmethod
     def read(cls, store: str) -> "OutputIndex":
@@ -64,6 +65,7 @@ class OutputIndex:
                 index._add(bounded_json.loads(remote.read(name, _MAX_INDEX_BYTES), max_bytes=_MAX_INDEX_BYTES))
         for versions in index.uploads.values():
             versions.sort(key=lambda version: version.time_s)
+        index.published.sort(key=lambda sources: sources.published_s)
         return index
 
     def _add(self, host: Mapping[str, Any]) -> None:
@@ -80,10 +82,9 @@ class OutputIndex:
             self.deleted_at[name] = max(self.deleted_at.get(name, 0.0), OutputVersion(*fields).time_s)
         for reason, names in host.get("left_out", {}).items():
             self.left_out |= {str(name): str(reason) for name in names}
-        if fields := host.get("published"):
-            published = Sources(dict(fields["hashes"]), float(fields["published_s"]))
-            if not self.published or self.published.published_s < published.published_s:
-                self.published = published
+        for each in host.get("published", ()):
+            command = dict(each["arguments"]), [*each["allow_change"]]
+            self.published.append(Sources(dict(each["hashes"]), *command, float(each["published_s"])))
 
     def stored(self, name: str) -> OutputVersion | None:
         """Return the version that the store has under a name, unless an earlier release has uploaded it."""
@@ -107,13 +108,15 @@ class OutputIndex:
                 found.append(name)
         return found
 
-    def left_out_by_reason(self, names: Iterable[str]) -> dict[str, list[str]]:
+    def left_out_by_reason(self, names: Collection[str]) -> dict[str, list[str]]:
         """Return each reason -> what is left out for it, unless another host has stored that.
 
         Args:
             names: The outputs in the store.
         """
         stored = {each for name in names for each in upwards(name)}
+        # Of a cache, the store has at most the saved tensors.
+        stored -= {name for name, reason in self.left_out.items() if reason == Reason.CACHE and name not in names}
         return by_reason({name: reason for name, reason in self.left_out.items() if name not in stored})
 
     def directory_aliases(self, names: Iterable[str]) -> list[list[str]]:
@@ -175,7 +178,7 @@ def write_index(
         "awaited": {name: version.to_list() for name, version in awaited.items()},
         "deleted": {name: [time_s] for name, time_s in deleted_at.items()},
         "left_out": by_reason(left_out),
-        "published": history.published and vars(history.published),
+        "published": [vars(sources) for sources in history.published],
     }
     if any(contents.values()):
         host = f"{journal.file.stem}-{history.launched_ns}"  # a new disk may have the same paths

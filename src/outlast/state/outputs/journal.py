@@ -7,6 +7,7 @@ that the disk has rejected, until the launcher has rewritten the journal with th
 import json
 import os
 import socket
+import tempfile
 import threading
 import time
 from collections.abc import Collection, Hashable, Iterator
@@ -20,9 +21,11 @@ from outlast.config.launch_context import launch_context
 from outlast.config.rank_plan import OutputLocation
 from outlast.state.outputs import legacy_records
 from outlast.state.outputs.history import History, compact
+from outlast.state.outputs.names import SHARED_MEMORY
 from outlast.state.outputs.records import Launch, Record, decode, encode, key_of
 from outlast.utils.atomic_fs import unique_suffix, write_atomic
 from outlast.utils.file_lock import file_lock
+from outlast.utils.log import logger
 
 LOCK_TIMEOUT_S = 120.0
 """The longest wait for another process of this host that is copying outputs."""
@@ -43,8 +46,13 @@ class Journal(OutputLocation):
     def create(cls, store: str, run_dir: str, cwd: str, is_private: bool = False) -> "Journal":
         """Return a launcher's journal, with a file in memory that lasts as long as this process."""
         overflow = ""
-        with suppress(AttributeError, OSError):  # not every Python and kernel has the call
-            overflow = f"/proc/{os.getpid()}/fd/{os.memfd_create('outlast-journal')}"
+        try:
+            overflow = f"/proc/{os.getpid()}/fd/{_open_in_memory()}"
+        except OSError as e:
+            logger.warning(
+                f"warning: cannot create a file in {SHARED_MEMORY} ({e.strerror}), so the store will lack the files "
+                f"that the script writes while the disk of {run_dir} is full; keep space free there"
+            )
         return cls(store, run_dir, cwd, is_private, overflow)
 
     @classmethod
@@ -88,10 +96,10 @@ class Journal(OutputLocation):
         with self._between_rewrites(), _reader_of(self.file, self.overflow).updated() as reader:
             return reader.history.snapshot()
 
-    def rewrite(self, ctimes_ns: Collection[int]) -> None:
+    def rewrite(self, ctimes_ns: Collection[int], traceless: Collection[str] = ()) -> None:
         """Replace the journal with all records, after `history.compact`. Raises `OSError` if the disk is full."""
         with self.lock("journal", REWRITE_TIMEOUT_S), _reader_of(self.file, self.overflow).updated() as reader:
-            lines = [f"{_REWRITTEN}{unique_suffix()}", *map(encode, compact(reader.records, ctimes_ns))]
+            lines = [f"{_REWRITTEN}{unique_suffix()}", *map(encode, compact(reader.records, ctimes_ns, traceless))]
             write_atomic(self.file, "\n".join(lines) + "\n")
             if self.has_overflowed:
                 os.truncate(self.overflow, 0)
@@ -118,11 +126,23 @@ class Journal(OutputLocation):
             yield
 
 
-def note(record: Record) -> bool:
-    """Add a record to this rank's journal, if there is one and the record is new. Return whether it was added."""
+def _open_in_memory() -> int:
+    """Return the descriptor of a new file in memory, which has no name."""
+    with suppress(AttributeError, OSError):  # not every Python and kernel has the call
+        return os.memfd_create("outlast-journal")
+    with tempfile.TemporaryFile(dir=SHARED_MEMORY) as file:
+        return os.dup(file.fileno())
+
+
+def note(record: Record, may_be_forgotten: bool = False) -> bool:
+    """Add a record to this rank's journal, if there is one and the record is new. Return whether it was added.
+
+    A record that `may_be_forgotten` by a compaction always counts as new.
+    """
     if _noted.get(key := key_of(record)) == record or not (journal := Journal.of_this_rank()):
         return False
-    _noted[key] = record
+    if not may_be_forgotten:
+        _noted[key] = record
     journal.note(record)
     return True
 

@@ -5,7 +5,7 @@ A `path` is absolute, a `name` is relative to `STORE/outputs`, and a `time_ns` i
 
 import json
 from collections.abc import Collection, Hashable, Iterable, Mapping
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, field
 from typing import Any, Literal, NamedTuple, get_args
 
 from outlast.events.rollback_log import Rollback
@@ -75,9 +75,15 @@ class Write:
 
 @dataclass(frozen=True)
 class Delete:
-    """The program is about to delete a file or a directory, after training has begun."""
+    """The program is about to delete a file or a directory, after training has begun.
+
+    Attributes:
+        path: The file or directory.
+        is_unique: Whether `tempfile` has chosen that path, so that no other host has stored anything under it.
+    """
 
     path: str
+    is_unique: bool = False
 
 
 @dataclass(frozen=True)
@@ -146,13 +152,24 @@ class Launch:
 
 
 @dataclass(frozen=True)
+class Preparation:
+    """A rank of a group is about to run the program, whose part before training lasts until that group's `Start`."""
+
+    time_ns: int
+    group: int
+
+
+@dataclass(frozen=True)
 class Start:
-    """A group has begun a training, with the settings `upload_trainer_checkpoints` and `max_restore_gb`."""
+    """A rank has begun to train at a step, with the settings `upload_trainer_checkpoints` and `max_restore_gb`."""
 
     time_ns: int
     training: int = 1
     uploads_all: bool = False
     max_restore_gb: float | None = None
+    group: int = 0
+    rank: int = 0
+    step: int = 0
 
 
 @dataclass(frozen=True)
@@ -190,10 +207,21 @@ class Overtaken:
 
 @dataclass(frozen=True)
 class Sources:
-    """The program has ended, with these hashes of its source files. The launcher adds when it published the result."""
+    """The code and the command that a rank runs, or with which a launch has finished the run.
+
+    Attributes:
+        hashes: The name of each of the program's source files -> a hash of its contents.
+        arguments: The program's arguments; see `script_arguments.describe_arguments`. Empty if they are unknown.
+        allow_change: The launch's setting of that name.
+        published_s: The Unix time at which the launcher has published the results, or 0.
+        rank: The rank, named as in `Leader`.
+    """
 
     hashes: Mapping[str, str]
+    arguments: Mapping[str, Any] = field(default_factory=dict)
+    allow_change: Collection[str] = ()
     published_s: float = 0.0
+    rank: str = ""
 
 
 # What the store has ------------------------------------------------------------------------------
@@ -237,7 +265,7 @@ class Removal:
 
 Record = (
     (Write | Delete | Directory | Checkpoint | Finding)
-    | (Launch | Start | Step | Leader | Overtaken | Sources)
+    | (Launch | Preparation | Start | Step | Leader | Overtaken | Sources)
     | (Transfer | LogTransfer | Removal)
 )
 _TYPES = {each.__name__: each for each in get_args(Record)}
@@ -256,7 +284,7 @@ def key_of(record: Record) -> Hashable:
         case Leader():
             return Leader, record.rank
         case Sources():
-            return Sources, bool(record.published_s)
+            return Sources, record.published_s, record.rank
         case Transfer():
             return Transfer, record.name, record.uploaded is None, record.downloaded_s is None
         case LogTransfer() | Removal():

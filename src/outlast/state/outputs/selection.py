@@ -25,7 +25,7 @@ class Reason(StrEnum):
     """Why a file isn't in the store. The store's index has these values."""
 
     CACHE = "caches and temporary files"
-    RESUME = "only needed to resume the plain trainer"
+    RESUME = "in the trainer's checkpoints, apart from its best and last model"
     PREPARED = "written before training"
     PRIVATE = "private and written before training"
     LINK = "symbolic links"
@@ -49,7 +49,7 @@ class LocalFile(NamedTuple):
         ctime_ns: The time of its last change. A copy or a rename may keep the modification time, but not this one.
         is_log: Whether it is opened for appending.
         is_link: Whether it is a symbolic link.
-        is_private: Whether only its owner has access to it.
+        is_private: Whether only its owner has access to it, or to a directory of the program's above it.
     """
 
     path: str
@@ -209,6 +209,9 @@ def _is_prepared(file: LocalFile, history: History, started_ns: int) -> bool:
         return True
     if file.path in history.prepared:
         return file.version == history.prepared[file.path]
+    # For another program's file, there is only the time. Another group may have trained then, and written a result.
+    if file.is_private and file.path not in history.written and history.was_preparing(file.ctime_ns):
+        return True
     return file.ctime_ns < started_ns
 
 

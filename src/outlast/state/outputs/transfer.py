@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from outlast.events import rollback_log
-from outlast.state.outputs.disk import describe_file, has_foreign_file, scan
+from outlast.state.outputs.disk import describe_file, has_foreign_file, scan, traceless_paths
 from outlast.state.outputs.history import History
 from outlast.state.outputs.index import OutputIndex, withdraw, write_index
 from outlast.state.outputs.journal import LOCK_TIMEOUT_S, Journal
@@ -64,11 +64,12 @@ class _Survey:
             for name, file in [*selection.outputs.items()]:
                 if not file.is_log and _output_version(file, history).discarded_by(rollbacks):
                     del selection.outputs[name]
+        deleted = history.launch.deleted - traceless_paths(history, disk)
         return cls(
             history,
             selection,
-            deleted={disk.names[path] for path in history.launch.deleted if not os.path.lexists(path)},
-            emptied={disk.names[path] for path in history.launch.deleted},
+            deleted={disk.names[path] for path in deleted if not os.path.lexists(path)},
+            emptied={disk.names[path] for path in deleted},
             former_best={disk.names[path] for path in history.former_best},
         )
 

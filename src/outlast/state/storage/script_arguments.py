@@ -11,6 +11,7 @@ import json
 import re
 import secrets
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.utils import bounded_json
@@ -39,6 +40,22 @@ def hash_arguments(args: Sequence[str], salt: str) -> dict[str, str]:
     return {n: hashlib.pbkdf2_hmac("sha256", ascii(w).encode(), salt.encode(), 5000, 4).hex() for n, w in words.items()}
 
 
+def describe_arguments(args: Sequence[str]) -> dict[str, Any]:
+    """Return what may be stored of a script's arguments: a new salt, and the options' hashes."""
+    salt = secrets.token_hex(16)
+    return {"salt": salt, "hashes": hash_arguments(redact_arguments(args), salt)}
+
+
+def differing_arguments(args: Sequence[str], stored: Mapping[str, Any]) -> list[str]:
+    """Return the options in which a script's arguments differ from a result of `describe_arguments`."""
+    public_args = redact_arguments(args)
+    old: Mapping[str, str] = dict(stored["hashes"])
+    new = hash_arguments(public_args, str(stored["salt"]))
+    # Releases up to 0.5.0 hashed the secrets too.
+    earlier = new if public_args == [*args] else hash_arguments(args, str(stored["salt"]))
+    return sorted(n[:60] for n in old.keys() | new.keys() if old.get(n) not in (new.get(n), earlier.get(n)))
+
+
 def warn_of_other_arguments(address: str, args: Sequence[str], step: int, is_meant: bool) -> None:
     """Warn if a job resumes a run at a step with other arguments. If they are meant, only name and record them."""
     changed = run_briefly(lambda: changed_arguments(address, args, not step, is_meant))
@@ -62,17 +79,12 @@ def changed_arguments(address: str, args: Sequence[str], is_new: bool, replaces:
         is_new: Whether nothing has been trained, so that the stored options don't count.
         replaces: Whether to store these options in any case.
     """
-    remote, changed, public_args = RemoteFS(address), list[str](), redact_arguments(args)
+    remote = RemoteFS(address)
+    changed = list[str]()
     try:
-        stored = bounded_json.loads(remote.read(NAME, bounded_json.MAX_BYTES))
-        old: Mapping[str, str] = dict(stored["hashes"])
-        new = hash_arguments(public_args, str(stored["salt"]))
-        # Releases up to 0.5.0 hashed the secrets too.
-        earlier = new if public_args == [*args] else hash_arguments(args, str(stored["salt"]))
-        changed = sorted(n[:60] for n in old.keys() | new.keys() if old.get(n) not in (new.get(n), earlier.get(n)))
+        changed = differing_arguments(args, bounded_json.loads(remote.read(NAME, bounded_json.MAX_BYTES)))
     except (FileNotFoundError, ValueError, KeyError, TypeError):
         is_new = True
     if is_new or replaces:
-        salt = secrets.token_hex(16)
-        remote.publish(NAME, json.dumps({"salt": salt, "hashes": hash_arguments(public_args, salt)}).encode())
+        remote.publish(NAME, json.dumps(describe_arguments(args)).encode())
     return [] if is_new else changed
