@@ -15,15 +15,17 @@ class LeaderMetrics:
     Args:
         loop: The run's workload.
         sequence: Knows the open step.
+
+    Attributes:
+        received: The names of the metrics that this process has got from the main process so far.
     """
 
     def __init__(self, loop: CustomLoop, sequence: StepSequence) -> None:
         self._loop, self._sequence = loop, sequence
-        self._received = set[str]()
-        """The names of the metrics that this process has lacked so far."""
+        self.received = set[str]()
 
     def from_main_process(self, label: str, values: Mapping[str, Any]) -> dict[str, Any] | None:
-        """Return the main process's `values`, or None if the leader is lost. Every process calls this in turn.
+        """Return the main process's `values`, or None if there is none. Every process calls this in turn.
 
         Args:
             label: Tells this kind of call from the others in a step.
@@ -43,23 +45,30 @@ class LeaderMetrics:
         Args:
             label: See `from_main_process`.
             metrics: What an evaluation has computed in this process.
-            monitored: The names of the metrics by which the trainer makes decisions.
+            monitored: The names of the metrics by which the trainer makes decisions, and that must exist by now.
 
         Raises:
             StorageError: The leader was lost with such a metric, so the evaluation has to be repeated after a restart.
+            UserError: A replay, which has no main process, lacks such a metric.
         """
         theirs = self.from_main_process(label, metrics)
         if theirs is not None:
             found = {name: value for name, value in theirs.items() if name not in metrics}
-            self._received |= found.keys()
+            self.received |= found.keys()
             return found
-        lost = sorted(self._received - metrics.keys())
-        if needed := [name for name in lost if name in monitored]:
-            raise StorageError(
-                f"the leader was lost before it sent {', '.join(needed)}, which only the main process computes: this "
-                "group restarts. To train on in such a case, compute the metric in every process"
+        needed = ", ".join(sorted({*monitored} - metrics.keys()))
+        if needed and self._loop.engine.is_replay:
+            raise UserError(
+                f"the evaluation in step {self._sequence.current} lacks {needed}, and a replay has no main process to "
+                "compute that: choose a step with no evaluation since the last checkpoint, or compute the metric in "
+                "every process"
             )
-        if lost:
+        if needed:
+            raise StorageError(
+                f"the leader was lost before it sent {needed}, which this process's evaluation lacks: this group "
+                "restarts. To train on in such a case, compute the metric in every process"
+            )
+        if lost := sorted(self.received - metrics.keys()):
             self._loop.log_once(
                 f"warning: the leader was lost before it sent {', '.join(lost)}, which only the main process computes, "
                 f"so the evaluation in step {self._sequence.current} lacks that"

@@ -247,8 +247,9 @@ class StepSequence:
             self._record_abandoned_step()
             self.abandon()
         self._loop.tracker.begin_update()
-        if self._loop.tracker.main.follows_within_step:  # the step's first leader may have been lost
-            self._loop.tracker.main.set_role(self._engine.is_leader())
+        if self._loop.tracker.main.follows_within_step:
+            self._loop.tracker.main.end_microbatches()
+            self._loop.tracker.main.set_role(self._engine.is_leader())  # the step's first leader may have been lost
         follow_leader(self._engine, self._engine.is_leader())
         step.skipped = plan.skipped or None
         if plan.is_idle:

@@ -159,6 +159,12 @@ class CustomLoop(Workload):
     def receive_main_values(self, reports: Sequence[Mapping[str, Any]], has_peers: bool) -> None:
         self.tracker.receive(reports, has_peers, self.engine.sync.is_synchronous)
 
+    def main_value_names(self) -> Sequence[str]:
+        return self.tracker.main.names()
+
+    def on_replayed_round(self) -> None:
+        self.tracker.main.on_replayed_round()
+
     def open_step(self, may_export: bool) -> None:
         """Note that a step begins. `may_export` says whether the last commit's state may be needed during it."""
         self.batches = self.undo_microbatches = None

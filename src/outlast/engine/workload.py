@@ -155,6 +155,13 @@ class Workload:
     def receive_main_values(self, reports: Sequence[Mapping[str, Any]], has_peers: bool) -> None:
         """Take the `main_values_report` of the groups that have this commit. `has_peers` counts lagging ones too."""
 
+    def main_value_names(self) -> Sequence[str]:
+        """Return the names of the values that only the leader is known to change."""
+        return ()
+
+    def on_replayed_round(self) -> None:
+        """Handle a round of semi-synchronous training that the peers have committed without this group."""
+
     def on_early_end(self) -> None:
         """Handle an early end of the run: the step that was just committed or loaded is now the last."""
 

@@ -36,7 +36,7 @@ class MainMetrics:
             with replaced(trainer, "evaluate", evaluate):  # it calls itself for each of several datasets
                 metrics = evaluate(*args, **kwargs)
             if isinstance(metrics, dict):
-                self.complete("evaluate", metrics)
+                metrics |= self._run.leader_metrics.missing("evaluate", metrics, self._monitored)
                 self._check_monitored(metrics)
             logged = self._run.leader_metrics.from_main_process("log history", {"entries": history[start:]})
             if logged and not self._run.is_leader:
@@ -51,8 +51,12 @@ class MainMetrics:
         return assigned(self, "is_scheduled", False)
 
     def complete(self, label: str, metrics: dict[str, Any]) -> None:
-        """Add the metrics that only the main process has. `label` says where they are about to be used."""
-        metrics |= self._run.leader_metrics.missing(label, metrics, self._monitored)
+        """Add the metrics that only the main process has. `label` says which callbacks are about to use them.
+
+        A monitored metric may still follow, from a subclass or another dataset, unless the leader has sent it before.
+        """
+        leader_metrics = self._run.leader_metrics
+        metrics |= leader_metrics.missing(label, metrics, leader_metrics.received.intersection(self._monitored))
 
     @property
     def _monitored(self) -> list[str]:

@@ -16,7 +16,7 @@ from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.integrations.mixins import mix_in, remove_mixin
 from outlast.config.launch_context import launch_context
 from outlast.lightning.checkpoint_files import CheckpointFiles
-from outlast.lightning.hooks import inherits
+from outlast.lightning.hooks import has_hook, inherits
 from outlast.lightning.internals import import_for, package_of
 from outlast.lightning.local_logs import LOCAL_LOGGERS, continue_csv, csv_restorer, share_versions, switch_version
 from outlast.utils.patching import replaced
@@ -218,12 +218,14 @@ class LeaderRole:
         trainer, connector = self._trainer, self._trainer._logger_connector
         loop = trainer.fit_loop.epoch_loop.val_loop
         end_epoch = loop._on_evaluation_epoch_end
+        earlier = dict(connector._callback_metrics)
 
         def end_epoch_and_share() -> None:
             end_epoch()
-            callbacks = *trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks, *trainer.lr_scheduler_configs
-            monitored = [getattr(each, "monitor", "") for each in callbacks]
-            missing = run.leader_metrics.missing("validation", connector.metrics["callback"], monitored)
+            # `connector.metrics` lacks what the batches of several loaders have logged.
+            new = {name: value for name, value in connector._callback_metrics.items() if value is not earlier.get(name)}
+            metrics = new | connector.metrics["callback"]
+            missing = run.leader_metrics.missing("validation", metrics, monitored_in_validation(trainer))
             connector._callback_metrics.update(missing)
 
         with replaced(loop, "_on_evaluation_epoch_end", end_epoch_and_share):
@@ -244,6 +246,17 @@ class LeaderRole:
                 callback.overwrite = True  # an earlier leader may have written it
                 with replaced(trainer.strategy, "broadcast", lambda value, src=0: value):  # the other ranks don't call
                     callback.setup(trainer, trainer.lightning_module, "fit")
+
+
+def monitored_in_validation(trainer: Any) -> set[str]:
+    """Return the names of the metrics that callbacks and schedulers monitor, except those that training provides."""
+    monitors = *trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks, *trainer.lr_scheduler_configs
+    names = {name for each in monitors if (name := getattr(each, "monitor", None))} - {"epoch", "step"}
+    for result in trainer.fit_loop.epoch_loop._results.values():
+        names -= {result.meta.name, result.meta.forked_name(on_step=True), result.meta.forked_name(on_step=False)}
+    if trainer.current_epoch == 0 and has_hook(trainer, "on_train_epoch_end"):  # which has yet to log anything
+        names &= trainer._logger_connector._callback_metrics.keys()
+    return names
 
 
 def _rank_zero_warn(message: str | Warning, stacklevel: int = 4, **kwargs: Any) -> None:

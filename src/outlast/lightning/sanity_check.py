@@ -41,8 +41,10 @@ class SanityCheck:
             yield
             return
         roots = {name: root for name, root in program_roots(trainer).items() if root is not trainer}
-        with ExitStack() as stack, self.effects.observing(roots):
-            if context.is_launched and self._is_first_process():
+        is_first = context.is_launched and self._is_first_process()
+        has_other_main = context.is_launched and not (is_first or context.is_replay)
+        with ExitStack() as stack, self.effects.observing(roots, has_other_main):
+            if is_first:
                 self._set_leader(True)
                 stack.callback(self._set_leader, False)
             yield

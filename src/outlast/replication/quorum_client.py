@@ -5,7 +5,8 @@ import math
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -23,7 +24,9 @@ from outlast.replication.lighthouse.client import SOCKET_CLOSED, LighthouseClien
 from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.peer_links import PeerLinks
 from outlast.replication.protocol import effects
+from outlast.replication.protocol.divergence import sharing_state
 from outlast.replication.protocol.effects import Failed, Participant, QuorumResult
+from outlast.replication.protocol.member_info import MemberInfo, parse_member
 from outlast.replication.quorum_warnings import unreachable_warning
 from outlast.utils.log import logger
 from outlast.utils.sockets import wait_for_listener
@@ -101,6 +104,18 @@ def _parse(data: str) -> dict[str, Any]:
     return parsed if isinstance(parsed, dict) else {}
 
 
+def main_value_reports(own: Participant, participants: Sequence[Participant]) -> list[Any]:
+    """Return the reports about the main process's values, of the groups whose state is known to be this group's."""
+    reports = {p.name: p.data["main_values"] for p in participants if "main_values" in p.data}
+    if not reports:
+        return []
+    members = list[MemberInfo]()
+    for participant in participants:
+        with suppress(ValueError):  # the lighthouse admits any client
+            members.append(parse_member(participant))
+    return [reports[name] for name in sharing_state(parse_member(own), members) if name in reports]
+
+
 class QuorumClient:
     """Requests quorums on behalf of all ranks of a replica group, and logs the reason if one is slow to form.
 
@@ -145,7 +160,7 @@ class QuorumClient:
             data["gpu"] = gpu
         if (summary := workload.tracked_summary()) is not None:
             data["tracked"] = summary
-        if (report := workload.main_values_report()) is not None:
+        if (report := workload.main_values_report()) and (effect.is_detailed or report.get("is_main")):
             data["main_values"] = report
         data["host"] = socket.gethostname()
         effect = replace(effect, request=replace(own, data=data))
@@ -159,9 +174,9 @@ class QuorumClient:
         answer = QuorumResult(reply["key"], [Participant(**p) for p in reply["answer"]])
         self._context.reproducibility.compare_gpus("the groups", [p.data.get("gpu") for p in answer.participants])
         peers = [p for p in answer.participants if p.name != self._name]
-        up_to_date = [p.data for p in answer.participants if p.step == own.step]
-        workload.receive_main_values([each["main_values"] for each in up_to_date if "main_values" in each], bool(peers))
+        workload.receive_main_values(main_value_reports(own, answer.participants), bool(peers))
         if summary is not None:
+            up_to_date = [p.data for p in answer.participants if p.step == own.step]
             workload.compare_tracked([each["tracked"] for each in up_to_date if "tracked" in each])
         self._membership.on_quorum(reply["created_ns"], [p.name for p in peers])
         if not self._warned_of_address and (warning := unreachable_warning(self._name, peers)):

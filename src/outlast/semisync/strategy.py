@@ -486,6 +486,7 @@ class SemiSync(SyncStrategy):
         if self.has_ended_early:
             self._engine.end_run()
         self._engine.coordinator.load_metadata(metadata)
+        self._engine.workload.on_replayed_round()
         if self.outer.hash() != metadata["result"]:
             raise StorageError(
                 f"round {self.round}: replaying a missed update gave this group different weights than its peer; "

@@ -6,8 +6,9 @@ from dataclasses import replace
 import pytest
 
 from outlast.replication.protocol.decisions import RollBack
-from outlast.replication.protocol.effects import QuorumResult
+from outlast.replication.protocol.effects import QuorumResult, RequestQuorum, Status
 from outlast.replication.protocol.member_info import ProtocolRules
+from outlast.replication.protocol.replica import Replica
 from outlast.replication.protocol.state_machine import MAX_DETAILED, StepStateMachine
 
 
@@ -26,6 +27,17 @@ def after_a_step(num_groups: int, num_tensors: int) -> list[StepStateMachine]:
 def test_a_further_group_adds_nothing_per_tensor_or_peer_to_a_quorum() -> None:
     few, many = (after_a_step(*sizes)[-1].request().data for sizes in ((MAX_DETAILED + 1, 1), (30, 3000)))
     assert len(json.dumps(many)) == len(json.dumps(few)) + len("29") - len("8")  # the number in its host's name
+
+
+def test_only_the_first_groups_are_asked_for_what_they_have_changed() -> None:
+    def is_detailed(group: StepStateMachine) -> bool:
+        effects = Replica(group, 1.0).run()
+        next(effects)
+        request = effects.send(Status(0.0))
+        assert isinstance(request, RequestQuorum)
+        return request.is_detailed
+
+    assert [*map(is_detailed, after_a_step(MAX_DETAILED + 2, 1))] == [True] * MAX_DETAILED + [False] * 2
 
 
 @pytest.mark.parametrize("diverged", [0, MAX_DETAILED + 1])

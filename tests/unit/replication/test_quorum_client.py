@@ -1,5 +1,6 @@
-"""Quorum replies may include participants that aren't outlast groups."""
+"""Quorum replies may include participants that aren't outlast groups, or whose state differs."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -7,8 +8,9 @@ import pytest
 from outlast.config.timeouts import Timeouts
 from outlast.replication.lighthouse import messages
 from outlast.replication.protocol.effects import Participant
-from outlast.replication.quorum_client import LighthouseConnection
+from outlast.replication.quorum_client import LighthouseConnection, main_value_reports
 from outlast.trainer.config import FaultTolerance
+from tests.unit.replication.test_large_groups import after_a_step
 
 
 @pytest.mark.parametrize("data", ["", "[1]", "[" * 200_000], ids=["empty", "no object", "deeply nested"])
@@ -19,3 +21,16 @@ def test_a_participant_with_unreadable_data_has_none(data: str, monkeypatch: pyt
     lighthouse = LighthouseConnection("unused", Timeouts.from_config(FaultTolerance()))
     quorum = lighthouse.quorum(Participant("g0:a", 0, "", "", {}), 1, lambda: False)
     assert [p.data for p in quorum.participants] == [{}]
+
+
+@pytest.mark.parametrize("difference", ["lineage", "state"])
+def test_an_outvoted_leaders_values_are_ignored(difference: str) -> None:
+    groups = after_a_step(3, 1)
+    if difference == "lineage":
+        groups[0].window[1] = "b" * 16
+    else:
+        groups[0].state_hash = "other"
+    requests = [group.request() for group in groups]
+    participants = [replace(each, data={**each.data, "main_values": each.name}) for each in requests]
+    stranger = Participant("other", 1, "", "", {"main_values": "other"})
+    assert main_value_reports(requests[1], [*participants, stranger]) == ["g01:a", "g02:a"]

@@ -38,27 +38,31 @@ Update = Callable[[Callback, int, bool], None]
 class Group:
     """The tracker of one group, driven as `StepSequence` drives it."""
 
-    def __init__(self, trial: Callable[[Callback], None] | None = None) -> None:
+    def __init__(self, trial: Callable[[Callback], None] | None = None, has_other_main: bool = False) -> None:
         self.callback, self.lines = Callback(), list[str]()
         self.tracker = StateTracker(StatefulObjects(nn.Linear(1, 1), []), dict, self.lines.append)
         self.tracker.program.scope.follows_code = False
         self.tracker.program.roots["callback"] = self.callback
         if trial:
             self.tracker.early = EarlyChanges()
-            with self.tracker.early.observing({"callback": self.callback}):
+            with self.tracker.early.observing({"callback": self.callback}, has_other_main):
                 trial(self.callback)
         self.tracker.begin()
 
-    def step(self, number: int, update: Update, is_leader: bool) -> None:
+    def step(self, number: int, update: Update, is_leader: bool, microbatches: Update | None = None) -> None:
         self.tracker.main.set_role(is_leader)
         self.tracker.main.is_asked = True
+        if microbatches:
+            microbatches(self.callback, number, is_leader)
+        self.tracker.main.end_microbatches()
         update(self.callback, number, is_leader)
         self.tracker.main.commit(number, self.tracker.commit(number, is_checkpoint=False))
 
-    def load(self, state: TrackedState) -> None:
+    def load(self, state: TrackedState, restores: bool = True) -> None:
         self.tracker.loaded = state
-        self.tracker.main.on_load()
-        self.tracker.restore()
+        self.tracker.main.on_load(state.main_names)
+        if restores:
+            self.tracker.restore()
 
 
 def quorum(*groups: Group, has_joiner: bool = False, is_synchronous: bool = True) -> None:
@@ -218,6 +222,87 @@ def test_semi_synchronous_groups_keep_what_each_of_them_changes():
     assert (second.callback.total, second.callback.history) == (6, [1, 2, 3])
 
 
+def keep_latest(callback: Callback, step: int, is_main: bool) -> None:
+    callback.count += 1
+    if is_main:
+        callback.best = 1 / step
+
+
+@pytest.mark.parametrize("order", ["pause", "restore, then lead", "lead, then restore"])
+@pytest.mark.parametrize("has_led", [True, False], ids=["from the leader", "from a follower"])
+def test_a_group_that_replays_rounds_leads_with_the_latest_values(order, has_led):
+    first, second = Group(), Group()
+    train(keep_latest, range(1, 3), first, second, is_synchronous=False)
+    returning = first
+    if order != "pause":
+        returning = Group()
+        returning.load(first.tracker.state(), restores=False)
+    if has_led:
+        train(keep_latest, range(3, 5), second, has_joiner=True, is_synchronous=False)
+        second.step(5, keep_latest, is_leader=True)
+    else:
+        third = Group()
+        third.load(first.tracker.state())
+        train(keep_latest, range(3, 6), third, second, is_synchronous=False)
+        quorum(second, has_joiner=True, is_synchronous=False)
+
+    returning.tracker.main.on_replayed_round()
+    quorum(returning, second, is_synchronous=False)
+    if order == "restore, then lead":
+        returning.tracker.restore()
+    returning.tracker.main.set_role(is_leader=True)
+    if order == "lead, then restore":
+        returning.tracker.restore()
+    assert returning.callback.best == 1 / 5 and returning.lines == []
+    assert returning.callback.count == 2  # its loop has yet to count the other steps
+
+
+def test_a_round_in_which_only_the_leader_changes_a_value_sends_it():
+    def update(callback: Callback, step: int, is_main: bool) -> None:
+        if step == 1:
+            callback.best = 100.0
+        elif step == 3 and is_main:
+            callback.best = 0.5
+
+    first, second = Group(), Group()
+    train(update, range(1, 4), first, second, is_synchronous=False)
+    second.tracker.main.set_role(is_leader=True)
+    assert second.callback.best == 0.5 and first.lines == second.lines == []
+
+
+@pytest.mark.parametrize("leader_steps", [(), (2,)])
+def test_what_only_a_followers_microbatch_changes_is_named(leader_steps):
+    def count_bad(callback: Callback, step: int, is_main: bool) -> None:
+        callback.total += step in (leader_steps if is_main else (3,))
+
+    first, second = Group(), Group()
+    quorum(first, second)
+    for number in range(1, 4):
+        for group in (first, second):
+            group.step(number, keep_best, group is first, count_bad)
+        quorum(first, second)
+    assert len(second.lines) == 1 and "callback.total differs between groups" in second.lines[0]
+
+
+def test_a_checkpoint_knows_the_main_processs_names_so_that_a_loss_is_named():
+    first, second, restarted = Group(), Group(), Group()
+    train(keep_history, range(1, 4), first, second)
+    restarted.load(first.tracker.state())
+    assert restarted.tracker.main.names() == ["callback.history", "callback.sums"]
+    restarted.step(4, keep_history, is_leader=False)
+    restarted.tracker.main.set_role(is_leader=True)
+    assert len(restarted.lines) == 1 and "didn't send its latest callback.history" in restarted.lines[0]
+
+
+def test_the_training_state_is_listed_once_for_all_names(monkeypatch):
+    group = Group()
+    keep_history(group.callback, 1, is_main=True)
+    program, calls = group.tracker.program, list[None]()
+    changes = {change.name: [change] for change in program.changes()}
+    monkeypatch.setattr(program, "_saved", lambda: calls.append(None) or {})
+    assert len(program.write_apart(changes)) == 2 and len(calls) == 1
+
+
 def test_repeated_setup_does_not_reset_what_a_leader_has_taken_over():
     first, second = Group(), Group()
     train(keep_best, range(1, 6), first, second)
@@ -237,12 +322,19 @@ def trial(is_main: bool) -> Callable[[Callback], None]:
 
 
 def test_a_trial_counts_as_the_main_process_has_made_it():
-    first, second, restarted = Group(trial(True)), Group(trial(False)), Group(trial(False))
+    first, second, restarted = Group(trial(True)), Group(trial(False), True), Group(trial(False), True)
     train(keep_best, range(1, 3), first, second)
     restarted.load(first.tracker.state())
     second.tracker.main.set_role(is_leader=True)
     assert restarted.callback.values() == second.callback.values() == first.callback.values()
     assert first.callback.history == ["trial"] and first.lines == second.lines == []
+
+
+def test_a_first_leader_that_was_a_follower_in_the_trial_names_what_it_has_changed():
+    group = Group(trial(False), has_other_main=True)
+    group.tracker.main.set_role(is_leader=True)
+    (line,) = group.lines
+    assert "wasn't the main process in the sanity check" in line and "callback.outputs" in line
 
 
 def test_a_state_that_does_not_count_the_trial_keeps_its_effects():

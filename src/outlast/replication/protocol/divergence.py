@@ -44,6 +44,11 @@ def agreeing_members(members: Sequence[MemberInfo]) -> Sequence[MemberInfo]:
     return [m for m in members if all(2 * votes[claim] > voters[claim[0]] for claim in _claims(m))]
 
 
+def sharing_state(me: MemberInfo, members: Sequence[MemberInfo]) -> list[str]:
+    """Return the names of the groups that have the last commit of `me`, and that haven't been outvoted."""
+    return [m.name for m in agreeing_members(members) if m.step == me.step and m.lineage == me.lineage]
+
+
 def _claims(member: MemberInfo) -> Iterator[tuple[tuple[str, int, int, int], str]]:
     """Yield the hashes that a group must have in common with all others that add gradients in the same order."""
     for step, lineage in member.window.items() if member.reproducible else ():

@@ -158,12 +158,14 @@ class RequestQuorum:
             grace period runs out.
         optional: Whether this group can exit without a reply. If so, the call times out after a few heartbeats.
         local_key: If this is set, the lighthouse isn't asked. The result has this key, and only this group.
+        is_detailed: Whether this group is among those that send details; see `state_machine.MAX_DETAILED`.
     """
 
     request: Participant
     holds_work: bool
     optional: bool = False
     local_key: str = ""
+    is_detailed: bool = True
 
 
 @dataclass(frozen=True)

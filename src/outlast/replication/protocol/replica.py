@@ -249,7 +249,7 @@ class Replica:
             return leave
         optional = self.at_end and (self._quorum_failed or not p.num_quorums)  # the others may have finished and left
         request = yield from self._with_checkpoints(action.request)
-        result = yield effects.RequestQuorum(request, bool(p.held), optional, local_key)
+        result = yield effects.RequestQuorum(request, bool(p.held), optional, local_key, p.is_detailed)
         self._quorum_failed = isinstance(result, Failed)
         if isinstance(result, Failed):
             return (yield from self._handle_quorum_failure(result))
@@ -447,7 +447,7 @@ class Replica:
         # Peers that aren't stopping hash their state only after the first quorum, so a second one may be needed.
         for is_first in (True, False):
             request = yield from self._with_checkpoints(p.stop().request)
-            result = yield effects.RequestQuorum(request, holds_work=True, optional=is_first)
+            result = yield effects.RequestQuorum(request, holds_work=True, optional=is_first, is_detailed=p.is_detailed)
             verdict = None if isinstance(result, Failed) else p.on_quorum(result)
             if isinstance(verdict, RollBack | Leave):
                 yield from self._perform(verdict)

@@ -2,7 +2,7 @@
 
 import argparse
 import types
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -89,21 +89,32 @@ class ChangeProbe:
                 del entries[key]
 
     def take(self) -> dict[str, str]:
-        """Return the names of what has changed, and count from now on.
+        """Return the result of `peek`, and count from now on."""
+        changes = self._changes()
+        marks = self._marks(changes)
+        if changes:
+            self.reset()
+        return marks
+
+    def peek(self) -> dict[str, str]:
+        """Return the names of what has changed.
 
         Each name has a short hash of the scalars and lengths in its changes, which equal changes have in common.
         """
-        program, found = self._program, dict[str, str]()
-        program.read_frames()
+        return self._marks(self._changes())
+
+    def _changes(self) -> list[Change]:
+        self._program.read_frames()
         edited = (entry for entry, version in self._versions.items() if _version(entry.value) != version)
-        changes = [*self._before.changes(exact=True), *(Change(entry, "fill", MISSING, MISSING) for entry in edited)]
+        return [*self._before.changes(exact=True), *(Change(entry, "fill", MISSING, MISSING) for entry in edited)]
+
+    def _marks(self, changes: Sequence[Change]) -> dict[str, str]:
+        found = dict[str, str]()
         for change in changes:
             if not (change.action == "delete" and change.entry.kind is Kind.VARIABLES):
                 root, key, *_ = *change.path, MISSING
-                name = holder_name(program.initial.entries[root], key)
+                name = holder_name(self._program.initial.entries[root], key)
                 found[name] = found.get(name, "") + _describe(change)
-        if changes:
-            self.reset()
         return {name: xxhash.xxh32_hexdigest(text.encode(errors="replace")) for name, text in found.items()}
 
     def changes_of(self, names: Collection[str]) -> dict[str, list[Change]]:

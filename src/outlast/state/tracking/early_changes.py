@@ -26,17 +26,18 @@ class EarlyChanges:
     Attributes:
         changes: Those changes.
         was_observed: Whether there has been such a trial.
+        has_other_main: Whether another process was to make it as the main process.
     """
 
     def __init__(self) -> None:
         self.changes: list[Change] = []
-        self.was_observed = False
+        self.was_observed = self.has_other_main = False
         self._before = Snapshot({}, Scope())
         self._contents_after: dict[int, Any] = {}
         """The contents of each changed object after the trial, by its id."""
 
     @contextmanager
-    def observing(self, roots: Mapping[str, Any]) -> Iterator[None]:
+    def observing(self, roots: Mapping[str, Any], has_other_main: bool = False) -> Iterator[None]:
         """Context manager for the trial, which may change what can be reached from `roots`."""
         scope = Scope()
         layers = (layer for root in roots.values() if isinstance(root, nn.Module) for layer in root.modules())
@@ -48,6 +49,7 @@ class EarlyChanges:
         self.changes = [change for change in changes if after[id(change.entry.value)] is not None]
         self._contents_after = after
         self.was_observed = True
+        self.has_other_main = has_other_main
 
     @contextmanager
     def undone(self) -> Iterator[None]:

@@ -10,7 +10,7 @@ import base64
 import json
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -19,7 +19,7 @@ from torch import Tensor
 from outlast.gradients.numerics.tensor_hash import dtype_named, tensor_bytes, tensor_from_bytes
 from outlast.state.tracking.change_probe import ChangeProbe, holder_name
 from outlast.state.tracking.objects import MISSING, Kind
-from outlast.state.tracking.ownership import Owner, find_owner, prefixes
+from outlast.state.tracking.ownership import DIFFERS, Owner, find_owner, prefixes
 from outlast.state.tracking.program import TrackedProgram
 from outlast.state.tracking.records import Record
 from outlast.state.tracking.snapshot import Change, Snapshot
@@ -35,6 +35,10 @@ _OUTDATED = (
     "warning: this group is now the leader, but the previous one didn't send its latest {}, which only the main "
     "process changes. Its last changes are lost"
 )
+_LACKS_TRIAL = (
+    "warning: this group is the leader, but wasn't the main process in the sanity check, which has changed {}. If a "
+    "hook resets that only in the main process, the next validation still has it: reset it in every process"
+)
 
 
 @dataclass(frozen=True)
@@ -45,9 +49,11 @@ class Report:
         since: The commit after which the group made `changed`, or None if it has loaded a state since.
         changed: The result of `ChangeProbe.take`.
         is_equal: For each of the last `values` whose owner was unknown, whether a follower had the same.
-        is_main: Whether the group has led the last update. Only then does it send the remaining fields.
+        is_main: Whether the group has led the last update. Only then does it send the remaining fields, unless it
+            passes them on for a leader that was lost.
         values: The encoded records of each value that belongs to the main process, or whose owner is unknown.
         owned: The names that belong to the main process.
+        shared: The names of further `values`, which all semi-synchronous groups have changed so far.
         optional: The names that a new leader can do without, such as flags, files and the loop's temporary variables.
     """
 
@@ -57,6 +63,7 @@ class Report:
     is_main: bool = False
     values: Mapping[str, str] = field(default_factory=dict)
     owned: Sequence[str] = ()
+    shared: Sequence[str] = ()
     optional: Sequence[str] = ()
 
 
@@ -69,8 +76,9 @@ class MainValues:
         is_recreated: Returns whether a name is assigned by code that a new leader runs again.
 
     Attributes:
-        is_asked: Whether the program has tested for the main process since the last probe. Until it does, all processes
-            run the same code, and a step costs nothing here.
+        is_asked: Whether the program has tested for the main process. Until it does, all processes run the same code,
+            and a step costs nothing here. A framework's loop does so in every step.
+        lacks_trial: The names that this process has changed in a trial as a follower, until it gets the main process's.
         follows_within_step: Whether the run calls `set_role` after a step's all-reduce. A front end that is still
             observing the step's batches at that time does so itself, later.
     """
@@ -80,11 +88,17 @@ class MainValues:
     ) -> None:
         self._program, self._warn, self._is_recreated = program, warn, is_recreated
         self.is_asked = False
+        self.lacks_trial: Collection[str] = ()
         self.follows_within_step = True
         self._probe: ChangeProbe | None = None
         self._probed_at: int | None = 0
         self._report: Report | None = None
+        self._changed_before_update: Collection[str] = ()
+        """What this follower has changed in the last step until the end of its microbatches."""
         self._has_peers = self._is_main = self._is_loaded = False
+        self._is_synchronous = True
+        self._was_main_absent = False
+        """Whether the last quorum had no report of the main process."""
         self._owners: dict[str, Owner] = {}
         self._values: dict[str, str] = {}
         """The encoded records that this group sends, or has received."""
@@ -116,6 +130,10 @@ class MainValues:
             for prefix in prefixes(name)
         )
 
+    def names(self) -> list[str]:
+        """Return the names that are known to belong to the main process, and that a new leader needs."""
+        return sorted(self._owned() - self._optional)
+
     def _owned(self) -> set[str]:
         return {name for name, owner in self._owners.items() if owner is Owner.MAIN and self._is_sendable(name)}
 
@@ -123,6 +141,11 @@ class MainValues:
         return self._program.is_tracked(name) and not self._program.is_per_group(name)
 
     # Sending ---------------------------------------------------------------------------------------
+
+    def end_microbatches(self) -> None:
+        """Note what a follower has changed in a synchronous step so far, when the groups had different work."""
+        is_watching = self._report is not None and self._is_synchronous and not self._is_main
+        self._changed_before_update = self._probe.peek() if self._probe and is_watching else ()
 
     def commit(self, number: int, is_thorough: bool) -> None:
         """Prepare the report of a commit, which is a synchronous step or a round.
@@ -139,23 +162,28 @@ class MainValues:
             return
         changed = {name: mark for name, mark in self._probe.take().items() if self._is_sendable(name)}
         since, self._probed_at = self._probed_at, number
-        self.is_asked = False
         if self._is_main:
             self._encode_changed([*changed, *self._values] if is_thorough else changed)
         self._report = Report(since, changed, self._is_equal)
 
     def _encode_changed(self, changed: Iterable[str]) -> None:
-        """Bring the leader's values up to date. One whose owner is unknown is sent only while peers can judge it."""
-        names = {name for name in (*self._pending, *changed) if self._owners.get(name, Owner.MAIN) is Owner.MAIN}
+        """Bring the leader's values up to date. One whose owner is unknown is sent only while peers can judge it.
+
+        After a round, so is any other. If only the leader has changed it, the next round would be too late.
+        """
+        names = {*self._pending, *changed}
+        if self._is_synchronous or not self._has_peers:
+            names = {name for name in names if self._owners.get(name, Owner.MAIN) is Owner.MAIN}
         names = {name for name in names if self._is_sendable(name) and self._problems.get(name) != _TOO_LARGE}
         self._pending = names - self._owners.keys()
-        unchanged = self._owned() - names
+        owned = self._owned()
+        unchanged = owned - names
         self._values = {name: text for name, text in self._values.items() if name in unchanged}
-        encoded = dict[str, str]()
-        for name, changes in self._changes_of(names if self._has_peers else names - self._pending).items():
-            encoded[name] = self._encode(name, changes)
+        changes = self._changes_of(names if self._has_peers else names - self._pending)
+        records = self._program.write_apart(changes)
+        encoded = {name: self._encode(name, changes[name], records[name]) for name in changes}
         spare_bytes = MAX_BYTES - sum(map(len, self._values.values()))
-        for name, text in sorted(encoded.items(), key=lambda item: (item[0] in self._pending, len(item[1]))):
+        for name, text in sorted(encoded.items(), key=lambda item: (item[0] not in owned, len(item[1]))):
             if len(text) > spare_bytes:
                 self._problems[name] = _TOO_LARGE
             elif text:
@@ -163,9 +191,8 @@ class MainValues:
                 spare_bytes -= len(text)
         self._pending -= self._problems.keys()
 
-    def _encode(self, name: str, changes: Sequence[Change]) -> str:
+    def _encode(self, name: str, changes: Sequence[Change], records: Sequence[Record]) -> str:
         """Return the records of a name's changes as text, or an empty string if they aren't sent."""
-        records = self._program.write(changes)  # apart from other names, so that they refer to none
         tensors = [t for record in records for t in record.tensors]
         is_flag = _has_flag(changes)
         problem = next((f"it {record.problem}" for record in records if record.problem), "")
@@ -187,11 +214,15 @@ class MainValues:
         """Return the report for this group's next quorum request, if it has anything to say."""
         if self._report is None:
             return None
-        fields = vars(self._report)
-        if self._is_main:
-            optional = sorted(self._optional)
-            return fields | {"is_main": True, "values": self._values, "owned": [*self._owned()], "optional": optional}
-        return {name: fields[name] for name in ("since", "changed", "is_equal")}
+        fields = {name: getattr(self._report, name) for name in ("since", "changed", "is_equal")}
+        # A group that replays the rounds since its checkpoint leads at once, perhaps before any other has led.
+        passes_on = self._was_main_absent and not self._is_synchronous
+        if self._is_main or passes_on:
+            owned = self._owned()
+            shared = (self._values.keys() & self._owners.keys()) - owned
+            fields |= {"is_main": self._is_main, "values": self._values}
+            fields |= {"owned": sorted(owned), "shared": sorted(shared), "optional": sorted(self._optional)}
+        return fields
 
     # Receiving -------------------------------------------------------------------------------------
 
@@ -205,8 +236,14 @@ class MainValues:
             only_owned: Whether to ignore the values whose owner is still unknown.
         """
         self._has_peers = has_peers
-        if not (main := next((report for report in reports if report.is_main), None)):
+        self._is_synchronous = is_synchronous
+        main = next((report for report in reports if report.is_main), None)
+        self._was_main_absent = main is None
+        if main is None and not (self._report or self._is_main):
+            main = next((replace(report, since=None) for report in reports if report.values), None)
+        if main is None:
             return False
+        self.lacks_trial = ()
         self._update_owners(main, [report for report in reports if not report.is_main], is_synchronous)
         owned = self._owned()
         if self._is_main:
@@ -219,6 +256,7 @@ class MainValues:
         self._optional = set(main.optional)
         if self._is_current:  # a repeated quorum may come in the middle of the next step
             return False
+        self._report_own_changes(main, owned)
         unknown = () if only_owned else [*filter(self._is_sendable, main.values.keys() - self._owners.keys())]
         values = {name: text for name, text in main.values.items() if name in owned or name in unknown}
         self._note_own_values(values)
@@ -229,6 +267,7 @@ class MainValues:
     def _update_owners(self, main: Report, followers: Sequence[Report], is_synchronous: bool) -> None:
         owners = self._owners
         owners |= dict.fromkeys(main.owned, Owner.MAIN)
+        owners |= dict.fromkeys(main.shared - owners.keys(), Owner.EACH)
         comparable = [each.changed for each in followers if each.since == main.since and main.since is not None]
         for name in set(main.changed).union(*comparable) if comparable else ():
             marks = [changed.get(name) for changed in comparable]
@@ -236,6 +275,22 @@ class MainValues:
                 owners[name] = owner
         for name, is_equal in (item for each in followers for item in each.is_equal.items()):
             owners.setdefault(name, Owner.ALL if is_equal else Owner.MAIN)
+
+    def _report_own_changes(self, main: Report, owned: Collection[str]) -> None:
+        """Name what only this follower's microbatches have changed, which the leader's value would hide.
+
+        A difference that arises in the update is no problem, as with a list that only the main process clears.
+        """
+        if not (self._report and self._report.since == main.since):
+            return
+        only_here = self._report.changed.keys() - main.changed.keys()
+        changes = self._changes_of(
+            [name for name in self._changed_before_update if name in only_here and name in owned]
+        )
+        for name, records in self._program.write_apart(changes).items():
+            is_of_process = _has_flag(changes[name]) or name in self._program.clocks.names
+            if not (is_of_process or any(record.problem or record.is_optional for record in records)):
+                self._warn([name], DIFFERS.format("groups"))
 
     def _note_own_values(self, values: Mapping[str, str]) -> None:
         """Record which of this follower's values the received ones replace."""
@@ -249,17 +304,15 @@ class MainValues:
         return self._probe.changes_of(names) if self._probe and names else {}
 
     def _digests(self, names: Collection[str]) -> dict[str, str]:
-        return {name: _digest(self._program.write(changes)) for name, changes in self._changes_of(names).items()}
+        return {name: _digest(records) for name, records in self._program.write_apart(self._changes_of(names)).items()}
 
     def _received(
         self, committed: Mapping[str, Sequence[Change]], at: Snapshot | None = None
     ) -> dict[str, list[Record]]:
         """Return the leader's records of the names that this follower hasn't changed since they arrived."""
-        return {
-            name: _from_text(text)
-            for name, text in self._values.items()
-            if _digest(self._program.write(committed[name], at)) == self._own_digests.get(name)
-        }
+        own = self._program.write_apart(committed, at)
+        unchanged = (name for name in self._values if _digest(own[name]) == self._own_digests.get(name))
+        return {name: _from_text(self._values[name]) for name in unchanged}
 
     def replace_own(self, changes: Sequence[Change], at: Snapshot | None) -> tuple[list[Change], list[Record]]:
         """Return the changes that a follower exports itself, and the leader's records that replace the others.
@@ -294,6 +347,7 @@ class MainValues:
         if warns and not self._is_loaded:
             outdated = self._owned() - received.keys() if self._is_current else self._owned()
             self._warn(sorted(outdated - self._optional), _OUTDATED)
+            self._warn(sorted(self.lacks_trial), _LACKS_TRIAL)
         self._values = {name: self._values[name] for name in received}
         self._assign(received, own)
 
@@ -312,15 +366,29 @@ class MainValues:
         self._warn([record.name for record in failed if not record.is_optional], _OUTDATED)
         self._assigned |= records.keys()
 
-    def on_load(self) -> None:
-        """Note that this process has loaded a state, which has the main process's values."""
+    def on_load(self, names: Iterable[str]) -> None:
+        """Note that this process has loaded a state, which has the main process's values and their known `names`."""
+        self._owners |= dict.fromkeys(names, Owner.MAIN)
+        self.lacks_trial = ()
         self._values, self._is_equal, self._pending = {}, {}, set()
         self._report = None
         self._is_main = False
         self._is_loaded = self._is_current = True
 
+    def on_replayed_round(self) -> None:
+        """Note that the peers have committed a round without this group, which so lacks the main process's values."""
+        self.set_role(is_leader=False)
+        self._report = self._probed_at = None
+        self._is_loaded = self._is_current = False
+
     def on_restore(self, records: Iterable[Record]) -> None:
-        """Note that the loaded values have been assigned, which isn't a change that the program has made."""
+        """Note that the loaded values have been assigned, which isn't a change that the program has made.
+
+        The values that have arrived since the load are newer, and replace them.
+        """
+        newer = {name: _from_text(text) for name, text in self._values.items()}
+        self._assign(newer, self._changes_of(newer))
+        self._own_digests = self._digests(newer)
         self._assigned |= {record.name for record in records if not record.problem}
         self._probed_at = None
         if self._probe:
@@ -330,7 +398,7 @@ class MainValues:
     def kept(self) -> Iterator[None]:
         """Context manager for a new leader's repetition of setup code, which mustn't reset what it has taken over."""
         changed = self._changes_of({prefix for name in self._assigned for prefix in prefixes(name)})
-        before = {name: self._program.write(changes) for name, changes in changed.items() if changes}
+        before = self._program.write_apart({name: changes for name, changes in changed.items() if changes})
         kept = [name for name in before if not (_has_flag(changed[name]) or any(r.problem for r in before[name]))]
         yield
         reset = {name: before[name] for name, digest in self._digests(kept).items() if digest != _digest(before[name])}

@@ -12,6 +12,11 @@ CLOCKS = {"wall": time.time, "monotonic": time.monotonic}
 _MAX_SETUP_S = 86_400.0
 _MAX_DEADLINE_S = 30 * 86_400.0
 _MAX_LISTED = 12
+DIFFERS = (
+    "warning: {{}} differs between {}, so after a restart or a change of leader, the main process may continue with "
+    "another process's value. If a result or a file depends on it, such as the best model, update it alike in every "
+    "process"
+)
 
 
 def prefixes(name: str) -> Iterator[str]:
@@ -104,7 +109,7 @@ def find_owner(
     if known is Owner.MAIN:
         return known
     if not is_synchronous:
-        return known or (Owner.MAIN if is_only_in_leader else Owner.EACH)
+        return Owner.MAIN if is_only_in_leader else Owner.EACH
     if in_leader in in_followers:
         return known or (Owner.ALL if in_leader else None)
     if is_only_in_leader or known is Owner.ALL:  # as with a total that the main process resets when it logs

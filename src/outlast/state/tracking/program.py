@@ -216,7 +216,17 @@ class TrackedProgram:
 
     def write(self, changes: Sequence[Change], at: Snapshot | None = None) -> list[Record]:
         """Return the records of some changes. A value that has been too large once isn't encoded again."""
-        writer = RecordWriter(self.initial, self._saved() if changes else {}, self.clocks, at, self._verified)
+        return self._write(changes, self._saved() if changes else {}, at)
+
+    def write_apart(
+        self, changes: Mapping[str, Sequence[Change]], at: Snapshot | None = None
+    ) -> dict[str, list[Record]]:
+        """Return the records of each name's changes, which refer to none of another name."""
+        saved = self._saved() if any(changes.values()) else {}
+        return {name: self._write(each, saved, at) if each else [] for name, each in changes.items()}
+
+    def _write(self, changes: Sequence[Change], saved: Mapping[str, Any], at: Snapshot | None) -> list[Record]:
+        writer = RecordWriter(self.initial, saved, self.clocks, at, self._verified)
         written, sizes = iter(writer.write_all([c for c in changes if c.subject not in self._unstored])), Counter[str]()
         pairs = [(change, self._unstored.get(change.subject) or next(written)) for change in changes]
         too_large = set[str]()

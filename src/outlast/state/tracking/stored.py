@@ -33,6 +33,7 @@ class TrackedState:
         ignored: The names that aren't tracked, with the reason.
         guards: A flag -> a value that can't be stored and appeared together with it.
         has_early_changes: Whether the records include `EarlyChanges`. Up to 0.5.0, those counted as initial values.
+        main_names: The names that are known to belong to the main process, and that a new leader needs.
     """
 
     records: Sequence[Record] = ()
@@ -41,6 +42,7 @@ class TrackedState:
     ignored: Mapping[str, str] = field(default_factory=dict)
     guards: Mapping[str, str] = field(default_factory=dict)
     has_early_changes: bool = False
+    main_names: Sequence[str] = ()
 
     def export(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return tensors and metadata for `read`. The records' text is a tensor too, because it may be long."""

@@ -24,7 +24,7 @@ from outlast.state.tracking.frames import user_frames
 from outlast.state.tracking.hook_flags import HookFlags
 from outlast.state.tracking.main_values import MainValues, Report
 from outlast.state.tracking.objects import MISSING, Kind, holds_resource, is_native_or_process
-from outlast.state.tracking.ownership import Comparison, is_listed, summarize
+from outlast.state.tracking.ownership import DIFFERS, Comparison, is_listed, summarize
 from outlast.state.tracking.program import TrackedProgram
 from outlast.state.tracking.records import ITERATOR, SECRET, Record
 from outlast.state.tracking.snapshot import Change, Entry, Limits, Snapshot, is_exhausted, is_same
@@ -108,7 +108,9 @@ class StateTracker:
         with self.early.undone():
             self.program.begin(self.derived)
             self.main.begin()
-        self.recreated |= self.early.names_in(self.program.initial)
+        early_names = self.early.names_in(self.program.initial)
+        self.recreated |= early_names
+        self.main.lacks_trial = early_names if self.early.has_other_main else ()
         self._compare_large_arrays(is_required=True)
         generators = [e.value for e in self.program.initial.entries.values() if e.kind is Kind.GENERATOR]
         # An RNG may first draw in an open step, as when an environment's episode ends.
@@ -252,7 +254,9 @@ class StateTracker:
             self._records, _ = self._examine()
         records = [record for record in self._records if program.is_tracked(record.name)]
         roots, has_early_changes = [*program.initial.roots], self.early.was_observed
-        return TrackedState(records, self._epoch_starts, roots, program.ignored, self._guards, has_early_changes)
+        return TrackedState(
+            records, self._epoch_starts, roots, program.ignored, self._guards, has_early_changes, self.main.names()
+        )
 
     def report_saved(self) -> None:
         """List what a checkpoint holds for the first time, and what it leaves to each process."""
@@ -397,9 +401,7 @@ class StateTracker:
     def _report_differences(self, between: str) -> None:
         self.report(
             [name for name in self._differing.pop(between, ()) if not self.main.is_followed(name)],
-            f"warning: {{}} differs between {between}, so after a restart or a change of leader, the main process "
-            "may continue with another process's value. If a result or a file depends on it, such as the best model, "
-            "update it alike in every process",
+            DIFFERS.format(between),
         )
 
     # Restoring -------------------------------------------------------------------------------------
@@ -413,7 +415,7 @@ class StateTracker:
         self._epoch_starts, self._guards = dict(state.epoch_starts), dict(state.guards)
         self._digests, self.summary = {record.name: record.digest() for record in state.records}, None
         self.program.ignored |= state.ignored
-        self.main.on_load()
+        self.main.on_load(state.main_names)
 
     def restored_library_names(self) -> list[str]:
         """Return the names of the loaded values that belong to objects of installed packages, until the next commit."""

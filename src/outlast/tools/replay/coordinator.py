@@ -23,6 +23,7 @@ from outlast.gradients.interface import mean_gradient_hash
 from outlast.state.checkpoint.writer import write_checkpoint_files
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.run_identity import CODE, CODEC
+from outlast.state.tracking.ownership import summarize
 from outlast.tools.replay.inspection import StepInspector
 from outlast.tools.replay.request import DONE, READY, ReplayRequest
 
@@ -85,6 +86,8 @@ class ReplayCoordinator(LocalCoordinator):
         engine, request = self.engine, self._request
         if request.checks_start:
             engine.events.emit("digest", step=engine.step, sha256=engine.digest())
+        if request.output and engine.step < request.end:
+            self._reject_main_values()
         while engine.step < request.end:
             if not engine.has_next_step():
                 raise UserError(f"the program ends at step {engine.step}, but the run continued")
@@ -93,6 +96,17 @@ class ReplayCoordinator(LocalCoordinator):
         if request.output:
             self._write_checkpoint()
         self._exit()
+
+    def result_of_leader(self, name: str, own: bytes) -> bytes | None:
+        return None
+
+    def _reject_main_values(self) -> None:
+        """Raise a `UserError` if the checkpoint would have outdated values of the main process."""
+        if names := self.engine.workload.main_value_names():
+            raise UserError(
+                f"only the main process changes {summarize(names)}, and a replay has none, so step {self._request.end} "
+                f"would get the values of step {self.engine.step}: choose a step that has a checkpoint"
+            )
 
     def _tasks(self, is_inspected: bool, plan: StepPlan) -> Iterator[Task]:
         engine = self.engine
