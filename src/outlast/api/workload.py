@@ -9,7 +9,6 @@ import torch
 from outlast.api.loop_state import CustomLoopState
 from outlast.api.shared_weights import SharedWeights
 from outlast.config import Settings
-from outlast.data.sample_orders import derive_seed
 from outlast.effects.buffers.recorder import running_statistics
 from outlast.effects.microbatches import MicrobatchEffects
 from outlast.engine.core import Engine
@@ -17,7 +16,7 @@ from outlast.engine.factory import make_coordinator, make_strategy
 from outlast.engine.workload import Workload, WorkSpec
 from outlast.events import EventLog
 from outlast.gradients.interface import Accumulator, Totals
-from outlast.gradients.numerics.rng import seed_all
+from outlast.gradients.numerics.rng import derive_seed, seed_all
 from outlast.parallel import Ranks
 from outlast.parallel.mesh import SAMPLE_DIMS
 from outlast.state.stateful_objects import StatefulObjects

@@ -13,10 +13,12 @@ from outlast.data.batch_loading import BatchRequest, isolated_rng, load_batch, p
 from outlast.data.batch_source import ExpectedReads
 from outlast.data.custom_iteration import apply_iter, is_per_batch, overrides
 from outlast.data.dataset_snapshot import DatasetSnapshot
+from outlast.data.epoch_order import EpochOrder
 from outlast.data.private_generators import PrivateGenerators
 from outlast.data.read_check import ReadCheck, UnrepeatableRead
-from outlast.data.sample_orders import EpochOrder, SampleOrders, derive_seed
+from outlast.data.sample_orders import SampleOrders
 from outlast.errors import DataError, exit_on_user_error
+from outlast.gradients.numerics.rng import derive_seed
 from outlast.parallel import Ranks
 from outlast.state.tracking.objects import Wrapper
 from outlast.utils.log import logger

@@ -5,8 +5,7 @@ from enum import IntEnum
 from typing import Any
 
 from outlast.api.integrations.folding import is_defined_in
-from outlast.data.sample_orders import derive_seed
-from outlast.gradients.numerics.rng import seed_all
+from outlast.gradients.numerics.rng import derive_seed, seed_all
 
 BATCH_HOOKS = (
     *("on_train_batch_start", "on_train_batch_end"),

@@ -8,10 +8,10 @@ import torch
 import torch.distributed as dist
 
 from outlast.data.batch_contents import hash_batch
-from outlast.data.sample_orders import derive_seed
 from outlast.data.streams.reader import StreamReader
 from outlast.data.streams.worker import STATE_INTERVAL
 from outlast.errors import DataError
+from outlast.gradients.numerics.rng import derive_seed
 from outlast.titan import internals
 from outlast.titan.data_stream import LoaderReader, LoaderStream
 

@@ -6,9 +6,8 @@ from typing import Any
 
 from outlast.api.evaluation.reader import PlannedReader
 from outlast.data.batch_loading import BatchRequest
-from outlast.data.sample_orders import derive_seed
 from outlast.effects.obstacles import Obstacle
-from outlast.gradients.numerics.rng import RngState, seed_all
+from outlast.gradients.numerics.rng import RngState, derive_seed, seed_all
 from outlast.state.tracking.ownership import summarize
 
 

@@ -9,7 +9,6 @@ from outlast.data.batch_loading import pin_batch
 from outlast.data.batch_source import BatchSource
 from outlast.data.custom_iteration import overrides
 from outlast.data.prepared_loader import PreparedLoader, worker_options
-from outlast.data.sample_orders import derive_seed
 from outlast.data.streams import is_hf_stream
 from outlast.data.streams.fixed_shards import Shards
 from outlast.data.streams.reader import StreamReader
@@ -17,6 +16,7 @@ from outlast.data.streams.sharded_source import ShardedSource
 from outlast.data.streams.source import StreamedSource
 from outlast.data.streams.worker import Stream
 from outlast.errors import DataError
+from outlast.gradients.numerics.rng import derive_seed
 
 
 def open_stream(prepared: PreparedLoader, seed: int, length: Callable[[], int | None]) -> BatchSource:

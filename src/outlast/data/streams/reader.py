@@ -12,7 +12,6 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from outlast.config.launch_context import launch_context
 from outlast.data.batch_loading import CPU, identity, isolated_rng
 from outlast.data.loader_workers import process_options, start_workers
-from outlast.data.sample_orders import derive_seed
 from outlast.data.streams import is_hf_stream, repeatability
 from outlast.data.streams.hidden_state import reachable
 from outlast.data.streams.worker import (
@@ -23,7 +22,13 @@ from outlast.data.streams.worker import (
     is_stateful,
     read_pass,
 )
-from outlast.gradients.numerics.rng import generator_states, global_generators, load_generator_states, seed_all
+from outlast.gradients.numerics.rng import (
+    derive_seed,
+    generator_states,
+    global_generators,
+    load_generator_states,
+    seed_all,
+)
 from outlast.utils.log import logger
 from outlast.utils.rank_env import RankEnv
 from outlast.utils.signals import shield_loader_workers

@@ -2,16 +2,23 @@
 
 import copy
 import random
+import struct
 from collections.abc import Mapping
 from functools import cache
 from typing import Any
 
 import numpy as np
 import torch
+import xxhash
 
 from outlast.parallel.devices import count_visible_gpus, gpu_offset
 
 GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
+
+
+def derive_seed(seed: int, *position: int) -> int:
+    """Derive the seed of one position, such as a batch or an epoch, from a base seed."""
+    return xxhash.xxh3_64_intdigest(struct.pack(f"<{len(position)}q", *position), seed=seed)
 
 
 def seed_torch(seed: int) -> None:
