@@ -13,7 +13,8 @@ from outlast.gradients.link_meter import LinkMeter, Packing
 from outlast.gradients.microbatch_stats import TOKENS
 from outlast.replication.protocol.decisions import Attempt
 from outlast.replication.protocol.effects import Compute
-from outlast.replication.protocol.splitting import SplitInfo, SplitLimit
+from outlast.replication.protocol.piece_costs import SplitInfo
+from outlast.replication.protocol.splitting import SplitLimit
 from outlast.utils.memory import available_memory
 from outlast.utils.startup_notices import StartupNotice
 

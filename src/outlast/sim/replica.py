@@ -12,9 +12,9 @@ from outlast.replication.protocol import effects
 from outlast.replication.protocol.decisions import Finish
 from outlast.replication.protocol.effects import Failed
 from outlast.replication.protocol.member_info import ProtocolRules
+from outlast.replication.protocol.piece_costs import SplitInfo
 from outlast.replication.protocol.quorum import next_lineage
 from outlast.replication.protocol.replica import Replica
-from outlast.replication.protocol.splitting import SplitInfo
 from outlast.sim.all_reduce import SimAllReduce
 from outlast.sim.group import SimGroup
 from outlast.sim.microbatches import MicrobatchRunner

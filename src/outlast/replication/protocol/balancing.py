@@ -12,14 +12,9 @@ from typing import NamedTuple
 
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
 from outlast.replication.protocol.pace import SizeModel
-from outlast.replication.protocol.splitting import (
-    MIN_GAIN,
-    Division,
-    expected_paces,
-    has_whole_terms,
-    later_pieces,
-    transfer_us,
-)
+from outlast.replication.protocol.piece_costs import transfer_us
+from outlast.replication.protocol.piece_ranges import has_whole_terms, later_pieces
+from outlast.replication.protocol.splitting import MIN_GAIN, Division, expected_paces
 
 MAX_MICROBATCHES = 32
 """The most microbatches per group in a balanced step. The sizes of more even out by themselves."""
@@ -132,7 +127,11 @@ class _Search:
         compute_us = max(self._time_us(name, own) for name, own in division.assignment.items())
         if not division.is_split:
             return compute_us
-        return compute_us + transfer_us(division, self._rules.units, self._rules.term_size, self._infos, compute_us)
+        rules = self._rules
+        pieces_us = transfer_us(
+            division.assignment, division.accepted, rules.units, rules.term_size, self._infos, compute_us
+        )
+        return compute_us + pieces_us
 
     def improvements(self, splits: bool) -> Iterator[Division]:
         """Yield the division after each trade that relieves the slowest group. Unless it `splits`, terms stay whole."""

@@ -36,10 +36,10 @@ from outlast.replication.protocol.member_info import (
     parse_member,
 )
 from outlast.replication.protocol.pace import SizeModel
+from outlast.replication.protocol.piece_costs import SplitInfo
 from outlast.replication.protocol.planning import MAX_HEALS, balance_attempt, plan_transfers
 from outlast.replication.protocol.quarantine import retained_ranges, rollback_targets
 from outlast.replication.protocol.quorum import START_WAIT_QUORUMS, decide, next_lineage
-from outlast.replication.protocol.splitting import SplitInfo
 
 if TYPE_CHECKING:
     from outlast.replication.protocol.leases import LeaseTable

@@ -12,7 +12,7 @@ from outlast.events import from_ranges, to_ranges
 from outlast.events.suspect_steps import parse_unchecked
 from outlast.gradients.numerics.rounding import Summary
 from outlast.replication.protocol.pace import SizeModel
-from outlast.replication.protocol.splitting import SplitInfo
+from outlast.replication.protocol.piece_costs import SplitInfo
 
 
 @dataclass(frozen=True)

@@ -10,9 +10,10 @@ from hypothesis import strategies as st
 from outlast.gradients.shares import Shares
 from outlast.replication.protocol.balancing import computing_order
 from outlast.replication.protocol.pace import PaceMeter, SizeModel
+from outlast.replication.protocol.piece_costs import SplitInfo
+from outlast.replication.protocol.piece_ranges import later_pieces
 from outlast.replication.protocol.planning import balance_attempt
 from outlast.replication.protocol.quorum import decide
-from outlast.replication.protocol.splitting import SplitInfo, later_pieces
 from tests.unit.replication.protocol.test_protocol import make_rules
 from tests.unit.replication.protocol.test_splitting import CHEAP, SECOND, counts
 from tests.unit.replication.protocol.test_terms import member

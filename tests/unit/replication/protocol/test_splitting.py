@@ -7,9 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from outlast.gradients.shares import Shares
+from outlast.replication.protocol.piece_costs import SplitInfo, transfer_us
 from outlast.replication.protocol.planning import plan_transfers
 from outlast.replication.protocol.quorum import decide
-from outlast.replication.protocol.splitting import Division, SplitInfo, SplitLimit, divide_step, transfer_us
+from outlast.replication.protocol.splitting import SplitLimit, divide_step
 from outlast.replication.protocol.state_machine import StepStateMachine
 from tests.unit.replication.protocol.test_protocol import make_rules
 from tests.unit.replication.protocol.test_terms import any_paces, first_plan, member
@@ -180,5 +181,5 @@ def test_nothing_leaves_early_in_a_retry_or_if_the_transport_cannot_overlap():
     ids=["no overlap", "overlap", "memory for one early piece", "a backlog", "a rounded mean"],
 )
 def test_the_cost_of_four_pieces_and_the_mean_omits_what_microbatches_hide(info, expected_us):
-    division = Division({}, {"g0": frozenset(range(4)), "g1": frozenset(range(4, 8))})
-    assert transfer_us(division, 8, 8, [info], compute_us=400) == expected_us
+    assignment = {"g0": frozenset(range(4)), "g1": frozenset(range(4, 8))}
+    assert transfer_us(assignment, {}, 8, 8, [info], compute_us=400) == expected_us
