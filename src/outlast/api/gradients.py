@@ -77,9 +77,9 @@ class GradientManager:
         self._aliases, self._uses_nccl = set[int](), context.config.fault_tolerance.process_group == "nccl"
         self._codec = context.config.gradient_codec
         if self._ranks.size > 1 and not self._ranks.layout:
-            from outlast.gradients.rank_accumulator import check_layout
+            from outlast.api.data_parallel_check import check_data_parallel
 
-            check_layout(objects.parameters(), objects.modules(), self._ranks)
+            check_data_parallel(objects.parameters(), objects.modules(), self._ranks)
         self._build(trained := objects.trained_parameters())
         if self.mesh:
             self.mesh.check_replicas(trained, is_initial=True)
@@ -110,7 +110,8 @@ class GradientManager:
             accumulator = make(self.params)
             accumulator.retains = accumulator.grad.nbytes * self._num_microbatches <= RETAINED_BYTES
         else:
-            from outlast.gradients.rank_accumulator import ReplicatedModelAccumulator, ShardedModelAccumulator
+            from outlast.gradients.replicated_model_accumulator import ReplicatedModelAccumulator
+            from outlast.gradients.sharded_model_accumulator import ShardedModelAccumulator
 
             if any(map(is_sharded, modules := self._objects.modules())):
                 accumulator = ShardedModelAccumulator(make, self.params, modules, self._ranks)

@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 
 from outlast.gradients.chunk_pipeline import ChunkPipeline
+from outlast.gradients.counter_exchange import GatheredCounters
 from outlast.gradients.exchange import Exchange, Wait
 from outlast.gradients.numerics import sum_codec
 from outlast.gradients.numerics.sum_codec import HEADER_WORDS, IS_OUT_OF_RANGE, STAMP, Encoding
-from outlast.gradients.reduction import Gathered
 from outlast.gradients.sum_buffer import Segment, SumBuffer
 
 
@@ -34,7 +34,9 @@ class ChunkSchedule:
 class ChunkExchange(ChunkPipeline):
     """One all-reduce of a buffer's chunks."""
 
-    def __init__(self, exchange: Exchange, buffer: SumBuffer, schedule: ChunkSchedule, opening: Gathered) -> None:
+    def __init__(
+        self, exchange: Exchange, buffer: SumBuffer, schedule: ChunkSchedule, opening: GatheredCounters
+    ) -> None:
         super().__init__(opening)
         self._exchange, self._buffer, self._schedule = exchange, buffer, schedule
         self._peers = [r for r in range(exchange.size) if r != exchange.rank]

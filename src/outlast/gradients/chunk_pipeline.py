@@ -10,9 +10,9 @@ from typing import Any
 
 from torch import Tensor
 
+from outlast.gradients.counter_exchange import GatheredCounters
 from outlast.gradients.exchange import Wait
 from outlast.gradients.microbatch_stats import IncompleteStepError
-from outlast.gradients.reduction import Gathered
 
 IN_FLIGHT = 2
 """How many chunks are in the reduce-scatter at once, and how many in the all-gather."""
@@ -26,7 +26,7 @@ class ChunkPipeline(ABC):
             repeats the stamp, plus its chunk, so that a stale one is never summed.
     """
 
-    def __init__(self, opening: Gathered) -> None:
+    def __init__(self, opening: GatheredCounters) -> None:
         self._opening = opening
         self._scattering, self._gathering = deque[tuple[int, Wait, Any]](), deque[tuple[int, Wait, Tensor]]()
 
@@ -43,7 +43,7 @@ class ChunkPipeline(ABC):
         Raises:
             IncompleteStepError: A message belongs to another all-reduce.
         """
-        for chunk in self._opening.order:
+        for chunk in self._opening.chunk_order:
             if len(self._scattering) == IN_FLIGHT:
                 self._reduce_oldest()
             wait_until_complete(chunk)

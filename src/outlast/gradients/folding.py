@@ -13,9 +13,10 @@ from contextlib import AbstractContextManager, nullcontext
 import torch
 from torch import Tensor
 
+from outlast.gradients.counter_exchange import Words
 from outlast.gradients.gradient_hooks import GradientHooks
 from outlast.gradients.numerics.flat_gradients import view_like
-from outlast.gradients.reduction import HAS_UNFOLDED, IS_INVALID, Words
+from outlast.gradients.reduction import HAS_UNFOLDED, IS_INVALID
 from outlast.gradients.sum_reduction import SumReduction
 from outlast.gradients.watcher import Expected, GradientWatcher
 from outlast.parallel import Ranks

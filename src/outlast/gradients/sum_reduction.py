@@ -7,21 +7,13 @@ import xxhash
 
 from outlast.gradients.chunk_exchange import ChunkExchange, ChunkSchedule
 from outlast.gradients.chunk_plan import ChunkPlan, ChunkReport, plan_chunks, recompute_after_overlap
+from outlast.gradients.counter_exchange import GatheredCounters, Words
 from outlast.gradients.exchange import Exchange, Wait
 from outlast.gradients.microbatch_stats import BAD
 from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges, OutOfRangeError
 from outlast.gradients.numerics.sum_codec import Encoding
 from outlast.gradients.overlap import Background
-from outlast.gradients.reduction import (
-    BASIS,
-    IS_INVALID,
-    IS_SEPARATE,
-    IS_SPECULATIVE,
-    NUM_STATUS,
-    Gathered,
-    Reduction,
-    Words,
-)
+from outlast.gradients.reduction import BASIS, IS_INVALID, IS_SEPARATE, IS_SPECULATIVE, NUM_STATUS, Reduction
 from outlast.gradients.sum_buffer import SumBuffer
 
 _ENCODING, _FINAL = NUM_STATUS, NUM_STATUS + 1
@@ -45,10 +37,10 @@ class SumReduction(Reduction):
         self._opening = self._own_words()  # now, because the last backward pass changes the encoding
         super().start(background, counts, tokens)
 
-    def finish(self, exchange: Exchange, seal: int, num_microbatches: int) -> tuple[Gathered, Exponents]:
+    def finish(self, exchange: Exchange, seal: int, num_microbatches: int) -> tuple[GatheredCounters, Exponents]:
         buffer, rank = self.buffer, exchange.rank
         buffer.zero_unwritten()
-        gathered, was_sent = self._close(exchange, seal, num_microbatches)
+        gathered, was_sent = self._gather_complete_counters(exchange, seal, num_microbatches)
         reports = _reports(gathered)
         if any(report.is_invalid for report in reports):  # their peaks are wrong too
             self._recompute(rank in recompute_after_overlap(reports), self.ranges.limits)
@@ -57,17 +49,17 @@ class SumReduction(Reduction):
         limits = self.ranges.agree(gathered.counters.peaks, gathered.limits)
         if was_sent:
             buffer.finish(())
-        elif self.attempt.expected_seal in (None, gathered.seal):
+        elif self._has_expected_seal(gathered):
             plan = plan_chunks(reports, self._basis(gathered, limits))
             if plan.recompute:
                 self._recompute(rank in plan.recompute, limits)
             schedule = self._schedule(gathered, limits, plan)
             if exchange.size > 1:
                 ChunkExchange(exchange, buffer, schedule, gathered).run()
-            buffer.finish(schedule.segments, () if exchange.size > 1 else gathered.order)
+            buffer.finish(schedule.segments, () if exchange.size > 1 else gathered.chunk_order)
         return gathered, limits
 
-    def _start_chunks(self, exchange: Exchange, opening: Gathered, wait: Callable[[int], None]) -> Wait | None:
+    def _start_chunks(self, exchange: Exchange, opening: GatheredCounters, wait: Callable[[int], None]) -> Wait | None:
         limits = opening.limits[0]
         plan = plan_chunks(_reports(opening), self._basis(opening, limits))
         if plan.recompute or not all(np.array_equal(limits, other) for other in opening.limits):
@@ -80,19 +72,19 @@ class SumReduction(Reduction):
         self.status[IS_INVALID] |= is_affected
         raise OutOfRangeError(limits)
 
-    def _basis(self, gathered: Gathered, limits: Exponents) -> int:
+    def _basis(self, gathered: GatheredCounters, limits: Exponents) -> int:
         """Return a positive number, exact in float64, that identifies how sums are converted to means."""
-        return 1 + (xxhash.xxh3_64_intdigest(limits.tobytes(), self._tokens(gathered)) >> 16)
+        return 1 + (xxhash.xxh3_64_intdigest(limits.tobytes(), self._count_targets(gathered)) >> 16)
 
-    def _schedule(self, gathered: Gathered, limits: Exponents, plan: ChunkPlan) -> ChunkSchedule:
+    def _schedule(self, gathered: GatheredCounters, limits: Exponents, plan: ChunkPlan) -> ChunkSchedule:
         """Return the schedule of the chunks, and record that they may become final from now on."""
         if self.buffer.in_place:
             self.status[BASIS], self.status[IS_SPECULATIVE] = self._basis(gathered, limits), not gathered.is_complete
-        segments = self.buffer.segments(limits, 1.0 / (max(self._tokens(gathered), 1) * self.scale))
+        segments = self.buffer.segments(limits, 1.0 / (max(self._count_targets(gathered), 1) * self.scale))
         encodings = [Encoding(word) for word in gathered.rows[:, _ENCODING].tolist()]
         return ChunkSchedule(plan.sources, encodings, segments)
 
-    def _describe(self, rank: int, is_complete: bool) -> tuple[Words, Words]:
+    def _extra_words(self, rank: int, is_complete: bool) -> tuple[Words, Words]:
         return self._own_words() if is_complete else self._opening, np.zeros(0, np.int64)
 
     def _own_words(self) -> Words:
@@ -101,7 +93,7 @@ class SumReduction(Reduction):
         return np.concatenate(([self.buffer.encoding()], np.packbits(is_final).view(np.int64)))
 
 
-def _reports(gathered: Gathered) -> list[ChunkReport]:
+def _reports(gathered: GatheredCounters) -> list[ChunkReport]:
     return [_report(row) for row in gathered.rows]
 
 

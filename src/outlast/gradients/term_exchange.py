@@ -25,12 +25,12 @@ import torch
 from torch import Tensor
 
 from outlast.gradients.chunk_pipeline import ChunkPipeline
+from outlast.gradients.counter_exchange import GatheredCounters
 from outlast.gradients.early_pieces import ReceivedPiece
 from outlast.gradients.exchange import Exchange, Wait
 from outlast.gradients.numerics.number_formats import NumberFormat
 from outlast.gradients.numerics.tensor_hash import device_hash, lazy_hash
 from outlast.gradients.pieces import add_piece
-from outlast.gradients.reduction import Gathered
 from outlast.gradients.terms import Chunk, ChunkLayout, Term, add_in_order, round_up, sum_dtype
 
 _STAMP_BYTES = 8
@@ -128,13 +128,13 @@ class TermExchange(ChunkPipeline):
         terms: Sequence[Term],
         schedule: TermSchedule,
         out: Tensor,
-        opening: Gathered,
+        opening: GatheredCounters,
         early: Mapping[int, ReceivedPiece],
     ) -> None:
         self._sections = list[_Section]()
-        for position in opening.order:
+        for position in opening.chunk_order:
             self._sections += _divide_chunk(position, layout.own[position], exchange.size, schedule.max_terms)
-        super().__init__(replace(opening, order=range(len(self._sections))))
+        super().__init__(replace(opening, chunk_order=range(len(self._sections))))
         self._rank, self._size = exchange.rank, exchange.size
         self._swap = exchange.swap if self._size > 1 else lambda give, take: lambda: None
         self._layout = layout

@@ -12,6 +12,7 @@ import torch
 import xxhash
 from torch import Tensor
 
+from outlast.gradients.counter_exchange import GatheredCounters, Words
 from outlast.gradients.early_pieces import EarlyPieces, ReceivedPiece
 from outlast.gradients.exchange import Exchange, Wait
 from outlast.gradients.microbatch_stats import COUNT
@@ -19,7 +20,7 @@ from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRan
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.gradients.overlap import Background
 from outlast.gradients.pieces import CannotSplitError, Obstacle, SharePlan, gather_pieces, plan_share
-from outlast.gradients.reduction import HAS_ACCUMULATED, IS_INVALID, IS_SEPARATE, NUM_STATUS, Gathered, Reduction, Words
+from outlast.gradients.reduction import HAS_ACCUMULATED, IS_INVALID, IS_SEPARATE, NUM_STATUS, Reduction
 from outlast.gradients.shares import Transfer
 from outlast.gradients.term_exchange import TermExchange, TermSchedule, hash_chunk
 from outlast.gradients.terms import Chunk, ChunkLayout, Term, add_in_order
@@ -150,14 +151,14 @@ class TermReduction(Reduction):
             self._allocate_means()
             super().start(background, counts, tokens)
 
-    def finish(self, exchange: Exchange, seal: int, num_microbatches: int) -> tuple[Gathered, Exponents]:
+    def finish(self, exchange: Exchange, seal: int, num_microbatches: int) -> tuple[GatheredCounters, Exponents]:
         received = self._receive_early_pieces()
         if not self.overlap:
             self.means, self._hashes, self._opening_terms = None, None, self.terms
             has_only_term = exchange.size == 1 and len(self.terms) == 1 and self.terms[0].stored is None
             if not has_only_term or any(chunk.is_rounded for chunk in self.layout.all):
                 self._allocate_means()
-        gathered, was_sent = self._close(exchange, seal, num_microbatches)
+        gathered, was_sent = self._gather_complete_counters(exchange, seal, num_microbatches)
         found, self._opening_terms = gathered.rows.max(0), []
         self.status[IS_SEPARATE], self.is_stale = found[IS_SEPARATE], False
         if found[IS_INVALID] or (found[IS_SEPARATE] and found[HAS_ACCUMULATED]):
@@ -169,7 +170,7 @@ class TermReduction(Reduction):
         self.schedule = self._schedule(gathered, plans)
         is_complete = was_sent and opening_schedule == self.schedule and not found[_IS_STALE]
         self._has_repeated |= was_sent and not is_complete  # a program that changes its gradients will do so again
-        if self.means is not None and not is_complete and self.attempt.expected_seal in (None, gathered.seal):
+        if self.means is not None and not is_complete and self._has_expected_seal(gathered):
             self._run_chunks(exchange, gathered, received, skipped)
         return gathered, self.ranges.limits
 
@@ -179,7 +180,7 @@ class TermReduction(Reduction):
         return early_pieces.finish(self.terms) if early_pieces else {}
 
     def _run_chunks(
-        self, exchange: Exchange, gathered: Gathered, received: Mapping[int, ReceivedPiece], skipped: _Skipped
+        self, exchange: Exchange, gathered: GatheredCounters, received: Mapping[int, ReceivedPiece], skipped: _Skipped
     ) -> None:
         """Exchange all chunks, and time that. The complete counters have shown that no group is still computing."""
         assert self.means is not None and self.schedule is not None
@@ -195,7 +196,7 @@ class TermReduction(Reduction):
             chunks.run()
             self._hashes = chunks.hashes()
 
-    def _start_chunks(self, exchange: Exchange, opening: Gathered, wait: Callable[[int], None]) -> Wait | None:
+    def _start_chunks(self, exchange: Exchange, opening: GatheredCounters, wait: Callable[[int], None]) -> Wait | None:
         assert self.means is not None
         if any(entry.kind is _Kind.PIECE for entry in _entries(opening)):  # they are described once all are complete
             return None
@@ -211,7 +212,7 @@ class TermReduction(Reduction):
 
         return finish
 
-    def _describe(self, rank: int, is_complete: bool) -> tuple[Words, Words]:
+    def _extra_words(self, rank: int, is_complete: bool) -> tuple[Words, Words]:
         """Return the words after the status, and the table from which `_entries` reads this group's terms."""
         table = np.zeros((2, self.num_microbatches), np.int64)
         for term in self.terms if is_complete else self._opening_terms:
@@ -225,7 +226,9 @@ class TermReduction(Reduction):
         """Return whether the sum of these consecutive microbatches is only a part of a share."""
         return self.shares is not None and len(slots) < self.shares.size
 
-    def _plan_split_shares(self, exchange: Exchange, gathered: Gathered) -> tuple[_Skipped, dict[int, SharePlan]]:
+    def _plan_split_shares(
+        self, exchange: Exchange, gathered: GatheredCounters
+    ) -> tuple[_Skipped, dict[int, SharePlan]]:
         """Return the `Term.skipped` of each piece, and the plan of each split share, by their first microbatches.
 
         Raises:
@@ -251,7 +254,7 @@ class TermReduction(Reduction):
             skipped.update(zip(of_share, plan.skipped, strict=True))
         return skipped, plans
 
-    def _schedule(self, gathered: Gathered, plans: Mapping[int, SharePlan]) -> TermSchedule:
+    def _schedule(self, gathered: GatheredCounters, plans: Mapping[int, SharePlan]) -> TermSchedule:
         entries, multipliers, factors = _entries(gathered), list[float | None](), list[float]()
         for entry in entries:
             if plan := plans.get(entry.slot):
@@ -260,7 +263,7 @@ class TermReduction(Reduction):
             elif entry.kind is not _Kind.PIECE:
                 multipliers.append(None)
                 factors.append(entry.factor)
-        divisor = max(self._tokens(gathered), 1) * self.scale / next(filter(None, factors), self.scale)
+        divisor = max(self._count_targets(gathered), 1) * self.scale / next(filter(None, factors), self.scale)
         if math.isclose(divisor, round(divisor), rel_tol=1e-12):  # the factors were rounded, as in 1 / (1 / 49)
             divisor = round(divisor)
         starts_with_sum = any(entry.kind is _Kind.SUM for entry in entries)
@@ -300,9 +303,9 @@ class TermReduction(Reduction):
         return xxhash.xxh3_128_hexdigest(tensor_bytes(torch.cat(hashes)) if hashes else b"")
 
 
-def _entries(gathered: Gathered) -> list[_Entry]:
+def _entries(gathered: GatheredCounters) -> list[_Entry]:
     """Return the terms and pieces of all groups, in their order."""
-    codes, factors = gathered.sums.reshape(2, -1)
+    codes, factors = gathered.summed_words.reshape(2, -1)
     entries = list[_Entry]()
     for slot in codes.nonzero()[0].tolist():
         group, kind = divmod(int(codes[slot]), len(_Kind))
