@@ -33,9 +33,10 @@ from outlast.sim.model import (
 )
 from outlast.sim.process import ProcessExit, SimCoroutine, SimProcess
 from outlast.sim.replica import SimReplica
+from outlast.sim.round_history import Delta
 from outlast.sim.runner import first_violation, simulate
 from outlast.sim.scenario import draw
-from outlast.sim.semisync import Delta, RoundReport, SemiSyncReplica
+from outlast.sim.semisync import RoundReport, SemiSyncReplica
 from outlast.sim.world import World
 
 # --- Planted bugs ----------------------------------------------------------------------------------
@@ -468,7 +469,8 @@ class CommitsAnyMean(SemiSyncReplica):
     """Treats a failed all-reduce as successful, and doesn't compare the averages."""
 
     def collect(self, part: Any, timeout_s: float, risk: float = 1.0) -> SimCoroutine:
-        result = yield from super().collect(replace(part, bits=0) if isinstance(part, RoundReport) else part, timeout_s)
+        sent = replace(part, mean_hash=0) if isinstance(part, RoundReport) else part
+        result = yield from super().collect(sent, timeout_s)
         return [part] if isinstance(result, Failed) and isinstance(part, Delta) else result
 
 
@@ -477,8 +479,8 @@ class KeepsMean(SemiSyncReplica):
 
     old: Any = None
 
-    def means(self) -> SimCoroutine:
-        new = yield from super().means()
+    def gather_deltas(self) -> SimCoroutine:
+        new = yield from super().gather_deltas()
         old, self.old = self.old, None if self.old or isinstance(new, Failed) else new
         return old or new
 
@@ -500,18 +502,17 @@ class HealsWithItsTokens(SemiSyncReplica):
     """Keeps its token counts when it restarts from the outer weights."""
 
     def install(self, snapshot: Snapshot) -> None:
-        before = getattr(self, "tokens", None)
+        before = getattr(self, "unsent_tokens", None)
         super().install(snapshot)
-        self.tokens = before or self.tokens
+        self.unsent_tokens = before or self.unsent_tokens
 
 
 class CountsRetriesTwice(SemiSyncReplica):
     """Adds back the tokens of a failed all-reduce, although they were never subtracted."""
 
-    def retry(self, failed: Failed) -> Failed:
-        fragment = self.step % len(self.tokens)
-        self.tokens[fragment] += self.sent.tokens
-        return super().retry(failed)
+    def abandon_all_reduce(self, failure: Failed) -> Failed:
+        self.unsent_tokens[self.fragment] += self.sent.tokens
+        return super().abandon_all_reduce(failure)
 
 
 def forget_leases(monkeypatch: pytest.MonkeyPatch) -> None:
