@@ -55,7 +55,7 @@ def load_program() -> Program:
     """Return the program in the environment, and fix its shares, which the two groups split whenever they can."""
     program = Program.from_json(os.environ["PARITY_PROGRAM"])
     launch_context.shares = (program.shares, 1)
-    splitting._is_worthwhile = lambda *_: True  # these microbatches are too short for that
+    splitting.transfer_us = lambda *_: 0.0  # these microbatches are too short to pay for a piece
     return program
 
 
