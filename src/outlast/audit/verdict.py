@@ -22,13 +22,13 @@ from outlast.audit.incident_causes import Disruption, find_disruptions, incarnat
 from outlast.audit.incidents import Incident, find_incidents
 from outlast.audit.numerics_versions import Versions, values_agree
 from outlast.audit.record_store import group_by
-from outlast.audit.records import Branch, Change, Checkpoint, Commit, Digest, End, Round, Undo, Upgrade
+from outlast.audit.records import Branch, Change, Checkpoint, Commit, Digest, End, Round, Start, Undo, Upgrade
 from outlast.audit.run_model import RecordedRun, read_run, run_changes, split_at_changes, split_by_mode
 from outlast.audit.sample_order import describe_reordering
 from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.semisync_history import RoundHistory, round_history
 from outlast.audit.suspects import find_suspect_steps
-from outlast.events.launch_ends import LaunchEnd, deciding_end, last_failure
+from outlast.events.launch_ends import Attempt, LaunchEnd, deciding_end, last_failure
 from outlast.events.suspect_steps import SuspectSteps
 from outlast.state.storage.run_identity import (
     DATASET_ENTRIES,
@@ -317,7 +317,7 @@ def _launch_results(run: RecordedRun) -> dict[str, str]:
     ends = [LaunchEnd(r.t, r.code, r.reason, r.reason_code) for r in run.launcher if isinstance(r, End)]
     committed_at = max((x.commits[-1].t for x in run.incarnations if x.commits), default=0.0)
     continued_at = max([committed_at, *(x.first_t for x in run.incarnations)])
-    end = deciding_end(ends, committed_at)
+    end = deciding_end(_attempts(run, ends), committed_at)
     state = end.state if end and end.t >= continued_at else ""
     failure = last_failure(ends)
     return {
@@ -325,6 +325,18 @@ def _launch_results(run: RecordedRun) -> dict[str, str]:
         "failure": str(end) if state == "failed" else "",
         "earlier_failure": str(failure) if failure and state != "failed" else "",
     }
+
+
+def _attempts(run: RecordedRun, ends: Iterable[LaunchEnd]) -> list[Attempt]:
+    """Return the attempt of each end, taking it to have begun with the end before it."""
+    starts = [start.t for incarnation in run.incarnations if (start := incarnation.first(Start))]
+    attempts = list[Attempt]()
+    launched_at = 0.0
+    for end in sorted(ends, key=lambda end: end.t):
+        joined_at = max((t for t in starts if launched_at < t <= end.t), default=-math.inf)
+        attempts.append(Attempt(launched_at, joined_at, end))
+        launched_at = end.t
+    return attempts
 
 
 def _digests_equal(part: RecordedRun) -> bool:

@@ -1,6 +1,7 @@
 """What the ends of a run's launches mean for the run. The audit, the dashboard and the commands all decide it here."""
 
-from collections.abc import Iterable, Mapping
+import math
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -38,20 +39,63 @@ class LaunchEnd:
         return f"exit code {self.code}: {self.reason}"
 
 
-def deciding_end(ends: Iterable[LaunchEnd], committed_at: float) -> LaunchEnd | None:
-    """Return the end that gives a run its state once no launch is left, or None if there is none.
+@dataclass(frozen=True)
+class Attempt:
+    """One launch, or one group that has run without a launcher. Times are Unix times.
 
-    That is the last one, except that a finished run stays finished if later launches were only rejected.
+    Attributes:
+        launched_at: When it began.
+        joined_at: When it last had a group that was accepted and ready to train, or minus infinity.
+        end: How it has ended, if that is known.
+    """
+
+    launched_at: float
+    joined_at: float
+    end: LaunchEnd | None
+
+    @property
+    def has_left_run_alone(self) -> bool:
+        """Whether it was rejected, or has failed before it could tell that the run is its own."""
+        if self.end is None or self.end.state != "failed":
+            return False
+        return self.end.code == EXIT_REFUSED or self.joined_at == -math.inf
+
+
+def is_finished(attempts: Collection[Attempt], committed_at: float, is_marked: bool = False) -> bool:
+    """Return whether a run has been completed, and nothing has taken it up again since.
+
+    A committed last step isn't enough, because its checkpoint and the results may yet be lost.
 
     Args:
-        ends: The ends of the run's launches.
-        committed_at: The Unix time of the run's last commit.
+        attempts: The run's attempts.
+        committed_at: The Unix time of its last commit.
+        is_marked: Whether its store marks it as finished at that commit's step.
     """
-    ordered = sorted(ends, key=lambda end: end.t)
-    accepted = [end for end in ordered if end.code != EXIT_REFUSED]
-    if accepted and accepted[-1].code == EXIT_OK and accepted[-1].t >= committed_at:
-        return accepted[-1]
-    return ordered[-1] if ordered else None
+    completions = [attempt.end.t for attempt in attempts if attempt.end and attempt.end.code == EXIT_OK]
+    if is_marked:
+        completions.append(committed_at)
+    if not completions:
+        return False
+    completed_at = max(completions)
+
+    def has_reopened(attempt: Attempt) -> bool:
+        if max(attempt.launched_at, attempt.joined_at) > completed_at:
+            return True
+        active_at = attempt.end.t if attempt.end else committed_at
+        return active_at > completed_at and not is_marked
+
+    return not any(has_reopened(attempt) for attempt in attempts if not attempt.has_left_run_alone)
+
+
+def deciding_end(attempts: Collection[Attempt], committed_at: float) -> LaunchEnd | None:
+    """Return the end that gives a run its state once no attempt is left, or None if there is none.
+
+    That is the last exit with 0 if the run `is_finished`, and otherwise the last end, unless that is such an exit.
+    """
+    ends = sorted((attempt.end for attempt in attempts if attempt.end), key=lambda end: end.t)
+    if is_finished(attempts, committed_at):
+        return [end for end in ends if end.code == EXIT_OK][-1]
+    return ends[-1] if ends and ends[-1].code != EXIT_OK else None
 
 
 def last_failure(ends: Iterable[LaunchEnd]) -> LaunchEnd | None:

@@ -31,6 +31,12 @@ class Launch:
     alive_at: float = -math.inf
     end: LaunchEnd | None = None
 
+    def was_running_at(self, t: float) -> bool:
+        """Return whether it may have been running at a Unix time. Without heartbeats, only its end rules that out."""
+        if self.end:
+            return self.t <= t <= self.end.t
+        return self.t <= t and (self.alive_at == -math.inf or t < self.last_event_at + SILENCE_S)
+
 
 class Launchers:
     """The launchers of a run, by the names of their event files. Each file's events must be added in order."""

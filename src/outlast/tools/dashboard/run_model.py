@@ -11,6 +11,7 @@ from typing import Any
 from outlast.audit.incident_causes import Disruption
 from outlast.audit.labels import Labels
 from outlast.config.launch_context import training_location
+from outlast.errors import EXIT_STOPPED
 from outlast.events import SCRIPT_TRAINER, is_silent, known_steps, parse_event
 from outlast.events.checks import (
     FIELD_TYPES,
@@ -20,7 +21,7 @@ from outlast.events.checks import (
     group_number,
     read_field,
 )
-from outlast.events.launch_ends import LaunchEnd, deciding_end
+from outlast.events.launch_ends import Attempt, LaunchEnd, deciding_end
 from outlast.events.skipped_updates import SkippedUpdates
 from outlast.events.suspect_steps import SuspectTracker
 from outlast.launch.lost_time import Interruptions
@@ -31,6 +32,7 @@ from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.stop_request import StopRequest, read_stop_request
 from outlast.state.storage.store_outage import is_store_failure
 from outlast.tools.dashboard import other_sites
+from outlast.tools.dashboard.attempts import list_attempts, unlaunched_groups
 from outlast.tools.dashboard.evaluations import Evaluations
 from outlast.tools.dashboard.event_reader import (
     EventChunkReader,
@@ -100,8 +102,6 @@ class RunState:
         """The stop that `outlast stop` has requested, while it is in force."""
         self.is_script = False
         """Whether a user's program has trained the run."""
-        self.last_exit: LaunchEnd | None = None
-        """The latest exit of a group, which stands for the end of a launch in a run without a launcher."""
         self.skipped_updates = SkippedUpdates()
         self.disruptions: list[Disruption] = []
         """The faults, joins and leaves as of the last call of `update_disruptions`, in time order."""
@@ -120,6 +120,7 @@ class RunState:
         self.store_used_at = -math.inf
         """The Unix time of the latest event that shows that the run has a checkpoint store."""
         self._alive_at = -math.inf
+        self._started_at = -math.inf
         self._checkpoints = CheckpointStore(training_location(store, training))
         self._summary = EventSummary()
         self._checker = EventChecker()
@@ -226,8 +227,8 @@ class RunState:
                 self._on_start(source, event, line)
             case "exit" if incarnation := self.timeline.incarnations.get(source):
                 incarnation.exited_at = event["t"]
-                if type(event.get("code")) is int and not (self.last_exit and self.last_exit.t > event["t"]):
-                    self.last_exit = LaunchEnd(event["t"], event["code"], str(event.get("reason", "")))
+                code = event["code"] if type(event.get("code")) is int else EXIT_STOPPED
+                incarnation.exit = LaunchEnd(event["t"], code, str(event.get("reason", "")))
             case "validation" | "evaluation":
                 self.evaluations.add(event)
             case "prompts":
@@ -241,10 +242,13 @@ class RunState:
 
     def _on_start(self, source: str, event: Event, line: bytes) -> None:
         """Adopt the run's length and labels from a new incarnation, and record its host."""
-        self.total_steps = known_steps(event["steps"])
+        if event["t"] >= self._started_at:  # files are added in any order
+            self._started_at = event["t"]
+            self.total_steps = known_steps(event["steps"])
         self.is_script |= event.get("trainer") == SCRIPT_TRAINER
         self.labels = Labels.of(event.get("trainer", ""), event.get("trajectory", {}))
         if incarnation := self._incarnation(source, line):
+            incarnation.ready_at = event["t"]
             incarnation.host = event.get("host", "")
             self.member_hosts[f"g{event['group']}:{event['life']}"] = incarnation.host
 
@@ -278,22 +282,27 @@ class RunState:
             self.finished_step = read_finished_step(self._checkpoints.address, steps, self._checkpoints.rollbacks())
 
     @property
+    def attempts(self) -> list[Attempt]:
+        """The run's launches, and its groups that have run without a launcher."""
+        stored_step = self.stored_checkpoint["step"] if self.stored_checkpoint else 0
+        return list_attempts(self.launchers, self.timeline, is_last_step_stored=0 < self.total_steps <= stored_step)
+
+    @property
     def end(self) -> LaunchEnd | None:
-        """The end that decides the run's state, or None if a launcher is still running or there was none."""
-        launchers = self.launchers
+        """The end that decides the run's state, or None if an attempt is still running or there was none."""
+        attempts = self.attempts
         # A host that vanished writes no end, but neither has it written anything since its successor began.
-        latest = launchers.latest
-        if latest and launchers.unended and (not latest.end or self.timeline.has_survivor_after(latest.t)):
+        latest = max(attempts, key=lambda attempt: attempt.launched_at, default=None)
+        has_unended = self.unended_at > -math.inf
+        if latest and has_unended and (not latest.end or self.timeline.has_survivor_after(latest.launched_at)):
             return None
-        return deciding_end(launchers.ends, self.steps.last_commit_at)
+        return deciding_end(attempts, self.steps.last_commit_at)
 
     @property
     def unended_at(self) -> float:
-        """The Unix time of the last sign of life of a launcher that hasn't ended or, without any, of such a group."""
-        if self.launchers.launches:
-            return max((launch.last_event_at for launch in self.launchers.unended), default=-math.inf)
-        groups = (x for x in self.timeline.incarnations.values() if x.exited_at == math.inf)
-        return max((x.last_event_at for x in groups), default=-math.inf)
+        """The Unix time of the last sign of life of a launcher, or of a group without one, that hasn't ended."""
+        groups = [x for x in unlaunched_groups(self.launchers, self.timeline) if not x.exit]
+        return max((each.last_event_at for each in (*self.launchers.unended, *groups)), default=-math.inf)
 
     @property
     def last_launch_at(self) -> float:

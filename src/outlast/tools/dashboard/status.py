@@ -9,9 +9,8 @@ from typing import Any
 import numpy as np
 
 from outlast.config.launch_context import training_location
-from outlast.errors import EXIT_OK
 from outlast.events import HEARTBEAT_S, SILENCE_S, describe_outage
-from outlast.events.launch_ends import deciding_end, last_failure
+from outlast.events.launch_ends import is_finished, last_failure
 from outlast.events.skipped_updates import describe_skipped
 from outlast.launch.console import round_status
 from outlast.launch.throughput import ETA_COMMITS, estimate_remaining_s
@@ -58,12 +57,12 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
     state, reason = _state(run, judged_at, step, step_at, step_s, all_lost)
     if run.store and state in (*RUNNING_STATES, "silent") and now > run.downloaded_at + SILENCE_S:
         state, reason = "unknown", f"waiting for an answer from {run.store}"
-    if state in ("stopped", "preempted", "silent") and run.finished_step == step > 0:
-        state, reason = "finished", ""  # a host was stopped or lost after the results had been stored
-    elif run.stop_request and state in RUNNING_STATES:
+    if run.stop_request and state in RUNNING_STATES:
         state, reason = "stopping", "the hosts haven't reported their exit yet"
     elif run.stop_request and state == "preempted":
         state, reason = "stopped", "no host is training"
+    elif run.stop_request and state == "silent":
+        state = "stopped"
     running = state in RUNNING_STATES
 
     save = _checkpoint_status(run)
@@ -253,18 +252,19 @@ def _state(run: RunState, now: float, step: int, step_at: float, step_s: float, 
         return "starting", f"no events in {run.store} yet"
     if run.training < run.num_trainings:
         return "finished", ""
+    is_reporting = bool(run.launchers.reporting(run.downloaded_at))
+    is_marked = run.finished_step == step > 0 and not is_reporting  # a live launcher is about to report its end
+    if is_finished(run.attempts, run.steps.last_commit_at, is_marked):
+        return "finished", ""
     # A host that is rejected at once may report its end before the others report their next steps.
-    if (end := run.end) and not (end.state == "failed" and run.launchers.reporting(run.downloaded_at)):
+    if (end := run.end) and not (end.state == "failed" and is_reporting):
         if end.state == "preempted":
             return "preempted", "no host is training; to resume, launch the run again"
         return end.state, end.reason
     silent = now - run.last_event_at
     if run.total_steps and step >= run.total_steps:
-        return _state_after_last_step(run, all_lost or silent > DEAD_S)
-    incarnations = run.timeline.incarnations.values()
-    if not run.launchers.launches and incarnations and all(x.exited_at < math.inf for x in incarnations):
-        last_exit = run.last_exit
-        return (last_exit.state, last_exit.reason) if last_exit and last_exit.state != "stopped" else ("stopped", "")
+        reason = "all steps are trained, but no host has reported the end of the program"
+        return "silent" if all_lost or silent > DEAD_S else "finishing", reason
     outage = run.newest.get("bucket")
     if outage and outage["why"] and silent < SILENT_S and run.steps.time_after(outage["t"]) == math.inf:
         return "waiting", describe_outage(outage)
@@ -277,15 +277,6 @@ def _state(run: RunState, now: float, step: int, step_at: float, step_s: float, 
     if now - step_at < max(MIN_WAITING_S, MIN_WAITING_STEPS * step_s):
         return "training", ""
     return "waiting", _waiting_reason(run, now, step_at)
-
-
-def _state_after_last_step(run: RunState, is_silent: bool) -> tuple[str, str]:
-    """Return the result of `_state` while a launcher hasn't ended. Its script may yet save a model or train again."""
-    end = deciding_end(run.launchers.ends, run.steps.last_commit_at)
-    if not run.launchers.launches or (end and end.code == EXIT_OK and end.t >= run.last_launch_at):
-        return "finished", ""
-    reason = "all steps are trained, but no launcher has reported the end of the program"
-    return "silent" if is_silent else "finishing", reason
 
 
 def _waiting_reason(run: RunState, now: float, since: float) -> str:

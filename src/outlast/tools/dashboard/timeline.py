@@ -7,6 +7,7 @@ from itertools import groupby
 
 import numpy as np
 
+from outlast.events.launch_ends import LaunchEnd
 from outlast.tools.dashboard.step_series import Column
 
 STATES = ("", "training", "slow", "healing", "paused", "gone", "spare")
@@ -31,6 +32,10 @@ class IncarnationSpan:
     """The (state, start, end) intervals in which it was paused or gone. The end is infinity unless it came back."""
     host: str = ""
     """The name of its host, or "" if that is unknown."""
+    ready_at: float = -math.inf
+    """The time of its `start` event, by which it has been accepted as part of the run."""
+    exit: LaunchEnd | None = None
+    """How it has exited, if it has reported that."""
 
     @property
     def ended_at(self) -> float:
