@@ -20,7 +20,7 @@ import xxhash
 from outlast.events.rollback_log import Rollback
 from outlast.state.outputs.history import History
 from outlast.state.outputs.journal import Journal
-from outlast.state.outputs.names import FINISHED, OUTSIDE, upwards
+from outlast.state.outputs.names import FINISHED, OUTSIDE, Namer, upwards
 from outlast.state.outputs.records import OutputVersion, Sources
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS
@@ -46,6 +46,8 @@ class OutputIndex:
         left_out: Name -> why a host hasn't uploaded that file or directory; see `selection.Reason`.
         published: The code that has last completed the run and stored its results. Releases up to 0.5.0 recorded
             neither this nor `left_out`.
+        models: The files and directories in which the program was observed to save a model. Those releases didn't
+            record them either.
     """
 
     uploads: dict[str, list[OutputVersion]] = field(default_factory=lambda: defaultdict(list))
@@ -54,6 +56,7 @@ class OutputIndex:
     working_dirs: dict[str, set[PurePosixPath]] = field(default_factory=lambda: defaultdict(set))
     left_out: dict[str, str] = field(default_factory=dict)
     published: Sources | None = None
+    models: set[str] = field(default_factory=set)
 
     @classmethod
     def read(cls, store: str) -> "OutputIndex":
@@ -80,6 +83,7 @@ class OutputIndex:
             self.deleted_at[name] = max(self.deleted_at.get(name, 0.0), OutputVersion(*fields).time_s)
         for reason, names in host.get("left_out", {}).items():
             self.left_out |= {str(name): str(reason) for name in names}
+        self.models |= {*map(str, host.get("models", ()))}
         if fields := host.get("published"):
             published = Sources(dict(fields["hashes"]), float(fields["published_s"]))
             if not self.published or self.published.published_s < published.published_s:
@@ -176,10 +180,17 @@ def write_index(
         "deleted": {name: [time_s] for name, time_s in deleted_at.items()},
         "left_out": by_reason(left_out),
         "published": history.published and vars(history.published),
+        "models": _uploaded_models(journal, history),
     }
     if any(contents.values()):
         host = f"{journal.file.stem}-{history.launched_ns}"  # a new disk may have the same paths
         RemoteFS(journal.store).publish(f"{INDEX}/{host}.json", json.dumps(contents | {"cwd": journal.cwd}).encode())
+
+
+def _uploaded_models(journal: Journal, history: History) -> list[str]:
+    """Return the names of the uploaded files and directories in which the program has saved a model."""
+    saved = map(Namer(journal).name_of, {*history.models, *history.best.values(), *history.only_weights})
+    return sorted({each for name in history.uploaded for each in upwards(name)}.intersection(saved))
 
 
 def by_reason(left_out: Mapping[str, str]) -> dict[str, list[str]]:

@@ -5,13 +5,14 @@ its whole path has a form that outlast writes, or if the run has recorded it as 
 """
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from enum import IntEnum
 
 _LOG_MARKERS = "outputs/_appended/"
 _TRAINING = r"(?:trainings/\d+/)?"
 _ARCHIVE = r"rolled-back/\d+-[0-9a-f]{8}/"
 _STEP = rf"(?:{_ARCHIVE})?checkpoints/step-\d{{8,}}/"
+_CURRENT_STEP = re.compile(rf"(?P<training>{_TRAINING})checkpoints/step-(?P<step>\d+)/")
 _ID = r"[0-9a-f]{8}"
 _MEMBER = rf"g\d+\.{_ID}(?:-\d+)?"
 _EVENTS = rf"events/(?:{_MEMBER}|launch\.[0-9a-f]+|branch(?:\.\w+)?)"
@@ -84,7 +85,7 @@ _RUN_DIR = _compile(
         Part.RECORDS: (
             *_IN_BOTH,
             _STARTUP_FILES,
-            r"command\.sha256|undone\.jsonl|undivided_evaluation|lighthouse\.db(?:-wal|-shm)?",
+            r"command\.sha256|undone\.jsonl|reopened\.json|undivided_evaluation|lighthouse\.db(?:-wal|-shm)?",
             r"launch\.lock|launch(?:-[\w.-]+)?\.sock|job(?:-[\w.-]+\.[gn]\d+)?\.json",
             r"logs/(?:g\d+(?:\.\d+)?|lighthouse|template|alerts|page)\.log",
             r"events/\.sent|checkpoints/\.(?:sending|fetching)\.lock|after_training/[\w.-]*lock",
@@ -132,6 +133,21 @@ def parts_of_run_dir(names: Collection[str], is_script: bool) -> dict[str, Part]
     if "config.toml" in names and not is_script:
         parts["config.toml"] = Part.RECORDS
     return parts
+
+
+def last_checkpoints(parts: Mapping[str, Part]) -> set[str]:
+    """Return the files of each training's newest complete checkpoint, and those that a host needs in order to load it.
+
+    Args:
+        parts: The part of each file that outlast has written.
+    """
+    newest = dict[str, int]()
+    for name, part in parts.items():
+        if part is Part.MANIFESTS and (match := _CURRENT_STEP.match(name)):
+            newest[match["training"]] = max(newest.get(match["training"], 0), int(match["step"]))
+    folders = [f"{training}checkpoints/step-{step:08d}/" for training, step in newest.items()]
+    folders += [f"{training}startup/" for training in newest]
+    return {name for name, part in parts.items() if part in CHECKPOINT_PARTS and name.startswith(tuple(folders))}
 
 
 def _match(names: Collection[str], forms: dict[Part, re.Pattern[str]]) -> dict[str, Part]:

@@ -12,12 +12,13 @@ from outlast.config.store_urls import is_folder
 from outlast.errors import EXIT_FAILED, EXIT_OK, StorageError, UserError
 from outlast.events import HEARTBEAT_S, SILENCE_S
 from outlast.state.outputs.index import OutputIndex
+from outlast.state.outputs.names import root_of
 from outlast.state.storage.remote_fs import describe_error, explain_read_errors
 from outlast.state.storage.run_lock import find_lock_holders
 from outlast.tools.dashboard.run_model import RunState
 from outlast.tools.dashboard.status import RUNNING_STATES
 from outlast.tools.runs.location import RunLocation, find_run, in_parallel, make_parser
-from outlast.tools.runs.own_files import CHECKPOINT_PARTS, Part, parts_of_run_dir, parts_of_store
+from outlast.tools.runs.own_files import CHECKPOINT_PARTS, Part, last_checkpoints, parts_of_run_dir, parts_of_store
 from outlast.tools.runs.reader import read_status
 from outlast.tools.runs.report import print_table
 from outlast.utils.formatting import format_age, format_bytes, join_some, pluralize
@@ -27,6 +28,7 @@ WATCH_S = 2 * HEARTBEAT_S
 """How long a store must stay unchanged if the end of a launch is unknown. The hosts' clocks may differ from this one."""
 CLOCK_ERROR_S = 86_400.0
 """A host whose last sign of life is older than this is gone, however wrong its clock was."""
+_WHY_SPARED = "may be the only copy of its model"
 _LABELS = {
     "checkpoints": CHECKPOINT_PARTS,
     "outputs": (Part.OUTPUTS,),
@@ -42,15 +44,17 @@ class Removal:
         location: The run, with its files.
         own: The part of each file that outlast has written.
         parts: The parts to delete.
+        spared: The files of those parts that stay, because they may be the only copy of the run's model.
     """
 
     location: RunLocation
     own: Mapping[str, Part]
     parts: Collection[Part]
+    spared: Collection[str] = ()
 
     def names_in(self, parts: Collection[Part]) -> list[str]:
-        """Return the files of some parts."""
-        return sorted(name for name, part in self.own.items() if part in parts)
+        """Return the files of some parts, except for the spared ones."""
+        return sorted(name for name, part in self.own.items() if part in parts and name not in self.spared)
 
     def describe(self, names: Collection[str]) -> str:
         """Return the number of some files and their size."""
@@ -71,9 +75,10 @@ def rm_command(args: Sequence[str]) -> int:
             f"the run in {location.address} isn't finished (its state is {status['state']}), so it needs its "
             "checkpoints: finish it first, or delete the whole run with --all"
         )
-    removal = Removal(location, _own_files(location, state), tuple(Part) if options.all else CHECKPOINT_PARTS)
+    removal = _plan_removal(location, state, options.all)
     if not (names := removal.names_in(removal.parts)):
-        print(single_line(f"{location.address} has no checkpoints; --all deletes the whole run"))
+        found = f"only its last checkpoint, which {_WHY_SPARED}" if removal.spared else "no checkpoints"
+        print(single_line(f"{location.address} has {found}; --all deletes the whole run"))
         return EXIT_OK
 
     print(single_line(f"{location.address}: {status['state']} at step {status['step']}"))
@@ -87,12 +92,28 @@ def rm_command(args: Sequence[str]) -> int:
     return EXIT_OK
 
 
-def _own_files(location: RunLocation, state: RunState) -> dict[str, Part]:
+def _plan_removal(location: RunLocation, state: RunState, is_whole_run: bool) -> Removal:
     names = [name for name in location.files if not _is_behind_link(location.address, name)]
     if location.is_run_dir:
-        return parts_of_run_dir(names, is_script=state.is_script or "script.json" in names)
-    with explain_read_errors(location.address):
-        return parts_of_store(names, OutputIndex.read(location.address).uploads.keys(), bool(state.rounds))
+        own = parts_of_run_dir(names, is_script=state.is_script or "script.json" in names)
+        has_model = False
+    else:
+        with explain_read_errors(location.address):
+            index = OutputIndex.read(location.address)
+        own = parts_of_store(names, index.uploads.keys(), bool(state.rounds))
+        has_model = _has_final_model(own, index, state)
+    if is_whole_run:
+        return Removal(location, own, tuple(Part))
+    return Removal(location, own, CHECKPOINT_PARTS, spared=() if has_model else last_checkpoints(own))
+
+
+def _has_final_model(own: Mapping[str, Part], index: OutputIndex, state: RunState) -> bool:
+    """Return whether a store's outputs include a model, and are those of the run's newest checkpoint.
+
+    The store then also has the mark which keeps a later launch from training the run again.
+    """
+    outputs = [name.removeprefix("outputs/") for name, part in own.items() if part is Part.OUTPUTS]
+    return state.finished_step is not None and any(root_of(name, index.models) for name in outputs)
 
 
 def _is_behind_link(address: str, name: str) -> bool:
@@ -141,16 +162,18 @@ def _print_plan(removal: Removal, is_whole_run: bool) -> None:
         for label, parts in _LABELS.items()
         if (names := removal.names_in(parts))
     ]
+    if removal.spared:
+        rows.append(("keep", "last checkpoint", f"{removal.describe(removal.spared)}: it {_WHY_SPARED}"))
     if others := sorted(removal.location.files.keys() - removal.own.keys()):
         rows.append(("keep", "other files", f"{removal.describe(others)}: {join_some(others, limit=3)}"))
     print_table(rows)
     if is_whole_run:
-        print("A later launch with this location starts a new run.")
-        return
-    print("Without checkpoints, the run can't be extended, rolled back, replayed or exported.")
-    has_results = any(not name.startswith("outputs/_") or "/_root/" in name for name in removal.names_in([Part.OUTPUTS]))
-    if not has_results:
-        print("warning: no output of the run is here, so these checkpoints may be the only copy of its model")
+        other_copy = "the run's store, if it has one" if removal.location.is_run_dir else "the hosts' run directories"
+        print(f"This leaves {other_copy}. A launch that finds the run there doesn't start a new one.")
+    elif removal.spared:
+        print("Without its earlier checkpoints, the run can't be rolled back or replayed from them.")
+    else:
+        print("Without checkpoints, the run can't be extended, rolled back, replayed or exported.")
 
 
 def _confirm(question: str) -> bool:

@@ -41,12 +41,12 @@ def fill(directory: Path, names: set[str]) -> None:
         (directory / name).write_text("{}")
 
 
-def make_store(tmp_path: Path, run: FakeRun) -> Path:
+def make_store(tmp_path: Path, run: FakeRun, models: tuple[str, ...] = ("model.pt",)) -> Path:
     for event in run.events:
         event |= {"life": "0123abcd"} if "life" in event else {}
     store = Path(stored(tmp_path, run))
     fill(store, CHECKPOINT | RESULTS | USERS | {"output-index/0123abcd-1.json"})
-    index = {"stored": {"model.pt": [1.0], "../notes.txt": [1.0]}, "awaited": {}, "deleted": {}}
+    index = {"stored": {"model.pt": [1.0], "../notes.txt": [1.0]}, "awaited": {}, "deleted": {}, "models": models}
     (store / "output-index/0123abcd-1.json").write_text(json.dumps(index))
     return store
 
@@ -70,6 +70,19 @@ def test_only_checkpoints_go_by_default_and_the_users_files_always_stay(tmp_path
     assert main(["rm", f"{store}/", "--all", "--yes"]) == 0
     assert names_in(store) == USERS and names_in(tmp_path / "store-2") == CHECKPOINT
     assert "warning" not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("models", [(), ("deleted.pt",)])
+def test_the_last_checkpoint_stays_unless_an_output_is_a_model(
+    tmp_path: Path, capsys: Capture, models: tuple[str, ...]
+) -> None:
+    store = make_store(tmp_path, finished(), models)
+    fill(store, {"startup/start/values.json"})
+    before = names_in(store)
+    fill(store, {name.replace("00000008", "00000004") for name in CHECKPOINT})
+    for _ in range(2):
+        assert main(["rm", str(store), "--yes"]) == 0 and names_in(store) == before
+        assert "only copy of its model" in capsys.readouterr().out
 
 
 def test_every_file_of_the_golden_endings_is_recognized() -> None:
@@ -172,7 +185,7 @@ def test_a_run_directory_keeps_the_users_files_and_what_links_lead_to(
         event |= {"life": "0123abcd"} if "life" in event else {}
     write_run(run_dir, run.events)
     users = {"train.py", "config.toml", "model.pt", f"{STEP}/notes.txt", "checkpoints/epoch=1.ckpt", "logs/mine.log"}
-    fill(run_dir, users | {"script.json", f"{STEP}/manifest.json", f"{STEP}/state.json", "logs/g0.log"})
+    fill(run_dir, users | {"script.json", f"{STEP}/manifest.json", f"{STEP}/state.json", "logs/g0.log", "reopened.json"})
     fill(tmp_path / "other", {"manifest.json"})
     (run_dir / "checkpoints/step-00000004").symlink_to(tmp_path / "other")
 
