@@ -4,6 +4,7 @@ FAIL_AT     the step that raises an error
 KILL_AT     the steps at which it dies, separated by commas: the first on its first start on this disk, and so on
 HANG_AT     the step at which it hangs, on its first start
 SLOW_FROM   the step from which each takes a second
+WAIT_AT     the step after which it waits for a file named `continue`, as in a long evaluation
 LR, EVERY   the learning rate, and the steps between checkpoints
 """
 
@@ -42,6 +43,8 @@ with outlast.run("run", model, optimizer, steps=200, checkpoint_every=int(env("E
         optimizer.step()
         optimizer.zero_grad()
         print(f"trained step {int(step)}")
+        while step == int(env("WAIT_AT", 0)) and not Path("continue").exists():
+            time.sleep(0.1)
         if step >= int(env("SLOW_FROM", 1000)):
             time.sleep(1)
 torch.save(model.state_dict(), "model.pt")

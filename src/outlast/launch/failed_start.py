@@ -2,8 +2,9 @@
 
 import contextlib
 import tempfile
+import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from outlast.events import EventLog
@@ -19,13 +20,18 @@ from outlast.utils.credentials import redact_output, remember_process
 
 
 @contextlib.contextmanager
-def reporting_failed_start(options: LaunchOptions) -> Iterator[None]:
-    """Context manager that reports an exception as the end of a launch that has started no group."""
+def reporting_failed_start(options: LaunchOptions) -> Iterator[Callable[[], None]]:
+    """Context manager that reports an exception as the end of a launch that has started no group.
+
+    It yields a function to call just before `Supervisor.run`, which reports the launch's end itself.
+    """
+    has_started = threading.Event()
     try:
-        yield
+        yield has_started.set
     except Exception as error:
         code, reason = describe_failure(error)
-        if code not in CLEAN_EXITS and (options.config.checkpoint.store or options.alerts.to):
+        has_readers = options.config.checkpoint.store or options.alerts.to
+        if has_readers and code not in CLEAN_EXITS and not has_started.is_set():
             with contextlib.suppress(Exception):  # such as a full disk, which must not hide the error
                 remember_process()
                 _report(options, code, redact_output(reason))

@@ -52,7 +52,7 @@ from outlast.utils.process_handle import start_time
 from outlast.utils.rank_env import STORE_FD
 from outlast.utils.safe_stdout import fast_exit
 from outlast.utils.shutdown import shut_down
-from outlast.utils.signals import reset_stop_signals
+from outlast.utils.signals import extend_grace_on_request, reset_stop_signals
 from outlast.utils.startup_notices import NoticeAnnouncer
 from outlast.utils.user_program import print_program_traceback
 
@@ -159,6 +159,7 @@ def _set_up_rank(message: dict[str, Any], fds: list[int], parent: int) -> None:
     die_with_parent(parent)
     os.setsid()  # so that its descendants can be killed as a process group
     reset_stop_signals()
+    extend_grace_on_request()
     rank = f".{message['rank']}" if int(message["env"].get("WORLD_SIZE", 1)) > 1 else ""
     with contextlib.suppress(OSError):  # lets ps, top and pkill distinguish the ranks
         Path("/proc/self/comm").write_text(f"outlast g{message['group']}{rank}")

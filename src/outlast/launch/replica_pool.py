@@ -4,12 +4,14 @@
 """
 
 import contextlib
+import math
 import os
 import secrets
 import signal
 import socket
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -27,8 +29,10 @@ from outlast.launch.restart_policy import LaunchResult, Outcome, RestartDecision
 from outlast.launch.run_directory import RunDirectory
 from outlast.launch.traceback_dedup import ExceptionInfo
 from outlast.replication.lighthouse.hang_limits import KILLED_BY_WATCHDOG, longest_killed_s
+from outlast.utils.background import DaemonThreadPool
 from outlast.utils.process_handle import ProcessHandle
 from outlast.utils.rank_env import torchrun_variables
+from outlast.utils.signals import EXTEND_SIGNAL
 from outlast.utils.sockets import LOOPBACK, listen
 from outlast.utils.stack_dump import request_stacks
 from outlast.utils.startup_notices import NoticeDeduplicator
@@ -60,6 +64,21 @@ class JobSpec:
     first: int
     fork_server: ForkServerClient
     exit_notifier: ExitNotifier
+
+
+@dataclass(frozen=True)
+class _HeldExit:
+    """A group's exit that takes effect once it has been counted as a restart of the whole run, or found to be none.
+
+    Attributes:
+        group: The group.
+        decision: What follows, unless the run has restarted too often.
+        count: Becomes the result of `RestartCount.add`, or None if another host has survived.
+    """
+
+    group: ReplicaGroup
+    decision: RestartDecision
+    count: Future[tuple[int, int] | None]
 
 
 class ReplicaPool:
@@ -95,6 +114,11 @@ class ReplicaPool:
         self._fork_server_failures = 0
         self._exits: list[Outcome] = []
         self._restart_count = RestartCount(job.run_dir.path)
+        self._counter = DaemonThreadPool("restart count", max_workers=1)
+        """Does the counting, which may wait for the store and the lighthouse, in order."""
+        self._earlier_restarts: dict[int, Future[list[str]]] = {}
+        """The restarts that there were when each group was last started."""
+        self._held_exits: list[_HeldExit] = []
         self._replaced_restarts = 0
         """Restarts of the groups whose numbers have since been reused."""
 
@@ -107,6 +131,11 @@ class ReplicaPool:
     def restarts(self) -> int:
         """The number of times that a group was restarted after a failure. Rejoining doesn't count."""
         return self._replaced_restarts + sum(g.restarts for g in self.groups)
+
+    @property
+    def _store(self) -> str:
+        """The run's checkpoint store, or ""."""
+        return self._loop.progress.store or self.options.config.checkpoint.store
 
     def group(self, number: int) -> ReplicaGroup:
         """Return the group with this number."""
@@ -160,6 +189,8 @@ class ReplicaPool:
         if self._fork_server_due_s is not None and now_s >= self._fork_server_due_s:
             self._start_fork_server()
         self._start_due_groups(now_s)
+        while self._held_exits and self._held_exits[0].count.done():  # last, so that the caller can prevent a restart
+            self._release_exit(self._held_exits.pop(0))
 
     def _start_due_groups(self, now_s: float) -> None:
         forking = sum(len(g.members) for g in self.groups if g.state == "forking")
@@ -200,13 +231,28 @@ class ReplicaPool:
     def end(self, *, terminate: bool) -> None:
         """Stop restarting groups. Send running ones SIGTERM if `terminate` is true, otherwise let them finish."""
         self.ending = True
+        while self._held_exits:
+            held = self._held_exits.pop(0)
+            self._announce_exit(held.group, held.decision)
         for group in self.groups:
             if group.state == "waiting":
                 group.state, group.outcome = "out", "stopped"
-            if terminate:
+            if terminate and not group.terminate:
                 self._terminate(group)
             else:
                 group.signal(signal.SIGCONT)
+
+    def extend_grace(self) -> None:
+        """Give the groups `EXTRA_GRACE_S` more for the stop that they are about to be asked for, or just have been."""
+        for group in self.groups:
+            group.signal(EXTEND_SIGNAL)
+            if group.terminate and not group.exits:  # another of its hosts has noticed the stop first
+                group.kill_at_s = None
+
+    def withdraw_extension(self) -> None:
+        """Leave the groups only their usual grace period from now on."""
+        for group in self.groups:
+            self._terminate(group)
 
     def kill_unneeded(self) -> None:
         """Kill the groups that are still in their first microbatch although the run has finished.
@@ -349,6 +395,8 @@ class ReplicaPool:
             handle.close()
             return
         member.state, member.pid, member.handle = "running", handle.pid, handle
+        if member is group.members[0]:
+            self._earlier_restarts[group.number] = self._counter.submit(self._restart_count.read, self._store)
         if group.mark_running_if_forked() and group.members[0].rank == 0:
             pids = {"pids": [m.pid for m in group.members]} if len(group.members) > 1 else {}
             self._loop.emit("spawn", group=group.number, pid=group.pid, **pids)
@@ -380,11 +428,7 @@ class ReplicaPool:
         self._finish_events(group)
         rank, code, detail = restart_policy.first_failure(group.exits)
         group.raised = group.member(rank).output.raised if code == EXIT_FAILED else None
-        if code in (EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING):
-            output = group.member(rank).output
-            self.last_error = detail or (output.raised.text if output.raised else output.last)
-        elif code < 0 and not (group.killed or group.leaving or self.ending):
-            self.last_error = detail or self._describe_signal(group, rank, code)
+        self._note_error(group, rank, code, detail)
         if not group.killed:
             self._count_failure(group, code)
         decision = self._decide(group, code)
@@ -403,12 +447,14 @@ class ReplicaPool:
         )
         self._apply_decision(group, decision, reason)
 
-    def _describe_signal(self, group: ReplicaGroup, rank: int, code: int) -> str:
-        """Return what is known about the signal that has ended a rank."""
-        if KILLED_BY_WATCHDOG in (last_line := group.member(rank).output.last):
-            return last_line
-        hint = ", perhaps because the host ran out of memory" if code == -signal.SIGKILL else ""
-        return restart_policy.describe_exit(code) + hint
+    def _note_error(self, group: ReplicaGroup, rank: int, code: int, detail: str) -> None:
+        """Set `last_error` if the exit that has ended a group is a failure. Its rank may have run on another host."""
+        output = next((member.output for member in group.members if member.rank == rank), None)
+        last_line = output.last if output else ""
+        if code in (EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING):
+            self.last_error = detail or (output.raised.text if output and output.raised else last_line)
+        elif code < 0 and not (group.killed or group.leaving or self.ending):
+            self.last_error = detail or _describe_signal(code, last_line)
 
     def _has_sent_kill(self, group: ReplicaGroup, rank: int) -> bool:
         """Return whether the launcher or a rank's watchdog has killed a rank, or may have."""
@@ -428,35 +474,53 @@ class ReplicaPool:
         group.failures = group.failures.add(restart_policy.Failure(code, step, commits, timed_out))
         group.counts_as_restart = not (timed_out or group.was_preempted or code == -signal.SIGTERM)
 
-    def _limit_restarts(self, group: ReplicaGroup, decision: RestartDecision) -> None:
-        """Count a failure that no group has survived, and fail the launch if there were too many since a checkpoint."""
-        numbers = [each.number for each in self.present()]
-        if not self._restart_count.have_all_failed(group.number, numbers) or self._has_survivor(group):
-            return
-        store = self._loop.progress.store or self.options.config.checkpoint.store
-        count, step = self._restart_count.add(store, self._loop.training, group.incarnation)
-        if decision.outcome == "restart":
-            self.fatal_error = self.fatal_error or restart_policy.check_restarts(count, step, self.last_error)
-
-    def _has_survivor(self, failed: ReplicaGroup) -> bool:
-        """Return whether a group on any host still holds the trained weights."""
-        holders = self._loop.progress.holders
-        if any(g.state == "running" and holders.get(g.number) == g.incarnation for g in self.groups):
-            return True
-        member = self._loop.member(failed.name, failed.incarnation)
-        may_have_peers = (
-            self.options.with_others or self.options.lighthouse or self._loop.progress.members - {*self.numbers}
-        )
-        return bool(may_have_peers) and self._exit_notifier.has_peer([member], PEER_QUERY_TIMEOUT_S)
-
     def _apply_decision(self, group: ReplicaGroup, decision: RestartDecision, reason: str) -> None:
         self._release(group)
         group.outcome, group.reason = decision.outcome, reason
-        if group.counts_as_restart and decision.outcome in ("restart", "given up") and not self.check_common_error():
-            self._limit_restarts(group, decision)
+        if decision.restart_in_s is not None:
+            group.state, group.due_s = "waiting", math.inf
+        is_failure = group.counts_as_restart and decision.outcome in ("restart", "given up")
+        if is_failure and not (self.ending or self.check_common_error()) and self._has_no_local_survivor(group):
+            self._held_exits.append(_HeldExit(group, decision, self._count_restart(group)))
+        else:
+            self._announce_exit(group, decision)
+
+    def _has_no_local_survivor(self, failed: ReplicaGroup) -> bool:
+        """Note a group's failure. Return whether all of this launcher's have failed, and none holds trained weights."""
+        if not self._restart_count.have_all_failed(failed.number, [group.number for group in self.present()]):
+            return False
+        holders = self._loop.progress.holders
+        return not any(g.state == "running" and holders.get(g.number) == g.incarnation for g in self.groups)
+
+    def _count_restart(self, failed: ReplicaGroup) -> Future[tuple[int, int] | None]:
+        """Begin to count a restart of the whole run, unless a group on another host still holds the trained weights."""
+        progress = self._loop.progress
+        member = self._loop.member(failed.name, failed.incarnation)
+        may_have_peers = self.options.with_others or self.options.lighthouse or progress.members - {*self.numbers}
+        earlier = self._earlier_restarts.get(failed.number)
+        add = partial(self._restart_count.add, self._store, self._loop.training, has_joined=bool(progress.reached))
+
+        def count() -> tuple[int, int] | None:
+            if may_have_peers and self._exit_notifier.has_peer([member], PEER_QUERY_TIMEOUT_S):
+                return None
+            return add(earlier.result() if earlier else ())
+
+        return self._counter.submit(count)
+
+    def _release_exit(self, held: _HeldExit) -> None:
+        """Let a counted exit take effect, and fail the launch if there were too many restarts since a checkpoint."""
+        if counted := held.count.result():
+            self._restart_count.forget_failures()
+            if held.decision.outcome == "restart":
+                self.fatal_error = self.fatal_error or restart_policy.check_restarts(*counted, self.last_error)
+        self._announce_exit(held.group, held.decision)
+
+    def _announce_exit(self, group: ReplicaGroup, decision: RestartDecision) -> None:
+        """Log a group's exit, schedule its restart if it has one, and pass the outcome to `take_exits`."""
+        reason = group.reason
         if (wait_s := decision.restart_in_s) is not None:
-            group.state, group.due_s = "waiting", time.monotonic() + wait_s
-            if not (self.fatal_error or self.check_common_error()):  # which end the launch instead
+            group.due_s = time.monotonic() + wait_s
+            if not (self.ending or self.fatal_error or self.check_common_error()):  # which end the launch instead
                 reason += f"; restarting in {wait_s:g} s" if wait_s else "; restarting"
         self._loop.log(f"{group.name}: {reason}")
         self._exits.append(decision.outcome)
@@ -509,6 +573,14 @@ class ReplicaPool:
             self.fatal_error = LaunchResult(exit_code, f"cannot start any group: see {self._fork_server_output.log}")
         else:
             self._fork_server_due_s = time.monotonic() + decision.restart_in_s
+
+
+def _describe_signal(code: int, last_line: str) -> str:
+    """Return what is known about the signal that has ended a rank, given the last line of its output."""
+    if KILLED_BY_WATCHDOG in last_line:
+        return last_line
+    hint = ", perhaps because the host ran out of memory" if code == -signal.SIGKILL else ""
+    return restart_policy.describe_exit(code) + hint
 
 
 def _may_hang(group: ReplicaGroup) -> bool:

@@ -1,9 +1,9 @@
 """Counts how often a whole run has restarted since its newest checkpoint, over all of its launches.
 
-    STORE/restarts/TRAINING-STEP-ROUND.INCARNATION    empty; in the run directory, without a store
+    STORE/restarts/TRAINING-STEP-ROUND.NUMBER    empty; in the run directory, without a store
 
-Each restart has its own file, so hosts never write the same one. The name begins with the checkpoint from which the run
-restarts, so a new checkpoint begins a new count.
+The name begins with the checkpoint from which the run restarts, so a new checkpoint begins a new count. A failure's
+number follows the highest that there was when its group started. So hosts that fail together write the same file.
 """
 
 import re
@@ -20,11 +20,11 @@ from outlast.utils.background import run_briefly
 DIRECTORY = "restarts"
 TIMEOUT_S = 10.0
 """Maximum wait for the store. Without an answer, only this launch's restarts count."""
-_RECORD = re.compile(rf"{DIRECTORY}/(\d+-\d+-\d+)\.\w+")
+_RECORD = re.compile(rf"{DIRECTORY}/(?P<checkpoint>\d+-\d+-\d+)\.(?P<number>\d{{1,9}})")
 
 
 class RestartCount:
-    """The restarts that have lost all of a run's progress since a checkpoint.
+    """The restarts that have lost all of a run's progress since a checkpoint. `read` and `add` wait for the store.
 
     Args:
         run_dir: The run directory.
@@ -32,8 +32,8 @@ class RestartCount:
 
     def __init__(self, run_dir: Path) -> None:
         self._run_dir = run_dir
-        self._records = set[str]()
-        """The files that this launch has written or seen."""
+        self._counted = set[str]()
+        """The files of the restarts that this launch has counted."""
         self._failed_groups = set[int]()
 
     def have_all_failed(self, group: int, groups: Collection[int]) -> bool:
@@ -41,24 +41,36 @@ class RestartCount:
         self._failed_groups.add(group)
         return self._failed_groups.issuperset(groups)
 
-    def add(self, store: str, training: int, incarnation: str) -> tuple[int, int]:
+    def forget_failures(self) -> None:
+        """Note that the failures so far have been counted as a restart."""
+        self._failed_groups.clear()
+
+    def read(self, store: str) -> list[str]:
+        """Return the files of the restarts so far, given the checkpoint store or ""."""
+        if not (store or (self._run_dir / DIRECTORY).exists()):  # which spares a run without a store its imports
+            return []
+        return run_briefly(lambda: _list_records(RemoteFS(store or str(self._run_dir))), TIMEOUT_S) or []
+
+    def add(self, store: str, training: int, earlier: Collection[str], has_joined: bool = True) -> tuple[int, int]:
         """Count a restart of the whole run.
 
         Args:
             store: The checkpoint store, or "".
             training: The number of the program's current training.
-            incarnation: The id of the group's process whose failure has caused the restart.
+            earlier: What `read` has returned when the group started whose failure has caused the restart.
+            has_joined: Whether the run is known to be this launch's. Otherwise no other launch learns of the restart.
 
         Returns:
             The number of restarts since the newest checkpoint, and that checkpoint's step or 0.
         """
-        self._failed_groups.clear()
         newest = self._newest_checkpoint(store, training)
         checkpoint = f"{training}-{newest.step}-{newest.round}"
-        own = f"{DIRECTORY}/{checkpoint}.{incarnation}"
-        stored = run_briefly(lambda: _record(RemoteFS(store or str(self._run_dir)), own, checkpoint), TIMEOUT_S)
-        self._records |= {own, *(stored or ())}
-        return sum(_checkpoint_of(name) == checkpoint for name in self._records), newest.step
+        number = _highest_number({*earlier, *self._counted}, checkpoint) + 1
+        own = f"{DIRECTORY}/{checkpoint}.{number}"
+        self._counted.add(own)
+        if has_joined:
+            run_briefly(lambda: _record(RemoteFS(store or str(self._run_dir)), own, checkpoint), TIMEOUT_S)
+        return number, newest.step
 
     def _newest_checkpoint(self, store: str, training: int) -> CommitId:
         on_disk = checkpoint_files.newest_unverified_commit(training_location(self._run_dir, training))
@@ -68,15 +80,18 @@ class RestartCount:
         return max(on_disk, stored or NO_COMMIT)
 
 
-def _checkpoint_of(name: str) -> str:
-    return match[1] if (match := _RECORD.fullmatch(name)) else ""
+def _highest_number(names: Collection[str], checkpoint: str) -> int:
+    matches = filter(None, map(_RECORD.fullmatch, names))
+    return max((int(match["number"]) for match in matches if match["checkpoint"] == checkpoint), default=0)
 
 
-def _record(remote: RemoteFS, own: str, checkpoint: str) -> list[str]:
-    """Write a restart's file, and delete those of other checkpoints. Return the names of all that there were."""
+def _list_records(remote: RemoteFS) -> list[str]:
+    return [name for name in remote.files(DIRECTORY) if _RECORD.fullmatch(name)]
+
+
+def _record(remote: RemoteFS, own: str, checkpoint: str) -> None:
+    """Write a restart's file, and delete those of other checkpoints."""
     remote.write(own, b"")
-    names = [name for name in remote.files(DIRECTORY) if _checkpoint_of(name)]
-    for name in names:
-        if _checkpoint_of(name) != checkpoint:
+    for name in _list_records(remote):
+        if not name.startswith(f"{DIRECTORY}/{checkpoint}."):
             remote.remove(name)
-    return names

@@ -31,6 +31,8 @@ STOP_SIGNALS = (
 """The signals that make a run write a checkpoint and exit."""
 NOTICE_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
 """Those of them that only announce the end of a job, so that a program can requeue it."""
+EXTEND_SIGNAL = signal.SIGWINCH
+"""Tells a launched rank that a stop has extra time. A process ignores it by default, and a rank has no terminal."""
 
 AFTER_GRACE_S = 5.0
 """Extra time after `checkpoint.stop_grace_s` before ranks that were asked to stop are killed."""
@@ -40,6 +42,9 @@ ONE_PRESS_S = 1.0
 """Signals within this many seconds count as one Ctrl-C, which may be delivered through several processes."""
 
 Handler = Callable[[int, FrameType | None], None]
+
+_stop_tokens: list[StopToken] = []
+"""The tokens of this process's runs."""
 
 
 class KeyPressTracker:
@@ -201,6 +206,16 @@ def ignore_stop_signals() -> None:
             signal.signal(number, signal.SIG_IGN)
 
 
+def extend_grace_on_request() -> None:
+    """Make `EXTEND_SIGNAL` extend the grace period of this process's runs, in whichever thread they are."""
+
+    def extend(number: int, frame: FrameType | None) -> None:
+        for token in _stop_tokens:
+            token.extend()
+
+    signal.signal(EXTEND_SIGNAL, extend)
+
+
 def install_graceful_stop(token: StopToken) -> Callable[[], None]:
     """Make stop signals request an orderly stop through the token. A second Ctrl-C exits immediately.
 
@@ -224,6 +239,7 @@ def install_graceful_stop(token: StopToken) -> Callable[[], None]:
             with contextlib.suppress(OSError):  # print isn't safe inside a signal handler
                 os.write(1, b"stopping after this step\n")
 
+    _stop_tokens.append(token)
     shield_loader_workers(stop)  # and those of the script's own pools
     if SignalRelay.installed and not in_main_thread():
         return SignalRelay.installed.subscribe(stop)

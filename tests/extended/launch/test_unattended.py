@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import time
 from pathlib import Path
 
 from endings import command, ended, start
@@ -11,6 +12,7 @@ from runs import Shell, eventually
 from outlast.errors import EXIT_HALTED
 from outlast.launch.restart_policy import MAX_RESTARTS
 from outlast.tools.runs.report import EXIT_RUN_FAILED
+from outlast.utils.signals import AFTER_GRACE_S
 
 
 def launch(host: Path, flags: str = "--data-parallel 1", has_store: bool = True, **env: object) -> Shell:
@@ -68,3 +70,28 @@ def test_a_stop_ends_all_hosts_of_a_pool_without_losing_a_step(tmp_path: Path) -
     assert status["step"] == status["checkpoint_step"] > 0
     ended(command(tmp_path / "laptop", "outlast rm ../store --all --yes"))
     assert not [path for path in tmp_path.glob("store/**/*") if path.is_file()]
+
+
+def test_a_stop_outlasts_the_grace_period_of_a_signal(tmp_path: Path) -> None:
+    host = launch(tmp_path / "a", "--data-parallel 1 --checkpoint.stop_grace_s=1", WAIT_AT=6)
+    eventually(lambda: "trained step 6" in host.output(), "the long step")
+    ended(command(tmp_path / "laptop", "outlast stop ../store"))
+    eventually(lambda: "outlast stop: training stops" in host.output(), "the launcher notices the stop")
+    time.sleep(2 + AFTER_GRACE_S)
+    (tmp_path / "a/continue").touch()
+    ended(host, EXIT_HALTED)
+    assert (
+        json.loads(ended(command(tmp_path / "laptop", "outlast status ../store --json"), EXIT_HALTED))[
+            "checkpoint_step"
+        ]
+        == 6
+    )
+
+
+def test_a_run_whose_checkpoints_are_freed_is_not_trained_again(tmp_path: Path) -> None:
+    ended(launch(tmp_path / "a", EVERY=100))
+    ended(command(tmp_path / "laptop", "outlast rm ../store --yes"))
+    assert not [*tmp_path.glob("store/checkpoints/*")]
+    output = ended(launch(tmp_path / "b", EVERY=100), 2)
+    assert "that checkpoint was deleted" in output and "trained step" not in output
+    ended(command(tmp_path / "laptop", "outlast status ../store"))

@@ -11,31 +11,46 @@ from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.store_ownership import is_abandoned
 
 
+def fail(count: RestartCount, store: str) -> tuple[int, int]:
+    """Count the failure of a group that has started just now."""
+    return count.add(store, 1, count.read(store))
+
+
 def test_the_count_spans_hosts_and_begins_anew_with_each_checkpoint(tmp_path: Path) -> None:
     store = str(tmp_path / "store")
     first, second = RestartCount(tmp_path / "a"), RestartCount(tmp_path / "b")
-    assert [first.add(store, 1, "a1"), first.add(store, 1, "a2"), second.add(store, 1, "b1")] == [
-        (1, 0),
-        (2, 0),
-        (3, 0),
-    ]
-    assert first.add(store, 1, "b1") == (3, 0), "each host of a group reports that group's failure"
+    assert [fail(first, store), fail(first, store), fail(second, store)] == [(1, 0), (2, 0), (3, 0)]
     write_checkpoint(tmp_path / "a", 4)
     CheckpointStore(store).send(checkpoint_path(tmp_path / "a", 4), 4)
-    assert second.add(store, 1, "b2") == (1, 4)
-    assert [path.name for path in Path(store, "restarts").iterdir()] == ["1-4-0.b2"]
+    assert fail(second, store) == (1, 4)
+    assert [path.name for path in Path(store, "restarts").iterdir()] == ["1-4-0.1"]
+
+
+def test_hosts_that_fail_together_make_one_restart(tmp_path: Path) -> None:
+    store = str(tmp_path / "store")
+    hosts = [RestartCount(tmp_path / str(number)) for number in range(MAX_RESTARTS)]
+    for expected in (1, 2):
+        at_start = [host.read(store) for host in hosts]
+        assert {host.add(store, 1, seen)[0] for host, seen in zip(hosts, at_start, strict=True)} == {expected}
+
+
+def test_a_launch_that_may_be_another_runs_uses_up_no_restart(tmp_path: Path) -> None:
+    store = str(tmp_path / "store")
+    other = RestartCount(tmp_path / "other")
+    assert [other.add(store, 1, other.read(store), has_joined=False)[0] for _ in range(2)] == [1, 2]
+    assert fail(RestartCount(tmp_path / "own"), store) == (1, 0)
 
 
 def test_a_store_that_fails_leaves_the_count_of_this_launch(tmp_path: Path) -> None:
     (tmp_path / "store").write_text("not a directory")
     count = RestartCount(tmp_path)
-    assert [count.add(str(tmp_path / "store"), 1, name)[0] for name in "ab"] == [1, 2]
+    assert [fail(count, str(tmp_path / "store"))[0] for _ in range(2)] == [1, 2]
 
 
 def test_groups_that_fail_together_make_one_restart(tmp_path: Path) -> None:
     count = RestartCount(tmp_path)
     assert [count.have_all_failed(group, [0, 1]) for group in (0, 0, 1)] == [False, False, True]
-    count.add("", 1, "a")
+    count.forget_failures()
     assert not count.have_all_failed(0, [0, 1])
 
 

@@ -269,6 +269,7 @@ class HostPool(ReplicaPool):
         if ending:
             cause = transitions.root_cause(ending.group)
             if transitions.counts_as_failure(ending.group):
+                self._note_error(group, cause.rank, cause.code, cause.detail)
                 self._count_failure(group, cause.code)
             decision = transitions.after_ending(ending.group, self._id, group.failures)
             reason = self._describe(ending.group, decision.reason)

@@ -4,7 +4,7 @@ import contextlib
 import dataclasses
 import json
 import shutil
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from outlast.config import DEFAULT_TRAINER
 from outlast.config.flags import UnknownArgumentError
@@ -19,6 +19,7 @@ from outlast.launch.options import LaunchOptions, build_options, check_gpus
 from outlast.launch.run_dir_choice import choose_run_dir
 from outlast.launch.run_directory import RunDirectory
 from outlast.launch.setting_sources import with_stored_run
+from outlast.launch.stop_watcher import check_not_stopped
 from outlast.launch.supervisor import Supervisor
 from outlast.state.storage import checkpoint_files, rollback
 from outlast.trainer.config import Config
@@ -78,11 +79,14 @@ def launch_command(
         if not shutil.which(e.argument):
             raise
         raise ConfigError(f"{e}, or put the command first: outlast launch {e.argument} [OPTIONS] -- ARGS") from None
-    with reporting_failed_start(options):
-        return _supervise(options, args, preload, entry)
+    check_not_stopped(options.run_dir, options.config.checkpoint.store)
+    with reporting_failed_start(options) as on_started:
+        return _supervise(options, args, preload, entry, on_started)
 
 
-def _supervise(options: LaunchOptions, args: Sequence[str], preload: Sequence[str], entry: str) -> int:
+def _supervise(
+    options: LaunchOptions, args: Sequence[str], preload: Sequence[str], entry: str, on_started: Callable[[], None]
+) -> int:
     """Prepare the corpus and the run directory, and run the groups."""
     check_gpus(options, shards=True)
     from outlast.trainer.corpus.build import check_inputs  # imports numpy, which `--help` doesn't need
@@ -109,6 +113,8 @@ def _supervise(options: LaunchOptions, args: Sequence[str], preload: Sequence[st
             for suspect in rollback.stored_suspects(directory.path):
                 print(f"outlast launch: warning: {suspect.describe(directory.path)}")
             return EXIT_OK
-        code = Supervisor(options, directory, address, preload, entry).run()
+        launcher = Supervisor(options, directory, address, preload, entry)
+        on_started()
+        code = launcher.run()
         ignore_stop_signals()
         return code
