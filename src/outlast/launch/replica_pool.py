@@ -133,7 +133,7 @@ class ReplicaPool:
         return self._replaced_restarts + sum(g.restarts for g in self.groups)
 
     @property
-    def _store(self) -> str:
+    def store(self) -> str:
         """The run's checkpoint store, or ""."""
         return self._loop.progress.store or self.options.config.checkpoint.store
 
@@ -396,7 +396,7 @@ class ReplicaPool:
             return
         member.state, member.pid, member.handle = "running", handle.pid, handle
         if member is group.members[0]:
-            self._earlier_restarts[group.number] = self._counter.submit(self._restart_count.read, self._store)
+            self._earlier_restarts[group.number] = self._counter.submit(self._restart_count.read, self.store)
         if group.mark_running_if_forked() and group.members[0].rank == 0:
             pids = {"pids": [m.pid for m in group.members]} if len(group.members) > 1 else {}
             self._loop.emit("spawn", group=group.number, pid=group.pid, **pids)
@@ -498,7 +498,7 @@ class ReplicaPool:
         member = self._loop.member(failed.name, failed.incarnation)
         may_have_peers = self.options.with_others or self.options.lighthouse or progress.members - {*self.numbers}
         earlier = self._earlier_restarts.get(failed.number)
-        add = partial(self._restart_count.add, self._store, self._loop.training, has_joined=bool(progress.reached))
+        add = partial(self._restart_count.add, self.store, self._loop.training, has_joined=bool(progress.reached))
 
         def count() -> tuple[int, int] | None:
             if may_have_peers and self._exit_notifier.has_peer([member], PEER_QUERY_TIMEOUT_S):

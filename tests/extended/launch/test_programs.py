@@ -102,7 +102,7 @@ if launch_context.group == 1:  # the leader has no time limit to begin with
     open("exported", "w").close()
 """
     (tmp_path / "train.py").write_text(TRAINING + body)
-    impatient = "import runpy, outlast.launch.supervisor as s; s.FINISH_TIMEOUT_S = 0.2\n"
+    impatient = "import runpy, outlast.launch.shutdown as s; s.FINISH_TIMEOUT_S = 0.2\n"
     (tmp_path / "impatient.py").write_text(impatient + "runpy.run_module('outlast.cli', run_name='__main__')")
     words = ["-m", "impatient", "launch", "train.py", "--groups=2", "--page=off", "--run-dir=run"]
     words.append("--fault_tolerance.min_replica_size=2")  # so that g0 doesn't finish while g1 is starting
