@@ -65,8 +65,8 @@ def test_a_later_launch_reopens_a_run_unless_it_fails_before_it_joins(
     fill(Path(store), {"outputs/_finished/8"})
     add_launch(store, run.t + 100, code, "any words")
     assert status(capsys, store)[1]["state"] == state
-    if code == 1:
-        assert audit_command([store]) == 0
+    audit_command([store])
+    assert "the run has failed" not in capsys.readouterr().out
 
 
 def test_a_rerun_that_has_joined_and_fails_leaves_the_run_failed(tmp_path: Path, capsys: Capture) -> None:
@@ -77,7 +77,8 @@ def test_a_rerun_that_has_joined_and_fails_leaves_the_run_failed(tmp_path: Path,
     fill(Path(store), {"outputs/_finished/8"})
     add_launch(store, run.t, 1, "the export has failed")
     assert status(capsys, store)[0] == EXIT_RUN_FAILED
-    assert audit_command([store]) == 1
+    audit_command([store])
+    assert "the run has failed" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("order", [1, -1])
