@@ -1,4 +1,9 @@
-"""What a launch means for one training, as a value that an integration passes to its parts. Imports no torch."""
+"""The circumstances of one training: how its process was started, and where its checkpoints go. Imports no torch.
+
+A program may train several times, as a sweep does, and each of these trainings has its own run directory and store.
+The process-wide `LaunchContext` changes from one to the next. So an integration (transformers, Lightning or torchtitan)
+takes this frozen copy when the script enters it, and passes the copy to its parts.
+"""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -8,17 +13,17 @@ from outlast.config.rank_plan import RankPlan
 
 @dataclass(frozen=True)
 class TrainingContext:
-    """The result of `LaunchContext.training_context`, which an integration calls where the script enters it.
+    """The circumstances of one training, as `LaunchContext.training_context` returns them.
 
     Attributes:
         plan: What this process was told to run.
         number: The training's number in a launched program, from 1.
         run_dir: Its run directory, if the launcher has named one.
-        store: Its store, or "".
+        store: The checkpoint store to which it uploads, or "".
         ddp_ranks: The number of DDP ranks whose result the trainer must compute, if `--data-parallel` promises it.
         is_launched: Whether a launcher has started this process as a rank of a replica group.
-        is_semi_sync: Whether training is semi-synchronous.
-        is_unmodified: Whether outlast has called `survive` for the script.
+        is_semi_sync: Whether training is semi-synchronous, as with DiLoCo.
+        is_unmodified: Whether the script doesn't call outlast, so that outlast has called `survive` for it.
         is_replay: Whether `outlast replay` or `outlast rehearse` runs the script.
         has_finished_runs: Whether this process has finished a run before, or has found one finished.
     """
@@ -36,6 +41,10 @@ class TrainingContext:
 
     @property
     def starting_store(self) -> str:
-        """The store that has the training's starting point, or ""."""
-        # Without a launcher, a later training's place in the store is known only once its model is loaded.
-        return "" if self.is_replay or (self.has_finished_runs and not self.is_launched) else self.store
+        """The store in which to look for the checkpoint that the training starts from, or "" to look in none."""
+        if self.is_replay:
+            return ""
+        if self.has_finished_runs and not self.is_launched:
+            # Without a launcher, a later training's place in the store is known only once its model is loaded.
+            return ""
+        return self.store

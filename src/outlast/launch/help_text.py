@@ -1,10 +1,14 @@
-"""The help of `outlast launch`: a summary, and a full list from the docstrings of the options and settings."""
+"""The help of `outlast launch`.
+
+`--help` prints a short summary that is written out below. `--help-all` lists every flag. Each flag is a field of a
+dataclass, so that list is generated from the fields' names, types, defaults and docstrings.
+"""
 
 import dataclasses
 import shutil
 import textwrap
 import typing
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any, Literal
 
 from outlast.config import Settings
@@ -50,6 +54,8 @@ _METAVARS = {
     "chaos": "SCHEDULE",
     "survive": "true|false|NAME=VALUE,...",
 }
+"""What stands for an option's value in the help, where its type would say too little."""
+_TYPE_PLACEHOLDERS = {bool: "true|false", int: "N", float: "NUMBER", str: "TEXT"}
 _SET_BY_LAUNCHER = (
     "job.run_dir",
     "parallelism.data_parallel_shard_degree",
@@ -62,51 +68,88 @@ _SET_BY_LAUNCHER = (
 
 def exit_if_help(sources: Sources, settings: type[Settings], shows_all: bool = False) -> None:
     """Print the summary for `--help`, or all options and these settings for `--help-all` or `shows_all`, and exit."""
-    if sources.has_flag(*HELP_FLAGS):
-        print(_format_all(settings) if shows_all or sources.has_flag("--help-all") else f"{_USAGE}\n\n{_SUMMARY}")
-        raise SystemExit(EXIT_OK)
+    if not sources.has_flag(*HELP_FLAGS):
+        return
+    if shows_all or sources.has_flag("--help-all"):
+        print(_format_all(settings))
+    else:
+        print(f"{_USAGE}\n\n{_SUMMARY}")
+    raise SystemExit(EXIT_OK)
 
 
 def _format_all(settings: type[Settings]) -> str:
-    lines, defaults = [_USAGE, "", "options:"], settings()
-    for f, kind, description in _described_fields(LaunchConfig):
-        value = "" if kind is bool else f" {_METAVARS.get(f.name) or _placeholder(kind)}"
-        lines += _entry(f"{flag_of(f.name)}{value}", f.default if kind is not bool else None, description)
-    lines += ["", "options of a script:"]
-    for f, _, description in _described_fields(ScriptOptions):
-        lines += _entry(f"{flag_of(f.name)} {_METAVARS.get(f.name, 'N')}", None, description)
-    hidden = (*IGNORED_SETTINGS, *_SET_BY_LAUNCHER) if settings is Settings else ()
+    """Return the text of `--help-all`."""
+    lines = [_USAGE]
+    lines += ["", "options:", *_launcher_option_lines()]
+    lines += ["", "options of a script:", *_script_option_lines()]
+    is_for_script = settings is Settings  # a trainer has a subclass
+    hidden_keys = (*IGNORED_SETTINGS, *_SET_BY_LAUNCHER) if is_for_script else ()
+    defaults = settings()
     for section in dataclasses.fields(settings):
-        values, entries = getattr(defaults, section.name), list[str]()
-        for f, kind, description in _described_fields(type(values)):
-            if (key := f"{section.name}.{f.name}") not in hidden:
-                entries += _entry(f"--{key}={_placeholder(kind)}", getattr(values, f.name), description)
-        lines += ["", f"{section.name} settings:", *entries] if entries else []
+        section_lines = _setting_lines(section.name, getattr(defaults, section.name), hidden_keys)
+        if section_lines:
+            lines += ["", f"{section.name} settings:", *section_lines]
     return "\n".join(lines)
+
+
+def _launcher_option_lines() -> list[str]:
+    """Return the help of the options that apply to every launch."""
+    lines: list[str] = []
+    for field, kind, description in _described_fields(LaunchConfig):
+        flag = flag_of(field.name)
+        if kind is bool:  # a switch takes no value
+            lines += _flag_lines(flag, None, description)
+        else:
+            placeholder = _METAVARS.get(field.name) or _placeholder(kind)
+            lines += _flag_lines(f"{flag} {placeholder}", field.default, description)
+    return lines
+
+
+def _script_option_lines() -> list[str]:
+    """Return the help of the options that apply only to a script. Their descriptions state the defaults."""
+    lines: list[str] = []
+    for field, _, description in _described_fields(ScriptOptions):
+        placeholder = _METAVARS.get(field.name, "N")
+        lines += _flag_lines(f"{flag_of(field.name)} {placeholder}", None, description)
+    return lines
+
+
+def _setting_lines(section: str, defaults: Any, hidden_keys: Collection[str]) -> list[str]:
+    """Return the help of one section of the settings, given its name and its dataclass with the default values."""
+    lines: list[str] = []
+    for field, kind, description in _described_fields(type(defaults)):
+        key = f"{section}.{field.name}"
+        if key not in hidden_keys:
+            lines += _flag_lines(f"--{key}={_placeholder(kind)}", getattr(defaults, field.name), description)
+    return lines
 
 
 def _described_fields(cls: type) -> Iterator[tuple[dataclasses.Field[Any], Any, str]]:
     """Yield each field of a dataclass with its type and docstring."""
     kinds, descriptions = typing.get_type_hints(cls), field_descriptions(cls)
-    for f in dataclasses.fields(cls):
-        yield f, kinds[f.name], descriptions.get(f.name, "")
+    for field in dataclasses.fields(cls):
+        yield field, kinds[field.name], descriptions.get(field.name, "")
 
 
 def _placeholder(kind: Any) -> str:
     """Return what stands for a flag's value in the help, such as `N` or `lan|wan|NUMBER`."""
-    names = {bool: "true|false", int: "N", float: "NUMBER", str: "TEXT"}
-    return "|".join(
-        "|".join(filter(None, map(str, typing.get_args(k))))
-        if typing.get_origin(k) is Literal
-        else names.get(k, "A,B,...")
-        for k in union_members(kind)
-        if k is not type(None)
-    )
+    alternatives: list[str] = []
+    for member in union_members(kind):
+        if typing.get_origin(member) is Literal:
+            choices = [str(choice) for choice in typing.get_args(member) if choice != ""]
+            alternatives.append("|".join(choices))
+        elif member is not type(None):
+            alternatives.append(_TYPE_PLACEHOLDERS.get(member, "A,B,..."))  # any other type is a list
+    return "|".join(alternatives)
 
 
-def _entry(flag: str, default: Any, description: str) -> list[str]:
+def _flag_lines(flag: str, default: Any, description: str) -> list[str]:
     """Return the help lines of one flag: its name and default, then its wrapped description."""
-    shown = "" if default in (None, "", ()) else f"  (default: {toml_value(default)})"
-    width, indent = max(60, min(shutil.get_terminal_size((120, 0)).columns, 120)), " " * 6
+    heading = f"  {flag}"
+    if default not in (None, "", ()):
+        heading += f"  (default: {toml_value(default)})"
+    terminal_width = shutil.get_terminal_size(fallback=(120, 0)).columns
+    width = max(60, min(terminal_width, 120))
+    indent = " " * 6
     body = textwrap.wrap(description, width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)
-    return [f"  {flag}{shown}", *body]
+    return [heading, *body]

@@ -1,7 +1,11 @@
-"""The ports of `fault_tolerance.port_range` that the processes of one launcher use.
+"""The ports on which the processes of one launcher listen, if a firewall limits them to `fault_tolerance.port_range`.
 
-Each rank takes the first free port of the range. In a pool, one further port is kept from the ranks, because any host
-may have to run the lighthouse.
+Each rank takes the first free port of the range when it starts. The launcher counts how many ports its host needs,
+rejects a range that is too small, and reserves that many. A reservation is a socket that is bound but doesn't listen.
+It keeps the kernel from giving the port to an outgoing connection, yet lets a rank listen there.
+
+In a pool, which is a run whose hosts come and go (`--with-others`), any host may have to run the lighthouse. So each
+host reserves one further port, and keeps its ranks from taking that one.
 """
 
 import socket
@@ -44,6 +48,7 @@ def check_enough_ports(options: LaunchOptions, num_groups: int) -> None:
 
 
 def _describe_needs(needs: Mapping[str, int]) -> str:
+    """Return a text such as "3 (2 for its ranks, 1 for the lighthouse)"."""
     purposes = ", ".join(f"{count} for {purpose}" for purpose, count in needs.items())
     return f"{sum(needs.values())} ({purposes})"
 
@@ -76,8 +81,8 @@ class HostPorts:
         host: An address of this host.
 
     Attributes:
-        reserved: Those ports. In a pool, the lighthouse's is the last.
-        rank_env: The environment variables that keep the ranks from taking that one.
+        reserved: The reserved ports. In a pool, the last one is for the lighthouse.
+        rank_env: The environment variables that keep the ranks from taking the lighthouse's port.
 
     Raises:
         ConfigError: The range has too few free ports.
@@ -85,8 +90,12 @@ class HostPorts:
 
     def __init__(self, options: LaunchOptions, host: str) -> None:
         self._settings = options.config.fault_tolerance
-        self.reserved = _choose_ports(options, host) if self._settings.ports and not options.ray else []
-        self.rank_env = {LIGHTHOUSE_PORT: str(self.reserved[-1])} if self.reserved and options.with_others else {}
+        self.reserved: list[int] = []
+        if self._settings.ports and not options.ray:
+            self.reserved = _choose_ports(options, host)
+        self.rank_env: dict[str, str] = {}
+        if self.reserved and options.with_others:
+            self.rank_env[LIGHTHOUSE_PORT] = str(self.reserved[-1])
         self._reservations: list[socket.socket] = []
         for port in self.reserved:
             with suppress(OSError):  # another launch on this host has just taken it
@@ -104,7 +113,9 @@ class HostPorts:
         """
         if not self.reserved:
             return self.endpoint(host, free_port(host))
-        with listen(host, [self.reserved[-1], *reversed(self._settings.ports)]) as sock:
+        # If its own port is taken, search from the end of the range, because the ranks search from the start.
+        candidates = [self.reserved[-1], *reversed(self._settings.ports)]
+        with listen(host, candidates) as sock:
             return self.endpoint(host, sock.getsockname()[1])
 
     def close(self) -> None:
@@ -114,6 +125,7 @@ class HostPorts:
 
 
 def _choose_ports(options: LaunchOptions, host: str) -> list[int]:
+    """Return as many free ports of the range as this host needs, or raise `ConfigError` if there are too few."""
     ft = options.config.fault_tolerance
     needs = port_needs(options)
     needed = sum(needs.values())
@@ -123,6 +135,8 @@ def _choose_ports(options: LaunchOptions, host: str) -> list[int]:
             f"fault_tolerance.port_range = {ft.port_range!r} has {pluralize(len(ports), 'free port')}, but this host "
             f"needs {_describe_needs(needs)}; widen the range"
         )
-    if options.with_others:  # at random, because other launches on this host may have the same range
-        ports[-1] = free_port(host, ft.ports[ft.ports.index(ports[-1]) :])
+    if options.with_others:
+        # Choose the lighthouse's port at random, because other launches on this host may have the same range.
+        rest_of_range = ft.ports[ft.ports.index(ports[-1]) :]
+        ports[-1] = free_port(host, rest_of_range)
     return ports

@@ -1,4 +1,12 @@
-"""The network operations of a simulated replica: quorums, rendezvous, collectives and state transfers."""
+"""The network operations of a simulated replica: quorums, rendezvous, collectives and state transfers.
+
+The step protocol does no I/O. It yields *effects*, such as "request a quorum", and gets their results back. In a real
+run, sockets perform them. Here they are performed in the simulator's `World`, in virtual time and under random faults.
+
+A method that has to wait is a generator. `reply = yield seconds` waits that long at most, and gives the message that
+has arrived meanwhile or else a `Failed`. A bare `yield seconds` lets the time pass. A request carries `self.ticket`,
+the number of the wait that its reply belongs to.
+"""
 
 import math
 from typing import Any
@@ -13,6 +21,10 @@ from outlast.sim.world import World
 
 MAX_UNASKED_S = 1.0
 """How long after its last request to the lighthouse a group may begin a step, and so keep a joiner waiting."""
+_HEARTBEATS_BEFORE_RETRY = 3
+"""How many heartbeats the lighthouse must receive before a failed quorum request is repeated."""
+_TRANSFER_PARTS = 3
+"""A state is downloaded in this many parts, between which its donors may fail."""
 
 
 class ReplicaIO(SimProcess):
@@ -35,60 +47,77 @@ class ReplicaIO(SimProcess):
 
     def quorum(self, effect: effects.RequestQuorum) -> SimCoroutine:
         """Request a quorum. After a failure, wait until the lighthouse has received a few heartbeats."""
-        w = self.world
+        world = self.world
         if effect.local_key:
             return self.local_quorum(effect)
-        self.requested_at = w.now
-        if self.late_quorum is not None and w.rng.random() < 0.5:
+        self.requested_at = world.now
+        if self.late_quorum is not None and world.rng.random() < 0.5:  # a delayed reply to an earlier request
             late, self.late_quorum = self.late_quorum, None
-            w.log(self, f"a late quorum arrives: {late.key}")
-            yield w.delay()
+            world.log(self, f"a late quorum arrives: {late.key}")
+            yield world.delay()
             self.quorum_number = late.number
             return late
-        w.ask_lighthouse(self, self.ticket, effect.request)
-        result = yield w.times.ask
+        world.ask_lighthouse(self, self.ticket, effect.request)
+        result = yield world.times.ask
         if isinstance(result, NumberedQuorum):
-            number, members = int(result.key.split(".")[0]), [p.name for p in result.participants]
-            before, self.last_membership = self.last_membership, (number, members)
-            if number > before[0] or members == before[1]:
+            if self._accept_membership(result):
                 self.quorum_number = result.number
                 return result
             result = Failed("the lighthouse has restarted and may not know all members yet")
-        beats, since = 0, w.now
-        while beats < 3:
-            if w.now - since > w.times.lighthouse:
-                return Failed(result.reason, permanent=True)
-            yield w.times.beat
-            beats += int(w.beats(self))
-        return result
+        is_reachable = yield from self._wait_for_heartbeats()
+        return result if is_reachable else Failed(result.reason, permanent=True)
+
+    def _accept_membership(self, quorum: NumberedQuorum) -> bool:
+        """Remember a quorum's ID and members, and return whether the quorum can be trusted.
+
+        A lighthouse raises the ID whenever the members change. Other members without a higher ID mean a restart.
+        """
+        last_id, last_members = self.last_membership
+        quorum_id = int(quorum.key.split(".")[0])
+        members = [participant.name for participant in quorum.participants]
+        self.last_membership = (quorum_id, members)
+        return quorum_id > last_id or members == last_members
+
+    def _wait_for_heartbeats(self) -> SimCoroutine:
+        """Wait until the lighthouse has received a few heartbeats. Return False if that takes too long."""
+        world = self.world
+        beats, since = 0, world.now
+        while beats < _HEARTBEATS_BEFORE_RETRY:
+            if world.now - since > world.times.lighthouse:
+                return False
+            yield world.times.beat
+            if world.beats(self):
+                beats += 1
+        return True
 
     def local_quorum(self, effect: effects.RequestQuorum) -> effects.QuorumResult:
         """Return a quorum of only this group, and check that this neither drops a peer nor keeps a joiner waiting."""
-        w, (_, members) = self.world, self.last_membership
+        world, (_, members) = self.world, self.last_membership
         if members != [self.name]:
-            w.fail("alone", f"{self.name} forms a quorum by itself, although its last one had {members}")
-        if w.now - self.requested_at > MAX_UNASKED_S:
-            w.fail("joiner", f"{self.name} hasn't asked the lighthouse for {w.now - self.requested_at:.1f} s")
-        w.event_counts["local quorum"] += 1
-        w.lighthouse.quorums += 1
-        self.quorum_number = w.lighthouse.quorums
+            world.fail("alone", f"{self.name} forms a quorum by itself, although its last one had {members}")
+        if world.now - self.requested_at > MAX_UNASKED_S:
+            world.fail("joiner", f"{self.name} hasn't asked the lighthouse for {world.now - self.requested_at:.1f} s")
+        world.event_counts["local quorum"] += 1
+        world.lighthouse.quorums += 1
+        self.quorum_number = world.lighthouse.quorums
         return effects.QuorumResult(effect.local_key, [effect.request])
 
     def connect(self, effect: effects.Connect) -> SimCoroutine:
         """Form a simulated process group with the other groups in this step. Return `Failed` if that fails."""
-        w, size = self.world, len(effect.active)
+        world, size = self.world, len(effect.active)
         self.disconnect()
         if size == 1:
             return None
-        yield w.delay()
-        peers = {name: w.by_address(effect.addresses[name]) for name in effect.active if name != self.name}
-        if unreachable := {name: "timed out" for name, peer in peers.items() if peer.dead or w.is_cut(self, peer)}:
-            yield w.between(0.0, w.times.connect)
+        yield world.delay()
+        peers = {name: world.by_address(effect.addresses[name]) for name in effect.active if name != self.name}
+        unreachable = {name: "timed out" for name, peer in peers.items() if peer.dead or world.is_cut(self, peer)}
+        if unreachable:
+            yield world.between(0.0, world.times.connect)
             return Failed("a peer can't be reached", unanswered=len(unreachable), unreachable=unreachable)
-        rendezvous = w.rendezvous_points.setdefault((effect.store, effect.key), Rendezvous(w))
+        rendezvous = world.rendezvous_points.setdefault((effect.store, effect.key), Rendezvous(world))
         slot = Slot(self, self.ticket, self.quorum_number)
         rendezvous.arrive(effect.rank, size, slot)
-        result = yield w.times.connect
+        result = yield world.times.connect
         if not isinstance(result, SimProcessGroup):
             rendezvous.leave(effect.rank, slot)
             return Failed(f"rendezvous: {result.reason}")
@@ -104,32 +133,33 @@ class ReplicaIO(SimProcess):
 
     def set_away(self, effect: effects.SetAway) -> None:
         """Go silent so that the lighthouse doesn't wait for this group, or resume heartbeats."""
-        w = self.world
-        if not effect.reason:
-            self.beat_from = min(self.beat_from, w.now + w.times.beat)
+        world = self.world
+        if not effect.reason:  # the group is back
+            self.beat_from = min(self.beat_from, world.now + world.times.beat)
             return
-        w.last_beat(self, w.now)
+        world.last_beat(self, world.now)
         self.beat_from = math.inf
-        can_leave = w.lighthouse.is_outlast and w.lighthouse.up and not w.is_cut(self, None)
-        if can_leave and not w.unlucky(w.scenario.loss_p):
-            w.after(w.delay(), w.lighthouse.leave, self.name, w.now)
+        # Only outlast's own lighthouse takes a notice of leaving. Any other waits for the heartbeats to expire.
+        can_leave = world.lighthouse.is_outlast and world.lighthouse.up and not world.is_cut(self, None)
+        if can_leave and not world.unlucky(world.scenario.loss_p):
+            world.after(world.delay(), world.lighthouse.leave, self.name, world.now)
 
     def fetch(self, effect: effects.FetchState) -> SimCoroutine:
         """Simulate downloading the requested training state from any peer that has it. Return it, or `Failed`."""
-        w = self.world
+        world = self.world
         snapshot: Snapshot | None = None
         # the donor got its quorum at the same time, and is only now taking the snapshot
-        until = w.now + w.times.exchange
-        while w.now < until and not self.donors(effect):
-            yield w.times.beat
-        for _ in range(3):
-            yield w.scenario.heal_s * w.between(0.1, 0.6)
+        until = world.now + world.times.exchange
+        while world.now < until and not self.donors(effect):
+            yield world.times.beat
+        for _ in range(_TRANSFER_PARTS):
+            yield world.scenario.heal_s * world.between(0.1, 0.6)
             donors = self.donors(effect)
             if not donors:
                 return Failed("no donor has it")
-            silent = min(w.silence(self, donor) for donor in donors)
-            yield min(silent, w.times.exchange)
-            if silent > w.times.exchange:
+            silence_s = min(world.silence(self, donor) for donor in donors)
+            yield min(silence_s, world.times.exchange)
+            if silence_s > world.times.exchange:
                 return Failed("the donors are silent")
             snapshot = snapshot or donors[0].snapshot
         return snapshot
@@ -137,14 +167,17 @@ class ReplicaIO(SimProcess):
     def donors(self, effect: effects.FetchState) -> list[SimProcess]:
         """Return the live peers that can serve the requested snapshot of the training state."""
         candidates = map(self.world.by_address, effect.donors.values())
-        return [d for d in candidates if not d.dead and d.snapshot and self.is_wanted(d.snapshot, effect)]
+        return [
+            peer for peer in candidates if not peer.dead and peer.snapshot and self.is_wanted(peer.snapshot, effect)
+        ]
 
     def fetch_update(self, effect: effects.FetchUpdate | effects.ReplayRound) -> SimCoroutine:
         """Fetch an update that this replica missed."""
-        w = self.world
-        yield w.scenario.heal_s * w.between(0.0, 0.5)
-        donors = [w.by_address(address) for address in effect.donors.values()]
-        cached = [u for d in donors if not d.dead and not w.silence(self, d) for u in d.updates if u.follows(effect)]
+        world = self.world
+        yield world.scenario.heal_s * world.between(0.0, 0.5)
+        donors = [world.by_address(address) for address in effect.donors.values()]
+        reachable = [donor for donor in donors if not donor.dead and not world.silence(self, donor)]
+        cached = [update for donor in reachable for update in donor.updates if update.follows(effect)]
         return cached[0] if cached else Failed(f"no donor has cached the update after step {effect.step}")
 
     @staticmethod

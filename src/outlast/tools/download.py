@@ -1,13 +1,25 @@
-"""`outlast download`, which fetches a run's outputs or a checkpoint's weights from its store, on any system."""
+"""`outlast download`, which fetches a run's outputs or a checkpoint's weights from its store, on any system.
 
+A run's hosts may be gone when the user wants its result. The store has the *outputs*, which are copies of the files
+that the script wrote, and the checkpoints. The command lists the store, downloads into a temporary directory, moves
+the files into place, and reports what is missing.
+
+A download of outputs exits with 0 only if the run has finished and none of them was lost. Weights can be fetched from
+a run that is still training.
+"""
+
+import argparse
 import re
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 from outlast.config.launch_context import training_location
 from outlast.config.store_urls import check_store
 from outlast.errors import EXIT_FAILED, EXIT_OK, UserError, report_exit
+from outlast.events.rollback_log import Rollback
 from outlast.state.outputs.finished import finished_step
 from outlast.state.outputs.index import INDEX, OutputIndex, describe_lost, pending_rollbacks
 from outlast.state.outputs.log_chunks import fetch_outputs, stored_outputs
@@ -22,59 +34,132 @@ from outlast.utils.plain_text import escape_controls
 
 MAX_LISTED = 20
 """The most files that are named for each reason for which the store lacks some."""
+_MODEL_TENSOR = re.compile(r"(rank0/|stage\d+/)?model\.")
+"""Matches the names of a checkpoint's weights. With a mesh, rank 0 stands for replicas that differ."""
+_DROPPED_PREFIX = re.compile(r"^(rank0/)?model\.")
+"""The part of such a name that the model's own state dict doesn't have."""
+
+
+@dataclass(frozen=True)
+class _StoreListing:
+    """What a run's store holds.
+
+    Attributes:
+        outputs: The name of each object under `outputs/` that no rollback has discarded -> its size in bytes.
+        steps: The steps of the valid checkpoints.
+        index: The run's own record of its outputs, which also knows those that never reached the store.
+        rollbacks: The run's rollbacks.
+        final_step: The step at which the run has finished, or None if it hasn't.
+    """
+
+    outputs: dict[str, int]
+    steps: list[int]
+    index: OutputIndex
+    rollbacks: list[Rollback]
+    final_step: int | None
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the run has finished and copied its last outputs."""
+        return self.final_step is not None
+
+    @property
+    def newest_step(self) -> int:
+        """The final step, or else the step of the newest checkpoint, or else 0."""
+        return self.final_step or max(self.steps, default=0)
 
 
 def download_command(args: Sequence[str]) -> int:
     """Run `outlast download`, and return the exit code."""
+    parsed = _parse_args(args)
+    check_store("STORE", parsed.store)
+    store, remote, directory = CheckpointStore(parsed.store), RemoteFS(parsed.store), parsed.directory
+    if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
+        raise UserError(f"{directory} already exists: expected a new or empty directory")
+    listing = _list_store(store, remote)
+    if not (listing.steps or listing.outputs):
+        raise UserError(f"{store.address} has no outputs and no checkpoint: expected a run's checkpoint.store")
+    if parsed.weights or parsed.step is not None:
+        step = listing.newest_step if parsed.step is None else parsed.step
+        return _download_weights(store, listing, step, directory)
+    return _download_outputs(store.address, listing, directory)
+
+
+def _parse_args(args: Sequence[str]) -> argparse.Namespace:
     parser = Parser("outlast download", description="Fetch the files that a run has written, from its store.")
     parser.add_argument("store", metavar="STORE", help="the run's checkpoint.store")
     parser.add_argument("directory", metavar="DIR", type=Path, help="a new or empty directory")
     parser.add_argument("--weights", action="store_true", help="fetch a checkpoint's weights as model.safetensors")
     parser.add_argument("--step", type=int, help="the checkpoint's step, which implies --weights (default: the newest)")
-    parsed = parser.parse_args(args)
-    wants_weights = parsed.weights or parsed.step is not None
-    check_store("STORE", parsed.store)
-    store, remote, directory = CheckpointStore(parsed.store), RemoteFS(parsed.store), parsed.directory
-    if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
-        raise UserError(f"{directory} already exists: expected a new or empty directory")
+    return parser.parse_args(args)
+
+
+def _list_store(store: CheckpointStore, remote: RemoteFS) -> _StoreListing:
     with explain_read_errors(store.address):
-        objects = {name.removeprefix("outputs/"): size for name, size in remote.files("outputs").items()}
-        steps, stored = store.valid_steps(), {*objects}
+        sizes = {name.removeprefix("outputs/"): size for name, size in remote.files("outputs").items()}
+        steps = store.valid_steps()
         index, rollbacks = OutputIndex.read(store.address), store.rollbacks()
-        stored -= index.discarded(stored, pending_rollbacks(store.address, rollbacks), steps).keys()
-    if not (steps or stored):
-        raise UserError(f"{store.address} has no outputs and no checkpoint: expected a run's checkpoint.store")
-    if wants_weights and run_briefly(CheckpointStore(later := training_location(store.address, 2)).valid_steps):
-        logger.warning(f"warning: these are the weights of the program's first training; its second is in {later}")
-    last_step = finished_step(stored, steps)
-    newest, is_finished = last_step or max(steps, default=0), last_step is not None
-    try:
-        directory.mkdir(parents=True, exist_ok=True)
-        staging = tempfile.TemporaryDirectory(dir=directory)  # so that an interruption leaves no truncated file
-    except OSError as e:
-        raise UserError(f"cannot write to {directory}: {e.strerror}; choose another directory") from None
-    with staging as staged, explain_read_errors(store.address):
-        if wants_weights:
-            what = _fetch_weights(store, steps, newest if parsed.step is None else parsed.step, Path(staged))
-        else:
-            what = _fetch_outputs(store.address, {name: objects[name] for name in stored}, Path(staged))
-        for path in [*Path(staged).iterdir()]:
-            path.rename(directory / path.name)
-    logger.info(f"downloaded {what} to {directory}")
-    if not wants_weights:
-        _list_left_out(index.left_out_by_reason(stored), store.address)
-        _warn_of_aliases(index.directory_aliases(stored), directory)
-    if not is_finished:
-        message = "the run hasn't finished, or hasn't copied its last outputs"
-        if steps:
-            message += f"; its newest checkpoint is of step {newest}"
-            if not wants_weights:
-                message += ", whose weights --weights fetches"
-        report_exit(f"{message}; if no host is running, repeat the launch")
-    if not wants_weights and (lost := index.missing(rollbacks, newest)):
+        names = set(sizes)
+        names -= index.discarded(names, pending_rollbacks(store.address, rollbacks), steps).keys()
+    outputs = {name: sizes[name] for name in names}
+    return _StoreListing(outputs, steps, index, rollbacks, finished_step(outputs, steps))
+
+
+def _download_weights(store: CheckpointStore, listing: _StoreListing, step: int, directory: Path) -> int:
+    """Download the weights of one checkpoint, and return the exit code."""
+    second_store = training_location(store.address, 2)
+    if run_briefly(CheckpointStore(second_store).valid_steps):
+        logger.warning(
+            f"warning: these are the weights of the program's first training; its second is in {second_store}"
+        )
+    with _staging_directory(directory, store.address) as staging:
+        description = _fetch_weights(store, listing.steps, step, staging)
+    logger.info(f"downloaded {description} to {directory}")
+    if not listing.is_finished:
+        _report_unfinished(listing, suggests_weights=False)
+    return EXIT_OK
+
+
+def _download_outputs(store: str, listing: _StoreListing, directory: Path) -> int:
+    """Download the files that the script wrote, report those that are missing, and return the exit code."""
+    with _staging_directory(directory, store) as staging:
+        description = _fetch_outputs(store, listing.outputs, staging)
+    logger.info(f"downloaded {description} to {directory}")
+    names = set(listing.outputs)
+    _list_left_out(listing.index.left_out_by_reason(names), store)
+    _warn_of_aliases(listing.index.directory_aliases(names), directory)
+    if not listing.is_finished:
+        _report_unfinished(listing, suggests_weights=True)
+    if lost := listing.index.missing(listing.rollbacks, listing.newest_step):
         logger.warning(describe_lost(lost))
         return EXIT_FAILED
-    return EXIT_OK if is_finished or wants_weights else EXIT_FAILED
+    return EXIT_OK if listing.is_finished else EXIT_FAILED
+
+
+@contextmanager
+def _staging_directory(directory: Path, store: str) -> Iterator[Path]:
+    """Context manager for a temporary directory to download into, whose files move to `directory` on success.
+
+    An interruption therefore leaves no truncated file.
+    """
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        temporary = tempfile.TemporaryDirectory(dir=directory)
+    except OSError as e:
+        raise UserError(f"cannot write to {directory}: {e.strerror}; choose another directory") from None
+    with temporary as staging, explain_read_errors(store):
+        yield Path(staging)
+        for path in list(Path(staging).iterdir()):
+            path.rename(directory / path.name)
+
+
+def _report_unfinished(listing: _StoreListing, suggests_weights: bool) -> None:
+    message = "the run hasn't finished, or hasn't copied its last outputs"
+    if listing.steps:
+        message += f"; its newest checkpoint is of step {listing.newest_step}"
+        if suggests_weights:
+            message += ", whose weights --weights fetches"
+    report_exit(f"{message}; if no host is running, repeat the launch")
 
 
 def _list_left_out(left_out: Mapping[str, Sequence[str]], store: str) -> None:
@@ -92,6 +177,7 @@ def _warn_of_aliases(aliases: list[list[str]], directory: Path) -> None:
 
 
 def _fetch_outputs(store: str, objects: Mapping[str, int], directory: Path) -> str:
+    """Fetch the outputs that some objects of a store hold, and return a description of them."""
     outputs = stored_outputs(objects)
     for name in sorted(outputs):
         if directory.resolve() not in (directory / name).resolve().parents:
@@ -107,6 +193,7 @@ def _fetch_outputs(store: str, objects: Mapping[str, int], directory: Path) -> s
 
 
 def _fetch_weights(store: CheckpointStore, steps: list[int], step: int, directory: Path) -> str:
+    """Write the weights of a checkpoint to `model.safetensors` in a directory, and return a description of them."""
     if step not in steps:
         available = ", ".join(map(str, reversed(steps))) or "none"
         raise UserError(f"{store.address} has no checkpoint of step {step}; available steps: {available}")
@@ -116,14 +203,14 @@ def _fetch_weights(store: CheckpointStore, steps: list[int], step: int, director
     from outlast.state.checkpoint.state_dict import SavedCheckpoint
 
     with tempfile.TemporaryDirectory(dir=directory) as run_dir:
-        (path := checkpoint_files.checkpoint_path(run_dir, step)).mkdir(parents=True)
+        path = checkpoint_files.checkpoint_path(run_dir, step)
+        path.mkdir(parents=True)
         if problems := store.fetch_into(path, step, lambda _: None):
             raise UserError(f"the checkpoint is damaged: {problems[0]}; choose another with --step")
         saved = SavedCheckpoint.read(run_dir, step)
-        # With a mesh, rank 0 stands for replicas that differ.
-        layout = {name: each for name, each in saved.layout().items() if re.match(r"(rank0/|stage\d+/)?model\.", name)}
+        layout = {name: each for name, each in saved.layout().items() if _MODEL_TENSOR.match(name)}
         weights = {name: torch.empty(shape, dtype=dtype, device="cpu") for name, (shape, dtype) in layout.items()}
         saved.read_into(weights)
-    weights = {re.sub(r"^(rank0/)?model\.", "", name): tensor for name, tensor in weights.items()}
+    weights = {_DROPPED_PREFIX.sub("", name): tensor for name, tensor in weights.items()}
     save_file(weights, directory / "model.safetensors", {"format": "pt"})
     return f"the model of step {step} ({pluralize(len(weights), 'tensor')}; a checkpoint may omit frozen ones)"

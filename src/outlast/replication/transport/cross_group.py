@@ -1,4 +1,15 @@
-"""The abortable process group that carries gradients between replica groups."""
+"""The abortable process group that carries gradients between replica groups.
+
+A peer may die in the middle of a collective. The survivors must then get an error promptly, and form a new process
+group without restarting. `CrossGroupTransport` is such a group. It connects this rank to the rank with the same number
+in each other replica group, so within this file a *rank* is a replica group's position among the members.
+
+There is one primitive, the *swap*: an all-to-all that sends `give[r]` to each peer r and receives `take[r]` from it. It
+runs over TCP or NCCL. The all-reduce (`add`) consists of one or two swaps over TCP. Starting an operation returns a
+`Wait`, a function that blocks until the operation is complete or raises `TransportError`.
+
+The gradient accumulators use the transport through a `TimedExchange`, which chooses each operation's timeout.
+"""
 
 import gc
 import math
@@ -80,7 +91,9 @@ class CrossGroupTransport:
         self._nccl_buffers: dict[futures.Future[str], Sequence[Tensor]] = {}
         """NCCL's operations that have neither succeeded nor been aborted, each with the tensors that it uses."""
         self._rates = deque[int](maxlen=3)
+        """The last measurements of the link's speed, in bytes per second."""
         self._earlier_traffic = (0, 0)
+        """The bytes that were sent and received in earlier process groups."""
 
     # Joining and leaving ---------------------------------------------------------------------------
 
@@ -110,10 +123,11 @@ class CrossGroupTransport:
             }
         except ConnectionError as e:
             raise TransportError(str(e)) from None
-        needs_one = self.uses_nccl or is_loopback(peers[0].endpoint.private[0])  # all members must agree
-        per_peer = 1 if needs_one else max(1, CONNECTIONS // (self.size - 1))
+        # All members must choose the same number of connections, so they all look at the address of member 0.
+        is_one_enough = self.uses_nccl or is_loopback(peers[0].endpoint.private[0])
+        connections_per_peer = 1 if is_one_enough else max(1, CONNECTIONS // (self.size - 1))
         others = {r: peers[r] for r in self._peers()}
-        outgoing, incoming = self._rendezvous.connect(attempt, rank, others, per_peer, missing)
+        outgoing, incoming = self._rendezvous.connect(attempt, rank, others, connections_per_peer, missing)
         self._group = group = TcpGroup(outgoing, incoming, self._threads, self.packer)
         if departure := missing():  # `interrupt` may have found neither the rendezvous nor the group
             raise TransportError(departure)
@@ -174,24 +188,28 @@ class CrossGroupTransport:
             return lambda: None
         peers = list(group.outgoing)
 
-        def start_sum(own: Tensor, give: Mapping[int, Tensor]) -> Wait:
-            summands = {peer: torch.zeros_like(own) for peer in peers}
-            wait = self._start_swap(group, give, summands, timeout_s)
-
-            def wait_and_add() -> None:
-                wait()
-                for summand in summands.values():
-                    own.add_(summand)
-
-            return wait_and_add
-
+        # Integers give the same sum in any order, so each member can add up all tensors by itself, after one swap.
         if tensor.dtype is torch.int64 and (len(peers) == 1 or tensor.nbytes * len(peers) <= MAX_DIRECT_BYTES):
-            return start_sum(tensor, dict.fromkeys(peers, tensor))
-        # Each member sums one part. It waits for that here, because all must start their swaps in the same order.
+            return self._start_sum(group, tensor, dict.fromkeys(peers, tensor), timeout_s)
+
+        # Otherwise each member sums one part (reduce-scatter), and then sends that sum to the others (all-gather).
         parts = dict(enumerate(tensor.view(-1).tensor_split(len(peers) + 1)))
         own_part = parts.pop(rank)
-        start_sum(own_part, parts)()
-        return self._start_swap(group, dict.fromkeys(peers, own_part), parts, timeout_s)
+        wait_for_own_part = self._start_sum(group, own_part, parts, timeout_s)
+        wait_for_own_part()  # here, because all members must start their swaps in the same order
+        return self._start_tcp_swap(group, dict.fromkeys(peers, own_part), parts, timeout_s)
+
+    def _start_sum(self, group: TcpGroup, total: Tensor, give: Mapping[int, Tensor], timeout_s: float) -> Wait:
+        """Start to send `give[r]` to each peer r. Return a function that waits, and adds what they sent to `total`."""
+        summands = {peer: torch.zeros_like(total) for peer in group.outgoing}
+        wait = self._start_tcp_swap(group, give, summands, timeout_s)
+
+        def wait_and_add() -> None:
+            wait()
+            for summand in summands.values():
+                total.add_(summand)
+
+        return wait_and_add
 
     def swap(self, give: Sequence[Tensor], take: Sequence[Tensor], timeout_s: float) -> Wait:
         """Start an all-to-all: send `give[r]` to each peer r, and receive `take[r]` from it. Return a wait function."""
@@ -201,12 +219,13 @@ class CrossGroupTransport:
         peers = list(group.outgoing)
         if nccl:
             wait, received = self._start_nccl_swap(group, nccl, give, take, timeout_s)
-        elif self._copies:
+        elif self._copies:  # GPU tensors travel over TCP through pinned memory
             sent, ready = self._copies.start_copies([give[r] for r in peers])
             received = {r: self._copies.buffer_for(take[r]) for r in peers}
-            wait = self._start_swap(group, dict(zip(peers, sent, strict=True)), received, timeout_s, ready)
-        else:
-            return self._start_swap(group, {r: give[r] for r in peers}, {r: take[r] for r in peers}, timeout_s)
+            outgoing = dict(zip(peers, sent, strict=True))
+            wait = self._start_tcp_swap(group, outgoing, received, timeout_s, ready)
+        else:  # CPU tensors are sent and received in place
+            return self._start_tcp_swap(group, {r: give[r] for r in peers}, {r: take[r] for r in peers}, timeout_s)
 
         def wait_and_copy() -> None:
             wait()
@@ -220,7 +239,7 @@ class CrossGroupTransport:
         """Return the other ranks, starting with the next, so that they don't all send to the same one first."""
         return [(self.rank + i) % self.size for i in range(1, self.size)]
 
-    def _start_swap(
+    def _start_tcp_swap(
         self,
         group: TcpGroup,
         give: Mapping[int, Tensor],
@@ -249,17 +268,20 @@ class CrossGroupTransport:
         return wait
 
     def _check_answers(self, group: TcpGroup) -> None:
+        """Raise `TransportError` if a peer has stopped responding, although its connections are still open."""
         if count := group.count_unanswered(self._times.connect / 2):
             raise TransportError("another group stopped responding", unanswered=count)
 
     # NCCL ------------------------------------------------------------------------------------------
 
     def _connect_nccl(self, group: TcpGroup, store: str, attempt: str) -> None:
+        """Form the NCCL process group, while the TCP connections of `group` reveal any peer that dies meanwhile."""
         self._nccl = nccl = Nccl(timedelta(seconds=self._times.phase), self._device)
         rank, size = self.rank, self.size
 
         def connect() -> None:
-            nccl.connect(connect_store(host_and_port(f"http://{store}"), attempt, nccl.timeout), rank, size)
+            address = host_and_port(f"http://{store}")
+            nccl.connect(connect_store(address, attempt, nccl.timeout), rank, size)
 
         if error := self._wait_for_nccl(group, self._submit(connect)):
             raise TransportError(f"not all {size} groups connected: {error}")
@@ -267,18 +289,22 @@ class CrossGroupTransport:
     def _start_nccl_swap(
         self, group: TcpGroup, nccl: Nccl, give: Sequence[Tensor], take: Sequence[Tensor], timeout_s: float
     ) -> tuple[Wait, dict[int, Tensor]]:
-        """Start a swap as one all-to-all, because NCCL's sends would wait for each other. Return where it arrives.
+        """Start a swap as one all-to-all, because NCCL's sends would wait for each other.
 
         Its tensors are kept until it has succeeded, or until `cancel` has aborted it. torch releases an input when
         `wait()` begins, which is safe only if the stream that allocated it is the one that waits. Here a side stream
         waits, so the next tensor on the training stream could overwrite the data that is being sent.
+
+        Returns:
+            A function that waits for the swap, and the tensor in which each peer's data arrives.
         """
         me = self.rank
-        sizes = [[0 if r == me else len(t) for r, t in enumerate(tensors)] for tensors in (take, give)]
-        incoming = take[me].new_empty(sum(sizes[0]))
+        receive_sizes = [0 if r == me else len(t) for r, t in enumerate(take)]
+        send_sizes = [0 if r == me else len(t) for r, t in enumerate(give)]
+        incoming = take[me].new_empty(sum(receive_sizes))
         outgoing = torch.cat([t.to(incoming.device) for r, t in enumerate(give) if r != me])
         try:
-            work = nccl.backend.alltoall_base(incoming, outgoing, *sizes, AllToAllOptions())
+            work = nccl.backend.alltoall_base(incoming, outgoing, receive_sizes, send_sizes, AllToAllOptions())
         except RuntimeError as e:
             raise TransportError(first_line(e)) from None
 
@@ -296,7 +322,7 @@ class CrossGroupTransport:
                 raise TransportError(error)
             self._nccl_buffers.pop(future, None)  # another thread may have cancelled
 
-        return wait, dict(enumerate(incoming.split(sizes[0])))
+        return wait, dict(enumerate(incoming.split(receive_sizes)))
 
     def _submit(self, call: Callable[[], Any]) -> futures.Future[str]:
         """Run a blocking call of NCCL in a thread that can be abandoned. The result is its error message, or ""."""
@@ -402,6 +428,7 @@ class TimedExchange:
             raise TransportError(ABORTED)
 
     def _announce(self, timeout_s: float) -> float:
+        """Tell the watchdog how long the next operation may block, and return the operation's timeout."""
         if heartbeat := self.heartbeat:
             heartbeat.expect(timeout_s + 2 * self._timeouts.exchange, stuck=self._timeouts.exchange)
         return timeout_s

@@ -1,4 +1,13 @@
-"""Finds incidents and their costs with the code of `outlast audit`, but from only the events that matter to them."""
+"""Finds a run's incidents (faults, joins and leaves) and their costs, without reading all of its events.
+
+`outlast audit` does this from the complete event log, which is too slow for a dashboard that follows a long run. This
+module gives the audit's code only the events that matter, in two stages:
+
+1. `EventSummary` sees each line as it arrives, and drops those of uneventful steps. The rest shows what has happened
+   and when, which the audit calls a *disruption*.
+2. `incidents_between` measures what a disruption has cost. It reads the events around that time, which it finds by
+   binary search in each event file.
+"""
 
 import contextlib
 import itertools
@@ -24,7 +33,11 @@ SETTLED_S = 30.0
 NEAR_S = 1.0
 """Events that are at most this many seconds apart, and concern the same group, belong to the same incident."""
 _MAX_LINES_BEFORE_START = 5000
+"""How far into an event file its `start` event is looked for."""
+_SLOW_SEARCH_S = 0.5
+"""A search for disruptions that takes longer, as after thousands of restarts, isn't repeated at once."""
 _MEMBER = re.compile(rb'"(g[0-9]+:[^"]*)"')
+"""Matches the name of a quorum's member, such as `g0:ID`, in an event's JSON."""
 _RARE_KINDS = frozenset(b"start exit heal undo bucket died chaos lighthouse join leave stop".split())
 
 
@@ -41,42 +54,77 @@ class EventSummary:
 
     def __init__(self) -> None:
         self._kept: dict[str, list[bytes]] = {}
+        """Each file's lines that are kept for good."""
         self._recent: dict[str, list[bytes]] = {}
         """Each file's lines from its newest commit on, which are kept if anything has changed by the next one."""
         self._members: dict[str, list[bytes] | None] = {}
         """The names in each file's newest commit, or None if something has happened since."""
         self._found: dict[bool, list[Disruption]] = {}
+        """The result of the last search, under the value of `is_silent` with which it was made."""
         self._is_stale, self._reuse_until_s = False, 0.0
 
     def add(self, source: str, kind: bytes, line: bytes) -> None:
         """Add the next line of a process's event file."""
         recent = self._recent.setdefault(source, [])
         if kind == b"commit":
-            if (members := _MEMBER.findall(line)) != self._members.get(source):
-                self._kept.setdefault(source, []).extend([*recent, line])
-                self._members[source], self._is_stale, recent[:] = members, True, []
-            else:
-                recent[:] = [line]
-        elif kind in (b"quorum", b"plan"):  # a waiting group repeats them
-            if not any(peek_kind(x) == kind and _MEMBER.findall(x) == _MEMBER.findall(line) for x in recent[1:][-2:]):
+            self._add_commit(source, line)
+        elif kind in (b"quorum", b"plan"):
+            if not _is_repetition(kind, line, recent):
                 recent.append(line)
         elif kind == b"retry":
             self._members[source] = None
-        elif kind in _RARE_KINDS or (kind == b"checkpoint" and (b'"store":' in line or b"store_recovered" in line)):
+        elif kind in _RARE_KINDS or (kind == b"checkpoint" and _concerns_store(line)):
             self._members[source], self._is_stale = None, True
             recent.append(line)
 
+    def _add_commit(self, source: str, line: bytes) -> None:
+        """Keep the step that a commit ends if something has happened in it, and otherwise only remember the commit."""
+        recent = self._recent[source]
+        members = _MEMBER.findall(line)
+        if members == self._members.get(source):
+            recent[:] = [line]
+            return
+        self._kept.setdefault(source, []).extend([*recent, line])
+        self._members[source], self._is_stale, recent[:] = members, True, []
+
     def disruptions(self, is_silent: bool, is_uploaded: bool) -> list[Disruption]:
-        """Return the run's disruptions in time order. The arguments are those of `RecordedRun`."""
-        if is_silent not in self._found or (self._is_stale and time.monotonic() > self._reuse_until_s):
-            began_s = time.thread_time()
-            lines = (line for source, recent in self._recent.items() for line in (*self._kept.get(source, ()), *recent))
-            run = replace(read_run(parse_events(lines)), is_silent=is_silent, is_uploaded=is_uploaded)
-            self._found, self._is_stale = {is_silent: find_disruptions(run)}, False
-            took_s = time.thread_time() - began_s
-            reuse_s = 10 * took_s if took_s > 0.5 else 0.0  # after thousands of restarts
-            self._reuse_until_s = time.monotonic() + reuse_s
+        """Return the run's disruptions in time order.
+
+        Args:
+            is_silent: Whether the launchers have stopped reporting, so that no group is running.
+            is_uploaded: Whether the events come from a store, which may lack the last ones.
+        """
+        is_due = self._is_stale and time.monotonic() > self._reuse_until_s
+        if is_due or is_silent not in self._found:
+            self._search(is_silent, is_uploaded)
         return self._found[is_silent]
+
+    def _search(self, is_silent: bool, is_uploaded: bool) -> None:
+        """Run the audit's search on the summary, and decide how long its result is reused despite new events."""
+        began_s = time.thread_time()
+        run = read_run(parse_events(self._all_lines()))
+        run = replace(run, is_silent=is_silent, is_uploaded=is_uploaded)
+        self._found, self._is_stale = {is_silent: find_disruptions(run)}, False
+        took_s = time.thread_time() - began_s
+        reuse_s = 10 * took_s if took_s > _SLOW_SEARCH_S else 0.0  # which limits searching to a tenth of the time
+        self._reuse_until_s = time.monotonic() + reuse_s
+
+    def _all_lines(self) -> Iterator[bytes]:
+        for source, recent in self._recent.items():
+            yield from (*self._kept.get(source, ()), *recent)
+
+
+def _is_repetition(kind: bytes, line: bytes, recent: list[bytes]) -> bool:
+    """Return whether one of the last two lines has the same kind and members, as when a waiting group asks again."""
+    for earlier in recent[1:][-2:]:  # the first line is normally the commit
+        if peek_kind(earlier) == kind and _MEMBER.findall(earlier) == _MEMBER.findall(line):
+            return True
+    return False
+
+
+def _concerns_store(checkpoint_line: bytes) -> bool:
+    """Return whether a `checkpoint` event reports on the store, or on its recovery."""
+    return b'"store":' in checkpoint_line or b"store_recovered" in checkpoint_line
 
 
 def incidents_between(
@@ -94,9 +142,10 @@ def incidents_between(
     files = all_event_files(run_dir, training)
     run = read_run(event for file in files for event in _events(file, begin, end))
     run = replace(run, is_uploaded=any(file.parent.name != "events" for file in files))
-    if known and known.incarnation:
+    if known and known.incarnation:  # it refers to the summary's record of the process, which lacks most steps
         known = replace(known, incarnation=run.by_name.get(known.incarnation.name, known.incarnation))
-    began, incidents = run.first_t, find_incidents(run, [known] if known else find_disruptions(run), round_history(run))
+    disruptions = [known] if known else find_disruptions(run)
+    began, incidents = run.first_t, find_incidents(run, disruptions, round_history(run))
     return [TimedIncident(began + incident.at_s, incident) for incident in incidents]
 
 
@@ -113,18 +162,35 @@ def _lines(file: Path, begin: float, end: float) -> Iterator[bytes]:
         return
     offset = bisect_left(range(stat.st_size), begin, key=lambda offset: _time_after(file, offset))
     if offset and _time_after(file, offset) < end:
-        head = itertools.islice(iter_lines(file), _MAX_LINES_BEFORE_START)
-        start = next((line for line in head if peek_kind(line) == b"start"), b"")
-        if peek_time(start) < begin:
+        start = _start_line(file)
+        if peek_time(start) < begin:  # otherwise it is among the lines below
             yield start
-    yield from itertools.takewhile(lambda line: not peek_time(line) >= end, _lines_after(file, offset))  # NaN passes
+    for line in _lines_after(file, offset):
+        if peek_time(line) >= end:  # false for a line without a time, which gives NaN
+            return
+        yield line
+
+
+def _start_line(file: Path) -> bytes:
+    """Return the line of a file's `start` event, or an empty one."""
+    for line in itertools.islice(iter_lines(file), _MAX_LINES_BEFORE_START):
+        if peek_kind(line) == b"start":
+            return line
+    return b""
 
 
 def _lines_after(file: Path, offset: int) -> Iterator[bytes]:
-    """Yield the lines that start at or after a byte offset."""
-    return itertools.islice(iter_lines(file, max(offset - 1, 0)), 1 if offset else 0, None)
+    """Return an iterator over the lines that start at or after a byte offset."""
+    if offset == 0:
+        return iter_lines(file)
+    # Begin one byte early, and drop the rest of that line. It is only a newline if a line starts at the offset.
+    return itertools.islice(iter_lines(file, offset - 1), 1, None)
 
 
 def _time_after(file: Path, offset: int) -> float:
     """Return the first timestamp in the lines that start at or after a byte offset, or infinity."""
-    return next((t for t in map(peek_time, _lines_after(file, offset)) if not math.isnan(t)), math.inf)
+    for line in _lines_after(file, offset):
+        timestamp = peek_time(line)
+        if not math.isnan(timestamp):
+            return timestamp
+    return math.inf

@@ -1,4 +1,12 @@
-"""The main function of a replay's rank process: `python -m outlast.tools.replay.rank REQUEST PARENT_PID`."""
+"""The main function of a replay's rank process: `python -m outlast.tools.replay.rank REQUEST PARENT_PID`.
+
+`outlast replay` recomputes steps of a recorded run. It starts this process, which runs the user's script or the
+built-in trainer again, but with a `ReplayCoordinator` in place of the peers. The program sees the file system through
+a `Mirror`, a copy-on-write view, so that it changes none of the run's files.
+
+A replay can fail or differ for reasons outside the run: the program may need the network, or read a file that has
+been edited since. This process notes both in files that the request names, so that its parent can explain the result.
+"""
 
 import json
 import pkgutil
@@ -16,6 +24,7 @@ from outlast.config.launch_context import launch_context
 from outlast.config.rank_plan import RankPlan
 from outlast.config.script_options import ScriptOptions
 from outlast.config.script_settings import load_script_settings
+from outlast.config.settings import Settings
 from outlast.config.trainer_entry_points import REPLAY_RANK
 from outlast.launch.script_rank import run_program
 from outlast.launch.unmodified.after_training import AfterTraining
@@ -32,6 +41,7 @@ from outlast.utils.user_program import Program
 
 _MAX_NOTED_INPUTS = 10
 _NOT_AN_INPUT = re.compile(r"^/(dev|proc|sys|etc|run)/|/(site-packages|dist-packages|\.cache)/|\.(pyc?|lock)$")
+"""Matches the paths of system files, installed packages, caches, code and locks."""
 
 
 def main(args: list[str]) -> int:
@@ -45,34 +55,56 @@ def main(args: list[str]) -> int:
     mirror = Mirror(request.mirror_dir, Path(request.run_dir), request.writable)
     mirror.on_read = partial(_note_if_modified, request, mirror, set())
     mirror.enter(request.directory)
-    return _run_script(request) if request.program else pkgutil.resolve_name(REPLAY_RANK)(request)
+    if request.program:
+        return _run_script(request)
+    replay_built_in_trainer = pkgutil.resolve_name(REPLAY_RANK)  # by name, because the tools don't import the trainer
+    return replay_built_in_trainer(request)
 
 
 def _note_connection(request: ReplayRequest, event: str, args: tuple[Any, ...]) -> None:
     """Report the address of a connection, because its error omits it, and the program may ignore that error."""
-    address = args[1] if event == "socket.connect" else args if event == "socket.getaddrinfo" else None
+    if event == "socket.connect":
+        address = args[1]  # the arguments are (socket, address)
+    elif event == "socket.getaddrinfo":
+        address = args  # the arguments are (host, port, ...)
+    else:
+        return
     if isinstance(address, tuple) and all(address[:2]):
         request.connection_file.write_text(f"{address[0]}:{address[1]}")
 
 
 def _note_if_modified(request: ReplayRequest, mirror: Mirror, noted: set[Path], path: Path) -> None:
     """Report a file that the program reads if it is newer than the run, because it may hold other data or settings."""
-    if path in noted or len(noted) >= _MAX_NOTED_INPUTS or path in mirror.written or _NOT_AN_INPUT.search(str(path)):
+    if path in noted or len(noted) >= _MAX_NOTED_INPUTS:
+        return
+    if path in mirror.written or _NOT_AN_INPUT.search(str(path)):
         return
     with suppress(OSError):
-        is_own = any(map(path.is_relative_to, (request.run_dir, Path(request.scratch).parent)))
-        if not is_own and path.is_file() and request.trained_at < path.stat().st_mtime < request.replayed_at:
+        if _is_modified_input(request, path):
             noted.add(path)
             with request.modified_inputs_file.open("a") as file:
                 print(json.dumps(str(path)), file=file)
 
 
-def _run_script(request: ReplayRequest) -> int:
-    assert request.program
-    program, config = Program.from_dict(request.program), load_script_settings(request.overrides)
+def _is_modified_input(request: ReplayRequest, path: Path) -> bool:
+    """Return whether a file that isn't the run's or the replay's own was modified between the run and the replay."""
+    if path.is_relative_to(request.run_dir) or path.is_relative_to(Path(request.scratch).parent):
+        return False
+    return path.is_file() and request.trained_at < path.stat().st_mtime < request.replayed_at
+
+
+def _script_settings(request: ReplayRequest) -> Settings:
+    """Return the settings of a replayed script, which accumulates gradients as the recorded run did."""
+    config = load_script_settings(request.overrides)
     accumulation = request.trajectory.get("accumulation", config.training.accumulation)
     training = replace(config.training, accumulation=accumulation, deterministic=request.deterministic)
-    config = replace(config, training=training)
+    return replace(config, training=training)
+
+
+def _run_script(request: ReplayRequest) -> int:
+    """Run the user's script as a launched rank would, but with the replay's coordinator."""
+    assert request.program
+    program, config = Program.from_dict(request.program), _script_settings(request)
     launch_context.make_coordinator = partial(
         ReplayCoordinator, request=request, inspector=ScriptInspector, config_text=""
     )
@@ -80,7 +112,7 @@ def _run_script(request: ReplayRequest) -> int:
     plan = RankPlan(config, INCARNATION, program=program, options=ScriptOptions.from_dict(request.script_options))
 
     def prepare() -> AfterTraining:
-        if seed := first_seed(Path(request.run_dir)):
+        if seed := first_seed(Path(request.run_dir)):  # so that an unseeded script initializes the same weights
             torch.manual_seed(seed)
         return prepare_script(replace(plan, config=recorded_fault_tolerance(config, request)))
 
