@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from outlast.audit.run_model import RecordedRun, read_run
 from outlast.config import is_folder
 from outlast.config.store_urls import check_store
 from outlast.errors import DataError, StorageError
-from outlast.events import event_files, iter_line_blocks, parse_event
+from outlast.events import event_files, iter_line_blocks, parse_events
 from outlast.state.storage.event_sync import download_events, source_of
 from outlast.utils.formatting import pluralize
 from outlast.utils.log import STDERR, logger
@@ -99,26 +100,30 @@ def stream_events(
     Raises:
         UserError: A file can't be read, or there is no event.
     """
-    num_events, num_damaged, first_damaged = 0, 0, ""
     is_wanted = re.compile(f'"kind": ?"(?:{"|".join(kinds)})"'.encode()).search if kinds else None
+    num_events = num_damaged = line_number = 0
+    first_damaged = ""
+
+    def lines_of(file: Path) -> Iterator[bytes]:
+        nonlocal line_number
+        line_number = 0
+        for lines in iter_line_blocks(file, {}):
+            for line in lines:
+                line_number += 1
+                if not is_wanted or is_wanted(line):
+                    yield line
+            on_read(sum(map(len, lines)) + len(lines))
+
+    def count_damaged(file: Path, problem: str) -> None:
+        nonlocal num_damaged, first_damaged
+        num_damaged += 1
+        first_damaged = first_damaged or f"{file}, line {line_number}: the event {problem}"
+
     with _explain_os_errors():
         for file in files:
-            line_number = 0
-            for lines in iter_line_blocks(file, {}):
-                for line in lines:
-                    line_number += 1
-                    if is_wanted and not is_wanted(line):
-                        continue
-                    try:
-                        event = parse_event(line)
-                    except ValueError as e:
-                        if line.strip():
-                            num_damaged += 1
-                            first_damaged = first_damaged or f"{file}, line {line_number}: the event {e}"
-                    else:
-                        num_events += 1
-                        yield event
-                on_read(sum(map(len, lines)) + len(lines))
+            for event in parse_events(lines_of(file), partial(count_damaged, file)):
+                num_events += 1
+                yield event
     if not num_events:
         raise DataError(f"{run}/events: no events found; check that {run} is a run directory or checkpoint store")
     report_skipped(num_damaged, first_damaged)

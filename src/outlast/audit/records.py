@@ -3,8 +3,8 @@
 Each class is one event kind, with only the fields that the audit needs. Unknown kinds and fields are ignored. A missing
 or invalid field in a known kind is reported as a one-line finding.
 
-A field is checked as its name's entry in `FIELD_TYPES` says. It may be null if its annotation allows None, and missing
-if it has a default.
+A field has the type that `events/kinds.py` declares for it. The audit relies on no other reader's checks, and decides
+here what it tolerates: a field may be null only if its annotation allows None, and missing only if it has a default.
 """
 
 import dataclasses
@@ -18,9 +18,9 @@ from typing import Any, TypeVar, dataclass_transform, get_args
 from outlast.audit.labels import Labels
 from outlast.audit.range_set import RangeSet
 from outlast.config import MAX_LEASED
-from outlast.events import SCRIPT_TRAINER, VERSION, from_ranges, parse_ranges
+from outlast.events import SCRIPT_TRAINER, VERSION, from_ranges, kinds, parse_ranges
 from outlast.events import checks as event_checks
-from outlast.events.checks import FIELD_TYPES, Validator, group_number, mapping_of, optional, read_field, string
+from outlast.events.checks import Validator, group_number, mapping_of, optional, read_field, string
 from outlast.events.reason_codes import ReasonCode
 
 
@@ -56,7 +56,7 @@ def work_unit_ranges(value: Any) -> RangeSet:
 
 
 def _parsed(read: Validator, **default: Any) -> Any:
-    """Declare a record's field with a validator other than that in `FIELD_TYPES`."""
+    """Declare a record's field with a validator other than that of its declared type."""
     return field(metadata={"read": read}, **default)
 
 
@@ -80,22 +80,21 @@ class Record:
 
 
 R = TypeVar("R", bound=Record)
-GROUP_KINDS: dict[str, type[Record]] = {}
-LAUNCHER_KINDS: dict[str, type[Record]] = {}
+_DECLARATIONS: dict[type[Record], type] = {}
 
 
 @dataclass_transform(frozen_default=True, kw_only_default=True)
-def _event(kind: str, kinds: dict[str, type[Record]] = GROUP_KINDS) -> Callable[[type[R]], type[R]]:
-    """Return a decorator that makes a class the dataclass for the groups' or the launcher's events of one kind."""
+def _event(declaration: type) -> Callable[[type[R]], type[R]]:
+    """Return a decorator that makes a class the dataclass for the events of one declaration."""
 
     def register(cls: type[R]) -> type[R]:
-        kinds[kind] = cls
+        _DECLARATIONS[cls] = declaration
         return dataclass(frozen=True, kw_only=True)(cls)
 
     return register
 
 
-@_event("start")
+@_event(kinds.Start)
 class Start(Record):
     """Event: a replica group has started or restarted, and is ready to train.
 
@@ -109,7 +108,7 @@ class Start(Record):
     unit_samples: int
     seq_len: int
     ranks: int = 1
-    concurrent_units: int = _parsed(event_checks.count, default=0)
+    concurrent_units: int = 0
     parameters: int = 0
     trajectory: Mapping[str, Any]
     arithmetic: int = 1
@@ -119,7 +118,7 @@ class Start(Record):
     platform: Mapping[str, Any] = _lenient(dict)
     program: str = _lenient(str)
     trainer: str = ""
-    shares: tuple[int, int] | None = _parsed(event_checks.span, default=None)
+    shares: tuple[int, int] | None = None
 
     @property
     def digest_version(self) -> int:
@@ -139,7 +138,7 @@ class Start(Record):
         return Labels.of(self.trainer, self.trajectory)
 
 
-@_event("unit")
+@_event(kinds.Unit)
 class Unit(Record):
     """Event: a group computed a microbatch and accumulated its gradient."""
 
@@ -176,7 +175,7 @@ class Committed(Record):
         raise NotImplementedError
 
 
-@_event("commit")
+@_event(kinds.Commit)
 class Commit(Committed):
     """Event: a synchronous step was committed.
 
@@ -190,7 +189,7 @@ class Commit(Committed):
     skipped: str | None
     by: Mapping[str, frozenset[int]] | None = _parsed(mapping_of(microbatch_ranges), default=None)
     checked: int = 0
-    batches: tuple[int, int, int] | None = _parsed(optional(event_checks.epoch_span), default=None)
+    batches: tuple[int, int, int] | None = None
     """The epoch and the range of its batches that the step has trained on, if the run reads the data itself."""
 
     @property
@@ -199,7 +198,7 @@ class Commit(Committed):
         return {self.life: frozenset(range(self.units))} if self.by is None else self.by
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event(kinds.Round)
 class Round(Committed):
     """Event: a semi-synchronous round was committed.
 
@@ -211,7 +210,7 @@ class Round(Committed):
     fragment: int
     loss: float | None
     data: str
-    work: RangeSet = _parsed(work_unit_ranges)  # noqa: RUF009 (a field, not a default)
+    work: RangeSet = _parsed(work_unit_ranges)
     by: Mapping[str, RangeSet] = _parsed(mapping_of(work_unit_ranges))
     weights: Mapping[str, int]
     outer: str
@@ -241,7 +240,7 @@ class Round(Committed):
         return self.weights.get(name, self.weights.get("", 0))
 
 
-@_event("fragment")
+@_event(kinds.Fragment)
 class Fragment(Record):
     """Event: in a semi-synchronous run, a group captured its update to one fragment (part) of the model for sending."""
 
@@ -251,7 +250,7 @@ class Fragment(Record):
     finite: bool
 
 
-@_event("digest")
+@_event(kinds.Digest)
 class Digest(Record):
     """Event: a group logged the SHA-256 of its weights and optimizer state after a step."""
 
@@ -260,24 +259,24 @@ class Digest(Record):
     last: bool = False
 
 
-@_event("validation")
+@_event(kinds.Validation)
 class Validation(Record):
     """Event: a group measured the loss on the validation set after a step."""
 
     step: int
-    loss: float | None
+    loss: float | None = _parsed(event_checks.number)
 
 
-@_event("checkpoint")
+@_event(kinds.Checkpoint)
 class Checkpoint(Record):
     """Event: a checkpoint operation, such as a save or a load."""
 
     action: str
     step: int
-    store: bool = _parsed(event_checks.boolean, default=False)
+    store: bool = False
 
 
-@_event("change")
+@_event(kinds.Change)
 class Change(Record):
     """Event: the run resumed from the checkpoint of `step` with deliberately changed settings."""
 
@@ -285,13 +284,13 @@ class Change(Record):
     changes: Mapping[str, tuple[Any, Any]]
 
 
-@_event("undo")
+@_event(kinds.Undo)
 class Undo(Change):
     """Event: the run was rolled back to `step`, so the steps committed after it no longer count."""
 
     machine: str
     cause: str = ""
-    changes: Mapping[str, tuple[Any, Any]] = field(default_factory=dict)
+    changes: Mapping[str, tuple[Any, Any]] = _parsed(event_checks.setting_changes, default_factory=dict)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -302,7 +301,7 @@ class Upgrade(Change):
     """
 
 
-@_event("branch", LAUNCHER_KINDS)
+@_event(kinds.Branch)
 class Branch(Change):
     """Event: `outlast branch` created the run from the first `step` steps of `parent`, without its steps `skip`."""
 
@@ -310,7 +309,7 @@ class Branch(Change):
     skip: str
 
 
-@_event("wrong")
+@_event(kinds.Wrong)
 class Wrong(Record):
     """Event: the host `machine`, on which the member `wrong` ran, was found to have silent data corruption."""
 
@@ -318,22 +317,22 @@ class Wrong(Record):
     wrong: str = ""
 
 
-@_event("suspect")
+@_event(kinds.Suspect)
 class Suspect(Record):
     """Event: the weights contain unchecked work of the faulty host `machine` from these `steps`, or none."""
 
     machine: str
-    steps: tuple[int, int] | None = _parsed(event_checks.step_range)
+    steps: tuple[int, int] | None
 
 
-@_event("exit")
+@_event(kinds.Exit)
 class Exit(Record):
     """Event: a group's process exited cleanly."""
 
     code: int
 
 
-@_event("quorum")
+@_event(kinds.Quorum)
 class Quorum(Record):
     """Event: the lighthouse reported which groups take part in an attempt at a step (the quorum)."""
 
@@ -341,7 +340,7 @@ class Quorum(Record):
     members: tuple[str, ...] = _parsed(event_checks.member_names)
 
 
-@_event("plan")
+@_event(kinds.Plan)
 class Plan(Record):
     """Event: a step's microbatches were assigned to the participating groups."""
 
@@ -352,7 +351,7 @@ class Plan(Record):
     exchange: bool
 
 
-@_event("retry")
+@_event(kinds.Retry)
 class Retry(Record):
     """Event: an attempt at a step failed."""
 
@@ -360,7 +359,7 @@ class Retry(Record):
     held: frozenset[int] = _parsed(microbatch_ranges)
 
 
-@_event("heal")
+@_event(kinds.Heal)
 class Heal(Record):
     """Event: a group finished loading the training state from a peer."""
 
@@ -368,38 +367,38 @@ class Heal(Record):
     seconds: float
 
 
-@_event("heal_failed")
+@_event(kinds.HealFailed)
 class HealFailed(Record):
     """Event: loading the training state from a peer failed, and none of it was applied."""
 
 
-@_event("bucket")
+@_event(kinds.Bucket)
 class Bucket(Record):
     """Event: a group can't use the bucket for the reason `why`, or can again if that is empty."""
 
     why: str
 
 
-@_event("refused")
+@_event(kinds.Refused)
 class Refused(Record):
     """Event: a starting group was not allowed to join the run."""
 
 
-@_event("nondeterminism")
+@_event(kinds.Nondeterminism)
 class Nondeterminism(Record):
     """Event: a group has learned that the run isn't reproducible."""
 
     reason: str
 
 
-@_event("shares")
+@_event(kinds.Shares)
 class Shares(Record):
     """Event: from now on, a group adds floats in this many terms and shares per term, or in no fixed order."""
 
-    shares: tuple[int, int] | None = _parsed(event_checks.span, default=None)
+    shares: tuple[int, int] | None = None
 
 
-@_event("died", LAUNCHER_KINDS)
+@_event(kinds.Died)
 class Died(Record):
     """Event: the launcher saw a group's process exit."""
 
@@ -408,13 +407,13 @@ class Died(Record):
     code: int
 
 
-@_event("stop", LAUNCHER_KINDS)
+@_event(kinds.Stop)
 class Stop(Record):
     """Event: a signal or a preemption notice made the launcher stop its groups."""
 
-    members: tuple[str, ...] = _parsed(event_checks.member_names)
-    signal: str = _parsed(string)
-    reason_code: str = _parsed(string)
+    members: tuple[str, ...]
+    signal: str
+    reason_code: str
 
     @property
     def trigger(self) -> str:
@@ -423,7 +422,7 @@ class Stop(Record):
         return self.reason_code if has_cause else self.signal
 
 
-@_event("end", LAUNCHER_KINDS)
+@_event(kinds.End)
 class End(Record):
     """Event: the launcher exited."""
 
@@ -432,7 +431,7 @@ class End(Record):
     reason_code: str = _lenient(str)
 
 
-@_event("chaos", LAUNCHER_KINDS)
+@_event(kinds.Chaos)
 class Chaos(Record):
     """Event: the launcher is about to inject a fault."""
 
@@ -446,29 +445,31 @@ class Chaos(Record):
         return group_number(self.target)
 
 
-@_event("lighthouse", LAUNCHER_KINDS)
+@_event(kinds.Lighthouse)
 class Lighthouse(Record):
     """Event: the lighthouse started or died. `first` is the first group number of the launcher that started it."""
 
     action: str
-    first: int | None = _parsed(event_checks.count, default=None)
+    first: int | None = None
 
 
-@_event("join", LAUNCHER_KINDS)
+@_event(kinds.Join)
 class Join(Record):
     """Event: groups were added to the run."""
 
     groups: tuple[int, ...]
 
 
-@_event("leave", LAUNCHER_KINDS)
+@_event(kinds.Leave)
 class Leave(Record):
     """Event: groups were asked to finish their step and leave the run."""
 
     groups: tuple[int, ...]
 
 
-KINDS = GROUP_KINDS | LAUNCHER_KINDS
+KINDS = {event_checks.kind_of(declared): record for record, declared in _DECLARATIONS.items() if record is not Round}
+GROUP_KINDS = {k: r for k, r in KINDS.items() if "life" in event_checks.declared_fields(_DECLARATIONS[r])}
+LAUNCHER_KINDS = {kind: record for kind, record in KINDS.items() if kind not in GROUP_KINDS}
 
 # --- Reading ---------------------------------------------------------------------------------------
 
@@ -505,11 +506,13 @@ def new_record(kind: type[R], values: Iterable[tuple[str, Any]]) -> R:
 def event_fields(kind: type[Record]) -> dict[str, tuple[Validator, Any]]:
     """Return the validator and the default (or `MISSING`) of each field that a record takes from its event."""
     fields: dict[str, tuple[Validator, Any]] = {}
+    declared = event_checks.declared_fields(_DECLARATIONS[kind])
     for f in dataclasses.fields(kind):
-        read = f.metadata.get("read") or FIELD_TYPES[f.name]
+        if f.name == "life":
+            continue
+        read = f.metadata.get("read") or event_checks.validator_of(event_checks.without_none(declared[f.name].type))
         default = f.default if f.default_factory is dataclasses.MISSING else f.default_factory()
         fields[f.name] = optional(read) if NoneType in get_args(f.type) else read, default
-    del fields["life"]
     return fields
 
 

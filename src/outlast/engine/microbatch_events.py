@@ -1,9 +1,9 @@
 """Collects the `unit` events of a group's ranks, of which only rank 0 has an event log."""
 
 from collections.abc import Callable
-from typing import Any
+from typing import Unpack
 
-from outlast.events import EventLog
+from outlast.events import EventLog, kinds
 from outlast.parallel import Ranks
 
 
@@ -18,10 +18,10 @@ class MicrobatchEvents:
 
     def __init__(self, events: Callable[[], EventLog], ranks: Ranks, are_shared: Callable[[], bool]) -> None:
         self._event_log, self._ranks, self._are_shared = events, ranks, are_shared
-        self._pending: list[dict[str, Any]] = []
+        self._pending: list[kinds.Unit] = []
         self._is_held = False
 
-    def add(self, **fields: Any) -> None:
+    def add(self, **fields: Unpack[kinds.Unit]) -> None:
         """Record the event of a microbatch that this rank has computed."""
         self._pending.append(fields)
 

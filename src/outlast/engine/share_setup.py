@@ -7,7 +7,7 @@ from outlast.config import Settings
 from outlast.config.launch_context import launch_context
 from outlast.engine.workload import Workload
 from outlast.errors import ConfigError
-from outlast.events import EventLog
+from outlast.events import EventLog, kinds
 from outlast.gradients.interface import Accumulator
 from outlast.gradients.shares import Shares, divide
 from outlast.parallel import Ranks
@@ -71,7 +71,7 @@ class ShareSetup:
         may_split = accumulator.piece_bytes is not None and not self._keeps_whole
         return accumulator.shares.terms if accumulator.shares and not may_split else accumulator.units
 
-    def event_fields(self) -> dict[str, Any]:
+    def event_fields(self) -> kinds.ShareFields:
         """Return `counts` and `max_groups` as events record them, or nothing if the run has no fixed shares."""
         return {"shares": counts, "max_groups": self.max_groups} if (counts := self.counts) else {}
 
@@ -114,7 +114,7 @@ class ShareSetup:
                 )
                 self._log(StartupNotice("other_shares", message))
         if self._has_started and self.counts != before:
-            self._event_log.emit("shares", **(self.event_fields() or {"shares": None}))
+            self._event_log.emit("shares", **(self.event_fields() or kinds.ShareFields(shares=None)))
             self.on_start()
 
 

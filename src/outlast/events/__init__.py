@@ -1,7 +1,8 @@
 """The event log: typed JSON lines, which are a running job's only external interface.
 
 Each process appends to its own file, `RUN/events/SOURCE.jsonl`. The audit, the displays and the benchmarks read only
-these files. `docs/reference/events.md` lists the event kinds and their fields.
+these files. `events/kinds.py` declares the kinds of events and their fields. Every reader turns lines into events
+with `parse_events`.
 
 Imports no torch.
 """
@@ -19,6 +20,7 @@ from typing import IO, Any, Literal
 
 from outlast.errors import StorageError, UnsavedError
 from outlast.events.rollback_log import last_rollback_time
+from outlast.events.typed_emit import typed_emit
 from outlast.utils import bounded_json, credentials
 from outlast.utils.log import STDERR, logger
 
@@ -81,6 +83,7 @@ class EventLog:
                 f"events can't be written to {self.path}: {e.strerror}; free disk space or choose another run directory"
             ) from None
 
+    @typed_emit
     def emit(self, kind: str, **fields: Any) -> dict[str, Any]:
         """Write an event and return it. If the write fails, the event is buffered and retried with the next one.
 
@@ -135,6 +138,7 @@ class NullEventLog(EventLog):
     def __init__(self, **common: Any) -> None:
         self.common = common
 
+    @typed_emit
     def emit(self, kind: str, **fields: Any) -> dict[str, Any]:
         """Return the event without writing it."""
         return {"v": VERSION, "kind": kind, **self.common, **fields}
@@ -224,7 +228,7 @@ def iter_lines(path: Path, offset: int = 0) -> Iterator[bytes]:
 def iter_line_blocks(path: Path, offsets: dict[Path, int]) -> Iterator[list[bytes]]:
     """Yield the complete lines that a file has now and that haven't been read, in non-empty blocks.
 
-    A line longer than `MAX_EVENT_BYTES` is truncated, but remains too long for `parse_event`.
+    A line longer than `MAX_EVENT_BYTES` is truncated, but remains too long for `parse_events`.
 
     Args:
         path: An event file.
@@ -346,7 +350,7 @@ def to_line(event: Mapping[str, Any]) -> str:
     return line + "\n"
 
 
-def parse_event(line: bytes) -> dict[str, Any]:
+def _parse_event(line: bytes) -> dict[str, Any]:
     """Parse one line of an event file. Only the fields that all kinds have are checked.
 
     Raises:
@@ -369,10 +373,16 @@ def parse_events(
     on_damaged: Callable[[str], object] | None = None,
     check: Callable[[dict[str, Any]], object] | None = None,
 ) -> Iterator[dict[str, Any]]:
-    """Yield the valid events in these lines. `on_damaged` gets the problem of each other line, unless it is blank."""
+    """Yield the valid events in these lines, each before the next line is taken.
+
+    Args:
+        lines: Lines of an event file.
+        on_damaged: Called for each other line that isn't blank, with a text that follows the words "the event".
+        check: Called with each event. If it raises ValueError, the event is skipped as damaged.
+    """
     for line in lines:
         try:
-            event = parse_event(line)
+            event = _parse_event(line)
             if check:
                 check(event)
         except ValueError as e:

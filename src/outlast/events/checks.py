@@ -1,18 +1,17 @@
-"""The types of the event fields, and the checks by which live readers skip a damaged event. Imports no torch.
-
-Every reader checks only the fields that it uses. Those of the audit are declared in `outlast.audit.records`.
-"""
+"""Validates stored events by their declarations in `events/kinds.py`. Imports no torch."""
 
 import contextlib
 import math
 import re
 from collections.abc import Callable, Mapping
-from functools import lru_cache
+from functools import cache, lru_cache
 from pathlib import Path
-from typing import Any
+from types import NoneType
+from typing import Annotated, Any, Literal, NamedTuple, NotRequired, get_args, get_origin, get_type_hints
 
 from outlast.config import MAX_LEASED
-from outlast.events import MAX_STEP_GAP, parse_ranges
+from outlast.events import MAX_STEP_GAP, kinds, parse_ranges
+from outlast.events.reason_codes import ReasonCode
 
 Validator = Callable[[Any], Any]
 """Returns the parsed value of an event field, or raises ValueError with the expected form."""
@@ -173,31 +172,76 @@ def optional(read: Validator) -> Validator:
     return lambda value: None if value is None else read(value)
 
 
-FIELD_TYPES: dict[str, Validator] = {
-    **dict.fromkeys(("group", "ranks", "step", "steps", "round", "fragment", "unit", "unit_samples"), count),
-    **dict.fromkeys(("seq_len", "tokens", "checked", "parameters", "sent_bytes", "arithmetic"), count),
-    **dict.fromkeys(("max_groups", "global_batch_size"), count),
-    **dict.fromkeys(("pid", "code"), integer),
-    **dict.fromkeys(("loss", "lr", "grad_norm", "restart_in"), number),
-    **dict.fromkeys(("t", "seconds", "steps_seconds", "started"), seconds),
-    **dict.fromkeys(("life", "member", "machine", "wrong", "launch", "trainer", "path", "parent", "skip"), string),
-    **dict.fromkeys(("key", "lineage", "previous", "hash", "data", "outer", "sha256"), string),
-    **dict.fromkeys(("action", "target", "cause", "reason", "why", "skipped", "host", "monitor"), string),
-    **dict.fromkeys(("drop", "exchange", "finite", "last", "greater_is_better"), boolean),
-    **dict.fromkeys(("trajectory", "members", "excluded"), json_object),
-    "active": member_names,
-    "checkpoint_store": string,
-    "by": assignment,
-    "changes": setting_changes,
-    "groups": numbers,
-    "hosts": mapping_of(string),
-    "samples": span,
-    "shares": span,
-    "texts": mapping_of(string),
-    "units": num_units,
-    "weights": mapping_of(count),
+_VALIDATORS: dict[object, Validator] = {
+    bool: boolean,
+    int: integer,
+    float: number,
+    str: string,
+    ReasonCode: string,
+    kinds.Count: count,
+    kinds.MicrobatchCount: num_units,
+    kinds.Finite: finite,
+    kinds.Seconds: seconds,
+    kinds.Pair: span,
+    kinds.EpochSpan: epoch_span,
+    kinds.FirstAndLastStep: step_range,
+    kinds.GroupNumbers: numbers,
+    kinds.MemberNames: member_names,
+    kinds.Assignment: assignment,
+    kinds.SettingChanges: setting_changes,
+    kinds.JsonObject: json_object,
 }
-"""The type of each field that is read, unless a reader declares another for one kind of event."""
+
+
+def validator_of(field_type: Any) -> Validator:
+    """Return the validator for the type of a declared field."""
+    if NoneType in get_args(field_type):
+        return optional(validator_of(without_none(field_type)))
+    if get_origin(field_type) is Literal:
+        return string  # a later release may add values
+    if get_origin(field_type) is Mapping and field_type not in _VALIDATORS:
+        _, value_type = get_args(field_type)
+        return mapping_of(validator_of(value_type))
+    return _VALIDATORS[field_type]
+
+
+def without_none(field_type: Any) -> Any:
+    """Return `X` for the type `X | None`, and any other type unchanged."""
+    if NoneType not in get_args(field_type):
+        return field_type
+    (other,) = set(get_args(field_type)) - {NoneType}
+    return other
+
+
+# --- Declarations ----------------------------------------------------------------------------------
+
+
+class DeclaredField(NamedTuple):
+    """The type of a field, and its mark if it has one."""
+
+    type: Any
+    mark: kinds.Mark | None
+
+
+@cache
+def declared_fields(declaration: type) -> dict[str, DeclaredField]:
+    """Return the fields of a class in `events/kinds.py` by name."""
+    return {name: _parse_annotation(hint) for name, hint in get_type_hints(declaration, include_extras=True).items()}
+
+
+def _parse_annotation(hint: Any) -> DeclaredField:
+    if get_origin(hint) is NotRequired:
+        (hint,) = get_args(hint)
+    if get_origin(hint) is not Annotated or not isinstance(get_args(hint)[-1], kinds.Mark):
+        return DeclaredField(hint, None)
+    base, *notes, mark = get_args(hint)  # Python flattens `Needed[Count]` into one annotation
+    return DeclaredField(Annotated[base, *notes] if notes else base, mark)
+
+
+def kind_of(declaration: type) -> str:
+    """Return the `kind` of the events that a class in `events/kinds.py` declares."""
+    (kind,) = get_args(declared_fields(declaration)["kind"].type)
+    return kind
 
 
 def read_field(event: Mapping[str, Any], name: str, read: Validator) -> Any:
@@ -218,55 +262,23 @@ def read_field(event: Mapping[str, Any], name: str, read: Validator) -> Any:
 
 _Fields = dict[str, tuple[Validator, bool]]
 """Field name -> its validator, and whether the field is required."""
-_NULLABLE = ("loss", "lr", "grad_norm", "by", "restart_in", "shares")
 
 
-def _fields(*required: str, if_present: tuple[str, ...] = (), **other_types: Validator) -> _Fields:
-    """Declare the fields that live readers use. `other_types` are required too, but differ from `FIELD_TYPES`."""
-    fields: _Fields = {}
-    for name in (*required, *if_present):
-        fields[name] = optional(FIELD_TYPES[name]) if name in _NULLABLE else FIELD_TYPES[name], name in required
-    return fields | {name: (read, True) for name, read in other_types.items()}
+@cache
+def _marked_fields(declaration: type) -> _Fields:
+    """Return the fields of a declaration that the live readers check. A group's header is checked in every event."""
+    fields = declared_fields(kinds.GroupHeader) | declared_fields(declaration)
+    return {name: (validator_of(f.type), f.mark is kinds.Mark.NEEDED) for name, f in fields.items() if f.mark}
 
 
-_COMMON = _fields(if_present=("group", "life"))
-_OPTIONAL_AT_START = ("pid", "host", "trainer", "trajectory", "units", "shares", "max_groups")
-_KINDS = {
-    "start": _fields("group", "life", "step", "steps", if_present=_OPTIONAL_AT_START),
-    "shares": _fields(if_present=("shares", "max_groups")),
-    "batch": _fields("global_batch_size"),
-    "unit": _fields("life"),
-    "commit": _fields("group", "life", "step", "loss", "tokens", if_present=("seconds", "lr", "grad_norm", "by")),
-    "validation": _fields("step", loss=optional(finite)),
-    "evaluation": _fields("step", if_present=("monitor", "greater_is_better"), values=mapping_of(optional(finite))),
-    "times": _fields("group", "life", phases=mapping_of(seconds)),
-    "prompts": _fields("step", "texts"),
-    "checkpoint": _fields("action", "step", if_present=("path",)),
-    "digest": _fields("life", "step", "sha256"),
-    "undo": _fields("step"),
-    "exit": _fields("life"),
-    "quorum": _fields("members", if_present=("hosts",)),
-    "plan": _fields("exchange", "reason"),
-    "retry": _fields("step", "cause"),
-    "heal": _fields("group", "life", "step", "seconds"),
-    "excluded": _fields("round", "member", "machine", "reason"),
-    "bucket": _fields("group", "life", "step", "path", "why"),
-    "wrong": _fields("machine"),
-    "suspect": _fields("machine", steps=optional(step_range)),
-    "launch": _fields(if_present=("host", "started", "checkpoint_store")),
-    "stop": _fields(members=member_names),
-    "spawn": _fields("group"),
-    "died": _fields("group", "pid", "code", "restart_in", "reason"),
-    "lost": _fields("launch"),
-    "chaos": _fields("action", "target"),
-    "lighthouse": _fields("action"),
-    "join": _fields("groups"),
-    "leave": _fields("groups"),
-    "end": _fields("code", "reason"),
-}
-_FIELDS = {kind: _COMMON | fields for kind, fields in _KINDS.items()}
-_ROUND = _fields("round", "fragment", "seconds", if_present=("weights", "sent_bytes", "steps_seconds"))
-_CHECKPOINT_ACTIONS = {"save": _fields("path"), "store": _fields("path"), "fail": _fields("path", "why")}
+_DECLARATIONS = {kind_of(each): each for each in get_args(kinds.Event) if each is not kinds.Round}
+
+
+def declaration_of(event: Mapping[str, Any]) -> type:
+    """Return the class that declares an event. For an unknown kind, return that of the header."""
+    if event["kind"] == "commit" and "round" in event:
+        return kinds.Round
+    return _DECLARATIONS.get(event["kind"], kinds.Header)
 
 
 class EventChecker:
@@ -276,29 +288,25 @@ class EventChecker:
         self._highest_step = self._previous_step = 0
 
     def check(self, event: Mapping[str, Any]) -> None:
-        """Check a result of `events.parse_event`. Unknown kinds and fields are accepted.
+        """Check a result of `events.parse_events`. Unknown kinds and fields are accepted.
 
         Raises:
             ValueError: The event is damaged. The message completes a sentence that starts with "the event".
         """
         kind = event["kind"]
-        _check_fields(event, _FIELDS.get(kind, _COMMON))
+        for name, (read, is_needed) in _marked_fields(declaration_of(event)).items():
+            if is_needed or name in event:
+                read_field(event, name, read)
         if kind == "checkpoint":
-            _check_fields(event, _CHECKPOINT_ACTIONS.get(event["action"], {}))
+            for name in kinds.NEEDED_FOR_ACTION.get(event["action"], ()):
+                read_field(event, name, string)
         elif kind == "commit":
-            _check_fields(event, _ROUND if "round" in event else {})
             # A second commit near the first confirms a jump, in case the event that explains it was damaged.
             reached, self._previous_step = max(self._highest_step, self._previous_step), event["step"]
             if event["step"] > reached + MAX_STEP_GAP:
                 raise ValueError(f"commits step {event['step']}; expected a step soon after {reached}")
         if kind in ("start", "heal", "commit"):
             self._highest_step = max(self._highest_step, event["step"])
-
-
-def _check_fields(event: Mapping[str, Any], fields: _Fields) -> None:
-    for name, (read, is_required) in fields.items():
-        if is_required or name in event:
-            read_field(event, name, read)
 
 
 def describe_damage(path: Path, problem: str) -> str:

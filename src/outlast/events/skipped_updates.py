@@ -1,8 +1,6 @@
 """The total of the optimizer updates that a run has skipped, as for a non-finite gradient."""
 
-from collections.abc import Mapping
-from typing import Any
-
+from outlast.events import kinds
 from outlast.utils.formatting import pluralize
 
 
@@ -14,12 +12,12 @@ class SkippedUpdates:
         """The Unix time and the reason of each step's latest skip."""
         self._rollbacks: list[tuple[float, int]] = []
 
-    def add(self, event: Mapping[str, Any]) -> None:
+    def add(self, event: kinds.Event) -> None:
         """Record an event of any kind."""
         if event["kind"] == "undo":
             self._rollbacks.append((event["t"], event["step"]))
-        elif event["kind"] == "commit" and event.get("skipped"):
-            skip = event["t"], str(event["skipped"])
+        elif event["kind"] == "commit" and (reason := event.get("skipped")):
+            skip = event["t"], str(reason)
             self._skipped[event["step"]] = max(skip, self._skipped.get(event["step"], skip))
 
     def reasons(self, last_step: int) -> list[str]:

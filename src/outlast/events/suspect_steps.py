@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from outlast.events import kinds
 from outlast.events.rollback_log import accused_host
 from outlast.utils.plain_text import single_line
 
@@ -99,10 +100,11 @@ class SuspectTracker:
         """Host -> the time and the steps of the latest report."""
         self._rollback_times: dict[tuple[int, str], float] = {}
 
-    def add(self, event: Mapping[str, Any]) -> None:
+    def add(self, event: kinds.Event) -> None:
         """Record an event that has passed `outlast.events.checks`. Other kinds are ignored."""
         if event["kind"] == "suspect":
-            self.add_report(event["t"], event["machine"], event["steps"] and tuple(event["steps"]))
+            steps = event["steps"]
+            self.add_report(event["t"], event["machine"], (steps[0], steps[1]) if steps else None)
         elif event["kind"] == "undo":
             self.add_rollback(event["t"], str(event.get("machine")), event["step"])
 

@@ -7,7 +7,7 @@ import sys
 import textwrap
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from typing import Any, Protocol
 
 from rich.console import Console
@@ -15,15 +15,12 @@ from rich.live import Live
 from rich.text import Text
 
 from outlast.errors import EXIT_OK
-from outlast.events import known_steps
+from outlast.events import kinds
 from outlast.events.checks import group_number
-from outlast.events.skipped_updates import SkippedUpdates
-from outlast.events.suspect_steps import SuspectTracker
-from outlast.launch.lost_time import Interruptions, StepCommit, is_routine_retry
-from outlast.launch.phase_times import PhaseTimes
+from outlast.launch.lost_time import StepCommit, is_routine_retry
+from outlast.launch.run_summary import RunSummary
 from outlast.launch.throughput import (
     ETA_COMMITS,
-    StepShape,
     estimate_remaining_s,
     format_groups,
     format_hosts,
@@ -75,9 +72,8 @@ class Progress:
         """The store that received it, which a script may have chosen itself."""
         self.has_finished = False
         """Whether a group has reported that it has come to the end of the run."""
-        self.steps = 0
+        self.summary = RunSummary()
         self.loss: float | None = None
-        self._shape = StepShape()
         self.groups: set[int] = set()
         """Groups that should be training."""
         self.incarnations: dict[int, str] = {}
@@ -100,12 +96,8 @@ class Progress:
         """Groups in the latest quorum, including those on other hosts."""
         self._hosts: dict[int | None, str] = {}
         """The name of each group's host, as far as it is known."""
-        self._interruptions = Interruptions()
-        self._phase_times = PhaseTimes()
         self._commits: list[StepCommit] = []
         """The first commit of each step, as far as `Interruptions.lost_time_s` needs it."""
-        self.suspect_steps = SuspectTracker()
-        self.skipped_updates = SkippedUpdates()
         self.first_step = 0
         """The lowest step committed during this launch, or 0."""
         self._outage = StoreOutage()
@@ -121,8 +113,13 @@ class Progress:
         self._recent: deque[tuple[float, int, int]] = deque(maxlen=10_000)
         self._step_times: deque[tuple[float, int]] = deque(maxlen=ETA_COMMITS)
         """The time and the step of the last commits, however old they are."""
-        self._rounds: deque[dict[str, Any]] = deque(maxlen=10_000)
+        self._rounds: deque[kinds.Round] = deque(maxlen=10_000)
         """Recent commit events in semi-synchronous mode."""
+
+    @property
+    def steps(self) -> int:
+        """The run's number of steps, or 0 if that is unknown."""
+        return self.summary.total_steps
 
     def for_next_training(self) -> "Progress":
         """Return an empty progress with the same groups, for the program's next training."""
@@ -130,27 +127,24 @@ class Progress:
         new.groups, new._local_groups, new.store = self.groups, self._local_groups, self.store
         return new
 
-    def add(self, event: dict[str, Any]) -> None:
+    def add(self, event: kinds.Event) -> None:
         """Update the progress with an event."""
-        self.suspect_steps.add(event)
-        self.skipped_updates.add(event)
+        self.summary.add(event)
         self._outage.observe(event)
-        self._shape.add(event)
-        self._interruptions.add(event)
-        self._phase_times.add(event)
         self._track_first_microbatch(event)
         self._track_training(event)
         self._track_groups(event)
         if incident := _describe_incident(event):
             self.incident, self.incident_t = incident, event["t"]
 
-    def _track_first_microbatch(self, event: dict[str, Any]) -> None:
+    def _track_first_microbatch(self, event: kinds.Event) -> None:
         """Note that an event's writer is alive, and whether it has got past its first microbatch."""
         self._left_behind_t.pop(event.get("life"), None)
-        if event["kind"] in ("unit", "commit", "exit"):
-            self._past_first_microbatch.add(event["life"])
+        match event["kind"]:
+            case "unit" | "commit" | "exit":
+                self._past_first_microbatch.add(event["life"])
 
-    def _track_training(self, event: dict[str, Any]) -> None:
+    def _track_training(self, event: kinds.Event) -> None:
         """Follow how far the groups have trained, and what they have saved."""
         match event["kind"]:
             case "start":
@@ -168,7 +162,7 @@ class Progress:
             case "undo":
                 self._roll_back(event["step"])
 
-    def _track_groups(self, event: dict[str, Any]) -> None:
+    def _track_groups(self, event: kinds.Event) -> None:
         """Follow which groups take part in the run."""
         match event["kind"]:
             case "quorum":
@@ -187,11 +181,10 @@ class Progress:
                 self.holders.pop(event["group"], None)
                 self.training.discard(event["group"])
 
-    def _on_start(self, event: dict[str, Any]) -> None:
+    def _on_start(self, event: kinds.Start) -> None:
         """Register a new incarnation. It counts as training only if it starts at the run's current step."""
         group, incarnation = self._record_position(event)
         self.incarnations[group] = incarnation
-        self.steps = known_steps(event["steps"])
         self._hosts[group] = event.get("host", "")
         self.step = max(self.step, event["step"])
         if event["step"] > 0:
@@ -199,7 +192,7 @@ class Progress:
         if event["step"] == self.step:
             self.training.add(group)
 
-    def _on_commit(self, event: dict[str, Any]) -> None:
+    def _on_commit(self, event: kinds.Commit | kinds.Round) -> None:
         """Count a group's commit, which also shows that the group has the current weights."""
         group, incarnation = self._record_position(event)
         self.committed[incarnation] += 1
@@ -210,27 +203,27 @@ class Progress:
         self.holders[group] = incarnation
         self.training.add(group)
 
-    def _on_heal(self, event: dict[str, Any]) -> None:
+    def _on_heal(self, event: kinds.Heal) -> None:
         """Count a healed group as training."""
         group, incarnation = self._record_position(event)
         self.step = max(self.step, event["step"])
         self.holders[group] = incarnation
         self.training.add(group)
 
-    def _record_position(self, event: dict[str, Any]) -> tuple[int, str]:
+    def _record_position(self, event: kinds.Start | kinds.Committed | kinds.Heal) -> tuple[int, str]:
         """Record the step at which an event shows its incarnation. Return the group and the incarnation."""
         group, incarnation = event["group"], event["life"]
         self.reached[incarnation], self.last_commits[incarnation] = event["step"], CommitId.of(event)
         return group, incarnation
 
-    def _on_quorum(self, event: dict[str, Any]) -> None:
+    def _on_quorum(self, event: kinds.Quorum) -> None:
         """Record a quorum's hosts, and adopt its members unless a later quorum is known."""
         self._hosts |= {group_number(name): host for name, host in event.get("hosts", {}).items()}
         if event["t"] >= self._members_t:
             self._members_t = event["t"]
             self.members = {number for number in map(group_number, event["members"]) if number is not None}
 
-    def _on_checkpoint(self, event: dict[str, Any]) -> None:
+    def _on_checkpoint(self, event: kinds.Checkpoint) -> None:
         """Track the newest checkpoint in the remote store, and that store's address."""
         if event["action"] in ("store", "fetch"):
             self.stored = max(self.stored, CommitId.of(event))  # older checkpoints follow the newest
@@ -249,7 +242,7 @@ class Progress:
         self._recent.clear()
         self._step_times.clear()
 
-    def _add_commit(self, event: dict[str, Any]) -> None:
+    def _add_commit(self, event: kinds.Commit | kinds.Round) -> None:
         self.first_step = min(self.first_step or event["step"], event["step"])
         if event["step"] > self.committed_step:
             self.committed_step = event["step"]
@@ -271,7 +264,7 @@ class Progress:
         """Append a commit to `_commits`, in place of the previous one if nothing has happened around that."""
         if len(self._commits) >= 2:
             older, previous = self._commits[-2:]
-            is_retried = not self._interruptions.retried_steps.isdisjoint((previous.step, commit.step))
+            is_retried = not self.summary.interruptions.retried_steps.isdisjoint((previous.step, commit.step))
             if older.members == previous.members == commit.members and not is_retried:
                 self._commits.pop()
         self._commits.append(commit)
@@ -279,12 +272,13 @@ class Progress:
     @property
     def lost_time_s(self) -> float:
         """The time that failures have cost since the launch started."""
-        return self._interruptions.lost_time_s(self._commits, self._shape.max_groups)
+        return self.summary.interruptions.lost_time_s(self._commits, self.summary.shape.max_groups)
 
     @property
     def time_spent(self) -> str:
         """Where the time has gone since the launch started, or "" if that is unknown."""
-        return self._phase_times.describe(self._interruptions.lost_fraction(self._commits, self._shape.max_groups))
+        lost_fraction = self.summary.interruptions.lost_fraction(self._commits, self.summary.shape.max_groups)
+        return self.summary.phase_times.describe(lost_fraction)
 
     @property
     def disagreement(self) -> str:
@@ -309,7 +303,7 @@ class Progress:
 
     def is_past_loop(self, incarnation: str) -> bool:
         """Return whether a process runs a user's program, and has reached the last step of a finished run."""
-        return not self._shape.counts_tokens and self.reached.get(incarnation) == self.step
+        return not self.summary.shape.counts_tokens and self.reached.get(incarnation) == self.step
 
     def is_in_first_microbatch(self, incarnation: str) -> bool:
         """Return whether a group's process is behind the run, and hasn't completed a microbatch since it started."""
@@ -343,7 +337,7 @@ class Progress:
             f"step {self.step}/{self.steps or '?'}" if self.reached else "starting: loading code, model and data",
             self.rounds(now),
             f"loss {self.loss:.4f}" if self.loss is not None else "",
-            format_rate(*self._shape.measure(tokens_s, steps_s)),
+            format_rate(*self.summary.shape.measure(tokens_s, steps_s)),
             self._format_groups() if self.reached or self.members else "",
             f"ETA {format_duration(remaining_s)}" if remaining_s is not None else "",
             self._work_at_risk(now),
@@ -363,8 +357,8 @@ class Progress:
             # A quorum lacks a paused or hung group. After the last step, it also lacks those that have left the loop.
             if self.members and not 0 < self.steps <= self.step:
                 training &= self.members
-            return format_groups(len(training), self._shape.max_groups, len(self.groups))
-        return format_groups(len(self.members), self._shape.max_groups)
+            return format_groups(len(training), self.summary.shape.max_groups, len(self.groups))
+        return format_groups(len(self.members), self.summary.shape.max_groups)
 
     def _format_hosts(self) -> str:
         """Name the hosts of the latest quorum, unless the launcher's own host is the only one."""
@@ -372,7 +366,7 @@ class Progress:
         return "" if hosts == {socket.gethostname()} else format_hosts(hosts)
 
 
-def round_status(commits: Collection[Mapping[str, Any]]) -> dict[str, Any]:
+def round_status(commits: Collection[kinds.Round]) -> dict[str, Any]:
     """Return the latest of some rounds, the mean bytes sent per group and round, and the compute utilization."""
     last, seconds = max(commits, key=lambda c: c["t"]), max(sum(c["seconds"] for c in commits), 1e-3)
     return {
@@ -383,21 +377,22 @@ def round_status(commits: Collection[Mapping[str, Any]]) -> dict[str, Any]:
     }
 
 
-def _describe_incident(event: dict[str, Any]) -> str:
-    kind, group = event["kind"], f"g{event.get('group')}"
-    if kind == "died" and event["code"]:
-        return f"{group} {event['reason']}"
-    if kind == "lighthouse" and event["action"] == "died":
-        return "lighthouse died"
-    if kind == "heal":
-        return f"{group} healed in {event['seconds']:.1f} s"
-    if kind == "retry" and not is_routine_retry(event):
-        return f"step {event['step']} retried: {textwrap.shorten(event['cause'].split('. ')[0], 80, placeholder=' …')}"
-    if kind in ("join", "leave"):
-        names = ", ".join(f"g{n}" for n in event["groups"])
-        return f"{names} {'joined' if kind == 'join' else 'leaving'}"
-    if kind == "chaos" and event["action"] in ("stop", "continue"):
-        return f"{event['target']} {'paused' if event['action'] == 'stop' else 'resumed'}"
+def _describe_incident(event: kinds.Event) -> str:
+    match event["kind"]:
+        case "died" if event["code"]:
+            return f"g{event['group']} {event['reason']}"
+        case "lighthouse" if event["action"] == "died":
+            return "lighthouse died"
+        case "heal":
+            return f"g{event['group']} healed in {event['seconds']:.1f} s"
+        case "retry" if not is_routine_retry(event):
+            cause = textwrap.shorten(event["cause"].split(". ")[0], 80, placeholder=" …")
+            return f"step {event['step']} retried: {cause}"
+        case "join" | "leave":
+            names = ", ".join(f"g{n}" for n in event["groups"])
+            return f"{names} {'joined' if event['kind'] == 'join' else 'leaving'}"
+        case "chaos" if event["action"] in ("stop", "continue"):
+            return f"{event['target']} {'paused' if event['action'] == 'stop' else 'resumed'}"
     return ""
 
 

@@ -7,11 +7,12 @@ import socket
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from outlast.config.launch_context import training_location, training_suffix
-from outlast.events import EventLog, EventTail
+from outlast.events import EventLog, EventTail, kinds
 from outlast.events.checks import DamageReporter, EventChecker
+from outlast.events.typed_emit import UncheckedKind, typed_emit
 from outlast.launch.console import Progress, Screen
 from outlast.launch.launch_log import LAUNCHER, LaunchLog
 from outlast.launch.store_reports import new_launch_name
@@ -90,11 +91,12 @@ class EventLoop:
         self.screen.print_line(f"outlast launch: {escape_controls(text)}")
         self.launch_log.append(LAUNCHER, [text])
 
-    def emit(self, kind: str, **fields: Any) -> None:
+    @typed_emit
+    def emit(self, kind: UncheckedKind, **fields: Any) -> None:
         """Write a launcher event to the run's event log, and update the tracked progress with it."""
         if "reason" in fields:  # it may quote the program
             fields["reason"] = redact_output(fields["reason"])
-        self.progress.add(self.events.emit(kind, **fields))
+        self.progress.add(cast("kinds.Event", self.events.emit(kind, **fields)))
 
     def read_events(self) -> None:
         """Read the run's new events, and update the tracked progress with them."""
@@ -111,7 +113,7 @@ class EventLoop:
         for event in (each for each in events if each["kind"] not in PER_LAUNCHER_EVENTS):
             if self.training > 1 and isinstance(event.get("life"), str):
                 event["life"] = event["life"].removesuffix(training_suffix(self.training))
-            self.progress.add(event)
+            self.progress.add(cast("kinds.Event", event))
 
     def _install_signal_handlers(self) -> None:
         """Make stop signals wake the loop, until `close`."""

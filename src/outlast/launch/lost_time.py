@@ -6,11 +6,12 @@ new host, the steps that were repeated after a resume, and the slower steps with
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from outlast.events import kinds
 from outlast.events.checks import group_number
 from outlast.events.launch_ends import CLEAN_EXITS
 from outlast.events.reason_codes import ReasonCode, reason_code
@@ -51,7 +52,7 @@ class Interruptions:
         self._stops: list[float] = []
         """The Unix times at which a launcher ended without a failure or a preemption."""
 
-    def add(self, event: Mapping[str, Any]) -> None:
+    def add(self, event: kinds.Event) -> None:
         """Record an event of any kind."""
         match event["kind"]:
             case "retry" if not is_routine_retry(event):
@@ -119,7 +120,7 @@ class Interruptions:
         return counts
 
 
-def is_routine_retry(event: Mapping[str, Any]) -> bool:
+def is_routine_retry(event: kinds.Retry) -> bool:
     """Return whether a `retry` event only says that a group is still starting."""
     return reason_code(event) == ReasonCode.PEER_STARTING
 

@@ -1,9 +1,11 @@
 """Where a run's time has gone, for the launcher's summary and the dashboard."""
 
 from collections.abc import Iterable, Mapping
-from typing import Any
 
-_LABELS = {
+from outlast.events import kinds
+from outlast.events.phase_clock import Phase
+
+_LABELS: dict[Phase, str] = {
     "computing": "computing",
     "evaluating": "evaluating",
     "data": "waiting for data",
@@ -14,14 +16,14 @@ _LABELS = {
 class PhaseTimes:
     """Adds up the `times` events of a run's groups. Each incarnation's events must be added in order."""
 
-    def __init__(self, events: Iterable[Mapping[str, Any]] = ()) -> None:
-        self._latest: dict[tuple[int, str], Mapping[str, float]] = {}
+    def __init__(self, events: Iterable[kinds.Event] = ()) -> None:
+        self._latest: dict[tuple[int, str], Mapping[Phase, float]] = {}
         """The seconds by phase that each incarnation of a group has reported last."""
         self._has_shared_a_step = False
         for event in events:
             self.add(event)
 
-    def add(self, event: Mapping[str, Any]) -> None:
+    def add(self, event: kinds.Event) -> None:
         """Record an event of any kind."""
         if event["kind"] == "times":
             self._latest[event["group"], event["life"]] = event["phases"]
@@ -32,9 +34,9 @@ class PhaseTimes:
     def _num_groups(self) -> int:
         return len({group for group, _ in self._latest})
 
-    def seconds(self) -> dict[str, float]:
+    def seconds(self) -> dict[Phase, float]:
         """Return the mean seconds per group of each phase that has occurred."""
-        means = dict[str, float]()
+        means = dict[Phase, float]()
         for phase in _LABELS:
             total_s = sum(phases.get(phase, 0.0) for phases in self._latest.values())
             if total_s > 0:

@@ -12,10 +12,10 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
 
 from outlast.config.rank_plan import RankPlan
 from outlast.errors import EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING, EXIT_REFUSED
+from outlast.events import kinds
 from outlast.launch import restart_policy
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.exit_notifier import ExitNotifier
@@ -350,8 +350,10 @@ class ReplicaPool:
             return
         member.state, member.pid, member.handle = "running", handle.pid, handle
         if group.mark_running_if_forked() and group.members[0].rank == 0:
-            pids = {"pids": [m.pid for m in group.members]} if len(group.members) > 1 else {}
-            self._loop.emit("spawn", group=group.number, pid=group.pid, **pids)
+            fields = kinds.Spawn(group=group.number, pid=group.pid)
+            if len(group.members) > 1:
+                fields["pids"] = [m.pid for m in group.members]
+            self._loop.emit("spawn", **fields)
         if group.terminate:
             member.signal(signal.SIGTERM)
 
@@ -391,16 +393,14 @@ class ReplicaPool:
         reason = f"{decision.reason}; {detail}" if detail else decision.reason
         if code == -signal.SIGKILL and not (detail or self._has_sent_kill(group, rank)):
             self._loop.log(f"{group.name}: {restart_policy.UNEXPLAINED_KILL}")
-        extra_fields: dict[str, Any] = {}
         if len(group.members) > 1:
-            extra_fields = {"rank": rank}
             reason = f"rank {rank}: {reason}" if code else reason
         if (self.ending or group.leaving) and decision.outcome == "restart":
             decision = RestartDecision("stopped", reason)
-        wait_s = decision.restart_in_s
-        self._loop.emit(
-            "died", group=group.number, pid=group.pid, code=code, restart_in=wait_s, reason=reason, **extra_fields
-        )
+        died = kinds.Died(group=group.number, pid=group.pid, code=code, restart_in=decision.restart_in_s, reason=reason)
+        if len(group.members) > 1:
+            died["rank"] = rank
+        self._loop.emit("died", **died)
         self._apply_decision(group, decision, reason)
 
     def _describe_signal(self, group: ReplicaGroup, rank: int, code: int) -> str:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from outlast.config.store_urls import is_hub_bucket
 from outlast.errors import EXIT_FAILED, UserError
-from outlast.events import HEARTBEAT_S, EventLog, event_files
+from outlast.events import HEARTBEAT_S, EventLog, event_files, kinds
 from outlast.launch import launch_log
 from outlast.launch.launch_log import LaunchLog
 from outlast.state.storage.event_sync import source_of, stored_chunks, upload_events, upload_latest_training
@@ -36,7 +36,7 @@ def new_launch_name() -> str:
     return f"launch.{secrets.token_hex(4)}"
 
 
-def describe_launcher() -> dict[str, object]:
+def describe_launcher() -> kinds.LauncherProcess:
     """Return the fields of a `launch` event that say where and since when this process has run."""
     return {"host": socket.gethostname(), "started": round(started_at(), 3)}
 
@@ -75,7 +75,8 @@ class StoreReporter:
         def repeat() -> None:
             for beat in takewhile(lambda _: not self._events.is_closed, count()):
                 if self._store():
-                    self._events.emit("alive", **({"is_starting": True} if is_starting() else {}))
+                    fields: kinds.Alive = {"is_starting": True} if is_starting() else {}
+                    self._events.emit("alive", **fields)
                     with contextlib.suppress(Exception):  # the next upload sends what is missing
                         check_run_id(self._store(), self._run_dir)  # this host may have been paused for long
                         self._upload_events(may_send_groups=True)

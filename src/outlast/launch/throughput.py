@@ -1,12 +1,12 @@
 """A run's rate and its use of hosts, as the launcher's status line, `outlast watch` and the dashboard show them."""
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from statistics import median_low
 from typing import Any, TypeVar
 
-from outlast.events import SCRIPT_TRAINER
+from outlast.events import SCRIPT_TRAINER, kinds
 from outlast.utils.formatting import join_some
 
 MAX_NAMED_HOSTS = 3
@@ -33,7 +33,7 @@ class StepShape:
         self._num_microbatches = 0
         self._max_groups_at = -math.inf
 
-    def add(self, event: Mapping[str, Any]) -> None:
+    def add(self, event: kinds.Event) -> None:
         """Update the shape with an event of any kind."""
         match event["kind"]:
             case "start":
@@ -46,7 +46,7 @@ class StepShape:
             case "batch":
                 self.global_batch_size = event["global_batch_size"]
 
-    def _update_max_groups(self, event: Mapping[str, Any]) -> None:
+    def _update_max_groups(self, event: kinds.Start | kinds.Shares) -> None:
         if event["t"] < self._max_groups_at:
             return
         self._max_groups_at = event["t"]

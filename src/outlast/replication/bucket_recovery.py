@@ -122,8 +122,13 @@ class BucketRecovery(StateLoader):
                 if gathers and ranks.rank:
                     return self.first_kept_step
                 payload = pack("", tensors, metadata)
-            fields = {"joiners": list(request.behind), "bytes": len(payload.body), "seconds": seconds_since(began_at)}
-            engine.events.emit("snapshot", step=engine.step, **fields)
+            engine.events.emit(
+                "snapshot",
+                step=engine.step,
+                joiners=list(request.behind),
+                bytes=len(payload.body),
+                seconds=seconds_since(began_at),
+            )
             self._snapshots.submit("uploading a snapshot", partial(self._upload, directory, payload))
         return self.first_kept_step
 

@@ -12,6 +12,7 @@ from outlast.engine.interfaces import FIRST_MICROBATCH
 from outlast.events import has_events, rollback_log, seconds_since
 from outlast.events.phase_clock import timed_as
 from outlast.events.reason_codes import ReasonCode
+from outlast.events.typed_emit import UncheckedKind
 from outlast.gradients.exchange import AttemptInfo
 from outlast.gradients.interface import Totals, mean_gradient_hash
 from outlast.gradients.pieces import CannotSplitError
@@ -236,7 +237,7 @@ class EffectHandler:
                 engine.log(_describe_heal(fields, engine.step))
                 engine.workload.restart_clock()
             case _:
-                engine.events.emit(kind, **fields)
+                engine.events.emit(UncheckedKind(kind), **fields)
 
     def _inspect_plan(self) -> None:
         """Log what the user should know about the current attempt's plan."""

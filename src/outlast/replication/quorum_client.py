@@ -14,7 +14,7 @@ from outlast.config import host_and_port, job_token
 from outlast.config.timeouts import Timeouts
 from outlast.engine.run_context import RunContext
 from outlast.errors import UnavailableError, UserError
-from outlast.events import seconds_since
+from outlast.events import kinds, seconds_since
 from outlast.events.phase_clock import timed_as
 from outlast.gradients.numerics.host_description import describe_gpu
 from outlast.parallel import first_line
@@ -168,11 +168,13 @@ class QuorumClient:
             self._warned_of_address = True
             self._context.log(warning)
         members = {p.name: [p.step, str(p.data.get("held", ""))] for p in answer.participants}
-        fields = {"key": answer.key, "members": members, "seconds": seconds_since(self.requested_at)}
+        fields = kinds.Quorum(
+            step=self._context.step + 1, key=answer.key, members=members, seconds=seconds_since(self.requested_at)
+        )
         hosts = {p.name: str(p.data.get("host", "")) for p in answer.participants}
         if hosts != self._logged_hosts:
             fields["hosts"] = self._logged_hosts = hosts
-        self._context.events.emit("quorum", step=self._context.step + 1, **fields)
+        self._context.events.emit("quorum", **fields)
         return answer
 
     def log_waiting(self, reason: str) -> None:

@@ -10,7 +10,7 @@ from outlast.engine.core import Engine
 from outlast.engine.rescaling import reduce_in_range
 from outlast.engine.step_plan import StepAbandoned, StepPlan
 from outlast.engine.tasks import Task, TaskKind
-from outlast.events import to_ranges
+from outlast.events import kinds, to_ranges
 from outlast.parallel.devices import DeviceTimer, synchronize
 from outlast.replication.batch_summaries import SummaryExchange
 from outlast.replication.connection import Connection
@@ -210,13 +210,13 @@ class SynchronousDriver(ProtocolDriver):
             plan.commit_fields = self._commit_fields(effect)
         self.connection.step_recovery.before_update(totals, has_peers=self._had_peers_at >= engine.step - 1)
 
-    def _commit_fields(self, effect: effects.ApplyUpdate) -> dict[str, Any]:
+    def _commit_fields(self, effect: effects.ApplyUpdate) -> kinds.PeerFields:
         """Return what the `commit` event says about the groups."""
         trained_by = {
             name: to_ranges(index for index in indices if not self.engine.schedule.is_validation(index))
             for name, indices in effect.assignment.items()
         }
-        fields: dict[str, Any] = {
+        fields: kinds.PeerFields = {
             "key": effect.key,
             "by": trained_by,
             "lineage": effect.lineage,

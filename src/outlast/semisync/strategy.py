@@ -379,8 +379,9 @@ class SemiSync(SyncStrategy):
         names, step = list(by) if by else [""], work.step
         excluded = {name: reason for name, reason in zip(names, mean.verdict.reasons, strict=True) if reason}
         for name, reason in excluded.items():
-            event = {"round": self.round + 1, "member": name, "machine": machines.get(name, ""), "reason": reason}
-            engine.events.emit("excluded", step=step, **event)
+            event = engine.events.emit(
+                "excluded", step=step, round=self.round + 1, member=name, machine=machines.get(name, ""), reason=reason
+            )
             engine.log(f"warning: {describe_exclusion(event)}")
             fields["excluded"] = excluded
         self._exclusions[fragment] = self._exclusions[fragment].after(mean.verdict)

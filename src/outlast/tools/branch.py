@@ -17,7 +17,7 @@ from outlast.config.script_options import ScriptOptions
 from outlast.config.skipped_batches import SKIP_BATCHES, format_spans, parse_spans
 from outlast.config.trainer_entry_points import BRANCH_CONFIG
 from outlast.errors import EXIT_OK, StorageError, UserError
-from outlast.events import VERSION, event_files, rollback_log, to_line
+from outlast.events import VERSION, event_files, kinds, rollback_log, to_line
 from outlast.state.storage import checkpoint_files, rollback
 from outlast.state.storage.checkpoint_files import CONFIG
 from outlast.state.storage.new_run import check_new_run_dir
@@ -153,7 +153,7 @@ def _write_events(run_dir: Path, staged: Path, plan: BranchPlan) -> None:
     if plan.last_commit:
         cut = Cut(plan.step, plan.last_commit.t, f"branched from {parent} after step {plan.step}")
         copy_events(event_files(run_dir), directory, cut, plan.suspect)
-    fields = {"step": plan.step, "parent": parent, "skip": format_spans(plan.skip), "changes": plan.changes}
+    fields = kinds.Branch(step=plan.step, parent=parent, skip=format_spans(plan.skip), changes=plan.changes)
     event = {"v": VERSION, "t": round(time.time(), 6), "kind": "branch", **fields}
     write_atomic(directory / f"branch.{unique_suffix()[:8]}.jsonl", to_line(event))
     sync(directory)

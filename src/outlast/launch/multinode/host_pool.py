@@ -301,6 +301,13 @@ class HostPool(ReplicaPool):
             reason = reason or self._describe(group, restart_policy.describe_exit(cause.code))
             if ending.lacks_hosts and wait_s is not None:
                 wait_s, reason = None, f"{reason}; it needs another host"
-            fields = {"group": group.number, "pid": group.pid, "code": cause.code, "rank": cause.rank}
-            self._loop.emit("died", **fields, restart_in=wait_s, reason=reason)
+            self._loop.emit(
+                "died",
+                group=group.number,
+                pid=group.pid,
+                code=cause.code,
+                rank=cause.rank,
+                restart_in=wait_s,
+                reason=reason,
+            )
         self._handled.add(group.incarnation)

@@ -415,7 +415,7 @@ class FetchResult:
 
 @dataclass(frozen=True)
 class Emit:
-    """Write an event about this group's current step to the run's event log."""
+    """Write an event about this group's current step to the run's event log. `events/kinds.py` declares its fields."""
 
     kind: str
     fields: Mapping[str, object]

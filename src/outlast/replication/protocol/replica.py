@@ -14,7 +14,7 @@ from statistics import median_low
 from typing import Any
 
 from outlast.errors import StorageError, UserError
-from outlast.events import to_ranges
+from outlast.events import kinds, to_ranges
 from outlast.events.rollback_log import cause_of, doubt_key, is_host_key
 from outlast.events.suspect_steps import find_suspects
 from outlast.gradients.numerics.mismatch_message import IMPURE_UPDATE_MESSAGE, difference_suffix
@@ -141,7 +141,7 @@ class Replica:
                 return (yield from self._roll_back(action))
             case Leave(reason, retryable):
                 yield from self._record_corruption(action)
-                yield effects.Emit("refused", {"reason": reason})
+                yield effects.Emit("refused", kinds.Refused(reason=reason))
                 yield effects.Disconnect()
                 raise (StorageError if retryable else UserError)(reason)
 
@@ -309,7 +309,7 @@ class Replica:
         known = p.checkpoint
         next_action = p.on_quorum(quorum)
         if p.checkpoint > known:
-            yield effects.Emit("checkpoint", {"action": "peer", "step": p.checkpoint})
+            yield effects.Emit("checkpoint", kinds.Checkpoint(action="peer", step=p.checkpoint))
         if p.plan:
             yield from self._emit_plan(p.plan)
             if p.plan.checkpoint:
@@ -487,7 +487,7 @@ class Replica:
         step, keys = action.step, sorted(set(action.keys.values()))
         yield from self._log_rollbacks(step, action.keys)
         cause = " and ".join(map(cause_of, keys))
-        yield effects.Emit("undo", {"step": step, "machine": " and ".join(keys), "cause": cause})
+        yield effects.Emit("undo", kinds.Undo(step=step, machine=" and ".join(keys), cause=cause))
         yield effects.ReportSuspects(action.suspects)
         suffix = " and continuing without the faulty machine" if any(map(is_host_key, keys)) else ""
         raise StorageError(f"{cause}{action.detail}: rolling back to step {step} or earlier{suffix}")
@@ -497,13 +497,13 @@ class Replica:
         for name, key in keys.items():
             yield effects.LogRollback(key, step)
             if is_host_key(key):
-                yield effects.Emit("wrong", {"wrong": name, "machine": key, "sound": step})
+                yield effects.Emit("wrong", kinds.Wrong(wrong=name, machine=key, sound=step))
 
     def _record_corruption(self, action: Leave) -> EffectGenerator:
         """Record why this group exits, if that is silent data corruption, so that its run directory shows it."""
         p = self.protocol
         if isinstance(action, Faulty):
-            yield effects.Emit("wrong", {"wrong": self.name, "machine": p.rules.machine, "sound": p.step})
+            yield effects.Emit("wrong", kinds.Wrong(wrong=self.name, machine=p.rules.machine, sound=p.step))
         elif isinstance(action, Undecidable):
             for machine in action.suspects:
                 yield effects.LogRollback(doubt_key(machine, action.step), action.step)
@@ -529,12 +529,12 @@ class Replica:
         if not error:
             error = yield from (self._replay_rounds if p.work else self._replay_steps)(action, progress)
         if error:
-            yield effects.Emit("heal_failed", {"donors": list(action.donors), "cause": error})
+            yield effects.Emit("heal_failed", kinds.HealFailed(donors=list(action.donors), cause=error))
         if action.away:
             yield effects.SetAway()
         if not progress.has_copied and not progress.replayed:
             return (yield from self._check_newer_checkpoint(error)) or p.on_heal_failure(error)
-        fields = {
+        fields: kinds.Heal = {
             "step": progress.step,
             "from_step": from_step,
             "copied": progress.has_copied,
@@ -593,13 +593,13 @@ class Replica:
 
     def _emit_retry(self, cause: str) -> EffectGenerator:
         """Emit a `retry` event for a failed attempt at the current step."""
-        yield effects.Emit("retry", {"cause": cause, "held": to_ranges(self.protocol.held)})
+        yield effects.Emit("retry", kinds.RetryFields(cause=cause, held=to_ranges(self.protocol.held)))
 
     def _emit_plan(self, plan: Attempt) -> EffectGenerator:
         """Record whether this group is the leader, and emit events that describe the planned attempt at the step."""
         self.is_leader = plan.leader == self.name
         held = set() if plan.drop else self.protocol.held
-        fields = {
+        fields: kinds.PlanFields = {
             "key": self.protocol.key,
             "active": list(plan.active),
             "units": to_ranges(plan.assignment[self.name] - held),

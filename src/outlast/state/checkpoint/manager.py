@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, Unpack
 
 from torch import Tensor
 
 from outlast.config import Settings
 from outlast.errors import UnsavedError
-from outlast.events import EventLog, last_commit, rollback_log
+from outlast.events import EventLog, kinds, last_commit, rollback_log
 from outlast.parallel import Ranks
 from outlast.state.checkpoint.interim import CheckpointCost, InterimSchedule
 from outlast.state.checkpoint.loader import CheckpointLoader
@@ -333,7 +333,7 @@ class CheckpointManager:
         )
         self.emit_event("fail", step, why=why)
 
-    def emit_event(self, action: str, step: int, **fields: Any) -> None:
+    def emit_event(self, action: kinds.CheckpointAction, step: int, **fields: Unpack[kinds.CheckpointFields]) -> None:
         """Log a `checkpoint` event for an action, such as "save" or "load", on a step's checkpoint."""
         fields = {"path": str(checkpoint_files.checkpoint_path(self.run_dir, step)), **fields}
         self.events.emit("checkpoint", action=action, step=step, **fields)

@@ -1,8 +1,8 @@
 """Detection of outages of the remote checkpoint store from a run's events. Uses no clock and no I/O."""
 
 import re
-from collections.abc import Mapping
-from typing import Any
+
+from outlast.events import kinds
 
 SETTLE_S = 10.0
 """Seconds without an upload failure before an outage counts as over. Groups notice a recovery at different times."""
@@ -12,7 +12,7 @@ SILENT_S = 900.0
 """Seconds without a retry after which a replica group whose uploads were failing is presumed dead."""
 
 
-def is_store_failure(event: Mapping[str, Any]) -> bool:
+def is_store_failure(event: kinds.Checkpoint) -> bool:
     """Return whether a `checkpoint` event reports a failure of the store, as opposed to the local disk."""
     if event["action"] != "fail":
         return False
@@ -33,7 +33,7 @@ class StoreOutage:
         """Group -> time of its last failure."""
         self._worked_at: float | None = None
 
-    def observe(self, event: Mapping[str, Any]) -> None:
+    def observe(self, event: kinds.Event) -> None:
         """Update the outage's state from one event of the run's log. Unrelated events are ignored."""
         group = event.get("group")
         match event["kind"]:

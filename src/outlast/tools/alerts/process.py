@@ -15,10 +15,10 @@ import socket
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from outlast.config.launch_context import training_location
-from outlast.events import EventTail, event_files
+from outlast.events import EventTail, event_files, kinds
 from outlast.events.checks import DamageReporter, EventChecker
 from outlast.tools.alerts.deduplication import AlertMarkers
 from outlast.tools.alerts.delivery import Outbox
@@ -50,14 +50,14 @@ class LaunchTail:
         self._run_dir, self._began = run_dir, began
         self._tails = [self._open(run_dir)]
 
-    def stream(self) -> Iterator[dict[str, Any]]:
+    def stream(self) -> Iterator[kinds.Event]:
         """Return the events since the last call, in time order. Each gets the number of its directory as `training`."""
         while (directory := Path(training_location(self._run_dir, len(self._tails) + 1))).is_dir():
             self._tails.append(self._open(directory))
         return heapq.merge(*map(self._events_of, range(1, len(self._tails) + 1)), key=lambda event: event["t"])
 
-    def _events_of(self, training: int) -> Iterator[dict[str, Any]]:
-        return (event | {"training": training} for event in self._tails[training - 1].stream())
+    def _events_of(self, training: int) -> Iterator[kinds.Event]:
+        return (cast("kinds.Event", event | {"training": training}) for event in self._tails[training - 1].stream())
 
     def _open(self, directory: Path) -> EventTail:
         on_damaged = DamageReporter(lambda line: logger.warning(line, extra=STDERR))  # the launcher tells the console

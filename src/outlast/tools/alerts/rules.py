@@ -1,13 +1,12 @@
 """The rules that turn events and elapsed time into alerts. Does no I/O and reads no clock."""
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any
 
 from outlast.config.launch_context import training_location
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_HALTED, EXIT_OK, EXIT_STOPPED
-from outlast.events import describe_exclusion, describe_outage, known_steps
+from outlast.events import describe_exclusion, describe_outage, kinds, known_steps
 from outlast.events.skipped_updates import SkippedUpdates, are_most_skipped, describe_skipped
 from outlast.events.suspect_steps import SuspectTracker
 from outlast.state.storage.store_outage import SETTLE_S, StoreOutage, is_store_failure
@@ -82,14 +81,14 @@ class AlertRules:
         self._excluded_in: dict[str, int] = {}
         self._open = {name: key for name, key in self._open.items() if not name.startswith(_CAUSES_WITHIN_TRAINING)}
 
-    def on_past_event(self, event: Mapping[str, Any]) -> None:
+    def on_past_event(self, event: kinds.Event) -> None:
         """Record an event from before this launch, so that an ongoing remote store outage isn't reported again."""
         self._outage.close_if_over(event["t"])
         self._outage.observe(event)
         if event["kind"] == "end":
             self._outage = StoreOutage()
 
-    def on_event(self, event: Mapping[str, Any]) -> Iterator[Alert]:
+    def on_event(self, event: kinds.Event) -> Iterator[Alert]:
         """Yield the alerts that an event triggers."""
         yield from self._store_recovery(event["t"], 0.0 if event["kind"] == "end" else SETTLE_S)
         self._outage.observe(event)
@@ -150,7 +149,7 @@ class AlertRules:
         if self._outage.close_if_over(now, settle_s):
             yield from self._resolve_problem("store", "uploads to the checkpoint store work again")
 
-    def _on_checkpoint(self, event: Mapping[str, Any]) -> Iterator[Alert]:
+    def _on_checkpoint(self, event: kinds.Checkpoint) -> Iterator[Alert]:
         if is_store_failure(event):
             text = f"uploads to {event['path']} are failing and being retried: {event['why']}"
             yield from self._open_problem("store", text, self._outage.began or event["t"])
@@ -161,7 +160,7 @@ class AlertRules:
             self._checkpoint_step = max(self._checkpoint_step, event["step"])
             yield from self._resolve_problem("unsaved", f"checkpointing works again: saved step {event['step']}")
 
-    def _final_alert(self, event: Mapping[str, Any]) -> Alert:
+    def _final_alert(self, event: kinds.End) -> Alert:
         done = event["code"] == EXIT_OK
         outcome = "finished" if done else f"failed: {event['reason']}"
         suspects = [
@@ -177,7 +176,7 @@ class AlertRules:
         needs_you = not done or bool(suspects) or are_most_skipped(len(reasons), num_steps)
         return self._message("finished" if done else "failed", text, needs_you, self._step)
 
-    def _on_suspect_steps(self, event: Mapping[str, Any]) -> Iterator[Alert]:
+    def _on_suspect_steps(self, event: kinds.Suspect | kinds.Undo) -> Iterator[Alert]:
         tracker = self._suspect_steps[self._training_dir]
         tracker.add(event)
         suspects = {suspect.machine: suspect for suspect in tracker.suspects()}
@@ -187,14 +186,13 @@ class AlertRules:
             yield from self._open_problem("suspect", suspect.describe(self._training_dir), suspect.first, host)
         self._suspect_hosts = set(suspects)
 
-    def _on_commit(self, event: Mapping[str, Any]) -> Iterator[Alert]:
+    def _on_commit(self, event: kinds.Commit | kinds.Round) -> Iterator[Alert]:
         self._committed_at, self._retry_suffix = max(self._committed_at, event["t"]), ""
         yield from self._resolve_problem("stalled", f"training continues: step {event['step']} was committed")
         if not self._bucket_problems.get(event.get("life")):
             yield from self._resolve_problem("bucket", f"the bucket works again: step {event['step']} was committed")
-        for member, weight in event.get("weights", {}).items() if "round" in event else ():
-            if weight and event["round"] > self._excluded_in.get(group := member.partition(":")[0], math.inf):
-                yield from self._resolve_problem("excluded", f"{group or 'the group'} contributes again", group)
+        if "round" in event:
+            yield from self._on_round(event)
         if event["step"] == self._step:  # every group reports the same commit
             return
         self._step = event["step"]
@@ -212,6 +210,11 @@ class AlertRules:
         if self._save_every and self._step >= self._checkpoint_step + MAX_MISSED_CHECKPOINTS * self._save_every:
             text = f"no checkpoint since step {self._checkpoint_step}, {self._progress()}"
             yield from self._open_problem("unsaved", text, self._checkpoint_step)
+
+    def _on_round(self, event: kinds.Round) -> Iterator[Alert]:
+        for member, weight in event.get("weights", {}).items():
+            if weight and event["round"] > self._excluded_in.get(group := member.partition(":")[0], math.inf):
+                yield from self._resolve_problem("excluded", f"{group or 'the group'} contributes again", group)
 
     def _progress(self) -> str:
         return f"at step {self._step} of {known_steps(self._steps) or '?'}"

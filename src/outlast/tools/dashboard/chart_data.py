@@ -134,7 +134,7 @@ def build_curves(state: RunState, steps: Column, max_points: int = MAX_POINTS) -
     tokens, seconds = state.steps.column("tokens", steps), state.steps.column("seconds", steps)
     loss = downsample(steps, state.steps.column("loss", steps), max_points, tokens)
     num_steps = np.diff(steps, prepend=steps[:1] - 1)  # a semi-synchronous round has several
-    amounts, _ = state.shape.measure(tokens, num_steps)
+    amounts, _ = state.summary.shape.measure(tokens, num_steps)
     first, last = (steps[0] - 1, steps[-1]) if len(steps) else (0, 0)
     loss_name = state.evaluations.loss_name
     losses = [(step, loss) for step, loss in state.evaluations.curve(loss_name, last) if step >= first]
@@ -177,7 +177,7 @@ def build_lanes(state: RunState, steps: Column, step_range: StepRange, last: flo
     edges = np.linspace(begin, max(end, begin + 1), NUM_TIME_BINS + 1)
     states = {g: timeline.bin_states(state.timeline.spans(g, last), edges.tolist()) for g in state.timeline.groups()}
     shares = state.steps.shares(steps, edges)
-    timeline.mark_stragglers(states, shares, state.shape.max_groups)
+    timeline.mark_stragglers(states, shares, state.summary.shape.max_groups)
     is_training = (np.array([*states.values()]) == timeline.STATES.index("training")).any(axis=0)
     shares = {group: np.where(is_training, share, math.nan) for group, share in shares.items()}
     return {

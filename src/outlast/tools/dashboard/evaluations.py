@@ -3,6 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
+from outlast.events import kinds
+
 VALIDATION_LOSS = "validation loss"
 """The name under which the loss of a `validation` event is shown."""
 
@@ -20,7 +22,7 @@ class Evaluations:
         """The time and the value of each result, by the metric's name and the step."""
         self._newest: Mapping[str, Any] = {"t": 0.0}
 
-    def add(self, event: Mapping[str, Any]) -> None:
+    def add(self, event: kinds.Validation | kinds.Evaluation) -> None:
         """Record an event."""
         step, t = event["step"], event["t"]
         self.times.append(t)

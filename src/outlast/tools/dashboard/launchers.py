@@ -1,11 +1,9 @@
 """What a run's launchers have reported: which of them are running, on which hosts, and for how long."""
 
 import math
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
 
-from outlast.events import SILENCE_S
+from outlast.events import SILENCE_S, kinds
 from outlast.events.launch_ends import LaunchEnd
 
 
@@ -40,7 +38,7 @@ class Launchers:
         self._lost = set[str]()
         """The launches whose hosts were lost, and which therefore write no `end` event."""
 
-    def add(self, source: str, event: Mapping[str, Any]) -> None:
+    def add(self, source: str, event: kinds.Event) -> None:
         """Record an event of any kind."""
         t = event["t"]
         if event["kind"] == "launch":

@@ -5,27 +5,25 @@ import math
 import threading
 import time
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from outlast.audit.incident_causes import Disruption
 from outlast.audit.labels import Labels
 from outlast.config.launch_context import training_location
-from outlast.events import SCRIPT_TRAINER, is_silent, known_steps, parse_event
+from outlast.events import SCRIPT_TRAINER, is_silent, kinds, parse_events
 from outlast.events.checks import (
-    FIELD_TYPES,
     EventChecker,
     count_microbatches,
     describe_damage,
     group_number,
+    mapping_of,
     read_field,
+    string,
 )
 from outlast.events.launch_ends import LaunchEnd, deciding_end
-from outlast.events.skipped_updates import SkippedUpdates
-from outlast.events.suspect_steps import SuspectTracker
-from outlast.launch.lost_time import Interruptions
-from outlast.launch.phase_times import PhaseTimes
-from outlast.launch.throughput import StepShape
+from outlast.launch.run_summary import RunSummary
 from outlast.state.outputs.finished import read_finished_step
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.stop_request import StopRequest, read_stop_request
@@ -79,21 +77,17 @@ class RunState:
         """The step at which that store marks the run as finished, with all of its outputs."""
         self.steps = StepSeries()
         self.timeline = GroupTimeline()
-        self.total_steps = 0
-        """The run's total number of steps, or 0 if that is unknown."""
+        self.summary = RunSummary()
         self.labels = Labels()
         """The labels of loss and throughput. Nothing is assumed before the first `start` event."""
-        self.shape = StepShape()
-        self.interruptions = Interruptions()
-        self.phase_times = PhaseTimes()
         self.last_event_at = 0.0
         """The Unix time of the latest event."""
         self.evaluations = Evaluations()
         self.member_hosts: dict[str, str] = {}
         """The host of each member, according to itself or to a peer."""
-        self.prompts: dict[int, dict[str, str]] = {}
+        self.prompts: dict[int, Mapping[str, str]] = {}
         """The completion of each prompt, by step."""
-        self.checkpoint_events: dict[str, Event] = {}
+        self.checkpoint_events: dict[str, kinds.Checkpoint] = {}
         """The newest `checkpoint` event of each action. Upload failures are under `store_fail`."""
         self.launchers = Launchers()
         self.stop_request: StopRequest | None = None
@@ -102,14 +96,12 @@ class RunState:
         """Whether a user's program has trained the run."""
         self.last_exit: LaunchEnd | None = None
         """The latest exit of a group, which stands for the end of a launch in a run without a launcher."""
-        self.skipped_updates = SkippedUpdates()
         self.disruptions: list[Disruption] = []
         """The faults, joins and leaves as of the last call of `update_disruptions`, in time order."""
         self.newest: dict[str, Event] = {}
         """The newest event of each kind in `_NEWEST_ONLY`, and the newest `retry` and `bucket` events."""
-        self.rounds: list[Event] = []
+        self.rounds: list[kinds.Round] = []
         """The most recent commits of a semi-synchronous run."""
-        self.suspect_steps = SuspectTracker()
         self.num_damaged = 0
         """The number of events that were skipped as damaged."""
         self.first_damage = ""
@@ -121,7 +113,7 @@ class RunState:
         """The Unix time of the latest event that shows that the run has a checkpoint store."""
         self._alive_at = -math.inf
         self._checkpoints = CheckpointStore(training_location(store, training))
-        self._summary = EventSummary()
+        self._disruption_events = EventSummary()
         self._checker = EventChecker()
 
     def add_lines(self, source: str, lines: list[bytes]) -> None:
@@ -131,7 +123,7 @@ class RunState:
             kind = peek_kind(line)
             if kind in _TIMESTAMP_ONLY:
                 continue
-            self._summary.add(source, kind, line)
+            self._disruption_events.add(source, kind, line)
             if kind == b"commit":
                 self._add_commit(source, line)
             elif kind in _NEWEST_ONLY:
@@ -151,7 +143,7 @@ class RunState:
     def update_disruptions(self, now: float) -> bool:
         """Update `disruptions` and the timeline by the audit's rules. Return whether all hosts are lost by `now`."""
         all_lost = is_silent(self._alive_at, self.last_event_at, self.downloaded_at if self.store else now)
-        self.disruptions = self._summary.disruptions(all_lost, bool(self.store))
+        self.disruptions = self._disruption_events.disruptions(all_lost, bool(self.store))
         for incarnation in self.timeline.incarnations.values():
             incarnation.interruptions = []
         for d in self.disruptions:
@@ -160,24 +152,25 @@ class RunState:
                 incarnation.interruptions.append(("paused" if d.kind == "stop" else "gone", d.t, d.ended_at))
         return all_lost
 
-    def _parse(self, source: str, line: bytes) -> Event | None:
+    def _parse(self, source: str, line: bytes) -> kinds.Event | None:
         """Return the event in a line. If it is damaged, record that and return None."""
-        try:
-            event = parse_event(line)
-            self._checker.check(event)
-            if event["kind"] == "commit" and event["step"] > MAX_STEPS:
-                raise ValueError(f"commits step {event['step']}; the dashboard shows at most {MAX_STEPS:,} steps")
-        except ValueError as e:
-            if line.strip():
-                self.num_damaged += 1
-                self.first_damage = self.first_damage or describe_damage(Path(f"{source}.jsonl"), str(e))
-            return None
-        return event
+        events = parse_events([line], partial(self._count_damaged, source), self._check)
+        return cast("kinds.Event | None", next(events, None))
+
+    def _check(self, event: Event) -> None:
+        self._checker.check(event)
+        if event["kind"] == "commit" and event["step"] > MAX_STEPS:
+            raise ValueError(f"commits step {event['step']}; the dashboard shows at most {MAX_STEPS:,} steps")
+
+    def _count_damaged(self, source: str, problem: str) -> None:
+        self.num_damaged += 1
+        self.first_damage = self.first_damage or describe_damage(Path(f"{source}.jsonl"), problem)
 
     def _add_hosts(self, line: bytes) -> None:
         """Record the hosts in a `quorum` event, which names even those that never upload events of their own."""
-        with contextlib.suppress(ValueError):
-            self.member_hosts |= read_field(parse_event(line), "hosts", FIELD_TYPES["hosts"])
+        for event in parse_events([line]):
+            with contextlib.suppress(ValueError):
+                self.member_hosts |= read_field(event, "hosts", mapping_of(string))
 
     def _incarnation(self, source: str, line: bytes) -> IncarnationSpan | None:
         """Return the incarnation that writes a file, or None for a launcher. A new one begins with `line`."""
@@ -199,27 +192,24 @@ class RunState:
             return
         if not (event := self._parse(source, line)) or event["kind"] != "commit":
             return
-        self.skipped_updates.add(event)
-        by: dict[str, str] = event.get("by") or {"": "0"}  # a run without fault tolerance has one unnamed member
+        self.summary.skipped_updates.add(event)
+        by = event.get("by") or {"": "0"}  # a run without fault tolerance has one unnamed member
         counts = {_group_of(name, event): count_microbatches(held) for name, held in by.items()}
         if not known:
             self.steps.put(event["step"], attempt, event["t"], event, counts)
-            self.phase_times.add(event)
+            self.summary.phase_times.add(event)
         if incarnation and incarnation.group in counts:
             incarnation.training_since = min(incarnation.training_since, event["t"])
         if "round" in event:
             self.rounds = [*self.rounds[-63:], event]
 
-    def _add_event(self, source: str, event: Event, line: bytes) -> None:
+    def _add_event(self, source: str, event: kinds.Event, line: bytes) -> None:
         """Record an event of a kind that is rare enough to be parsed every time."""
-        self.shape.add(event)
-        self.interruptions.add(event)
-        self.skipped_updates.add(event)
-        self.phase_times.add(event)
+        self.summary.add(event)
         self._track_training(source, event, line)
         self._track_launches(source, event)
 
-    def _track_training(self, source: str, event: Event, line: bytes) -> None:
+    def _track_training(self, source: str, event: kinds.Event, line: bytes) -> None:
         """Follow what the groups report about their training."""
         match event["kind"]:
             case "start":
@@ -234,21 +224,18 @@ class RunState:
                 self.prompts[event["step"]] = event["texts"]
             case "checkpoint":
                 self._on_checkpoint(event)
-            case "suspect" | "undo":
-                self.suspect_steps.add(event)
             case "retry" | "bucket" as kind:
                 self.newest[kind] = max(event, self.newest.get(kind, event), key=lambda e: e["t"])
 
-    def _on_start(self, source: str, event: Event, line: bytes) -> None:
-        """Adopt the run's length and labels from a new incarnation, and record its host."""
-        self.total_steps = known_steps(event["steps"])
+    def _on_start(self, source: str, event: kinds.Start, line: bytes) -> None:
+        """Adopt the run's labels from a new incarnation, and record its host."""
         self.is_script |= event.get("trainer") == SCRIPT_TRAINER
         self.labels = Labels.of(event.get("trainer", ""), event.get("trajectory", {}))
         if incarnation := self._incarnation(source, line):
             incarnation.host = event.get("host", "")
             self.member_hosts[f"g{event['group']}:{event['life']}"] = incarnation.host
 
-    def _on_checkpoint(self, event: Event) -> None:
+    def _on_checkpoint(self, event: kinds.Checkpoint) -> None:
         """Keep the newest event of each action, and note if it shows that the run has a store."""
         action = "store_fail" if is_store_failure(event) else event["action"]
         if event["t"] >= self.checkpoint_events.get(action, {"t": 0.0})["t"]:
@@ -256,7 +243,7 @@ class RunState:
         if action in ("store", "store_fail", "fetch"):
             self.store_used_at = max(self.store_used_at, event["t"])
 
-    def _track_launches(self, source: str, event: Event) -> None:
+    def _track_launches(self, source: str, event: kinds.Event) -> None:
         """Follow which launchers are running, and when they start and stop groups."""
         self.launchers.add(source, event)
         match event["kind"]:
@@ -306,7 +293,7 @@ class RunState:
         return bool(self.store) or self.store_used_at >= self.last_launch_at
 
 
-def _group_of(name: str, commit: Event) -> int:
+def _group_of(name: str, commit: kinds.Committed) -> int:
     number = group_number(name)
     return commit["group"] if number is None else number
 

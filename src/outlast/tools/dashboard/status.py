@@ -65,26 +65,27 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
     elif run.stop_request and state == "preempted":
         state, reason = "stopped", "no host is training"
     running = state in RUNNING_STATES
+    summary = run.summary
 
     save = _checkpoint_status(run)
     unsaved = 0 if state == "finished" else max(0, step - (save["step"] if save else 0))
     unreported_s = _unreported_s(run, state, step, now)
 
     tokens_s, steps_s = _rates(run, steps, times, step_s, judged_at if running else step_at)
-    rate, rate_unit = run.shape.measure(tokens_s, steps_s)
+    rate, rate_unit = summary.shape.measure(tokens_s, steps_s)
     last_commits = list(zip(times[-ETA_COMMITS:].tolist(), steps[-ETA_COMMITS:].tolist(), strict=True))
-    left_s = estimate_remaining_s(last_commits, run.total_steps) if running and step < run.total_steps else None
+    left_s = estimate_remaining_s(last_commits, summary.total_steps) if running and step < summary.total_steps else None
 
     groups = group_states(run.timeline, judged_at) if running else {}
     members = _current_members(run, groups)
     is_fault_tolerant = "quorum" in run.newest
-    max_groups = run.shape.max_groups if is_fault_tolerant else 0
-    commits = run.steps.commits_around_changes(run.interruptions.retried_steps)
-    lost_fraction = run.interruptions.lost_fraction(commits, max_groups) if is_fault_tolerant else 0.0
+    max_groups = summary.shape.max_groups if is_fault_tolerant else 0
+    commits = run.steps.commits_around_changes(summary.interruptions.retried_steps)
+    lost_fraction = summary.interruptions.lost_fraction(commits, max_groups) if is_fault_tolerant else 0.0
     loss = _last_finite_loss(run, steps)
     rounds = [commit for commit in run.rounds if commit["t"] > run.last_event_at - 10 * WINDOW_S]
-    lost_s = run.interruptions.lost_time_s(commits, max_groups) + _ongoing_stall_s(run, state, now, step_at, step_s)
-    skipped = run.skipped_updates.reasons(step)
+    lost_s = summary.interruptions.lost_time_s(commits, max_groups) + _ongoing_stall_s(run, state, now, step_at, step_s)
+    skipped = summary.skipped_updates.reasons(step)
     failure = last_failure(run.launchers.ends)
     location = "RUN" if run.store else training_location(run_dir, run.training)
     return {
@@ -95,7 +96,7 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
         "stalled_s": judged_at - step_at if state == "waiting" and step else None,
         "step": step,
         "step_age_s": max(0.0, now - step_at) if step else None,
-        "steps": run.total_steps,
+        "steps": summary.total_steps,
         "loss": loss,
         "evaluation": run.evaluations.latest(step),
         "best": run.evaluations.best(step),
@@ -116,12 +117,12 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
         "skipped": describe_skipped(skipped, step),
         "last_failure": dataclasses.asdict(failure) if failure else None,
         "stop": str(run.stop_request or ""),
-        "time_spent": run.phase_times.describe(lost_fraction),
+        "time_spent": summary.phase_times.describe(lost_fraction),
         "save": save,
         "at_risk": {"steps": unsaved, "seconds": unsaved * step_s, "unreported_s": unreported_s},
         "rounds": round_status(rounds) if rounds else None,
         "damaged": _describe_damage(run),
-        "suspect": [suspect.describe(location) for suspect in run.suspect_steps.suspects()],
+        "suspect": [suspect.describe(location) for suspect in summary.suspect_steps.suspects()],
         "heard": run.last_event_at,
         "now": now,
     }
@@ -139,7 +140,7 @@ def describe_at_risk(at_risk: Mapping[str, Any]) -> str:
 
 def _ongoing_stall_s(run: RunState, state: str, now: float, step_at: float, step_s: float) -> float:
     """Return for how long a failure has kept the run from its next step. A long step or evaluation is no failure."""
-    if not step_at or run.interruptions.was_stopped_after(step_at):
+    if not step_at or run.summary.interruptions.was_stopped_after(step_at):
         return 0.0
     if state in ("waiting", "starting"):
         has_fault = any(d.t >= step_at and d.kind not in ("join", "leave") for d in run.disruptions)
@@ -171,7 +172,11 @@ def _recent_steps(run: RunState) -> tuple[Column, Column]:
 
 def _unreported_s(run: RunState, state: str, step: int, now: float) -> float:
     """Return for how long a run that is watched through its store may have trained since its last known event."""
-    if not (run.store and step) or step == run.total_steps or state not in (*RUNNING_STATES, "silent", "unknown"):
+    if (
+        not (run.store and step)
+        or step == run.summary.total_steps
+        or state not in (*RUNNING_STATES, "silent", "unknown")
+    ):
         return 0.0
     return HEARTBEAT_S if state == "silent" else max(0.0, now - run.last_event_at)
 
@@ -259,7 +264,7 @@ def _state(run: RunState, now: float, step: int, step_at: float, step_s: float, 
             return "preempted", "no host is training; to resume, launch the run again"
         return end.state, end.reason
     silent = now - run.last_event_at
-    if run.total_steps and step >= run.total_steps:
+    if run.summary.total_steps and step >= run.summary.total_steps:
         return _state_after_last_step(run, all_lost or silent > DEAD_S)
     incarnations = run.timeline.incarnations.values()
     if not run.launchers.launches and incarnations and all(x.exited_at < math.inf for x in incarnations):

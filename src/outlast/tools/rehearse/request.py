@@ -3,12 +3,16 @@
 from dataclasses import dataclass
 from pathlib import Path
 
+from outlast.events.typed_emit import UncheckedKind
+
 REQUEST = "OUTLAST_REHEARSAL"
 """Environment variable with the request, as JSON."""
-STATE = "rehearsal_state"
+STATE = UncheckedKind("rehearsal_state")
 """Kind of the event that describes a group's state after a step or a heal."""
-MESSAGE, CLOCK = "message", "clock"
-"""Kinds of the events in `scratch`: a logged line or a warning, and a line of the program that reads a clock."""
+MESSAGE = UncheckedKind("message")
+"""Kind of the event in `scratch` for a logged line or a warning."""
+CLOCK = UncheckedKind("clock")
+"""Kind of the event in `scratch` for a line of the program that reads a clock."""
 VICTIM = 0
 """The group that is killed. It is the first leader."""
 

@@ -7,8 +7,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-READY, DONE = "replay_ready", "replay_done"
-"""Kinds of events: the front end is set up, with its own fingerprint; the last step is applied."""
+from outlast.events.typed_emit import UncheckedKind
+
+READY = UncheckedKind("replay_ready")
+"""Kind of the event that the front end is set up, with its own fingerprint."""
+DONE = UncheckedKind("replay_done")
+"""Kind of the event that the last step is applied."""
 
 
 @dataclass(frozen=True)

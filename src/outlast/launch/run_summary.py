@@ -1,0 +1,31 @@
+"""The part of a run's model that the launcher's console and the dashboard share."""
+
+from outlast.events import kinds, known_steps
+from outlast.events.skipped_updates import SkippedUpdates
+from outlast.events.suspect_steps import SuspectTracker
+from outlast.launch.lost_time import Interruptions
+from outlast.launch.phase_times import PhaseTimes
+from outlast.launch.throughput import StepShape
+
+
+class RunSummary:
+    """What a run's events say about it as a whole. Each incarnation's events must be added in order."""
+
+    def __init__(self) -> None:
+        self.total_steps = 0
+        """The run's number of steps, or 0 if that is unknown."""
+        self.shape = StepShape()
+        self.interruptions = Interruptions()
+        self.phase_times = PhaseTimes()
+        self.skipped_updates = SkippedUpdates()
+        self.suspect_steps = SuspectTracker()
+
+    def add(self, event: kinds.Event) -> None:
+        """Record an event of any kind."""
+        if event["kind"] == "start":
+            self.total_steps = known_steps(event["steps"])
+        self.shape.add(event)
+        self.interruptions.add(event)
+        self.phase_times.add(event)
+        self.skipped_updates.add(event)
+        self.suspect_steps.add(event)
