@@ -45,13 +45,13 @@ class ClosingLines:
             yield skipped
         yield self._describe_result(elapsed_s)
         yield from self._next_steps(stop_request)
-        for suspect in progress.suspect_steps.suspects():
+        for suspect in progress.summary.suspect_steps.suspects():
             yield f"warning: {suspect.describe(self._loop.training_dir)}"
 
     def _describe_skipped_updates(self) -> str:
         """Return the total of this launch's skipped updates, or "" if there are none."""
         progress = self._loop.progress
-        reasons = progress.skipped_updates.reasons(progress.step)
+        reasons = progress.summary.skipped_updates.reasons(progress.step)
         num_steps = progress.step - progress.first_step + 1
         if not (line := describe_skipped(reasons, num_steps)):
             return ""
