@@ -134,11 +134,13 @@ def run_peer(like: ExactAccumulator | ShareAccumulator, exchange: Exchange) -> N
     params = [torch.empty_like(p) for p in like.params]
     with OpCounter():
         if isinstance(like, ShareAccumulator):
-            sums = ShareAccumulator(params, like.units, 1, like.ranks)
+            sums = ShareAccumulator(params, like.num_microbatches, 1, like.ranks)
             sums.shares = like.shares
         else:
-            sums = make_accumulator("exact", params, like.units, 1, like.ranks, 0, like.ranges, in_place=True)
-        for unit in range(like.units // 2, like.units):
+            sums = make_accumulator(
+                "exact", params, like.num_microbatches, 1, like.ranks, 0, like.ranges, in_place=True
+            )
+        for unit in range(like.num_microbatches // 2, like.num_microbatches):
             for p in params:
                 p.grad = torch.empty_like(p)
             sums.add(unit, torch.zeros((), device=GPU), 1)

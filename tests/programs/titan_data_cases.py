@@ -31,7 +31,7 @@ from outlast.config.rank_plan import RankPlan
 from outlast.data.batch_contents import hash_batch
 from outlast.errors import ConfigError, DataError
 from outlast.examples.titan.cpu import IS_03
-from outlast.replication.protocol.assignment import assign_units
+from outlast.replication.protocol.assignment import assign_microbatches
 from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.titan import internals
 from outlast.titan.data import TrainingData
@@ -163,7 +163,7 @@ def train_step(groups, microbatches):
     if not has_step:
         return None
     records, hashes = [{} for _ in range(microbatches)], {}
-    assigned = assign_units(microbatches, {}, {str(g): 1.0 for g in range(len(groups))})
+    assigned = assign_microbatches(microbatches, {}, {str(g): 1.0 for g in range(len(groups))})
     for group, slots in zip(groups, assigned.values(), strict=True):
         for slot in [*sorted(slots, reverse=True), *slots]:  # out of order, and twice
             read = [hash_batch(batch) for batch in group.feed.read(slot, records[slot])]

@@ -143,7 +143,7 @@ class FakeRounds(FakeRun):
         settings = {"semi_sync_method": "diloco", "num_fragments": 2, "sync_steps": 4, "fragment_sync_delay": 1}
         self.trajectory |= {f"fault_tolerance.{key}": value for key, value in settings.items()}
         self.trajectory["training.global_batch_size"] = 12
-        self.work = LeaseTable(total=3 * steps, step_units=1, groups=3, round_steps=2, closing=2)
+        self.work = LeaseTable(total=3 * steps, microbatches_per_step=1, groups=3, round_steps=2, closing=2)
         self.round, self.lineage = 0, "0" * 16
         self.unsent_tokens: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0])
         """The tokens that each incarnation has trained on since it last sent each fragment."""
@@ -169,7 +169,7 @@ class FakeRounds(FakeRun):
                     self.capture(g)
                 if i >= len(places):
                     continue
-                first = self.work.units([places[i]])[0] * 4
+                first = self.work.microbatches_at([places[i]])[0] * 4
                 data = {"tokens": 32, "hash": f"{first + 1:012x}"}
                 self.emit("unit", g, step=self.step + 1, unit=0, samples=[first, first + 4], **data, seconds=1.0)
                 self.held[g].add(places[i])
@@ -187,7 +187,8 @@ class FakeRounds(FakeRun):
 
     def commit_round(self, only: tuple[int, ...] | None = None) -> None:
         """Commit the round in all groups, or `only` in some groups whose commit the run then abandons."""
-        fragment, done = self.round % 2, {name: self.work.units(sorted(places)) for name, places in self.leases.items()}
+        fragment = self.round % 2
+        done = {name: self.work.microbatches_at(sorted(places)) for name, places in self.leases.items()}
         work = sorted(unit for units in done.values() for unit in units)
         after = self.work.commit(frozenset().union(*self.leases.values()))
         step = self.steps if after.done else min(after.committed // 3, self.steps - 1)

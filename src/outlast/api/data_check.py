@@ -14,6 +14,7 @@ import sys
 from collections import Counter
 from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -230,7 +231,8 @@ class DataCheck:
         self._driver.microbatch_loops.begin_first_phase(step)
         engine, accumulator, plan = self._engine, self._loop.accumulator, StepPlan(lambda _: iter(()))
         tasks, has_drawn = accumulator.rank_tasks(range(len(numbers))), False
-        for task in accumulate_locally(engine, plan, lambda: tasks, lambda: accumulator.settle(units=len(numbers))):
+        settle = partial(accumulator.settle, num_microbatches=len(numbers))
+        for task in accumulate_locally(engine, plan, lambda: tasks, settle):
             with engine.coordinator.busy():
                 yield from self._driver.runner.accumulate(task, numbers[task.index], plan.is_redo)
             has_drawn |= _has_drawn_on_gpu()

@@ -43,7 +43,7 @@ def reduce_phase(
 
     size = accumulator.shares.term_size if accumulator.shares else 1
     held = [slot for slot in slots if slot // size % groups == position]
-    settle, totals = partial(accumulator.settle, units=num_slots), None
+    settle, totals = partial(accumulator.settle, num_microbatches=num_slots), None
     yield from accumulate(held)
     if groups > 1:
         exchange = partial(engine.coordinator.exchange, settle, len(slots[:: size * groups]) * size)

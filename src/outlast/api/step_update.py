@@ -122,11 +122,11 @@ class StepUpdate:
         """Set each `p.grad` and `step.norm`, or `step.skipped` if the gradient can't be applied."""
         loop, engine, scaling = self._loop, self._engine, self._runner.loss_scaling
         step.norm = math.nan
-        if not totals.bad_units:
+        if not totals.bad_microbatches:
             loop.accumulator.spread()
             step.norm = loop.gradients.assign(cleared, factor) / scaling.scale
         step.skipped = engine.skip_reason(totals, step.norm)
-        if scaling.assign_overflows(is_flagged=bool(totals.bad_units)) or (step.skipped and scaling.is_enabled):
+        if scaling.assign_overflows(is_flagged=bool(totals.bad_microbatches)) or (step.skipped and scaling.is_enabled):
             step.skipped, step.norm, self._overflowed_scale = None, math.inf, scaling.scale
         if step.skipped:
             engine.clear_gradients()  # optimizers skip parameters without a gradient
@@ -223,7 +223,7 @@ class StepUpdate:
                 yield from runner.accumulate(task, first + task.index, is_repeat=True)
 
         totals, norm = (yield from reduce_phase(loop, count, compute, is_shared=False)), math.nan
-        if not totals.bad_units:
+        if not totals.bad_microbatches:
             loop.accumulator.spread()
             norm = loop.gradients.assign({}) / runner.loss_scaling.scale
         engine.clear_gradients()

@@ -348,7 +348,7 @@ class Engine:
 
     def skip_reason(self, totals: Totals, grad_norm: float) -> str | None:
         """Return why a step's optimizer update must be skipped, such as a non-finite gradient, or None to apply it."""
-        if indices := list(totals.bad_units):
+        if indices := list(totals.bad_microbatches):
             if not self.sync.is_synchronous:
                 return "a microbatch has a non-finite gradient"
             if self.workload.spec.is_user_program:  # it knows them by `unit.number`

@@ -69,7 +69,7 @@ class ShareSetup:
         """The number of groups that can get work in a step: one for each microbatch, unless terms must stay whole."""
         accumulator = self._workload.accumulator
         may_split = accumulator.piece_bytes is not None and not self._keeps_whole
-        return accumulator.shares.terms if accumulator.shares and not may_split else accumulator.units
+        return accumulator.shares.terms if accumulator.shares and not may_split else accumulator.num_microbatches
 
     def event_fields(self) -> dict[str, Any]:
         """Return `counts` and `max_groups` as events record them, or nothing if the run has no fixed shares."""

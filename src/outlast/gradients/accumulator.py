@@ -35,11 +35,11 @@ class ExactAccumulator(Accumulator):
 
     Args:
         params: The trainable parameters, in a fixed order. Their gradients must be None when a microbatch starts.
-        units: Microbatches per step, M.
-        unit_tokens: Targets in a full microbatch. Only the next power of two matters; see `scale`.
+        num_microbatches: Microbatches per step, M.
+        microbatch_tokens: Targets in a full microbatch. Only the next power of two matters; see `scale`.
         ranks: The ranks of this replica group.
-        validation_units: Number of validation microbatches, numbered from M, that some steps have in addition. They
-            contribute a loss but no gradient.
+        num_validation_microbatches: Number of validation microbatches, numbered from M, that some steps have in
+            addition. They contribute a loss but no gradient.
         ranges: The parameters' fixed-point ranges. Default: one range for all parameters.
         in_place: Whether to store the means in the memory of the sums, and to allow folding (`folding.py`). The caller
             must then leave `grad` unchanged until the step is committed.
@@ -51,19 +51,19 @@ class ExactAccumulator(Accumulator):
     def __init__(
         self,
         params: Sequence[Tensor],
-        units: int,
-        unit_tokens: int,
+        num_microbatches: int,
+        microbatch_tokens: int,
         ranks: Ranks | None = None,
-        validation_units: int = 0,
+        num_validation_microbatches: int = 0,
         ranges: GradientRanges | None = None,
         in_place: bool = False,
     ) -> None:
         params, ranks = list(params), ranks or Ranks()
-        ranges = ranges or GradientRanges({str(i): p for i, p in enumerate(params)}, units, "shared")
+        ranges = ranges or GradientRanges({str(i): p for i, p in enumerate(params)}, num_microbatches, "shared")
         self.device = params[0].device if params else ranks.device
         self.buffer = SumBuffer(params, ranges, self.device, in_place)
-        self.num_slots, self.size = units + validation_units, len(self.buffer.grad)
-        reduction = SumReduction(self.buffer, ranges, units, self.num_slots, unit_tokens)
+        self.num_slots, self.size = num_microbatches + num_validation_microbatches, len(self.buffer.grad)
+        reduction = SumReduction(self.buffer, ranges, num_microbatches, self.num_slots, microbatch_tokens)
         means = [shaped_like(part, p) for part, p in zip(self.split(self.buffer.grad), params, strict=True)]
         super().__init__(params, means, ranks, Folder(params, reduction, ranks, self._add_bucket), reduction)
         self.grad = self.buffer.grad

@@ -25,15 +25,17 @@ class FloatAccumulator(ShareAccumulator):
     def __init__(
         self,
         params: Sequence[Tensor],
-        units: int,
-        unit_tokens: int,
+        num_microbatches: int,
+        microbatch_tokens: int,
         ranks: Ranks | None = None,
-        validation_units: int = 0,
+        num_validation_microbatches: int = 0,
         ranges: GradientRanges | None = None,
         in_place: bool = False,
         codec: str = "",
     ) -> None:
-        super().__init__(params, units, unit_tokens, ranks, validation_units, ranges, codec=codec)
+        super().__init__(
+            params, num_microbatches, microbatch_tokens, ranks, num_validation_microbatches, ranges, codec=codec
+        )
         self.in_place, self._sizes = in_place, [flat_size(p) for p in self.params]
         self.size = sum(self._sizes)
 
@@ -74,15 +76,15 @@ class FloatAccumulator(ShareAccumulator):
 def make_accumulator(
     kind: str,
     params: Sequence[Tensor],
-    units: int,
-    unit_tokens: int,
+    num_microbatches: int,
+    microbatch_tokens: int,
     ranks: Ranks | None = None,
-    validation_units: int = 0,
+    num_validation_microbatches: int = 0,
     ranges: GradientRanges | None = None,
     in_place: bool = False,
     codec: str = "",
 ) -> ExactAccumulator | FloatAccumulator:
     """Create the accumulator that `training.accumulation` names: `kind` is "exact" or "float"."""
     return {"exact": ExactAccumulator, "float": partial(FloatAccumulator, codec=codec)}[kind](
-        params, units, unit_tokens, ranks, validation_units, ranges, in_place
+        params, num_microbatches, microbatch_tokens, ranks, num_validation_microbatches, ranges, in_place
     )

@@ -46,12 +46,12 @@ class Totals:
     """The result of reducing all microbatches of a step.
 
     Attributes:
-        loss: Mean loss over the step's targets; NaN if there are `bad_units`.
+        loss: Mean loss over the step's targets; NaN if there are `bad_microbatches`.
         tokens: Number of targets that contributed to the loss.
         data: Sum of the hashes of the step's samples; see `Accumulator.add`.
         grad: Flat mean gradient of this rank's shards, in parameter order; each `p.grad` is a view or a copy of it.
             float32, unless a parameter has double precision. Empty in a script with float accumulation.
-        bad_units: Microbatches whose gradient wasn't finite. If there are any, `grad` is invalid.
+        bad_microbatches: Microbatches whose gradient wasn't finite. If there are any, `grad` is invalid.
         seal: Sum of the `seal` values that the participants passed to `Accumulator.settle`.
         hash: `COUNTERS:GRADIENT`: the hashes of the step counters and, after an exchange, of `grad`. Equal for
             participants with equal results.
@@ -64,7 +64,7 @@ class Totals:
     tokens: int
     data: int
     grad: Tensor
-    bad_units: tuple[int, ...]
+    bad_microbatches: tuple[int, ...]
     seal: int
     hash: str
     validation: float | None = None
@@ -92,7 +92,7 @@ class Accumulator(ABC):
         accumulator.hand_out()                 # each p.grad is the mean
         accumulator.clear()
 
-    Subclasses decide how microbatches are summed: as integers, or in shares. In member names, a *unit* is a microbatch.
+    Subclasses decide how microbatches are summed: as integers, or in shares.
 
     Attributes:
         params: The trainable parameters, in a fixed order.
@@ -100,7 +100,7 @@ class Accumulator(ABC):
         ranks: The ranks of this group.
         folder: Acts on gradients during the backward pass.
         reduction: The all-reduce between groups, on which a coordinator begins and aborts attempts.
-        units: Microbatches per step, M.
+        num_microbatches: Microbatches per step, M.
         scale: The sums hold the gradient of `loss_sum * scale`. It is a power of two, so scaling is exact.
         ranges: The parameters' fixed-point ranges.
         grad: This rank's part of the flat mean gradient, after `settle`.
@@ -134,7 +134,7 @@ class Accumulator(ABC):
         self, params: list[Tensor], means: list[Tensor], ranks: Ranks, folder: GradientWatcher, reduction: Reduction
     ) -> None:
         self.params, self.means, self.ranks, self.folder, self.reduction = params, means, ranks, folder, reduction
-        self.units, self.scale, self.ranges = reduction.num_microbatches, reduction.scale, reduction.ranges
+        self.num_microbatches, self.scale, self.ranges = reduction.num_microbatches, reduction.scale, reduction.ranges
         self.settled = reduction.counters
         self._observer: Observer | None = None
         self._hasher: xxhash.xxh3_64 | None = None
@@ -292,7 +292,7 @@ class Accumulator(ABC):
         """The losses, token counts and gradient statistics of this group's microbatches, complete after `join`."""
         return self.reduction.counters
 
-    def settle(self, exchange: Exchange | None = None, seal: int = 0, units: int | None = None) -> Totals:
+    def settle(self, exchange: Exchange | None = None, seal: int = 0, num_microbatches: int | None = None) -> Totals:
         """All-reduce the accumulated gradients across groups, and return the step's mean gradient and loss.
 
         No microbatch is lost if this fails, so it can be retried.
@@ -300,7 +300,7 @@ class Accumulator(ABC):
         Args:
             exchange: The collectives between all participants. None if this group holds every microbatch.
             seal: A number that identifies this attempt; the totals carry the sum over all participants.
-            units: The number of microbatches in this step, including validation ones. Default: M.
+            num_microbatches: The number of microbatches in this step, including validation ones. Default: M.
 
         Raises:
             IncompleteStepError: The participants together don't hold each microbatch exactly once.
@@ -310,8 +310,8 @@ class Accumulator(ABC):
         if self.ranks.size == 1:
             self.join()  # with several ranks, the caller has already run this collective
         peers = exchange or LocalExchange()
-        gathered, limits = self.reduction.finish(peers, seal, units or self.units)
-        ledger, training = gathered.counters, gathered.counters.slots[: self.units]
+        gathered, limits = self.reduction.finish(peers, seal, num_microbatches or self.num_microbatches)
+        ledger, training = gathered.counters, gathered.counters.slots[: self.num_microbatches]
         bad, tokens = tuple(training[:, BAD].nonzero()[0].tolist()), int(training[:, TOKENS].sum())
         ledger.gather_values(peers.add, self.ledger.values)
         counters_hash = xxhash.xxh3_128_hexdigest(ledger.slots[:, :LENGTH].tobytes())  # side values may be timings
@@ -319,13 +319,13 @@ class Accumulator(ABC):
             self._finish_mean()
         grad_hash = self._hash_mean() if (exchange or self.always_hashes) and not bad else ""
         self.settled = ledger
-        loss = math.nan if bad else ledger.mean_loss(slice(self.units))
+        loss = math.nan if bad else ledger.mean_loss(slice(self.num_microbatches))
         return Totals(
             loss=loss,
             tokens=tokens,
             data=int(training[:, DATA].sum()) % 2**HASH_BITS,
             grad=self.grad,
-            bad_units=bad,
+            bad_microbatches=bad,
             seal=gathered.seal,
             hash=f"{counters_hash}:{grad_hash}",
             validation=self._validation(ledger),
@@ -352,9 +352,9 @@ class Accumulator(ABC):
         return self._validation(self.ledger)
 
     def _validation(self, ledger: StepCounters) -> float | None:
-        if not ledger.slots[self.units :, TOKENS].any():
+        if not ledger.slots[self.num_microbatches :, TOKENS].any():
             return None
-        loss = ledger.mean_loss(slice(self.units, None))
+        loss = ledger.mean_loss(slice(self.num_microbatches, None))
         return loss if math.isfinite(loss) else math.nan
 
     @abstractmethod
@@ -374,7 +374,7 @@ class Accumulator(ABC):
 
     def replay(self, totals: Totals) -> Totals:
         """Adopt the gradient and loss of a step that other groups all-reduced, so that this group can catch up."""
-        if not totals.bad_units:
+        if not totals.bad_microbatches:
             self._load_mean(totals.grad)
         details = totals.details
         self.settled = StepCounters.empty(len(self.ledger.slots), len(self.params))
@@ -385,21 +385,21 @@ class Accumulator(ABC):
     def commit(self, totals: Totals) -> None:
         """Choose the next step's fixed-point ranges from the gradient magnitudes of a committed step."""
         self.reduction.end_attempt()
-        if not totals.bad_units:
+        if not totals.bad_microbatches:
             self.ranges.commit(*(np.array(totals.details[key], np.int16) for key in ("limits", "peaks")))
 
     # The result ------------------------------------------------------------------------------------
 
     def side_values(self) -> list[dict[str, Any]]:
         """Return the `microbatch.values` that the script attached to each microbatch of the last all-reduced step."""
-        decoded = [side_values.decode(self.settled.values.get(microbatch, b"")) for microbatch in range(self.units)]
+        decoded = [side_values.decode(self.settled.values.get(index, b"")) for index in range(self.num_microbatches)]
         for values in decoded:
             values.pop(SPARSE_KEY, None)
         return decoded
 
     def mean_losses(self) -> list[float]:
         """Return the mean loss of each microbatch of the step that this group last reduced."""
-        return [self.settled.mean_loss(slice(microbatch, microbatch + 1)) for microbatch in range(self.units)]
+        return [self.settled.mean_loss(slice(index, index + 1)) for index in range(self.num_microbatches)]
 
     def spread(self) -> None:  # noqa: B027
         """Complete `means` from the parts that the ranks have all-reduced. By default each has what it needs."""

@@ -49,10 +49,11 @@ class ShareAccumulator(Accumulator):
 
     Args:
         params: The trainable parameters, in a fixed order. Their gradients must be None when a microbatch starts.
-        units: Microbatches per step, M.
-        unit_tokens: Targets in a full microbatch. Only the next power of two matters; see `scale`.
+        num_microbatches: Microbatches per step, M.
+        microbatch_tokens: Targets in a full microbatch. Only the next power of two matters; see `scale`.
         ranks: The ranks of this replica group.
-        validation_units: Number of validation microbatches, numbered from M, that some steps have in addition.
+        num_validation_microbatches: Number of validation microbatches, numbered from M, that some steps have in
+            addition.
         ranges: Names the parameters.
         divides: Whether each rank computes other microbatches.
         codec: See `Accumulator.codec`.
@@ -70,22 +71,24 @@ class ShareAccumulator(Accumulator):
     def __init__(
         self,
         params: Sequence[Tensor],
-        units: int,
-        unit_tokens: int,
+        num_microbatches: int,
+        microbatch_tokens: int,
         ranks: Ranks | None = None,
-        validation_units: int = 0,
+        num_validation_microbatches: int = 0,
         ranges: GradientRanges | None = None,
         divides: bool = False,
         codec: str = "",
     ) -> None:
         params, ranks = list(params), ranks or Ranks()
-        ranges = ranges or GradientRanges({str(i): p for i, p in enumerate(params)}, units, "shared")
+        ranges = ranges or GradientRanges({str(i): p for i, p in enumerate(params)}, num_microbatches, "shared")
         self.divides_microbatches, device = divides, params[0].device if params else ranks.device
         self._replicated = {i for i, p in enumerate(params) if divides and not isinstance(p, DTensor)}
         self._weighted = [i for i in range(len(params)) if i in self._replicated or not divides]
         self.codec = codec
         self._layout = layout = ChunkLayout(params, device, self._replicated, ranks.rank, ranks.size, codec)
-        reduction = TermReduction(layout, ranges, units, units + validation_units, unit_tokens)
+        reduction = TermReduction(
+            layout, ranges, num_microbatches, num_microbatches + num_validation_microbatches, microbatch_tokens
+        )
         # A single chunk is complete only when the backward pass is. Ranks would have to agree on their numbers.
         reduction.can_overlap = layout.num_chunks > 1 or ranks.size > 1
         super().__init__(params, [], ranks, ShareWatcher(params, reduction, ranks, self._replicated), reduction)
@@ -142,7 +145,7 @@ class ShareAccumulator(Accumulator):
             elif self._share.count and not is_alone:
                 self._addition = AutogradAddition(self._share, self.folder, on_late_factor=self._separate)
                 self.reduction.status[HAS_ACCUMULATED] = True
-        accumulates = (self.shares.size if self.shares else self.units) > 1 and not self.adds_separately
+        accumulates = (self.shares.size if self.shares else self.num_microbatches) > 1 and not self.adds_separately
         with self.folder.watching(self._on_first_gradient, self._on_use if accumulates and is_watched else None, piece):
             yield
 
@@ -265,7 +268,7 @@ class ShareAccumulator(Accumulator):
             counters.losses[:] = floats[:, :-1].sum(0)
         counters.gather_values(ranks.sum_, counters.values)
         self.ledger.merge(counters)
-        if slots := counters.slots[: self.units, COUNT].nonzero()[0].tolist():
+        if slots := counters.slots[: self.num_microbatches, COUNT].nonzero()[0].tolist():
             self._end_term(slots, next(filter(None, floats[:, -1].tolist()), 0.0))
         self._begin_share()
 

@@ -42,7 +42,7 @@ class SummaryExchange:
     def perform(self, effect: effects.ExchangeSummaries) -> tuple[int, ...] | Failed:
         """Exchange the summaries, and return the size of each microbatch. All ranks call this together."""
         engine, connection = self._engine, self._connection
-        slots = [task.index for task in engine.rank_tasks(effect.units) if not task.is_padding]
+        slots = [task.index for task in engine.rank_tasks(effect.microbatches) if not task.is_padding]
         own = [[slot, *summary] for slot, summary in zip(slots, self._summarize(slots), strict=True)]
         with connection.heartbeat.microbatch(connection.collectives.deadlines.microbatch_s(0)):
             of_group = {slot: BatchSummary(*summary) for rows in engine.ranks.all(own) for slot, *summary in rows}
@@ -74,7 +74,7 @@ class SummaryExchange:
     def _gather(self, of_group: dict[int, BatchSummary]) -> list[BatchSummary] | None:
         """Return the summaries of all microbatches, given this group's, or None if the exchange fails."""
         ranks, connection, plan = self._engine.ranks, self._connection, self._connection.plan
-        rows = [[0, 0, 0]] * connection.protocol.rules.units  # one group fills each, so a sum gathers them
+        rows = [[0, 0, 0]] * connection.protocol.rules.num_microbatches  # one group fills each, so a sum gathers them
         for slot, (size, num_targets) in of_group.items():
             rows[slot] = [1, size, -1 if num_targets is None else num_targets]
 

@@ -47,8 +47,8 @@ def make_rules(
     }
     rules = ProtocolRules(
         name=name,
-        units=work.size if work else spec.microbatches,
-        validation_units=spec.validation_microbatches,
+        num_microbatches=work.size if work else spec.microbatches,
+        num_validation_microbatches=spec.validation_microbatches,
         validation_interval=spec.validation_interval,
         steps=context.total_steps,
         num_groups=ft.group_size,

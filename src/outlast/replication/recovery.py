@@ -114,7 +114,7 @@ class Recovery(StateLoader):
         self._keeps_update = self._cache.has_lagging_peers or (has_peers and self._keeps_last_update)
         if not self._keeps_update:
             self._cache.clear()
-        elif not totals.bad_units:
+        elif not totals.bad_microbatches:
             accumulator = self._engine.workload.accumulator
             self._cache.stage({"gradient": accumulator.export_mean()}, is_constant=accumulator.keeps_mean)
 
@@ -129,7 +129,7 @@ class Recovery(StateLoader):
         assert plan.totals is not None
         update = {
             "hash": plan.totals.hash,
-            "bad_units": list(plan.totals.bad_units),
+            "bad_units": list(plan.totals.bad_microbatches),
             "details": dict(plan.totals.details),
             "made": plan.update_hash,
             "values": plan.describe_update(),
@@ -179,7 +179,7 @@ class Recovery(StateLoader):
             tokens=0,
             data=0,
             grad=fetched.tensors.get("gradient", torch.empty(0, device="cpu")),
-            bad_units=tuple(metadata["bad_units"]),
+            bad_microbatches=tuple(metadata["bad_units"]),
             seal=0,
             hash=metadata["hash"],
             details=metadata["details"],

@@ -55,11 +55,14 @@ class RoundDriver(ProtocolDriver):
         def result() -> effects.Computed:
             computed = sync.num_computed - computed_before
             mean_us = computed and 1e6 * (time.perf_counter() - began_at) / computed  # including the updates
-            return effects.Computed(effect.units[:computed], (mean_us,) * computed)
+            return effects.Computed(effect.microbatches[:computed], (mean_us,) * computed)
 
         round_size = sum(map(len, self.connection.plan.assignment.values()))
         yield from sync.inner_steps(
-            effect.units, lambda task: self._timed(task, {}), round_size, lambda: self._exchange_within_step(result())
+            effect.microbatches,
+            lambda task: self._timed(task, {}),
+            round_size,
+            lambda: self._exchange_within_step(result()),
         )
         self._result = result()
 
@@ -70,7 +73,7 @@ class RoundDriver(ProtocolDriver):
         """
         self._result = computed
         while effect := self._next_effect():
-            if isinstance(effect, effects.Compute) and not effect.units:  # a retry only repeats the exchange
+            if isinstance(effect, effects.Compute) and not effect.microbatches:  # a retry only repeats the exchange
                 self.connection.collectives.round_began_at, self._result = time.monotonic(), effects.Computed((), ())
             elif isinstance(effect, STATE_CHANGING_EFFECTS):
                 self._deferred = effect

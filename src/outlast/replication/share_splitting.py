@@ -143,7 +143,7 @@ class ShareSplitting:
         """
         workload, batches = self._workload, self._workload.batches
         is_first, self._has_attempted = not self._has_attempted, True
-        if effect.units or effect.rechecks or not (attempt and batches and workload.warms_up_when_idle):
+        if effect.microbatches or effect.rechecks or not (attempt and batches and workload.warms_up_when_idle):
             return
         starts_with_peers = is_first and not attempt.pace
         must_count = attempt.only_checks and batches.count_targets is not None
@@ -159,12 +159,12 @@ class ShareSplitting:
         value, and the check of a process's first microbatch can't notice it. Only a process that has computed a share
         before does this, so that such a variable exists. Call `compare_order` after the effect's microbatches.
         """
-        units = [unit for unit in effect.units if not self._schedule.is_validation(unit)]
-        had_trained, self._has_trained = self._has_trained, self._has_trained or bool(units)
+        microbatches = [index for index in effect.microbatches if not self._schedule.is_validation(index)]
+        had_trained, self._has_trained = self._has_trained, self._has_trained or bool(microbatches)
         self._loss_out_of_order = None
-        if not (effect.checks_order and units and had_trained):
+        if not (effect.checks_order and microbatches and had_trained):
             return
-        yield Task(index := units[1], TaskKind.RECHECK)
+        yield Task(index := microbatches[1], TaskKind.RECHECK)
         del plan.gradient_hashes[index]  # no peer computes it too
         self._loss_out_of_order = index, plan.summaries.pop(index).loss
 

@@ -80,7 +80,7 @@ class SynchronousDriver(ProtocolDriver):
         overlaps = self.handler.begin_attempt(effect)
         if attempt is None or len(attempt.active) > 1:  # without a plan, this group has just healed
             self._had_peers_at = engine.step
-        engine.workload.prefetch(effect.units)
+        engine.workload.prefetch(effect.microbatches)
         plan.hashed_indices, plan.gradient_hashes = effect.hashed, {}
         engine.clear_gradients()  # a failed attempt may have left some
 
@@ -89,7 +89,7 @@ class SynchronousDriver(ProtocolDriver):
             with self._timed(task, {}):
                 yield task
         if attempt and attempt.only_checks and splitting.is_checking_order:
-            effect = replace(effect, units=effect.units[:2])
+            effect = replace(effect, microbatches=effect.microbatches[:2])
         for index in effect.rechecks:
             task = Task(index, TaskKind.RECHECK)
             with self._timed(task, {}):
@@ -106,11 +106,11 @@ class SynchronousDriver(ProtocolDriver):
         accumulator = self.engine.workload.accumulator
         if effect.transfers and (exchange := self.connection.collectives.early_exchange(self.connection.plan)):
             accumulator.send_pieces_early(exchange, effect.transfers)
-        durations_us = yield from self._compute(effect.units, overlaps, may_abandon=True)
+        durations_us = yield from self._compute(effect.microbatches, overlaps, may_abandon=True)
         # Folding may have made the hashes wrong. Pieces that have left must stay until the all-reduce rejects them.
         if effect.hashed and accumulator.reduction.is_invalid and not effect.transfers:
             accumulator.rescale(accumulator.ranges.limits)  # discards the sums, and keeps the ranges
-            yield from plan.redo(self._compute(sorted({*self.connection.protocol.held, *effect.units})))
+            yield from plan.redo(self._compute(sorted({*self.connection.protocol.held, *effect.microbatches})))
         if effect.checks_order:
             self.connection.splitting.compare_order()
             self.connection.protocol.split = self.connection.splitting.describe()
@@ -120,7 +120,7 @@ class SynchronousDriver(ProtocolDriver):
         if batches := self.engine.workload.batches:  # a microbatch without a batch says nothing about the pace
             durations_us = {index: us for index, us in durations_us.items() if batches.size_of(index)}
             sizes = tuple(map(batches.size_of, durations_us))
-        return effects.Computed(effect.units, tuple(durations_us.values()), hashes, sizes)
+        return effects.Computed(effect.microbatches, tuple(durations_us.values()), hashes, sizes)
 
     def _compute(
         self, indices: Sequence[int], overlaps: bool = False, may_abandon: bool = False

@@ -98,7 +98,7 @@ class SemiSync(SyncStrategy):
         self.exchanger = FragmentExchanger(engine, self.outer)
         self.work = LeaseTable(
             total=self._global_microbatches * engine.total_steps,
-            step_units=self._inner_microbatches,
+            microbatches_per_step=self._inner_microbatches,
             groups=ft.groups,
             round_steps=ft.round_steps,
             closing=ft.num_fragments - (ft.fragment_sync_delay == 0),
@@ -155,7 +155,7 @@ class SemiSync(SyncStrategy):
         """
         engine, clock, delay = self._engine, self.clock, self._engine.config.fault_tolerance.fragment_sync_delay
         self._began_at, self._is_ending = time.monotonic(), self._ranks.any(self._is_ending)
-        self.leased |= zip(indices, self.work.units(indices), strict=True)
+        self.leased |= zip(indices, self.work.microbatches_at(indices), strict=True)
         if not indices and not self._is_new:  # a spare follows the run; a joiner mustn't delay its first exchange
             yield from self._idle_steps(self.work.step)
         size, num_leased = self._inner_microbatches, self.num_computed + len(indices)
@@ -231,7 +231,9 @@ class SemiSync(SyncStrategy):
                     yield task
 
         engine, slots = self._engine, -(-len(indices) // self._per_slot)
-        return accumulate_locally(engine, plan, tasks, lambda: engine.workload.accumulator.settle(units=slots))
+        return accumulate_locally(
+            engine, plan, tasks, lambda: engine.workload.accumulator.settle(num_microbatches=slots)
+        )
 
     def _rank_tasks(self, indices: Sequence[int]) -> Sequence[Task]:
         """Return this rank's tasks in an inner step. A rank left without a microbatch gets a padding task."""
@@ -338,7 +340,7 @@ class SemiSync(SyncStrategy):
             tokens=tokens,
             data=data_hash % 2**HASH_BITS,
             grad=mean.flat,
-            bad_units=(),
+            bad_microbatches=(),
             seal=seals,
             hash=f"{mean.hash:016x} {' '.join(map(str, [*mean.verdict.weights, *result.completed]))}",
             fragment_mean=mean,
@@ -373,7 +375,7 @@ class SemiSync(SyncStrategy):
         leases = [sorted(from_ranges(ranges)) for ranges in by.values()] if by else [sorted(self.leased)]
         trained = [indices[:count] for indices, count in zip(leases, totals.completed, strict=True)]
         committed = {index for indices in trained for index in indices}
-        microbatches = self.work.units(sorted(committed))
+        microbatches = self.work.microbatches_at(sorted(committed))
         work = replace(self.work.commit(committed), stopping=self._ranks.any(totals.all_stopping))
         work = work.ended(engine.step) if totals.any_ending else work
         names, step = list(by) if by else [""], work.step
@@ -395,7 +397,10 @@ class SemiSync(SyncStrategy):
             tokens=totals.tokens,
             data=f"{totals.data:012x}",
             work=to_ranges(microbatches),
-            by={name: to_ranges(self.work.units(indices)) for name, indices in zip(names, trained, strict=True)},
+            by={
+                name: to_ranges(self.work.microbatches_at(indices))
+                for name, indices in zip(names, trained, strict=True)
+            },
             weights=dict(zip(names, mean.verdict.weights, strict=True)),
             outer=f"{mean.hash:016x}",
             seconds=(seconds := seconds_since(self._committed_at)),

@@ -104,7 +104,7 @@ class SimAllReduce:
         if counters.is_complete:
             return (yield from self.conclude(counters))
         plan = plan_chunks(counters.reports, counters.basis)
-        is_split = any(len(term.units) < self.replica.term_size for term in counters.terms)
+        is_split = any(len(term.microbatches) < self.replica.term_size for term in counters.terms)
         if plan.recompute or len(counters.limits) > 1 or is_split or not self.is_sealed(counters):
             self.world.event_counts["straight to the closing"] += 1
             return Reduced(counters)
@@ -176,9 +176,9 @@ class SimAllReduce:
         if isinstance(gathered, Failed):
             return gathered
         counters = add_counters(gathered)
-        units = w.scenario.units + r.protocol.rules.validation_units_after(r.step)
-        counts = counters.counts if counters.is_complete else counters.counts[: w.scenario.units]
-        if counts != tuple(int(unit < units) for unit in range(len(counts))):
+        num_microbatches = w.scenario.num_microbatches + r.protocol.rules.num_validation_microbatches_after(r.step)
+        counts = counters.counts if counters.is_complete else counters.counts[: w.scenario.num_microbatches]
+        if counts != tuple(int(microbatch < num_microbatches) for microbatch in range(len(counts))):
             w.fail("units", f"{r.name}: the all-reduce counted the microbatches {counts} times: expected once each")
         return counters
 
@@ -225,8 +225,8 @@ class SimAllReduce:
         if error := (yield from r.microbatches.recompute()):
             return error
         assert r.protocol.plan is not None
-        checked = {check.unit for check in r.protocol.plan.checks if check.owner == r.name} & {*r.sums.held}
-        r.protocol.on_recomputed({unit: r.gradient_hashes[unit] for unit in checked})
+        checked = {check.microbatch for check in r.protocol.plan.checks if check.owner == r.name} & {*r.sums.held}
+        r.protocol.on_recomputed({microbatch: r.gradient_hashes[microbatch] for microbatch in checked})
         return None
 
     def check_result(self, result: Reduced) -> None:
@@ -238,10 +238,12 @@ class SimAllReduce:
         if result.counters.limits != {r.microbatches.truth.limit}:
             self.world.fail("range", f"{r.name} commits with the fixed-point ranges {sorted(result.counters.limits)}")
         if r.shares and (size := r.shares.term_size):
-            has_pieces = any(term.units[0] % size or len(term.units) % size for term in result.counters.terms)
+            has_pieces = any(
+                term.microbatches[0] % size or len(term.microbatches) % size for term in result.counters.terms
+            )
             if has_pieces and r.shares.per_term > 1:
                 self.world.fail("term", f"{r.name} commits parts of terms of {size}: {result.counters.terms}")
-            terms = (SimTerm(tuple(range(first, first + size))) for first in range(0, r.sums.units, size))
+            terms = (SimTerm(tuple(range(first, first + size))) for first in range(0, r.sums.num_microbatches, size))
             if {mean.rounding for mean in result.means} != {hash(reduce(SimTerm.__add__, terms))}:
                 self.world.fail("order", f"{r.name} commits terms that weren't added in their order")
         absent = {m for mean in result.means for m in mean.machines} - set(plan.machines.values())

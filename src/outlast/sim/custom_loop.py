@@ -37,7 +37,7 @@ class CustomLoopReplica(SimReplica):
         is_replay = not effect.assignment
         if is_replay:  # the protocol compares the hash with that of the peer which has sent the update
             update_hash = yield from self._run_script_update(update, hidden_state)
-            return effects.UpdateApplied(self.unit_s, update_hash=update_hash)
+            return effects.UpdateApplied(self.microbatch_s, update_hash=update_hash)
 
         self.world.committing(self, effect, self.total, update.skipped)  # checks the sum of the gradients
         update_hash = yield from self._run_script_update(update, hidden_state)
@@ -46,7 +46,7 @@ class CustomLoopReplica(SimReplica):
             self.world.has_committed(self, replace(effect, lineage=self.protocol.lineage))
         yield from self.save_if_due()
         self.cache_update(replace(update, after=self.make_snapshot()))
-        return effects.UpdateApplied(self.unit_s, self.cached_from)
+        return effects.UpdateApplied(self.microbatch_s, self.cached_from)
 
     def _run_script_update(self, update: CachedUpdate, hidden_state: int) -> SimCoroutine:
         """Simulate the script from `optimizer.step()` to the end of the step, and return a hash of the new weights."""

@@ -29,7 +29,7 @@ class SimEarlyPieces:
         r = self.replica
         while self.remaining and r.process_group:
             slots = self.remaining[0].get(r.process_group.members.index(r), ())
-            own = next((term for term in r.sums.terms if term.units == tuple(slots)), None)
+            own = next((term for term in r.sums.terms if term.microbatches == tuple(slots)), None)
             if slots and own is None:
                 return
             self.world.event_counts["early piece"] += own is not None
@@ -48,7 +48,7 @@ class SimEarlyPieces:
                 w.event_counts["early transfer failed"] += 1
                 return parts
             for sender, slots in transfer.items():
-                if not isinstance(part := parts[sender], SimTerm) or part.units != tuple(slots):
+                if not isinstance(part := parts[sender], SimTerm) or part.microbatches != tuple(slots):
                     w.fail("early", f"{r.name} receives {part}: expected the microbatches {slots}")
                 self.received[slots.start] = part
             if len(self.received) > w.scenario.max_pieces * len(parts):
@@ -57,4 +57,4 @@ class SimEarlyPieces:
 
     def as_received(self, terms: Sequence[SimTerm]) -> tuple[SimTerm, ...]:
         """Return the terms and pieces of an all-reduce, with the early ones as they were when they were sent."""
-        return tuple(self.received.get(term.units[0], term) for term in terms)
+        return tuple(self.received.get(term.microbatches[0], term) for term in terms)

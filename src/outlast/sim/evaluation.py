@@ -74,7 +74,7 @@ class EvaluatingReplica(QueueReplica):
         return self.step + 1, f"{name} {blocks[0].start}:{blocks[-1].stop}", len(blocks)
 
     def _compute_batch(self, weights: int, index: int, num_done: int) -> SimCoroutine:
-        yield self.unit_s * self.world.between(0.15, 0.2)
+        yield self.microbatch_s * self.world.between(0.15, 0.2)
         self.world.event_counts["evaluated batch"] += 1
         return self._result(weights, index, num_done)
 

@@ -13,7 +13,7 @@ class SimGroup(ReplicaIO):
     """A simulated replica group, as its `MicrobatchRunner` (`microbatches`) and `SimAllReduce` (`reducer`) see it."""
 
     sums: SimAccumulator
-    unit_s: float
+    microbatch_s: float
     cold_s: float
     """The extra time of the first microbatch, until it has been spent."""
     gradient_hashes: dict[int, int]
@@ -25,45 +25,45 @@ class SimGroup(ReplicaIO):
         """Return how long to wait at an all-reduce for the slowest peer, which may have all its microbatches left."""
         run = self.protocol.plan
         assert run is not None
-        return self.world.times.exchange + 3 * max(map(len, run.assignment.values())) * self.unit_s
+        return self.world.times.exchange + 3 * max(map(len, run.assignment.values())) * self.microbatch_s
 
-    def hash_gradient(self, unit: int) -> int:
+    def hash_gradient(self, microbatch: int) -> int:
         """Record the hash of a microbatch's gradient, which a simulated faulty machine may corrupt.
 
         Return the amount by which the gradient was corrupted, or 0 if it is correct.
         """
         w, c = self.world, self.world.scenario
         error = w.rng.randrange(1, 2**30) if self.group == c.faulty_group and w.rng.random() < c.corruption_p else 0
-        self.gradient_hashes[unit] = (gradient(self.inputs, self.step + 1, unit) + error) % 2**40
+        self.gradient_hashes[microbatch] = (gradient(self.inputs, self.step + 1, microbatch) + error) % 2**40
         return error
 
-    def batch_size(self, unit: int) -> int:
+    def batch_size(self, microbatch: int) -> int:
         """Return the size of a microbatch of the current step."""
-        return self.world.scenario.batch_size(self.step, unit)
+        return self.world.scenario.batch_size(self.step, microbatch)
 
-    def draw_unit_s(self, size: int = TYPICAL_SIZE) -> float:
+    def draw_microbatch_s(self, size: int = TYPICAL_SIZE) -> float:
         """Return the duration of the next microbatch, given its size."""
         cold_s, self.cold_s = self.cold_s, 0.0
-        return cold_s + self.unit_s * (size / TYPICAL_SIZE) * self.world.between(0.7, 1.3)
+        return cold_s + self.microbatch_s * (size / TYPICAL_SIZE) * self.world.between(0.7, 1.3)
 
-    def end_unit(self, unit: int) -> Failed | None:
+    def end_microbatch(self, microbatch: int) -> Failed | None:
         """Count a microbatch as computed, or simulate an exception in it: return `Failed`, or exit the process."""
         w = self.world
-        if not w.unlucky(w.scenario.unit_p):
+        if not w.unlucky(w.scenario.microbatch_p):
             w.event_counts["unit"] += 1
             return None
-        w.log(self, f"exception inside microbatch {unit}")
-        self.add_half(unit)
-        self.on_unit_error()
+        w.log(self, f"exception inside microbatch {microbatch}")
+        self.add_half(microbatch)
+        self.on_microbatch_error()
         if w.rng.random() < 0.5:
             raise ProcessExit("an exception inside a unit", restart=True)
         return Failed("an exception inside a unit")
 
-    def add_half(self, unit: int) -> None:
+    def add_half(self, microbatch: int) -> None:
         """Accumulate the partial gradient that an exception in the middle of a microbatch leaves behind."""
-        self.sums.add_half(self.state, self.step + 1, unit)
+        self.sums.add_half(self.state, self.step + 1, microbatch)
 
-    def on_unit_error(self) -> None:
+    def on_microbatch_error(self) -> None:
         """Clear the accumulated gradients after an exception, because they may include part of a microbatch."""
         self.drop_gradients()
 
@@ -75,4 +75,4 @@ class SimGroup(ReplicaIO):
     def drop_gradients(self) -> None:
         """Drop the gradients that were accumulated since the last committed step."""
         c = self.world.scenario
-        self.sums = SimAccumulator(c.units, c.validation_units, c.chunks)
+        self.sums = SimAccumulator(c.num_microbatches, c.num_validation_microbatches, c.chunks)

@@ -138,7 +138,7 @@ class ItemReplica(QueueReplica):
         w, c = self.world, self.world.scenario
 
         def compute_item(item: int) -> SimCoroutine:
-            yield self.unit_s * w.between(0.2, 3.0)
+            yield self.microbatch_s * w.between(0.2, 3.0)
             w.event_counts["item"] += 1
             return f"{self.state} {item} {0 if c.is_reproducible else w.rng.getrandbits(30)}".encode()
 

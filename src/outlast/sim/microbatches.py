@@ -15,13 +15,13 @@ class StepGradients:
     """The correct gradients of a step's training microbatches, against which the simulator checks.
 
     Attributes:
-        units: Each microbatch's gradient.
+        microbatches: Each microbatch's gradient.
         totals: Each chunk's sum over the microbatches.
         limit: The fixed-point range with which the step must be committed.
         is_ordinary: Whether all gradients are finite, and none changes after it was folded.
     """
 
-    units: tuple[Gradient, ...]
+    microbatches: tuple[Gradient, ...]
     totals: tuple[int, ...]
     limit: int
     is_ordinary: bool
@@ -29,17 +29,17 @@ class StepGradients:
 
 @lru_cache(maxsize=64)
 def step_gradients(
-    state: int, step: int, units: int, chunks: int, overflow_p: float, late_change_p: float
+    state: int, step: int, num_microbatches: int, chunks: int, overflow_p: float, late_change_p: float
 ) -> StepGradients:
     """Return the gradients of a step, which are the same on every healthy machine."""
     grads = tuple(
         Gradient(
-            split(gradient(state, step, unit), chunks),
-            is_bad(state, step, unit),
-            peak=int(mix(state, step, unit, 6) % 1009 < 1009 * overflow_p),
-            changes_late=mix(state, step, unit, 7) % 1013 < 1013 * late_change_p,
+            split(gradient(state, step, microbatch), chunks),
+            is_bad(state, step, microbatch),
+            peak=int(mix(state, step, microbatch, 6) % 1009 < 1009 * overflow_p),
+            changes_late=mix(state, step, microbatch, 7) % 1013 < 1013 * late_change_p,
         )
-        for unit in range(units)
+        for microbatch in range(num_microbatches)
     )
     totals = tuple(map(sum, zip(*(grad.parts for grad in grads), strict=True)))
     is_ordinary = not any(grad.is_bad or grad.changes_late for grad in grads)
@@ -66,7 +66,7 @@ class MicrobatchRunner:
         """The correct gradients of the current step."""
         r, c = self.replica, self.world.scenario
         rates = (c.overflow_p, c.late_change_p) if c.exact else (0.0, 0.0)
-        return step_gradients(r.inputs, r.step + 1, c.units, c.chunks, *rates)
+        return step_gradients(r.inputs, r.step + 1, c.num_microbatches, c.chunks, *rates)
 
     def compute(self, effect: effects.Compute) -> SimCoroutine:
         """Compute the microbatches of a `Compute` effect. Return `Failed` after an exception."""
@@ -75,13 +75,13 @@ class MicrobatchRunner:
         self.busy_until, r.reducer.started = self.world.now, None
         r.reducer.early_pieces = SimEarlyPieces(r, effect.transfers)
         r.reducer.early_pieces.send()
-        last = next((unit for unit in reversed(effect.units) if unit < r.sums.units), None)
-        for unit in effect.units:
+        last = next((index for index in reversed(effect.microbatches) if index < r.sums.num_microbatches), None)
+        for microbatch in effect.microbatches:
             could_fold, folds = self.can_fold, self.draw_folds()
-            if effect.overlaps and folds and unit == last and not (r.sums.is_retry or r.sums.is_invalid):
-                error = yield from self.run_overlapped(unit)
+            if effect.overlaps and folds and microbatch == last and not (r.sums.is_retry or r.sums.is_invalid):
+                error = yield from self.run_overlapped(microbatch)
             else:
-                error = yield from self.run(unit, folds)
+                error = yield from self.run(microbatch, folds)
             if not error and could_fold and not self.can_fold and r.reducer.started is None:
                 # Repair the accumulator before the all-reduce opens, so that rechecks compare complete gradients.
                 self.world.event_counts["recompute: before opening"] += 1
@@ -92,20 +92,20 @@ class MicrobatchRunner:
         r.sums.end_term(r.term_size)
         return None
 
-    def count(self, unit: int) -> None:
+    def count(self, microbatch: int) -> None:
         """Count a microbatch. With float accumulation, add it to the running term, or begin a term or a piece."""
         r, sums, size = self.replica, self.replica.sums, self.replica.term_size
-        sums.counts[unit] += 1
-        if unit >= sums.units or self.world.scenario.exact:
+        sums.counts[microbatch] += 1
+        if microbatch >= sums.num_microbatches or self.world.scenario.exact:
             return
-        if r.shares and (len(sums.running) == size or unit - 1 not in sums.running):
+        if r.shares and (len(sums.running) == size or microbatch - 1 not in sums.running):
             sums.end_term(size)
-        if sums.running or unit % size == 0:
-            sums.running.append(unit)
+        if sums.running or microbatch % size == 0:
+            sums.running.append(microbatch)
         else:
             self.world.event_counts["later piece"] += 1
-            adds_twice = mix(r.step, unit, 8) % 1019 < 1019 * self.world.scenario.adds_twice_p
-            sums.terms = sorted([*sums.terms, SimTerm((unit,), ADDS_TWICE * adds_twice)])
+            adds_twice = mix(r.step, microbatch, 8) % 1019 < 1019 * self.world.scenario.adds_twice_p
+            sums.terms = sorted([*sums.terms, SimTerm((microbatch,), ADDS_TWICE * adds_twice)])
 
     def notice_quarantine(self) -> None:
         """Invalidate the final chunks if a machine, which may have contributed to them, was quarantined since."""
@@ -120,65 +120,65 @@ class MicrobatchRunner:
         r, held, error = self.replica, self.replica.sums.held, None
         r.sums.clear()
         self.busy_until = self.world.now
-        for unit in held:
-            error = error or (yield from self.run(unit, self.draw_folds()))
+        for microbatch in held:
+            error = error or (yield from self.run(microbatch, self.draw_folds()))
         return (yield from self.recompute()) if r.sums.is_invalid else error
 
     def draw_folds(self) -> bool:
         """Return whether the next microbatch is folded during its backward pass."""
         return self.can_fold and self.world.rng.random() >= self.world.scenario.unfolded_p
 
-    def run(self, unit: int, folds: bool) -> SimCoroutine:
+    def run(self, microbatch: int, folds: bool) -> SimCoroutine:
         """Compute and accumulate one microbatch. Return `Failed` after an exception."""
         r = self.replica
-        yield from self.spend(r.draw_unit_s(r.batch_size(unit)))
-        if error := r.end_unit(unit):
+        yield from self.spend(r.draw_microbatch_s(r.batch_size(microbatch)))
+        if error := r.end_microbatch(microbatch):
             return error
-        self.count(unit)
-        if unit < r.sums.units:
-            grad = self.gradient(unit, folds)
+        self.count(microbatch)
+        if microbatch < r.sums.num_microbatches:
+            grad = self.gradient(microbatch, folds)
             for chunk in range(r.sums.num_chunks):
-                r.sums.add_chunk(chunk, unit, grad, r.protocol.rules.machine)
-            self.end_backward(unit, folds)
+                r.sums.add_chunk(chunk, microbatch, grad, r.protocol.rules.machine)
+            self.end_backward(microbatch, folds)
         return None
 
-    def run_overlapped(self, unit: int) -> SimCoroutine:
+    def run_overlapped(self, microbatch: int) -> SimCoroutine:
         """Compute a microbatch, and start the all-reduce during its backward pass. Return `Failed` or None."""
         r, w, chunks = self.replica, self.world, self.replica.sums.num_chunks
-        unit_s, grad = r.draw_unit_s(r.batch_size(unit)), self.gradient(unit, folds=True)
+        microbatch_s, grad = r.draw_microbatch_s(r.batch_size(microbatch)), self.gradient(microbatch, folds=True)
         raises_at, produced = w.rng.randrange(chunks), 0
 
         def produce(chunk: int) -> SimCoroutine:
             nonlocal produced
             while produced <= chunk:
-                yield from self.spend(2 / 3 * unit_s / chunks)
-                if produced == raises_at and (error := r.end_unit(unit)):
+                yield from self.spend(2 / 3 * microbatch_s / chunks)
+                if produced == raises_at and (error := r.end_microbatch(microbatch)):
                     return error
-                r.sums.add_chunk(produced, unit, grad, r.protocol.rules.machine)
+                r.sums.add_chunk(produced, microbatch, grad, r.protocol.rules.machine)
                 produced += 1
             return None
 
-        yield from self.spend(unit_s / 3)
-        self.count(unit)
+        yield from self.spend(microbatch_s / 3)
+        self.count(microbatch)
         if error := (yield from r.reducer.start(produce)) or (yield from produce(chunks - 1)):
             return error
-        self.end_backward(unit, folds=True)
+        self.end_backward(microbatch, folds=True)
         return None
 
-    def gradient(self, unit: int, folds: bool) -> Gradient:
+    def gradient(self, microbatch: int, folds: bool) -> Gradient:
         """Return a microbatch's gradient as the accumulator receives it on this machine, which may be faulty."""
-        grad = self.truth.units[unit]
-        if error := self.replica.hash_gradient(unit):
+        grad = self.truth.microbatches[microbatch]
+        if error := self.replica.hash_gradient(microbatch):
             grad = replace(grad, parts=tuple(part + error for part in grad.parts))
         return grad.as_folded() if folds else grad
 
-    def end_backward(self, unit: int, folds: bool) -> None:
+    def end_backward(self, microbatch: int, folds: bool) -> None:
         """Record how a microbatch was added, and stop folding if its gradient changed afterward."""
         r = self.replica
         r.sums.has_unfolded |= not folds  # classic groups too: they may replace a group that folded wrongly
-        if folds and self.truth.units[unit].changes_late:
+        if folds and self.truth.microbatches[microbatch].changes_late:
             r.sums.is_invalid, self.can_fold = True, False
-            r.gradient_hashes.pop(unit, None)
+            r.gradient_hashes.pop(microbatch, None)
         self.check_chunks()
 
     def spend(self, seconds: float) -> SimCoroutine:

@@ -47,21 +47,21 @@ class SimReplica(SimGroup):
         saved, logged = w.saved or replace(FRESH, shares=c.initial_shares(self.group)), dict(w.checkpoints.rollbacks)
         self.saving = False
         self.install(saved)
-        self.unit_s = c.unit_s * c.speed[self.group]
+        self.microbatch_s = c.microbatch_s * c.speed[self.group]
         self.gradient_hashes = dict[int, int]()
         yield w.between(0.02, 0.5)
         self.cold_s = c.first_s
         yield from self.warm_up()
         rules = ProtocolRules(
             name=self.name,
-            units=self.work.size if self.work else c.units,
+            num_microbatches=self.work.size if self.work else c.num_microbatches,
             steps=c.steps,
             num_groups=c.groups,
             min_groups=c.min_groups,
             reproducible=False,
             fingerprint={"config": "the same"},
             floor=floor,
-            validation_units=c.validation_units,
+            num_validation_microbatches=c.num_validation_microbatches,
             validation_interval=c.validation_interval,
             address=self.address,
             store=self.address,
@@ -70,7 +70,7 @@ class SimReplica(SimGroup):
             max_rollback_s=c.max_rollback_s,
             checkpoints=c.save_every > 0,
             has_log=self.has_log,
-            kind=f"{self.unit_s} s a unit" if self.work else "",
+            kind=f"{self.microbatch_s} s a unit" if self.work else "",
             nondeterminism="" if c.is_reproducible else "its items have other results each time",
             mixed_hardware=c.mixed_hardware,
         )
@@ -213,24 +213,25 @@ class SimReplica(SimGroup):
 
     def exchange_summaries(self, effect: effects.ExchangeSummaries) -> SimCoroutine:
         """Simulate the exchange of the batches' sizes, and check that one group has read each batch of this step."""
-        w, units = self.world, range(self.world.scenario.units)
-        parts = yield from self.collect([(self.step, unit) for unit in effect.units if unit in units], self.arrival_s())
+        w, microbatches = self.world, range(self.world.scenario.num_microbatches)
+        batches = [(self.step, index) for index in effect.microbatches if index in microbatches]
+        parts = yield from self.collect(batches, self.arrival_s())
         if isinstance(parts, Failed):
             w.event_counts["summaries failed"] += 1
             return parts
-        if sorted(batch for part in parts for batch in part) != [(self.step, unit) for unit in units]:
+        if sorted(batch for part in parts for batch in part) != [(self.step, index) for index in microbatches]:
             w.fail("summaries", f"{self.name} gets summaries of {parts}: expected each batch of its step once")
-        return tuple(map(self.batch_size, units))
+        return tuple(map(self.batch_size, microbatches))
 
     def compute_with_rechecks(self, effect: effects.Compute) -> SimCoroutine:
         """Simulate an attempt's rechecks and then its microbatches, and report the hashes that peers compare."""
         w, hashed, rechecks = self.world, effect.hashed, effect.rechecks
         w.training(self)
-        if self.shares and w.scenario.recheck < 1 and any(unit % self.shares.size for unit in hashed):
+        if self.shares and w.scenario.recheck < 1 and any(microbatch % self.shares.size for microbatch in hashed):
             w.fail("recheck", f"{self.name} must hash {sorted(hashed)}, but only a share's first is alone")
-        for unit in rechecks:
-            yield self.unit_s
-            self.hash_gradient(unit)
+        for microbatch in rechecks:
+            yield self.microbatch_s
+            self.hash_gradient(microbatch)
         result = yield from self.compute(effect)
         if isinstance(result, effects.Computed):
             known = self.gradient_hashes
@@ -241,13 +242,13 @@ class SimReplica(SimGroup):
         """Simulate computing the given microbatches, and accumulate their gradients."""
         split, plan = self.protocol.split, self.protocol.plan
         if plan and plan.only_checks:
-            effect = replace(effect, units=effect.units[:2])
+            effect = replace(effect, microbatches=effect.microbatches[:2])
         error = yield from self.microbatches.compute(effect)
-        if split and plan and (plan.is_split or (effect.checks_order and effect.units and not error)):
+        if split and plan and (plan.is_split or (effect.checks_order and effect.microbatches and not error)):
             self.protocol.split = replace(split, is_checked=True)
-        sizes = tuple(map(self.batch_size, effect.units))
-        took_us = tuple(1e6 * self.unit_s * (size / TYPICAL_SIZE) for size in sizes)
-        return error or effects.Computed(effect.units, took_us, sizes=sizes)
+        sizes = tuple(map(self.batch_size, effect.microbatches))
+        took_us = tuple(1e6 * self.microbatch_s * (size / TYPICAL_SIZE) for size in sizes)
+        return error or effects.Computed(effect.microbatches, took_us, sizes=sizes)
 
     def all_reduce(self, effect: effects.AllReduce) -> SimCoroutine:
         """Simulate the all-reduce of a step's gradient, and check that each microbatch is counted exactly once."""
@@ -286,7 +287,7 @@ class SimReplica(SimGroup):
             w.has_committed(self, effect)
             yield from self.save_if_due()
             self.cache_update(replace(update, after=self.make_snapshot()))
-        return effects.UpdateApplied(self.unit_s, self.cached_from)
+        return effects.UpdateApplied(self.microbatch_s, self.cached_from)
 
     def cache_update(self, update: CachedUpdate) -> None:
         """Cache an update for lagging peers, up to the scenario's limit."""

@@ -23,7 +23,7 @@ FAULTS: Mapping[str, float] = {
 }
 """Fault kind -> relative frequency."""
 TYPICAL_SIZE = 1000
-"""The size of a batch that takes `Scenario.unit_s`."""
+"""The size of a batch that takes `Scenario.microbatch_s`."""
 
 
 @dataclass(frozen=True)
@@ -62,16 +62,16 @@ class Scenario:
         needs_targets: Whether the groups exchange the summaries of their batches even if all sizes are equal.
         groups: The expected number of groups. A "twin" fault can add more.
         min_groups: No step is committed with fewer groups.
-        units: The number of training microbatches per step.
-        validation_units: The number of extra microbatches, without gradients, in steps that validate.
+        num_microbatches: The number of training microbatches per step.
+        num_validation_microbatches: The number of extra microbatches, without gradients, in steps that validate.
         validation_interval: The number of steps between validations.
         steps: The number of steps in the run.
         save_every: The number of steps between checkpoints, or 0 for none.
         shared_run_dir: Whether a new incarnation can see which steps its peers committed.
-        unit_s: The typical duration of a microbatch.
+        microbatch_s: The typical duration of a microbatch.
         heal_s: The typical duration of a heal.
         save_s: The typical duration of a checkpoint.
-        speed: Each group's multiplier for `unit_s`.
+        speed: Each group's multiplier for `microbatch_s`.
         first_s: The extra time of an incarnation's first microbatch, for opening data and compiling.
         pause_s: Invariant: the maximum time between commits once the run has started.
         allow_exits: Whether processes may exit and restart without being hit by a fault. If not, that is a violation.
@@ -80,13 +80,13 @@ class Scenario:
         loss_p: The probability that a message to or from the lighthouse is lost.
         late_p: The probability that a lost quorum arrives as the reply to a later request.
         transport_p: The probability that a member gets an error from a collective or a rendezvous.
-        unit_p: The probability of an exception inside a microbatch.
+        microbatch_p: The probability of an exception inside a microbatch.
         faults_end_s: The time at which all faults end.
         faults: Fault kind -> relative frequency.
         outlast_lighthouse: Whether the lighthouse is `outlast lighthouse` instead of torchft's.
         keep_updates: The number of updates that a donor caches for lagging groups.
-        leases: The lease table of a semi-synchronous run, which ignores `units` and `validation_units`. `steps` then
-            counts the steps of the entire run.
+        leases: The lease table of a semi-synchronous run, which ignores `num_microbatches` and
+            `num_validation_microbatches`. `steps` then counts the steps of the entire run.
         fragments: The number of fragments in which the model is synchronized.
         delay_steps: The number of inner steps that overlap with a fragment's all-reduce.
         sync_s: The maximum duration of a round's inner steps.
@@ -118,13 +118,13 @@ class Scenario:
     needs_targets: bool = False
     groups: int = 3
     min_groups: int = 1
-    units: int = 6
-    validation_units: int = 0
+    num_microbatches: int = 6
+    num_validation_microbatches: int = 0
     validation_interval: int = 1
     steps: int = 8
     save_every: int = 3
     shared_run_dir: bool = True
-    unit_s: float = 0.1
+    microbatch_s: float = 0.1
     heal_s: float = 0.5
     save_s: float = 0.2
     speed: tuple[float, ...] = (1.0, 1.0, 1.0)
@@ -136,7 +136,7 @@ class Scenario:
     loss_p: float = 0.01
     late_p: float = 0.5
     transport_p: float = 0.02
-    unit_p: float = 0.003
+    microbatch_p: float = 0.003
     faults_end_s: float = 30.0
     faults: Mapping[str, float] = field(default_factory=lambda: FAULTS)
     outlast_lighthouse: bool = True
@@ -165,13 +165,15 @@ class Scenario:
     def initial_shares(self, group: int) -> Shares | None:
         """Return the shares with which a group starts if there is no checkpoint."""
         count = self.shares if group or self.other_shares is None else self.other_shares
-        return divide(self.units, count, self.per_term) if count and not (self.exact or self.mixed_hardware) else None
+        if not count or self.exact or self.mixed_hardware:
+            return None
+        return divide(self.num_microbatches, count, self.per_term)
 
-    def batch_size(self, step: int, unit: int) -> int:
+    def batch_size(self, step: int, microbatch: int) -> int:
         """Return the number of elements in a microbatch's batch."""
-        if not self.size_sigma or unit >= self.units:
+        if not self.size_sigma or microbatch >= self.num_microbatches:
             return TYPICAL_SIZE
-        factor = random.Random(step * self.units + unit).lognormvariate(0, self.size_sigma)
+        factor = random.Random(step * self.num_microbatches + microbatch).lognormvariate(0, self.size_sigma)
         return math.ceil(TYPICAL_SIZE * min(factor, 3))
 
     @property
@@ -186,14 +188,20 @@ class Scenario:
         It allows for several of the longest waits in sequence (a missing reply, a fresh group's wait for a peer with
         the run's state), one wait for all members to arrive, and the slowest group making every step alone.
         """
-        unit_s = self.unit_s * max(self.speed)
-        units, steps, max_units = self.units, self.steps, self.units
+        microbatch_s = self.microbatch_s * max(self.speed)
+        num_microbatches, steps, max_microbatches = self.num_microbatches, self.steps, self.num_microbatches
         if self.leases:  # a round may have as little as one step of one group
-            units, steps = self.leases.step_units, self.leases.total // self.leases.step_units + self.leases.closing
-            max_units = self.leases.size
+            num_microbatches = self.leases.microbatches_per_step
+            steps = self.leases.total // self.leases.microbatches_per_step + self.leases.closing
+            max_microbatches = self.leases.size
         passes = 1 + (self.overflow_p > 0) + (self.late_change_p > 0)
-        step_s = (passes * units + 3 * self.items) * unit_s + self.heal_s + 2 * self.save_s
-        return 3 * self.first_s + 12 * min(self.times.ask, 125.0) + 3 * max_units * unit_s + 1.3 * steps * step_s
+        step_s = (passes * num_microbatches + 3 * self.items) * microbatch_s + self.heal_s + 2 * self.save_s
+        return (
+            3 * self.first_s
+            + 12 * min(self.times.ask, 125.0)
+            + 3 * max_microbatches * microbatch_s
+            + 1.3 * steps * step_s
+        )
 
 
 def draw(rng: random.Random, exact: bool) -> Scenario:
@@ -202,7 +210,9 @@ def draw(rng: random.Random, exact: bool) -> Scenario:
     if not exact:
         terms, per_term = base.groups + rng.choice((-1, 0, 0, 2)), rng.choice((1, 1, 2))
         shares, other = terms * per_term * (rng.random() < 0.8), rng.choice((*[None] * 6, 0, per_term))
-        base = replace(base, units=terms * per_term * rng.randint(1, 2), recheck=rng.choice((0.0, 0.0, 0.0, 0.3, 1.0)))
+        base = replace(
+            base, num_microbatches=terms * per_term * rng.randint(1, 2), recheck=rng.choice((0.0, 0.0, 0.0, 0.3, 1.0))
+        )
         base = replace(base, shares=shares, other_shares=other, per_term=per_term)
     classic_p = rng.choice((0.0, 0.0, 0.0, 0.4, 1.0))
     base = replace(
@@ -218,8 +228,8 @@ def draw(rng: random.Random, exact: bool) -> Scenario:
     rng = random.Random(base.faults_end_s)  # so that a seed has the same faults whether or not it splits shares
     return replace(
         base,
-        units=base.units * rng.randint(1, 2),
-        piece_s=base.unit_s * rng.choice((0.0, 0.01, 0.3)),
+        num_microbatches=base.num_microbatches * rng.randint(1, 2),
+        piece_s=base.microbatch_s * rng.choice((0.0, 0.01, 0.3)),
         max_pieces=rng.choice((1, 100, 100)),
         adds_twice_p=rng.choice((0.0, 0.0, 0.1)),
     )
@@ -242,13 +252,13 @@ def _draw_common(rng: random.Random, exact: bool) -> Scenario:
         exact=exact,
         groups=groups,
         min_groups=rng.choice((1, 1, 2, groups)),
-        units=rng.randrange(groups, 9),
-        validation_units=rng.choice((0, 0, 1, 5)),
+        num_microbatches=rng.randrange(groups, 9),
+        num_validation_microbatches=rng.choice((0, 0, 1, 5)),
         validation_interval=rng.choice((1, 2, 3)),
         steps=rng.randrange(4, 9),
         save_every=rng.choice((0, 1, 2, 3)),
         shared_run_dir=rng.random() < 0.8,
-        unit_s=rng.choice((0.02, 0.1, 0.4, 2.0)),
+        microbatch_s=rng.choice((0.02, 0.1, 0.4, 2.0)),
         heal_s=rng.choice((0.05, 0.5, 3.0)),
         save_s=rng.choice((0.01, 0.3)),
         speed=tuple(rng.choice((1.0, 1.0, 1.3, 4.0)) for _ in range(groups)),
@@ -256,7 +266,7 @@ def _draw_common(rng: random.Random, exact: bool) -> Scenario:
         max_faults=rng.randrange(1, 12),
         loss_p=0.06 * severity * rng.random(),
         transport_p=rng.choice((0.0, 0.05, 0.1, 0.3)) * severity,
-        unit_p=0.02 * severity * rng.random(),
+        microbatch_p=0.02 * severity * rng.random(),
         faults_end_s=rng.uniform(5.0, 60.0),
         outlast_lighthouse=is_outlast,
         times=BUSY if is_outlast else SimTimeouts(),
@@ -268,12 +278,14 @@ def _draw_common(rng: random.Random, exact: bool) -> Scenario:
 def draw_semi_sync(rng: random.Random, exact: bool = False) -> Scenario:
     """Draw random parameters for a simulated semi-synchronous run. `exact` is ignored, because such runs never are."""
     base = _draw_common(rng, exact=False)
-    fragments, round_steps, step_units = rng.choice((1, 1, 2, 3)), rng.choice((1, 2, 4)), rng.choice((1, 1, 2))
+    fragments = rng.choice((1, 1, 2, 3))
+    round_steps = rng.choice((1, 2, 4))
+    microbatches_per_step = rng.choice((1, 1, 2))
     delay_steps = rng.randrange(round_steps)
     steps = rng.randrange(3, 13)
     leases = LeaseTable(
-        total=base.groups * step_units * steps,
-        step_units=step_units,
+        total=base.groups * microbatches_per_step * steps,
+        microbatches_per_step=microbatches_per_step,
         groups=base.groups,
         round_steps=round_steps,
         closing=fragments - (delay_steps == 0),
@@ -281,11 +293,11 @@ def draw_semi_sync(rng: random.Random, exact: bool = False) -> Scenario:
     return replace(
         base,
         steps=steps,
-        validation_units=0,
+        num_validation_microbatches=0,
         faults={**FAULTS, "join": 0.5},  # adds an extra group
         leases=leases,
         fragments=fragments,
         delay_steps=delay_steps,
         times=BUSY if base.outlast_lighthouse else SimTimeouts(join=120.0, ask=125.0),
-        sync_s=rng.choice((math.inf, math.inf, 1.5 * base.unit_s * step_units)),
+        sync_s=rng.choice((math.inf, math.inf, 1.5 * base.microbatch_s * microbatches_per_step)),
     )

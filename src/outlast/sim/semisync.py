@@ -93,15 +93,15 @@ class SemiSyncReplica(SimReplica):
         self.healthy_peers = set()
         self.began_at = world.now
 
-        positions = effect.units
-        microbatch_at = dict(zip(positions, self.work.units(positions), strict=True))
-        step_size = self.work.step_units
+        positions = effect.microbatches
+        microbatch_at = dict(zip(positions, self.work.microbatches_at(positions), strict=True))
+        step_size = self.work.microbatches_per_step
         inner_steps = [positions[start : start + step_size] for start in range(0, len(positions), step_size)]
         computed = list[int]()
         for number, step_positions in enumerate(inner_steps, 1):
             for position in step_positions:
-                yield self.draw_unit_s()
-                if error := self.end_unit(position):
+                yield self.draw_microbatch_s()
+                if error := self.end_microbatch(position):
                     return error
             self.apply_inner_step([microbatch_at[position] for position in step_positions])
             computed += step_positions
@@ -110,7 +110,7 @@ class SemiSyncReplica(SimReplica):
                 self.send_delta_early()
             if self.stopping or world.now - self.began_at > scenario.sync_s:
                 break
-        durations_us = (1e6 * self.unit_s,) * len(computed)
+        durations_us = (1e6 * self.microbatch_s,) * len(computed)
         return effects.Computed(tuple(computed), durations_us)
 
     def check_outlier_has_healed(self) -> None:
@@ -127,7 +127,7 @@ class SemiSyncReplica(SimReplica):
             unsent.update(microbatches)
         self.unsent_tokens = [tokens + len(microbatches) for tokens in self.unsent_tokens]
 
-    def add_half(self, unit: int) -> None:
+    def add_half(self, microbatch: int) -> None:
         """Mark this group's own weights as corrupt, as an exception in the middle of an inner step would leave them."""
         for unsent in self.unsent:
             unsent.add(_PARTIAL_MICROBATCH)
@@ -245,7 +245,7 @@ class SemiSyncReplica(SimReplica):
     def checked_history(self, positions: set[int], is_last: bool) -> TrainingHistory:
         """Check the invariants of the current round, which commits these positions, and return the history after it."""
         where = f"{self.name} commits round {self.step + 1}"
-        microbatches = set(self.work.units(sorted(positions)))
+        microbatches = set(self.work.microbatches_at(sorted(positions)))
         history = self.history.after_round(microbatches, self.fragment, self.deltas, where)
         if is_last:
             history.check_complete(self.work.total, where)

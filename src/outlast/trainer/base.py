@@ -361,7 +361,7 @@ class Trainer(ReleasedTrainerApi):
         An override must pass both arguments on to `super()`. Only the engine reads them.
         """
         totals = Engine.reduce_gradients(self._outlast_engine, exchange, seal)
-        if not totals.bad_units:
+        if not totals.bad_microbatches:
             self.sums.hand_out()
         return totals
 
@@ -388,7 +388,7 @@ class Trainer(ReleasedTrainerApi):
 
     def judge(self, totals: Totals, step: int) -> tuple[float, float, str | None]:
         """Return a step's learning rate, its gradient norm, and the reason to skip its update, if any."""
-        self.last_norm = norm = math.nan if totals.bad_units else self.norm(totals.grad)
+        self.last_norm = norm = math.nan if totals.bad_microbatches else self.norm(totals.grad)
         return self.learning_rate(step), norm, self.why_skip(totals, norm)
 
     def norm(self, grad: Tensor) -> float:

@@ -291,7 +291,7 @@ class ReleasedTrainerApi:
 
     def read_ahead(self: AnyTrainer, units: Sequence[int]) -> None:
         """Prefetch the data of the given microbatches, and of the likely first microbatch of the following step."""
-        engine, indices = self._outlast_engine, [unit for unit in units if not self.is_validation(unit)]
+        engine, indices = self._outlast_engine, [index for index in units if not self.is_validation(index)]
         if self.ahead and indices:
             following = [(engine.step + 2, indices[0])] if engine.sync.is_synchronous else []
             wanted = [*((engine.step + 1, index) for index in indices), *following]

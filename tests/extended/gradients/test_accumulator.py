@@ -83,5 +83,5 @@ def test_non_finite_microbatches_are_identified_on_any_holder(
     for u in bad:
         units[u] = with_element(units[u], BAD[data.draw(st.sampled_from(sorted(BAD)))], data.draw(st.integers(0, 40)))
     everyone = settle_together(distribute(ExactAccumulator, units, owners, order))
-    assert {t.bad_units for t in everyone} == {tuple(sorted(bad))}
+    assert {t.bad_microbatches for t in everyone} == {tuple(sorted(bad))}
     assert len({(t.loss, t.tokens, t.hash) for t in everyone}) == 1

@@ -13,7 +13,10 @@ from tests.unit.sim.test_chunked_all_reduce import BASE, MAX_SEEDS, WORLDS
 
 @pytest.mark.parametrize("world", by_check(["mixed"], full=WORLDS))
 def test_the_invariants_hold_over_many_seeds(world: str) -> None:
-    for changes in ({}, {"exact": False, "shares": WORLDS[world]["units"], "per_term": 1, "other_shares": None}):
+    for changes in (
+        {},
+        {"exact": False, "shares": WORLDS[world]["num_microbatches"], "per_term": 1, "other_shares": None},
+    ):
         found = first_violation(range(by_check(40, full=MAX_SEEDS)), **{**WORLDS[world], **changes})
         assert found is None, f"seed {found.seed}: {found.violation}"
 
@@ -23,11 +26,11 @@ class ComputesOnce(SimReplica):
 
     computed = frozenset[tuple[int, int]]()
 
-    def end_unit(self, unit: int) -> Failed | None:
-        if (self.step, unit) in self.computed:
-            self.world.fail("kept", f"{self.name} computes microbatch {unit} of step {self.step + 1} again")
-        self.computed |= {(self.step, unit)}
-        return super().end_unit(unit)
+    def end_microbatch(self, microbatch: int) -> Failed | None:
+        if (self.step, microbatch) in self.computed:
+            self.world.fail("kept", f"{self.name} computes microbatch {microbatch} of step {self.step + 1} again")
+        self.computed |= {(self.step, microbatch)}
+        return super().end_microbatch(microbatch)
 
 
 @pytest.mark.parametrize("unfolded_p", [0.0, 1.0], ids=["overlapped", "never folded"])

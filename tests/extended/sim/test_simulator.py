@@ -46,7 +46,14 @@ class TwoAreCutOff(World):
 
 
 def test_two_that_cant_reach_each_other_dont_stop_the_run() -> None:
-    settings = {"groups": 3, "min_groups": 1, "units": 6, "steps": 100, "speed": (1.0,) * 3, "unit_s": 0.1}
+    settings = {
+        "groups": 3,
+        "min_groups": 1,
+        "num_microbatches": 6,
+        "steps": 100,
+        "speed": (1.0,) * 3,
+        "microbatch_s": 0.1,
+    }
     for seed in range(10):
         result = simulate(seed, world=TwoAreCutOff, **settings, **WORLDS["calm"])
         assert result.violation is None and result.seconds < 120.0
@@ -101,8 +108,16 @@ class LosesAGroup(World):
 
 
 def test_with_a_spare_no_group_computes_two_terms_through_a_kill_and_a_restart() -> None:
-    options = {**TERMS, **WORLDS["calm"], "groups": 9, "speed": (1.0,) * 9, "units": 32, "shares": 16, "min_groups": 8}
-    options |= {"unit_s": 1.0, "heal_s": 10.0, "steps": 16, "validation_units": 0, "save_every": 0}
+    options = {
+        **TERMS,
+        **WORLDS["calm"],
+        "groups": 9,
+        "speed": (1.0,) * 9,
+        "num_microbatches": 32,
+        "shares": 16,
+        "min_groups": 8,
+    }
+    options |= {"microbatch_s": 1.0, "heal_s": 10.0, "steps": 16, "num_validation_microbatches": 0, "save_every": 0}
     for seed in range(3):
         result = simulate(seed, world=LosesAGroup, **options)
         assert result.violation is None and result.event_counts["heal"] and not result.event_counts["two terms"]
@@ -160,7 +175,7 @@ def test_semi_sync_keeps_its_invariants_over_many_seeds(first: int) -> None:
 @MODES
 def test_a_faulty_machine_corrupts_nothing_when_every_unit_is_rechecked(mode: dict[str, Any]) -> None:
     """Despite other faults, no commit has a corrupt sum, and the run finishes without the faulty machine."""
-    options: dict[str, Any] = {"groups": 4, "min_groups": 2, "units": 6, "speed": (1.0,) * 4}
+    options: dict[str, Any] = {"groups": 4, "min_groups": 2, "num_microbatches": 6, "speed": (1.0,) * 4}
     options |= {"recheck": 1.0, "faulty_group": 1, "corruption_p": 0.2}
     seen = Counter[str]()
     for seed in range(100):
@@ -177,7 +192,7 @@ def test_an_intermittent_fault_is_rolled_back_or_reported(
     seeds: range, budget_s: float, ending: str, mode: dict[str, Any]
 ) -> None:
     """Despite other faults, no corrupt step of a machine that was found goes unreported, or stays if time allows."""
-    options = {**INTERMITTENT, **mode, **({"units": 9, "corruption_p": 0.15} if mode else {})}
+    options = {**INTERMITTENT, **mode, **({"num_microbatches": 9, "corruption_p": 0.15} if mode else {})}
     seen = Counter[str]()
     for seed in seeds:
         result = simulate(seed, max_rollback_s=budget_s, **options)

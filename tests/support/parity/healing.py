@@ -68,7 +68,7 @@ class InProcessHeal:
         """Context manager for the joining run. It loads the state, and may replay the donor's later updates."""
         donor = self.groups[0]
         address = {donor.name: address_of(donor.server.network)}
-        common = {"away": False, "reason": "", "units": frozenset(), "worthwhile_s": 0.0}
+        common = {"away": False, "reason": "", "microbatches": frozenset(), "worthwhile_s": 0.0}
         actions = [Heal(address, self.step, self._lineage, **common)]
         if replays and (donor.recovery.first_kept_step or math.inf) <= self.step + 1:
             actions.append(Replay(address, donor.engine.step, donor.connection.protocol.lineage, **common))

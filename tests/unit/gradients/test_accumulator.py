@@ -106,7 +106,14 @@ def distribute(
 
 def exact_fields(totals: Totals) -> tuple[Any, ...]:
     """Return the fields of the totals that must be bitwise identical."""
-    return (totals.loss, totals.tokens, totals.grad.numpy().tobytes(), totals.bad_units, totals.seal, totals.hash)
+    return (
+        totals.loss,
+        totals.tokens,
+        totals.grad.numpy().tobytes(),
+        totals.bad_microbatches,
+        totals.seal,
+        totals.hash,
+    )
 
 
 @st.composite
@@ -249,7 +256,7 @@ def test_non_finite_microbatch_is_flagged(value: float):
     assert not add(sums, 1, with_element(other, value, 3))
     assert all(p.grad is None for p in sums.params)
     totals = sums.settle()
-    assert totals.bad_units == (1,)
+    assert totals.bad_microbatches == (1,)
     assert all(p.grad is None for p in sums.params)  # no gradient reaches the optimizer
 
 
@@ -485,7 +492,7 @@ def test_step_without_targets_has_zero_loss_and_gradient():
     zeros = Microbatch(tuple(torch.zeros(s) for s in SHAPES), 0.0, 0)
     assert add(sums, 0, zeros)
     totals = sums.settle()
-    assert (totals.loss, totals.tokens, totals.bad_units) == (0.0, 0, ())
+    assert (totals.loss, totals.tokens, totals.bad_microbatches) == (0.0, 0, ())
     assert not totals.grad.any()
 
 

@@ -51,7 +51,7 @@ def step_results(seed: int) -> list[Any]:
         accumulator.commit(totals)
         accumulator.hand_out()
         norm = optimizer.norm_by_rows([p.grad for p in params if p.grad is not None], Ranks())
-        results.append((bytes(tensor_bytes(totals.grad)), totals.bad_units, totals.details, norm))
+        results.append((bytes(tensor_bytes(totals.grad)), totals.bad_microbatches, totals.details, norm))
         accumulator.clear()
     return results
 

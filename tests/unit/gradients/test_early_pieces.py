@@ -23,7 +23,7 @@ def transfers_for(shares, microbatches):
     assignment = {m.name: frozenset(own) for m, own in zip(members, microbatches, strict=True)}
     plan = replace(first_plan(members, shares), assignment=assignment, is_split=True)
     return plan_transfers(
-        plan, members, replace(make_rules(members[0].name), units=MICROBATCHES).with_shares(shares, False)
+        plan, members, replace(make_rules(members[0].name), num_microbatches=MICROBATCHES).with_shares(shares, False)
     )
 
 

@@ -80,7 +80,7 @@ def test_a_missing_group_is_explained_if_it_costs_more_than_its_share(
     warnings = [QuorumWarnings(f"g{i}:a", lines.append) for i in range(2)]
     for groups in groups_by_step:
         members = [make_member(f"g{i}:a", 1, step_us=4 * SECOND, ran=True) for i in range(groups)]
-        plan = decide(members[0], members, replace(make_rules("g0:a"), units=units))
+        plan = decide(members[0], members, replace(make_rules("g0:a"), num_microbatches=units))
         assert isinstance(plan, Attempt)
         for each in warnings:
             each.inspect_absence(plan, max(map(len, plan.assignment.values())))
@@ -92,7 +92,7 @@ def test_smaller_microbatches_are_not_recommended_if_terms_move_whole() -> None:
     warnings = QuorumWarnings("g0:a", lines.append)
     for groups in [9, 8] + [7] * 30:
         members = [make_member(f"g{i}:a", 1, step_us=4 * SECOND, term_size=8) for i in range(groups)]
-        plan = decide(members[0], members, replace(make_rules("g0:a"), units=64))
+        plan = decide(members[0], members, replace(make_rules("g0:a"), num_microbatches=64))
         assert isinstance(plan, Attempt)
         warnings.inspect_absence(plan, max(map(len, plan.assignment.values())), moves_terms=True)
     (line,) = lines

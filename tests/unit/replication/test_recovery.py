@@ -253,7 +253,7 @@ def behind(step: int = 0) -> Replica:
 
 
 def missed(kind: type[Heal], step: int) -> Heal:
-    return kind({"g0:a": ""}, step, "lineage", away=False, reason="", units=frozenset({1}), worthwhile_s=10.0)
+    return kind({"g0:a": ""}, step, "lineage", away=False, reason="", microbatches=frozenset({1}), worthwhile_s=10.0)
 
 
 def test_a_missed_update_is_applied_only_to_the_state_it_belongs_to() -> None:

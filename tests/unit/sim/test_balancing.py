@@ -9,7 +9,7 @@ from outlast.replication.protocol.effects import Failed
 from outlast.sim.replica import SimReplica
 from outlast.sim.runner import first_violation, simulate
 
-UNEVEN = {"size_sigma": 0.7, "units": 12, "groups": 3, "min_groups": 1, "speed": (1.0, 1.0, 1.3), "steps": 8}
+UNEVEN = {"size_sigma": 0.7, "num_microbatches": 12, "groups": 3, "min_groups": 1, "speed": (1.0, 1.0, 1.3), "steps": 8}
 SHARES = {"shares": 3, "other_shares": None, "per_term": 1, "piece_s": 0.0}
 
 
@@ -29,7 +29,7 @@ class TrustsItsOwnSizes(SimReplica):
         sizes = yield from super().exchange_summaries(effect)
         if isinstance(sizes, Failed):
             return sizes
-        return tuple(size * (1 + (unit in effect.units)) for unit, size in enumerate(sizes))
+        return tuple(size * (1 + (microbatch in effect.microbatches)) for microbatch, size in enumerate(sizes))
 
 
 def test_the_simulator_detects_groups_that_balance_differently():

@@ -57,22 +57,37 @@ class BreaksAfterAChunk(World):
             self.after(0.0, crash, self, next(p for p in self.alive if p.group != self.scenario.faulty_group))
 
 
-BASE = {"groups": 3, "min_groups": 1, "units": 4, "steps": 5, "speed": (1.0,) * 3, "unit_s": 0.1, "chunks": 3}
+BASE = {
+    "groups": 3,
+    "min_groups": 1,
+    "num_microbatches": 4,
+    "steps": 5,
+    "speed": (1.0,) * 3,
+    "microbatch_s": 0.1,
+    "chunks": 3,
+}
 BASE |= {"classic_groups": frozenset(), "late_change_p": 0.0, "overflow_p": 0.0, "unfolded_p": 0.0}
-BASE |= {"first_s": 0.0, "heal_s": 0.05, "save_every": 0, "loss_p": 0.0, "unit_p": 0.0, "faults_end_s": 30.0}
+BASE |= {"first_s": 0.0, "heal_s": 0.05, "save_every": 0, "loss_p": 0.0, "microbatch_p": 0.0, "faults_end_s": 30.0}
 BASE |= {"transport_p": 0.2, "fault_p": 0.02, "max_faults": 8, "faults": {"crash": 1.0}}
 SPARE = {
     **BASE,
     "groups": 4,
     "speed": (1.0,) * 4,
-    "units": 3,
-    "validation_units": 0,
+    "num_microbatches": 3,
+    "num_validation_microbatches": 0,
     "fault_p": 0.0,
     "transport_p": 0.0,
 }
 FAULTY = {**BASE, "groups": 4, "speed": (1.0,) * 4, "min_groups": 2, "recheck": 1.0, "faulty_group": 1, "steps": 3}
 
-CHANGES = {**BASE, "units": 3, "steps": 3, "late_change_p": 0.3, "transport_p": 0.05, "replica_type": FailsWhileInvalid}
+CHANGES = {
+    **BASE,
+    "num_microbatches": 3,
+    "steps": 3,
+    "late_change_p": 0.3,
+    "transport_p": 0.05,
+    "replica_type": FailsWhileInvalid,
+}
 
 WORLDS: Mapping[str, Mapping[str, Any]] = {
     "kills": {**BASE, "transport_p": 0.1},
@@ -149,8 +164,8 @@ def trusts_invalid_counters(inner: Any, self: SimAllReduce, counters: StepCounte
     return all_reduce.Reduced(counters) if any(counters.flags) else (yield from inner(self, counters, *means))
 
 
-def classic_is_silent(inner: Any, self: MicrobatchRunner, unit: int, folds: bool) -> None:
-    inner(self, unit, folds)
+def classic_is_silent(inner: Any, self: MicrobatchRunner, microbatch: int, folds: bool) -> None:
+    inner(self, microbatch, folds)
     self.replica.sums.has_unfolded &= self.is_in_place
 
 
@@ -224,8 +239,8 @@ def test_the_invariants_hold_in_the_rare_states(world: str) -> None:
 
 
 def test_a_chunk_waits_for_a_peers_long_backward_pass(monkeypatch: pytest.MonkeyPatch) -> None:
-    options = {**BASE, "unit_s": 60.0, "speed": (1.0, 1.0, 2.0), "transport_p": 0.0, "fault_p": 0.0, "steps": 1}
-    options |= {"units": 3, "validation_units": 0, "min_groups": 3}
+    options = {**BASE, "microbatch_s": 60.0, "speed": (1.0, 1.0, 2.0), "transport_p": 0.0, "fault_p": 0.0, "steps": 1}
+    options |= {"num_microbatches": 3, "num_validation_microbatches": 0, "min_groups": 3}
     assert not simulate(0, **options).event_counts["retry"]
     monkeypatch.setattr(SimAllReduce, "chunk_timeout_s", lambda self, counters: self.world.times.exchange)
     assert simulate(0, **options).event_counts["retry"]

@@ -19,7 +19,7 @@ from outlast.sim.world import World
 from tests.unit.sim.test_simulator import EVEN, NO_SHARES, WORLDS
 
 UNREPRODUCIBLE: dict[str, Any] = {"replica_type": ItemReplica, "exact": False, "is_reproducible": False}
-FORKS: dict[str, Any] = {**WORLDS["forks"], **UNREPRODUCIBLE, "unit_s": 0.1, "first_s": 0.0}
+FORKS: dict[str, Any] = {**WORLDS["forks"], **UNREPRODUCIBLE, "microbatch_s": 0.1, "first_s": 0.0}
 """Groups often disagree on the host, and so on the results."""
 FORKS |= {"chunks": 3, "classic_groups": frozenset(), "late_change_p": 0.0, "overflow_p": 0.0, "unfolded_p": 0.0}
 NO_OVERLAP = {"classic_groups": frozenset(range(4))}
@@ -80,7 +80,7 @@ def test_a_step_is_committed_with_one_set_of_results_of_its_weights(exact: bool)
 def test_reproducible_runs_end_as_without_faults() -> None:
     def final_state(seed: int, **changes: Any) -> int | None:
         rng = random.Random(seed)
-        scenario = replace(ItemReplica.draw(rng, exact=True), units=6, items=5, steps=4, **changes)
+        scenario = replace(ItemReplica.draw(rng, exact=True), num_microbatches=6, items=5, steps=4, **changes)
         (world := World(scenario, rng, ItemReplica, inject_fault)).run()
         return world.history.get(4)
 

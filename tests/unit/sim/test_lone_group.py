@@ -13,7 +13,13 @@ from outlast.sim.runner import simulate
 from outlast.sim.world import World
 from tests.unit.sim.test_simulator import WORLDS
 
-SHORT_STEPS: dict[str, Any] = {"min_groups": 1, "units": 2, "validation_units": 0, "unit_s": 0.01, "save_s": 0.01}
+SHORT_STEPS: dict[str, Any] = {
+    "min_groups": 1,
+    "num_microbatches": 2,
+    "num_validation_microbatches": 0,
+    "microbatch_s": 0.01,
+    "save_s": 0.01,
+}
 CALM: dict[str, Any] = {**SHORT_STEPS, **WORLDS["calm"], "speed": (1.0, 1.0), "steps": 60, "heal_s": 0.05}
 
 

@@ -12,7 +12,7 @@ from cases import by_check, in_release
 
 from outlast.replication.lighthouse.quorum import QuorumRules, decide
 from outlast.replication.protocol import divergence, planning, splitting, state_machine
-from outlast.replication.protocol.assignment import assign_units
+from outlast.replication.protocol.assignment import assign_microbatches
 from outlast.replication.protocol.effects import Failed, FetchState, Participant, QuorumResult
 from outlast.replication.protocol.leases import LeaseTable as WorkLedger
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
@@ -65,7 +65,7 @@ class AcceptsStaleQuorums(StepStateMachine):
 class KeepsHalfUnits(SimReplica):
     """Doesn't clear the accumulator after an exception inside a unit."""
 
-    def on_unit_error(self) -> None:
+    def on_microbatch_error(self) -> None:
         pass
 
 
@@ -115,7 +115,7 @@ WORLDS: Mapping[str, Mapping[str, Any]] = {
     "everyday": {},
     # Partial commits and overlapping sums are common.
     "forks": {
-        "unit_s": 1.0,
+        "microbatch_s": 1.0,
         "min_groups": 1,
         "transport_p": 0.3,
         "max_faults": 12,
@@ -137,7 +137,14 @@ WORLDS: Mapping[str, Mapping[str, Any]] = {
     # All faults, at high rates.
     "wild": {"max_faults": 40, "fault_p": 0.15, "transport_p": 0.2, "faults_end_s": 90.0},
     # No fault at all.
-    "calm": {"fault_p": 0.0, "loss_p": 0.0, "transport_p": 0.0, "unit_p": 0.0, "first_s": 0.0, **NO_RECOMPUTATION},
+    "calm": {
+        "fault_p": 0.0,
+        "loss_p": 0.0,
+        "transport_p": 0.0,
+        "microbatch_p": 0.0,
+        "first_s": 0.0,
+        **NO_RECOMPUTATION,
+    },
 }
 
 
@@ -189,8 +196,23 @@ def test_a_planted_bug_violates_an_invariant(name: str, monkeypatch: pytest.Monk
 # Bugs in how `Replica` performs actions: some corrupt gradients, others only cost time.
 
 
-EVEN = {"groups": 3, "min_groups": 1, "units": 6, "steps": 8, "speed": (1.0,) * 3, "unit_s": 0.1, "heal_s": 0.5}
-EVEN |= {"validation_units": 0, "save_s": 0.1, "loss_p": 0.0, "unit_p": 0.0, "first_s": 0.0, "fault_p": 0.0}
+EVEN = {
+    "groups": 3,
+    "min_groups": 1,
+    "num_microbatches": 6,
+    "steps": 8,
+    "speed": (1.0,) * 3,
+    "microbatch_s": 0.1,
+    "heal_s": 0.5,
+}
+EVEN |= {
+    "num_validation_microbatches": 0,
+    "save_s": 0.1,
+    "loss_p": 0.0,
+    "microbatch_p": 0.0,
+    "first_s": 0.0,
+    "fault_p": 0.0,
+}
 DEATHS = {**EVEN, "transport_p": 0.0, "fault_p": 0.1, "max_faults": 3, "faults": {"crash": 1.0}, "allow_exits": False}
 
 
@@ -210,8 +232,15 @@ class TwoOfThreeDie(World):
 
 
 def test_fresh_groups_wait_for_one_that_is_busy_with_the_only_state() -> None:
-    settings = {"groups": 3, "min_groups": 1, "units": 6, "steps": 3, "speed": (1.0,) * 3, "unit_s": 60.0}
-    settings["validation_units"] = 0
+    settings = {
+        "groups": 3,
+        "min_groups": 1,
+        "num_microbatches": 6,
+        "steps": 3,
+        "speed": (1.0,) * 3,
+        "microbatch_s": 60.0,
+    }
+    settings["num_validation_microbatches"] = 0
     result = simulate(0, world=TwoOfThreeDie, shared_run_dir=True, save_every=0, **settings, **WORLDS["calm"])
     assert result.violation is None and result.commits > 3
     assert not result.event_counts["hasty refusal"]
@@ -219,8 +248,15 @@ def test_fresh_groups_wait_for_one_that_is_busy_with_the_only_state() -> None:
 
 def test_a_calm_run_is_as_fast_as_its_units_and_wastes_nothing() -> None:
     for seed in range(30):
-        settings = {"groups": 3, "min_groups": 3, "units": 6, "steps": 5, "speed": (1.0,) * 3, "unit_s": 0.1}
-        settings["validation_units"] = 0
+        settings = {
+            "groups": 3,
+            "min_groups": 3,
+            "num_microbatches": 6,
+            "steps": 5,
+            "speed": (1.0,) * 3,
+            "microbatch_s": 0.1,
+        }
+        settings["num_validation_microbatches"] = 0
         result = simulate(seed, save_every=0, **settings, **WORLDS["calm"])
         assert result.violation is None
         assert result.commits == 3 * 5 and result.incarnations == 3 and result.event_counts["unit"] == 6 * 5
@@ -228,8 +264,15 @@ def test_a_calm_run_is_as_fast_as_its_units_and_wastes_nothing() -> None:
 
 
 def test_a_slow_group_doesnt_set_the_pace() -> None:
-    uneven = {"groups": 3, "min_groups": 3, "units": 50, "steps": 5, "speed": (1.0, 2.0, 1.0), "unit_s": 0.1}
-    uneven["validation_units"] = 0
+    uneven = {
+        "groups": 3,
+        "min_groups": 3,
+        "num_microbatches": 50,
+        "steps": 5,
+        "speed": (1.0, 2.0, 1.0),
+        "microbatch_s": 0.1,
+    }
+    uneven["num_validation_microbatches"] = 0
     for seed in range(10):
         result = simulate(seed, save_every=0, **uneven, **WORLDS["calm"])
         # The first step is divided evenly; each later one takes 20 units of 0.1 s.
@@ -249,7 +292,7 @@ def test_exact_runs_end_bitwise_identical() -> None:
     digests = set()
     for seed in range(40):
         w = World(
-            replace(draw(random.Random(seed), exact=True), units=6, steps=5),
+            replace(draw(random.Random(seed), exact=True), num_microbatches=6, steps=5),
             random.Random(seed),
             SimReplica,
             inject_fault,
@@ -259,22 +302,37 @@ def test_exact_runs_end_bitwise_identical() -> None:
     assert digests == {undisturbed(6, 5)}
 
 
-def undisturbed(units: int, steps: int) -> int:
+def undisturbed(num_microbatches: int, steps: int) -> int:
     """Return the final state of a plain run."""
     state = INITIAL
     for step in range(1, steps + 1):
-        flags = [int(is_bad(state, step, u)) for u in range(units)]
+        flags = [int(is_bad(state, step, u)) for u in range(num_microbatches)]
         if not any(flags):
-            state = mix(state, mix(expected_sum(state, step, units), 3))
+            state = mix(state, mix(expected_sum(state, step, num_microbatches), 3))
     return state
 
 
 # --- Terms of a float sum --------------------------------------------------------------------------
 
 
-TERMS: dict[str, Any] = {"exact": False, "units": 12, "shares": 6, "per_term": 2, "other_shares": None, "recheck": 0.0}
+TERMS: dict[str, Any] = {
+    "exact": False,
+    "num_microbatches": 12,
+    "shares": 6,
+    "per_term": 2,
+    "other_shares": None,
+    "recheck": 0.0,
+}
 """Three terms of two shares of two microbatches."""
-TERMS |= {"groups": 3, "min_groups": 1, "speed": (1.0,) * 3, "unit_s": 0.05, "first_s": 0.0, "steps": 4, "heal_s": 0.05}
+TERMS |= {
+    "groups": 3,
+    "min_groups": 1,
+    "speed": (1.0,) * 3,
+    "microbatch_s": 0.05,
+    "first_s": 0.0,
+    "steps": 4,
+    "heal_s": 0.05,
+}
 PIECES: dict[str, Any] = {"shares": 2, "per_term": 1, "piece_s": 0.0, "max_pieces": 100, "adds_twice_p": 0.0}
 """With `TERMS`: two shares of six microbatches, which the three groups split."""
 
@@ -305,8 +363,10 @@ def sends_the_last_piece_early(pieces: list[range], size: int) -> list[range]:
     return pieces
 
 
-def splits_terms(units: int, held: Any, paces: Any, validation_units: int, term_size: int = 1) -> Any:
-    return assign_units(units, held, paces, validation_units)
+def splits_terms(
+    num_microbatches: int, held: Any, paces: Any, num_validation_microbatches: int, term_size: int = 1
+) -> Any:
+    return assign_microbatches(num_microbatches, held, paces, num_validation_microbatches)
 
 
 def rechecks_any(self: ProtocolRules, *args: Any, inner: Any = ProtocolRules.with_shares) -> ProtocolRules:
@@ -326,7 +386,7 @@ TERM_BUGS: dict[str, tuple[str, dict[str, Any], Any, str, Any]] = {
         adds_by_group,
     ),
     "a group adds up all its terms": ("order", {}, SimAccumulator, "end_term", adds_own_terms),
-    "a term is split": ("term", {}, splitting, "assign_units", splits_terms),
+    "a term is split": ("term", {}, splitting, "assign_microbatches", splits_terms),
     "pieces are added out of order": ("order", PIECES, model, "add_pieces", adds_later_pieces_in_reverse),
     "a group adds pieces as it adds terms": ("order", PIECES, SimAccumulator, "end_term", adds_pieces_like_terms),
     "a piece may add twice": ("order", {**PIECES, "adds_twice_p": 0.3}, all_reduce, "has_obstacle", lambda _: False),
@@ -375,11 +435,11 @@ class DiesInTheExchange(SimReplica):
             raise ProcessExit("killed", restart=True)
         return (yield from super().collect(part, timeout_s, risk))
 
-    def end_unit(self, unit: int) -> Failed | None:
+    def end_microbatch(self, microbatch: int) -> Failed | None:
         if self.group == 1 and self.reducer.early_pieces.started and self.world.unlucky(0.1):
             self.world.event_counts["killed: early transfer"] += 1
             raise ProcessExit("killed", restart=True)
-        return super().end_unit(unit)
+        return super().end_microbatch(microbatch)
 
 
 def test_runs_with_terms_end_bitwise_identical_after_kills_in_every_phase() -> None:
@@ -413,7 +473,14 @@ def test_split_shares_end_bitwise_identical_after_kills_in_every_phase(shares: i
 
 @pytest.mark.parametrize(("shares", "other_shares"), [(6, 2), (6, 0), (0, 6)])
 def test_a_group_that_starts_with_other_shares_adopts_the_runs(shares: int, other_shares: int) -> None:
-    options = {**TERMS, **DEATHS, "units": 12, "shares": shares, "other_shares": other_shares, "max_faults": 1}
+    options = {
+        **TERMS,
+        **DEATHS,
+        "num_microbatches": 12,
+        "shares": shares,
+        "other_shares": other_shares,
+        "max_faults": 1,
+    }
     for seed in range(5):
         result = simulate(seed, **options)
         assert result.violation is None and result.event_counts["heal"] and not result.event_counts["undo"], result
@@ -523,7 +590,7 @@ def forget_leases(monkeypatch: pytest.MonkeyPatch) -> None:
 
 ROUND_BUGS = {
     "a failed reduction is committed": ("attempt", Bug(50, options={"replica_type": CommitsAnyMean})),
-    "an old mean serves the next attempt": ("mean", Bug(50, "forks", {"replica_type": KeepsMean, "unit_s": 0.1})),
+    "an old mean serves the next attempt": ("mean", Bug(50, "forks", {"replica_type": KeepsMean, "microbatch_s": 0.1})),
     "an old mean serves the next fragment": ("mean", Bug(5, options={"replica_type": KeepsMeanForNextRound})),
     "a lease is lost": ("lost", Bug(20, plant=forget_leases)),
     "a healed group's tokens count twice": ("weight", Bug(50, options={"replica_type": HealsWithItsTokens})),
@@ -559,8 +626,8 @@ class TwoPairs(World):
 
 def test_a_round_run_by_two_separate_pairs_counts_once() -> None:
     """Equal weights and samples give equal results, but each pair has its own unsent progress."""
-    leases = WorkLedger(total=16, step_units=1, groups=2, round_steps=4, closing=1)
-    settings = {"groups": 2, "min_groups": 1, "speed": (1.0, 1.0), "unit_s": 1.5, "steps": 8, "delay_steps": 0}
+    leases = WorkLedger(total=16, microbatches_per_step=1, groups=2, round_steps=4, closing=1)
+    settings = {"groups": 2, "min_groups": 1, "speed": (1.0, 1.0), "microbatch_s": 1.5, "steps": 8, "delay_steps": 0}
     for seed in range(20):
         options = {**WORLDS["calm"], **settings, "sync_s": math.inf, "leases": leases, "fragments": 2}
         result = simulate(seed, replica_type=SemiSyncReplica, world=TwoPairs, **options)
@@ -584,8 +651,8 @@ MODES = pytest.mark.parametrize(
     "mode", [{}, {"exact": False, "shares": 3, "per_term": 1, "other_shares": None}], ids=["exact", "terms"]
 )
 
-INTERMITTENT: dict[str, Any] = {"groups": 3, "min_groups": 2, "units": 6, "speed": (1.0,) * 3, "steps": 12}
-INTERMITTENT |= {"recheck": 0.5, "faulty_group": 1, "corruption_p": 0.1, "unit_s": 0.1, "shared_run_dir": True}
+INTERMITTENT: dict[str, Any] = {"groups": 3, "min_groups": 2, "num_microbatches": 6, "speed": (1.0,) * 3, "steps": 12}
+INTERMITTENT |= {"recheck": 0.5, "faulty_group": 1, "corruption_p": 0.1, "microbatch_s": 0.1, "shared_run_dir": True}
 
 
 class TrustsPassedRechecks(StepStateMachine):
@@ -618,7 +685,7 @@ def test_a_flipped_bit_is_rolled_back_before_it_is_checkpointed(groups: int, mod
         "allow_exits": True,
         "pause_s": 60.0,
         **mode,
-        **({"units": 6} if mode else {}),
+        **({"num_microbatches": 6} if mode else {}),
     }
     for seed in range(24):
         result = simulate(seed, flip=(seed % groups, 1 + seed % 8), **calm)

@@ -11,14 +11,14 @@ from outlast.titan.data_layout import ReadingShare, RoundLayout
 @pytest.mark.parametrize("steps", [3, 12, 14])
 def test_each_semi_synchronous_group_reads_its_own_shard_in_order(steps):
     groups, read = ["a", "b", "c"], [[], [], []]
-    table = LeaseTable(total=steps * 2 * 3, step_units=2, groups=3, round_steps=4)
+    table = LeaseTable(total=steps * 2 * 3, microbatches_per_step=2, groups=3, round_steps=4)
     layout = RoundLayout(shards=3, lease=8, total=table.total)
     for total in (table.total, table.total + 48):  # the run is extended by two rounds
         table = LeaseTable(total, 2, 3, 4, fresh=table.fresh)
         while table.left:
             leases = table.assign({}, groups)
             for places, name in zip(read, groups, strict=True):
-                places += map(layout.locate, table.units(sorted(leases[name])))
+                places += map(layout.locate, table.microbatches_at(sorted(leases[name])))
             table = table.commit(frozenset().union(*leases.values()))
     assert read == [[(shard, index) for index in range(steps * 2 + 16)] for shard in range(3)]
 

@@ -312,7 +312,7 @@ class IntegrationRun(Run):
     def leased_microbatches(self) -> tuple[int, int]:
         """The number of microbatches that one group trains on in a full round, and that of the entire run."""
         leases = cast(Any, self._engine.sync).work
-        return leases.step_units * leases.round_steps, leases.total
+        return leases.microbatches_per_step * leases.round_steps, leases.total
 
 
 def is_extra(step: Step | None, num_counted: int) -> bool:

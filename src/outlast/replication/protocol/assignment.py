@@ -22,11 +22,11 @@ def accept_held(claims: Mapping[str, frozenset[int]]) -> dict[str, frozenset[int
     return accepted
 
 
-def assign_units(
-    units: int,
+def assign_microbatches(
+    num_microbatches: int,
     held: Mapping[str, frozenset[int]],
     paces: Mapping[str, float],
-    validation_units: int = 0,
+    num_validation_microbatches: int = 0,
     term_size: int = 1,
 ) -> dict[str, frozenset[int]]:
     """Assign each microbatch of a step to one replica group, so that all finish at about the same time.
@@ -36,17 +36,18 @@ def assign_units(
     are faster than training ones and are distributed separately, so that no member gets all the slow ones.
 
     Args:
-        units: The number of training microbatches.
+        num_microbatches: The number of training microbatches.
         held: Member -> microbatches that it has already accumulated, which cost no time.
         paces: Member -> time per microbatch. A member with 0 (unknown) gets one first and then counts as the median.
-        validation_units: The number of validation microbatches, which are numbered from `units`.
+        num_validation_microbatches: The number of validation microbatches, which are numbered from `num_microbatches`.
         term_size: The number of consecutive training microbatches that must go to one member.
     """
     known = sorted(pace for pace in paces.values() if pace > 0) or [1.0]
     median = median_high(known)
     taken = set().union(*held.values())
     assignment = {name: held.get(name, frozenset()) for name in sorted(paces)}
-    for kind, size in ((range(units), term_size), (range(units, units + validation_units), 1)):
+    validation = range(num_microbatches, num_microbatches + num_validation_microbatches)
+    for kind, size in ((range(num_microbatches), term_size), (validation, 1)):
         free = sorted(set(kind) - taken)
         counts = dict.fromkeys(assignment, 0)
         # After a failure, a spare of about equal speed goes first: a peer's second term needs memory and traffic.

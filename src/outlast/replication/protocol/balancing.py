@@ -73,11 +73,11 @@ def computing_order(own: frozenset[int], moved: frozenset[int], rules: ProtocolR
     """
     if own.isdisjoint(moved):
         return sorted(own)
-    later = later_pieces(own, rules.units, rules.term_size)
+    later = later_pieces(own, rules.num_microbatches, rules.term_size)
 
-    def is_postponed(unit: int) -> bool:
-        first_of_piece = unit if unit in later else unit - unit % rules.term_size
-        return unit >= rules.units or first_of_piece in moved
+    def is_postponed(microbatch: int) -> bool:
+        first_of_piece = microbatch if microbatch in later else microbatch - microbatch % rules.term_size
+        return microbatch >= rules.num_microbatches or first_of_piece in moved
 
     return sorted(sorted(own), key=is_postponed)
 
@@ -91,13 +91,13 @@ class _Offer(NamedTuple):
     """Microbatches that one group could hand to another.
 
     Attributes:
-        units: The microbatches.
+        microbatches: The microbatches.
         saved_us: Their time on the group that has them.
         added_us: Their time on the other.
         pieces_us: The cost of the microbatches that follow them in their share, and become pieces without them.
     """
 
-    units: frozenset[int] = frozenset()
+    microbatches: frozenset[int] = frozenset()
     saved_us: float = 0.0
     added_us: float = 0.0
     pieces_us: float = 0.0
@@ -117,7 +117,7 @@ class _Search:
         self._usual, self._rules = usual, rules
         self._paces = expected_paces({m.name: m.pace for m in active})
         self._read_us = {m.name: m.read_us for m in active}
-        self._relative_times = {unit: model.relative_time(size) for unit, size in enumerate(sizes) if size}
+        self._relative_times = {microbatch: model.relative_time(size) for microbatch, size in enumerate(sizes) if size}
         self._infos = [m.split for m in active if m.split]
         self._piece_us = max((info.piece_us for info in self._infos), default=0)
         self._times_us: dict[tuple[str, frozenset[int]], float] = {}
@@ -129,18 +129,20 @@ class _Search:
             return compute_us
         rules = self._rules
         pieces_us = transfer_us(
-            division.assignment, division.accepted, rules.units, rules.term_size, self._infos, compute_us
+            division.assignment, division.accepted, rules.num_microbatches, rules.term_size, self._infos, compute_us
         )
         return compute_us + pieces_us
 
     def improvements(self, splits: bool) -> Iterator[Division]:
         """Yield the division after each trade that relieves the slowest group. Unless it `splits`, terms stay whole."""
         assignment, rules = self._usual, self._rules
-        for _ in range(rules.units):
+        for _ in range(rules.num_microbatches):
             if not (traded := self._relieve_slowest(assignment, splits)):
                 return
             assignment = {**assignment, **traded}
-            is_split = splits and not all(has_whole_terms(u, rules.units, rules.term_size) for u in assignment.values())
+            is_split = splits and not all(
+                has_whole_terms(own, rules.num_microbatches, rules.term_size) for own in assignment.values()
+            )
             yield Division({}, assignment, is_split)
 
     def _relieve_slowest(self, assignment: Assignment, splits: bool) -> Assignment:
@@ -161,7 +163,7 @@ class _Search:
                 partner_us = times_us[partner] - taken.saved_us + given.added_us
                 trade_us = max(slowest_us, partner_us) + max(given.pieces_us, taken.pieces_us)
                 if trade_us < best_us:
-                    best_us, traded = trade_us, given.units | taken.units
+                    best_us, traded = trade_us, given.microbatches | taken.microbatches
             if traded:
                 return {name: assignment[name] ^ traded for name in (slowest, partner)}
         return {}
@@ -170,20 +172,22 @@ class _Search:
         """Return an offer for each microbatch in `own` if the search `splits`, and otherwise for each term."""
         rules, offers = self._rules, list[_Offer]()
         length = 1 if splits else rules.term_size
-        in_first_pieces = own - later_pieces(own, rules.units, rules.term_size)
-        for first in sorted(unit for unit in own if unit < rules.units and unit % length == 0):
-            units = frozenset(range(first, first + length))
+        in_first_pieces = own - later_pieces(own, rules.num_microbatches, rules.term_size)
+        for first in sorted(index for index in own if index < rules.num_microbatches and index % length == 0):
+            microbatches = frozenset(range(first, first + length))
             rest_of_term = range(first + length, first - first % rules.term_size + rules.term_size)
             pieces_us = self._piece_us * len(in_first_pieces.intersection(rest_of_term))
-            offers.append(_Offer(units, self._time_us(giver, units), self._time_us(taker, units), pieces_us))
+            offers.append(
+                _Offer(microbatches, self._time_us(giver, microbatches), self._time_us(taker, microbatches), pieces_us)
+            )
         return offers
 
-    def _time_us(self, name: str, units: frozenset[int]) -> float:
+    def _time_us(self, name: str, microbatches: frozenset[int]) -> float:
         """Return a group's time for some microbatches. Its pace includes reading, which is over for its usual ones."""
-        if (name, units) not in self._times_us:
+        if (name, microbatches) not in self._times_us:
             total_us = 0.0
-            for unit in sorted(units):  # all groups must round alike
-                unit_us = self._paces[name] * self._relative_times.get(unit, 0.0)
-                total_us += max(unit_us - self._read_us[name], 0.0) if unit in self._usual[name] else unit_us
-            self._times_us[name, units] = total_us
-        return self._times_us[name, units]
+            for index in sorted(microbatches):  # all groups must round alike
+                time_us = self._paces[name] * self._relative_times.get(index, 0.0)
+                total_us += max(time_us - self._read_us[name], 0.0) if index in self._usual[name] else time_us
+            self._times_us[name, microbatches] = total_us
+        return self._times_us[name, microbatches]

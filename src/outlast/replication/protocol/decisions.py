@@ -22,7 +22,7 @@ class Heal:
         lineage: The lineage of its last commit.
         away: Whether the peers keep training meanwhile, so that the lighthouse needn't wait for this group.
         reason: A human-readable explanation.
-        units: This group's share of the next step. The peers compute theirs meanwhile.
+        microbatches: This group's share of the next step. The peers compute theirs meanwhile.
         worthwhile_s: If the heal takes longer than this, the peers finish the step sooner without this group.
         unsharded: Whether to transfer full tensors, because the groups have different numbers of ranks.
         active: All groups that have that state.
@@ -33,7 +33,7 @@ class Heal:
     lineage: str
     away: bool
     reason: str
-    units: frozenset[int] = frozenset()
+    microbatches: frozenset[int] = frozenset()
     worthwhile_s: float = 0.0
     unsharded: bool = False
     active: tuple[str, ...] = ()

@@ -208,12 +208,12 @@ class DropGradients:
 
 @dataclass(frozen=True)
 class ExchangeSummaries:
-    """Read the batches of the microbatches in `units`, and exchange their summaries with the connected groups.
+    """Read the batches of `microbatches`, and exchange their summaries with the connected groups.
 
     Result: a tuple with the size of each of the step's training microbatches, or `Failed`.
     """
 
-    units: tuple[int, ...]
+    microbatches: tuple[int, ...]
 
 
 @dataclass(frozen=True)
@@ -223,8 +223,8 @@ class Compute:
     Result: `Computed`, or `Failed` with the accumulated gradients cleared.
 
     Attributes:
-        units: The microbatches to accumulate, in this order.
-        hashed: The subset of `units` whose gradient is hashed for comparison with another group's.
+        microbatches: The microbatches to accumulate, in this order.
+        hashed: The subset of `microbatches` whose gradient is hashed for comparison with another group's.
         rechecks: Microbatches that are computed only for comparison, and not accumulated.
         overlaps: Whether the all-reduce may start during the last training microbatch's backward pass. If so,
             `AllReduce` is the next effect, and completes it.
@@ -232,7 +232,7 @@ class Compute:
         transfers: The pieces that the groups send while they compute. If there are any, `AllReduce` is the next effect.
     """
 
-    units: tuple[int, ...]
+    microbatches: tuple[int, ...]
     hashed: frozenset[int] = frozenset()
     rechecks: tuple[int, ...] = ()
     overlaps: bool = False
@@ -245,13 +245,13 @@ class Computed:
     """The result of `Compute`: which microbatches were computed, and how long they took.
 
     Attributes:
-        units: The microbatches that were completely accumulated.
+        microbatches: The microbatches that were completely accumulated.
         took_us: The microseconds of each training microbatch. Only the quorum request uses them, so ranks may differ.
         hashes: Microbatch -> gradient hash, for the microbatches that are compared.
         sizes: The size of the batch for each of `took_us`, as far as known.
     """
 
-    units: tuple[int, ...]
+    microbatches: tuple[int, ...]
     took_us: tuple[float, ...] = ()
     hashes: Mapping[int, int] = field(default_factory=dict)
     sizes: tuple[int, ...] = ()

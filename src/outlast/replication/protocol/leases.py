@@ -22,7 +22,7 @@ class LeaseTable:
 
     Attributes:
         total: The number of microbatches in the run.
-        step_units: The number of microbatches in one inner step.
+        microbatches_per_step: The number of microbatches in one inner step.
         groups: The expected number of groups.
         round_steps: The maximum number of inner steps per group and round.
         closing: The number of empty rounds after the last microbatch that are needed to synchronize all progress.
@@ -34,7 +34,7 @@ class LeaseTable:
     """
 
     total: int
-    step_units: int
+    microbatches_per_step: int
     groups: int
     round_steps: int
     closing: int = 0
@@ -62,7 +62,7 @@ class LeaseTable:
     @property
     def step(self) -> int:
         """The number of the run's steps that are committed. The last counts only once all weights are synchronized."""
-        per_step = self.step_units * self.groups
+        per_step = self.microbatches_per_step * self.groups
         last = self.last_step or self.total // per_step
         return last if self.done else min(self.committed // per_step, last - 1)
 
@@ -79,9 +79,9 @@ class LeaseTable:
     @property
     def size(self) -> int:
         """The maximum number of microbatches in one round, over all groups."""
-        return self.step_units * self.groups * self.round_steps
+        return self.microbatches_per_step * self.groups * self.round_steps
 
-    def units(self, positions: Iterable[int]) -> list[int]:
+    def microbatches_at(self, positions: Iterable[int]) -> list[int]:
         """Return the numbers of the microbatches at the given positions in the queue of remaining work."""
         queue = list(itertools.islice(self._queue(), self.size))
         return [queue[position] for position in positions]
@@ -107,26 +107,29 @@ class LeaseTable:
         if any(held.values()):
             return {name: frozenset(held.get(name, ())) for name in order}
         left = min(self.left, self.size)
-        max_steps = min(self.round_steps, -(-left // (self.step_units * len(order))))
+        max_steps = min(self.round_steps, -(-left // (self.microbatches_per_step * len(order))))
         steps = steps_by_pace(max_steps, paces) if paces else dict.fromkeys(order, max_steps)
-        ends = [min(self.step_units * end, left) for end in itertools.accumulate(steps[name] for name in order)]
+        ends = [
+            min(self.microbatches_per_step * end, left) for end in itertools.accumulate(steps[name] for name in order)
+        ]
         return {name: frozenset(range(*part)) for name, part in zip(order, itertools.pairwise([0, *ends]), strict=True)}
 
     def commit(self, positions: Set[int]) -> "LeaseTable":
         """Return the table after a round, with the microbatches at the given queue positions marked as trained."""
         if not positions:
             return replace(self, closed=self.closed + (not self.left))
-        done = set(self.units(positions))
+        done = set(self.microbatches_at(positions))
         fresh = max(self.fresh, max(done) + 1)
         before = itertools.chain(*(range(*part) for part in self.returned), range(self.fresh, fresh))
-        returned = to_spans(unit for unit in before if unit not in done)
+        returned = to_spans(microbatch for microbatch in before if microbatch not in done)
         return replace(self, fresh=fresh, returned=tuple(returned), closed=0)
 
     def ended(self, after_step: int) -> "LeaseTable":
         """Return the table of a run that ends with the microbatches committed so far, at a step above `after_step`."""
         if self.last_step or self.committed >= self.total:
             return self
-        return replace(self, last_step=max(-(-self.committed // (self.step_units * self.groups)), after_step + 1))
+        per_step = self.microbatches_per_step * self.groups
+        return replace(self, last_step=max(-(-self.committed // per_step), after_step + 1))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the run's progress through the data as a JSON-compatible dict, for checkpoints and peers."""

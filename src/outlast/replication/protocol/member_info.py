@@ -21,7 +21,7 @@ class ProtocolRules:
     """The protocol settings of a replica group, which are fixed from its start to its exit."""
 
     name: str  # unique to this incarnation: `g{group}:{incarnation}`
-    units: int  # microbatches per step; an upper bound if `StepStateMachine.work` is set
+    num_microbatches: int  # per step; an upper bound if `StepStateMachine.work` is set
     steps: int  # total steps of the run
     num_groups: int  # expected number of groups
     min_groups: int  # no step is committed with fewer groups
@@ -31,7 +31,7 @@ class ProtocolRules:
     floor: int = 0  # the highest step known to be committed when this incarnation started
     address: str = ""  # where peers connect to this group's ranks
     store: str = ""  # where its rendezvous store for NCCL listens, if it has one
-    validation_units: int = 0  # extra microbatches, numbered from `units`, that validate the weights before a step
+    num_validation_microbatches: int = 0  # numbered from `num_microbatches`; they validate the weights before a step
     validation_interval: int = 1  # steps between validations; the first step validates too
     ranks: int = 1  # number of ranks in this group
     kind: str = ""  # hardware type; groups of one kind are assumed to be equally fast
@@ -64,13 +64,13 @@ class ProtocolRules:
         """Whether groups compare their complete states before a checkpoint, and roll back when they diverge."""
         return self.reproducible and self.checkpoints
 
-    def is_hashable(self, unit: int) -> bool:
+    def is_hashable(self, microbatch: int) -> bool:
         """Return whether `p.grad` holds only this microbatch's gradient, whichever group accumulates it."""
-        return self.recheck >= 1 or unit % self.share_size == 0
+        return self.recheck >= 1 or microbatch % self.share_size == 0
 
-    def validation_units_after(self, step: int) -> int:
+    def num_validation_microbatches_after(self, step: int) -> int:
         """Return the number of validation microbatches in step `step + 1`, or 0 if that step doesn't validate."""
-        return self.validation_units if step % self.validation_interval == 0 else 0
+        return self.num_validation_microbatches if step % self.validation_interval == 0 else 0
 
 
 @dataclass(frozen=True)

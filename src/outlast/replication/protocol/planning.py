@@ -92,7 +92,7 @@ def _plan_catch_up(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules
     replay_donors = _replay_donors(me, active, rules)
     max_catch_ups = 1 if work else MAX_CATCH_UPS  # one semi-synchronous pass follows the peers to the newest round
     can_catch_up = me.catch_ups < max_catch_ups and not rules.mixed_hardware
-    own_units = assignment.get(me.name, frozenset())
+    own_microbatches = assignment.get(me.name, frozenset())
     decision_type = Replay if replay_donors else Heal
     return decision_type(
         donors={m.name: m.address for m in replay_donors or active[:MAX_DONORS]},
@@ -100,21 +100,23 @@ def _plan_catch_up(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules
         lineage=active[0].lineage,
         away=can_catch_up and len(active) >= rules.min_groups and not groups.are_done(rules, work),
         reason=f"{active[0].name} is at step {groups.step}, this group at {me.step}",
-        units=own_units,
-        worthwhile_s=_worthwhile_heal_s(len(own_units), active, assignment),
+        microbatches=own_microbatches,
+        worthwhile_s=_worthwhile_heal_s(len(own_microbatches), active, assignment),
         unsharded=groups.differ_in_size,
         active=groups.active_names,
     )
 
 
-def _worthwhile_heal_s(num_units: int, active: Sequence[MemberInfo], assignment: Mapping[str, frozenset[int]]) -> float:
-    """Return the longest heal after which a joiner computes its `num_units` microbatches before its peers would."""
+def _worthwhile_heal_s(
+    num_microbatches: int, active: Sequence[MemberInfo], assignment: Mapping[str, frozenset[int]]
+) -> float:
+    """Return the longest heal after which a joiner computes its `num_microbatches` before its peers would."""
     own_work_s = max(len(assignment[m.name] - m.held) * m.pace for m in active) / 1e6
-    unit_s = max(m.pace for m in active) / 1e6
+    microbatch_s = max(m.pace for m in active) / 1e6
     can_split = all(m.split and m.split.pays_at(m.pace) for m in active)
-    indivisible_units = 1 if can_split else active[0].term_size
-    units_per_peer = math.ceil(num_units / indivisible_units / len(active)) * indivisible_units
-    return own_work_s + (units_per_peer - num_units) * unit_s
+    num_indivisible = 1 if can_split else active[0].term_size
+    num_per_peer = math.ceil(num_microbatches / num_indivisible / len(active)) * num_indivisible
+    return own_work_s + (num_per_peer - num_microbatches) * microbatch_s
 
 
 def _replay_donors(m: MemberInfo, active: Sequence[MemberInfo], rules: ProtocolRules) -> list[MemberInfo]:
@@ -148,7 +150,7 @@ def _plan_attempt(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules,
     exchanges = not joiners and not groups.disputed and not all_have_hashed and not only_checks
     unchecked = list(groups.unchecked)
     if exchanges and not work:
-        unchecked.append(new_unchecked_work(active, division.assignment, checks, rules.units))
+        unchecked.append(new_unchecked_work(active, division.assignment, checks, rules.num_microbatches))
 
     replaying = tuple(m.name for m in joiners if _replay_donors(m, active, rules))
     fetching = tuple(m.name for m in joiners if m.name not in replaying)
@@ -214,10 +216,10 @@ def balance_attempt(plan: Attempt, active: Sequence[MemberInfo], sizes: Sequence
         plan,
         assignment=assignment,
         checks=checks,
-        unchecked=merge(plan.unchecked, new_unchecked_work(active, assignment, checks, rules.units)),
+        unchecked=merge(plan.unchecked, new_unchecked_work(active, assignment, checks, rules.num_microbatches)),
         is_split=division.is_split,
         checks_order=division.checks_order,
-        moved=frozenset(unit for name, own in assignment.items() for unit in own - plan.assignment[name]),
+        moved=frozenset(microbatch for name, own in assignment.items() for microbatch in own - plan.assignment[name]),
     )
 
 
@@ -230,14 +232,17 @@ def plan_transfers(plan: Attempt, active: Sequence[MemberInfo], rules: ProtocolR
     """
     if not (plan.is_split and plan.exchange) or any(m.held for m in active):
         return ()
-    limit = max_early_pieces(plan.assignment, rules.units, rules.term_size, [m.split for m in active if m.split])
-    most_units = max(map(len, plan.assignment.values()))
+    limit = max_early_pieces(
+        plan.assignment, rules.num_microbatches, rules.term_size, [m.split for m in active if m.split]
+    )
+    max_microbatches = max(map(len, plan.assignment.values()))
     by_time = defaultdict[int, dict[int, range]](dict)
     for rank, name in enumerate(plan.active):
         order = computing_order(plan.assignment[name], plan.moved, rules)
-        for piece in early_pieces(pieces_in_order(order, rules.units, rules.term_size), rules.term_size)[:limit]:
+        pieces = pieces_in_order(order, rules.num_microbatches, rules.term_size)
+        for piece in early_pieces(pieces, rules.term_size)[:limit]:
             num_computed = order.index(piece[-1]) + 1
-            by_time[num_computed * most_units // len(order)][rank] = piece
+            by_time[num_computed * max_microbatches // len(order)][rank] = piece
     return tuple(by_time[time] for time in sorted(by_time))
 
 
@@ -276,15 +281,19 @@ def _divide(groups: RemainingGroups, rules: ProtocolRules, work: "LeaseTable | N
         accepted = accept_held(claims)
         return Division(accepted, work.assign(accepted, groups.active_names, _paces_by_kind(groups, work)))
     # Joiners may catch up before the others finish, so they get a share unless that leaves a peer idle.
-    num_spare_terms = max(0, rules.units // term_size - len(active))
+    num_spare_terms = max(0, rules.num_microbatches // term_size - len(active))
     paces = {m.name: m.pace for m in (*active, *groups.joiners[:num_spare_terms])}
     reports = [m.split for m in active]
-    return divide_step(rules.units, claims, paces, rules.validation_units_after(groups.step), term_size, reports)
+    return divide_step(
+        rules.num_microbatches, claims, paces, rules.num_validation_microbatches_after(groups.step), term_size, reports
+    )
 
 
 def _may_keep_held(member: MemberInfo, rules: ProtocolRules) -> bool:
     """Return False if every microbatch must be rechecked, but the member accumulated one without hashing it."""
-    return rules.recheck < 1 or all(unit in member.gradient_hashes for unit in member.held if unit < rules.units)
+    return rules.recheck < 1 or all(
+        index in member.gradient_hashes for index in member.held if index < rules.num_microbatches
+    )
 
 
 def _paces_by_kind(groups: RemainingGroups, work: "LeaseTable | None") -> dict[str, int]:
@@ -312,15 +321,15 @@ def _rechecks(
 
     These are the regularly scheduled ones, and one for each group that has just loaded its state.
     """
-    unhashed = {unit for m in active for unit in accepted.get(m.name, ()) if unit not in m.gradient_hashes}
+    unhashed = {index for m in active for index in accepted.get(m.name, ()) if index not in m.gradient_hashes}
     size = 1 if rules.recheck >= 1 else active[0].share_size  # then no microbatch is added to another in `p.grad`
-    hashable = {m.name: {unit for unit in assignment[m.name] - unhashed if unit % size == 0} for m in active}
+    hashable = {m.name: {index for index in assignment[m.name] - unhashed if index % size == 0} for m in active}
     loads = {m.name: GroupLoad(len(assignment[m.name]), m.pace, _unverified_steps(m, active)) for m in active}
-    scheduled = plan_rechecks(step, fraction, rules.units, hashable, loads)
+    scheduled = plan_rechecks(step, fraction, rules.num_microbatches, hashable, loads)
     if not rules.recheck_after_heal or step == rules.steps:
         return scheduled
     established = {m.name: (m.gradient_hashes, assignment[m.name] - m.held) for m in active if not m.untried}
-    after_heal = heal_checks(rules.units, [m.name for m in active if m.untried], established)
+    after_heal = heal_checks(rules.num_microbatches, [m.name for m in active if m.untried], established)
     return (*scheduled, *(check for check in after_heal if check not in scheduled))
 
 

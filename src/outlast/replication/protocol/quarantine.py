@@ -100,17 +100,20 @@ def typical_step_us(members: Sequence[MemberInfo]) -> int:
 
 
 def new_unchecked_work(
-    active: Sequence[MemberInfo], assignment: Mapping[str, frozenset[int]], checks: Sequence[Recheck], units: int
+    active: Sequence[MemberInfo],
+    assignment: Mapping[str, frozenset[int]],
+    checks: Sequence[Recheck],
+    num_microbatches: int,
 ) -> dict[str, StepRange]:
-    """Return the unchecked work of an attempt at the next step, which has `units` training microbatches.
+    """Return the unchecked work of an attempt at the next step, which has `num_microbatches` training microbatches.
 
     It counts even if the attempt fails, because chunks of its all-reduce may be kept.
     """
-    checked = {(check.owner, check.unit) for check in checks}
+    checked = {(check.owner, check.microbatch) for check in checks}
     return {
         m.machine: (m.step + 1, m.step + 1)
         for m in active
-        if any(unit < units and (m.name, unit) not in checked for unit in assignment[m.name])
+        if any(index < num_microbatches and (m.name, index) not in checked for index in assignment[m.name])
     }
 
 

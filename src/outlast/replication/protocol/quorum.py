@@ -183,8 +183,8 @@ def _is_in_range(member: MemberInfo, rules: ProtocolRules, work: "LeaseTable | N
     """Return whether the step and the microbatches that a member reports exist in this run."""
     if not work and member.step > rules.steps:
         return False
-    num_units = rules.units + rules.validation_units_after(member.step)
-    return all(unit < num_units for unit in member.held)
+    num_microbatches = rules.num_microbatches + rules.num_validation_microbatches_after(member.step)
+    return all(microbatch < num_microbatches for microbatch in member.held)
 
 
 # --- Verify ----------------------------------------------------------------------------------------
@@ -302,8 +302,8 @@ def _with_failed_heal_check(active: Sequence[MemberInfo]) -> Mapping[str, int]:
     return failed_heal_checks(healed, [m.gradient_hashes for m in active if not m.untried])
 
 
-def _reject_healed_group(me: MemberInfo, unit: int) -> Leave:
-    problem = f"step {me.step + 1}: after healing, microbatch {unit} of the step {UNREGISTERED_STATE}"
+def _reject_healed_group(me: MemberInfo, microbatch: int) -> Leave:
+    problem = f"step {me.step + 1}: after healing, microbatch {microbatch} of the step {UNREGISTERED_STATE}"
     return Leave(problem if me.summaries else problem + required_error_suffix(), retryable=False)
 
 

@@ -22,9 +22,9 @@ MAX_RECOMPUTATIONS = 5
 
 @dataclass(frozen=True)
 class Recheck:
-    """A microbatch (`unit`) that the group `owner` computes and the group `checker` recomputes to detect corruption."""
+    """A microbatch that the group `owner` computes and the group `checker` recomputes to detect corruption."""
 
-    unit: int
+    microbatch: int
     owner: str
     checker: str
 
@@ -34,18 +34,22 @@ class GroupLoad:
     """What the planning of rechecks needs to know about a group.
 
     Attributes:
-        units: The number of its own microbatches in the step.
+        num_microbatches: The number of its own microbatches in the step.
         pace: Its time per microbatch, or 0 if unknown.
         unverified_steps: The number of committed steps since its host was last verified.
     """
 
-    units: int
+    num_microbatches: int
     pace: float = 0.0
     unverified_steps: int = 0
 
 
 def plan_rechecks(
-    step: int, fraction: float, units: int, candidates: Mapping[str, Collection[int]], loads: Mapping[str, GroupLoad]
+    step: int,
+    fraction: float,
+    num_microbatches: int,
+    candidates: Mapping[str, Collection[int]],
+    loads: Mapping[str, GroupLoad],
 ) -> tuple[Recheck, ...]:
     """Choose the microbatches of the next step that a second group recomputes to detect corruption.
 
@@ -55,26 +59,29 @@ def plan_rechecks(
     Args:
         step: The number of committed steps.
         fraction: The fraction of microbatches to recheck.
-        units: The number of training microbatches per step.
+        num_microbatches: The number of training microbatches per step.
         candidates: Member -> its microbatches, excluding those that were already accumulated without being hashed.
         loads: Member -> its load.
     """
     if len(candidates) < 2 or not fraction:
         return ()
-    batch = min(len(candidates), units)
-    before, after = int(step * units * fraction), int((step + 1) * units * fraction)
+    batch = min(len(candidates), num_microbatches)
+    before, after = int(step * num_microbatches * fraction), int((step + 1) * num_microbatches * fraction)
     # The schedule shifts with the number of groups, and a host may be absent when its turn comes.
-    is_overdue = max(load.unverified_steps for load in loads.values()) * units * fraction >= batch
+    is_overdue = max(load.unverified_steps for load in loads.values()) * num_microbatches * fraction >= batch
     if after // batch == before // batch and not is_overdue:
         return ()
     turn = before // batch
-    chosen = _interleave(candidates, units, turn)[: max(batch, after - before)]
+    chosen = _interleave(candidates, num_microbatches, turn)[: max(batch, after - before)]
     return _pair(chosen, _choose_checkers([owner for _, owner in chosen], loads), turn) if chosen else ()
 
 
-def _interleave(candidates: Mapping[str, Collection[int]], units: int, turn: int) -> list[tuple[int, str]]:
+def _interleave(candidates: Mapping[str, Collection[int]], num_microbatches: int, turn: int) -> list[tuple[int, str]]:
     """Return the training microbatches with their owners: one of each group, then another of each, and so on."""
-    columns = [[(unit, name) for unit in sorted(candidates[name]) if unit < units] for name in sorted(candidates)]
+    columns = [
+        [(microbatch, name) for microbatch in sorted(candidates[name]) if microbatch < num_microbatches]
+        for name in sorted(candidates)
+    ]
     return [pair for row in zip_longest(*(_rotate(column, turn) for column in columns)) for pair in row if pair]
 
 
@@ -89,7 +96,7 @@ def _choose_checkers(owners: Sequence[str], loads: Mapping[str, GroupLoad]) -> l
     counts = Counter(checkers)
 
     def next_done(name: str) -> tuple[float, str]:
-        return (loads[name].units + counts[name] + 1) * (loads[name].pace or median), name
+        return (loads[name].num_microbatches + counts[name] + 1) * (loads[name].pace or median), name
 
     queue = sorted(map(next_done, loads))
     while len(checkers) < len(owners):
@@ -109,7 +116,7 @@ def _pair(chosen: Sequence[tuple[int, str]], checkers: Sequence[str], turn: int)
             others = chain(range(i + 1, len(targets)), range(i))
             j = next(j for j in others if owner not in (targets[j][1], checkers[j]))
             checkers[i], checkers[j] = checkers[j], checkers[i]
-    return tuple(Recheck(unit, owner, checker) for (unit, owner), checker in zip(targets, checkers, strict=True))
+    return tuple(Recheck(index, owner, checker) for (index, owner), checker in zip(targets, checkers, strict=True))
 
 
 def _rotate(items: Sequence[T], count: int) -> list[T]:
@@ -122,38 +129,38 @@ GradientHashes = Mapping[int, Sequence[int]]
 
 
 def heal_checks(
-    units: int, healed: Collection[str], established: Mapping[str, tuple[GradientHashes, Collection[int]]]
+    num_microbatches: int, healed: Collection[str], established: Mapping[str, tuple[GradientHashes, Collection[int]]]
 ) -> tuple[Recheck, ...]:
     """Choose a microbatch that each just-recovered group recomputes, to compare with a running peer.
 
     A user program may depend on state that it didn't register, which a heal doesn't restore.
 
     Args:
-        units: The number of training microbatches per step.
+        num_microbatches: The number of training microbatches per step.
         healed: The members that haven't made an update since they started or healed.
         established: Each other member -> its gradient hashes, and the microbatches that it has yet to compute.
     """
     if not established:
         return ()
     options = [
-        (cost, name, unit)
+        (cost, name, microbatch)
         for name, (hashes, pending) in established.items()
         for cost, candidates in enumerate((hashes, pending, [0]))  # only the last costs the peer a computation
-        for unit in candidates
-        if unit < units
+        for microbatch in candidates
+        if microbatch < num_microbatches
     ]
-    _, owner, unit = min(options)
-    return tuple(Recheck(unit, owner, name) for name in sorted(healed))
+    _, owner, microbatch = min(options)
+    return tuple(Recheck(microbatch, owner, name) for name in sorted(healed))
 
 
 def failed_heal_checks(healed: Mapping[str, GradientHashes], established: Collection[GradientHashes]) -> dict[str, int]:
     """Return group -> microbatch for each just-recovered group whose gradient matches no running peer's."""
     failed: dict[str, int] = {}
     for name, hashes in healed.items():
-        for unit, values in hashes.items():
-            expected = {value for peer in established for value in peer.get(unit, ())}
+        for microbatch, values in hashes.items():
+            expected = {value for peer in established for value in peer.get(microbatch, ())}
             if expected and not expected.issuperset(values):
-                failed[name] = unit
+                failed[name] = microbatch
     return failed
 
 
@@ -187,8 +194,10 @@ def compare_summaries(
             computed only once, and omits all microbatches if it requires determinism.
     """
     disputed, has_differences = set[int](), False
-    for unit in {unit for hashes, _ in reports for unit in hashes}:
-        found = [(hashes[unit], summaries.get(unit)) for hashes, summaries in reports if unit in hashes]
+    for microbatch in {microbatch for hashes, _ in reports for microbatch in hashes}:
+        found = [
+            (hashes[microbatch], summaries.get(microbatch)) for hashes, summaries in reports if microbatch in hashes
+        ]
         if len({value for values, _ in found for value in values}) < 2:
             continue
         repeated = [(values, [*(summaries or ())]) for values, summaries in found if len(values) > 1]
@@ -197,7 +206,7 @@ def compare_summaries(
         if not all(is_rounding(repeated[0][1][0], summary) for _, each in repeated for summary in each):
             return None
         if len(repeated) < len(found):
-            disputed.add(unit)
+            disputed.add(microbatch)
         elif 0 < sum(_varies(*pair) for pair in repeated) < max(2, len(found)):
             return None
         has_differences = True
@@ -216,15 +225,15 @@ def compare_hashes(reports: Mapping[str, GradientHashes]) -> RecheckVerdict:
     A group that ever disagreed with the majority is faulty. After a tie, all groups recompute the microbatch.
     """
     disputed, faulty = set[int](), set[str]()
-    for unit in sorted({unit for report in reports.values() for unit in report}):
-        hashes = {name: set(report.get(unit, ())) for name, report in reports.items()}
+    for microbatch in sorted({microbatch for report in reports.values() for microbatch in report}):
+        hashes = {name: set(report.get(microbatch, ())) for name, report in reports.items()}
         support = Counter(value for values in hashes.values() for value in values).most_common(2)
         if len(support) < 2:
             continue
         if support[0][1] == support[1][1]:
-            if min(len(report.get(unit, ())) for report in reports.values()) >= MAX_RECOMPUTATIONS:
-                return RecheckVerdict(undecidable=unit)
-            disputed.add(unit)
+            if min(len(report.get(microbatch, ())) for report in reports.values()) >= MAX_RECOMPUTATIONS:
+                return RecheckVerdict(undecidable=microbatch)
+            disputed.add(microbatch)
             continue
         faulty |= {name for name, values in hashes.items() if values - {support[0][0]}}
     return RecheckVerdict(disputed=frozenset(disputed) if not faulty else frozenset(), faulty=frozenset(faulty))

@@ -350,7 +350,7 @@ class Replica:
             if plan.drop:
                 yield effects.DropGradients()
         if plan and plan.summarizes and plan.exchange:
-            sizes = yield effects.ExchangeSummaries(action.units)
+            sizes = yield effects.ExchangeSummaries(action.microbatches)
             if isinstance(sizes, Failed):
                 return (yield from self._retry(sizes))
             action = p.on_summaries(sizes)
@@ -362,10 +362,10 @@ class Replica:
                     yield from self._leave()
                 p.on_gradients_dropped()
                 return p.on_failure(result.reason)
-            p.held.update(result.units)
+            p.held.update(result.microbatches)
             p.record_hashes(result.hashes)
             self._measure(result)
-        return p.on_units_done()
+        return p.on_microbatches_done()
 
     def _measure(self, computed: effects.Computed) -> None:
         """Update the pace and the size model that this group reports."""

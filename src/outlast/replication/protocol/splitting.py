@@ -27,7 +27,7 @@ from enum import Enum
 from itertools import islice
 from statistics import median_high
 
-from outlast.replication.protocol.assignment import accept_held, assign_units
+from outlast.replication.protocol.assignment import accept_held, assign_microbatches
 from outlast.replication.protocol.piece_costs import SplitInfo, transfer_us
 from outlast.replication.protocol.piece_ranges import has_whole_terms
 
@@ -128,7 +128,7 @@ def _divide_whole(
     """Give each member whole terms. One that holds a piece from an earlier attempt has to drop all that it holds."""
     whole_claims = {name: held for name, held in claims.items() if has_whole_terms(held, num_microbatches, term_size)}
     accepted = accept_held(whole_claims)
-    return Division(accepted, assign_units(num_microbatches, accepted, paces, num_validation, term_size))
+    return Division(accepted, assign_microbatches(num_microbatches, accepted, paces, num_validation, term_size))
 
 
 def _divide_in_pieces(
@@ -142,7 +142,7 @@ def _divide_in_pieces(
     accepted = accept_held(claims)
     free = set(range(num_microbatches)).difference(*accepted.values())
     # This decides how many of the free microbatches each member gets, but not which.
-    balanced = assign_units(num_microbatches, accepted, paces, num_validation)
+    balanced = assign_microbatches(num_microbatches, accepted, paces, num_validation)
     quotas = {name: len(own & free) for name, own in balanced.items()}
     chosen = _choose_microbatches(free, quotas, term_size)
     assignment = {name: (own - free) | chosen[name] for name, own in balanced.items()}

@@ -195,7 +195,7 @@ class StepStateMachine:
             "untried": self.custom_loop and not self.has_updated,
             "trained": self.work.committed if self.work else 0,
             "step_us": self.measured_step_us or self.step_us,
-            "summaries": {unit: texts if len(texts) > 1 else () for unit, texts in self.summaries.items()},
+            "summaries": {microbatch: texts if len(texts) > 1 else () for microbatch, texts in self.summaries.items()},
             "tensor_hashes": " ".join(self.tensor_hashes.values()) if self.is_detailed else "",
             "verified_steps": self.verified_steps if self.is_detailed or self.may_find_fault else {},
         }
@@ -343,30 +343,31 @@ class StepStateMachine:
         if self.plan.summarizes and not self.plan.exchange:  # the leader's checkpoint would delay the step anyway
             return effects.Compute(())
         me, checks = self.rules.name, self.plan.checks
-        units = computing_order(self.plan.assignment[me] - self.held, self.plan.moved, self.rules)
-        owned = {check.unit for check in checks if check.owner == me}
+        microbatches = computing_order(self.plan.assignment[me] - self.held, self.plan.moved, self.rules)
+        owned = {check.microbatch for check in checks if check.owner == me}
         hashed = set(filter(self.rules.is_hashable, owned))
         if self.rules.recheck_after_heal and not self.plan.exchange and not self.gradient_hashes:
             # This is for a peer that is healing now, and spares this group a second computation.
-            hashed.update([*filter(self.rules.is_hashable, units)][:1])
-        missing = (owned - hashed.intersection(units)) | {check.unit for check in checks if check.checker == me}
+            hashed.update([*filter(self.rules.is_hashable, microbatches)][:1])
+        to_check = {check.microbatch for check in checks if check.checker == me}
+        missing = (owned - hashed.intersection(microbatches)) | to_check
         rechecks = sorted(self.plan.disputed | (missing - self.gradient_hashes.keys()))
         # A chunk that is final can't be taken back, so rechecks must have passed before any is sent.
         overlaps = self.plan.exchange and len(self.plan.active) > 1 and not checks and not self.plan.is_split
         transfers = plan_transfers(self.plan, self._active, self.rules)
         return effects.Compute(
-            tuple(units), frozenset(hashed), tuple(rechecks), overlaps, self.plan.checks_order, transfers
+            tuple(microbatches), frozenset(hashed), tuple(rechecks), overlaps, self.plan.checks_order, transfers
         )
 
     def record_hashes(self, hashes: Mapping[int, int]) -> None:
         """Record the gradient hashes of this step's microbatches that another group also computes as a check."""
-        for unit, gradient_hash in hashes.items():
-            self.gradient_hashes[unit] = (*self.gradient_hashes.get(unit, ()), gradient_hash)
+        for microbatch, gradient_hash in hashes.items():
+            self.gradient_hashes[microbatch] = (*self.gradient_hashes.get(microbatch, ()), gradient_hash)
 
     def record_summaries(self, summaries: Mapping[int, str]) -> None:
         """Record an encoded `Summary` for each hash that is recorded next, unless determinism is required."""
-        for unit, text in summaries.items():
-            self.summaries[unit] = (*self.summaries.get(unit, ()), text)
+        for microbatch, text in summaries.items():
+            self.summaries[microbatch] = (*self.summaries.get(microbatch, ()), text)
 
     def record_items(self, items_hash: str) -> None:
         """Record the hash of the results of this step's items, before its first microbatch."""
@@ -402,7 +403,7 @@ class StepStateMachine:
         """Return the action after the groups have dropped a step's pieces: a quorum request, for whole shares."""
         return self._await_quorum("a share can't be split", cancel=False)
 
-    def on_units_done(self) -> Action:
+    def on_microbatches_done(self) -> Action:
         """Return the action after this group has computed its microbatches: an all-reduce, or a new quorum request."""
         if not self.plan or not self.plan.exchange:  # a member was healing or checkpointing, and may be done by now
             pause_s = 0.0 if self.plan and self.plan.checkpoint else 0.01
@@ -446,9 +447,9 @@ class StepStateMachine:
         """
         assert self.plan is not None
         me, hashes = self.rules.name, self.gradient_hashes
-        checks = [check for check in self.plan.checks if check.unit in hashes]
-        as_owner = sum(hashes[check.unit][-1] for check in checks if check.owner == me)
-        as_checker = sum(hashes[check.unit][-1] for check in checks if check.checker == me)
+        checks = [check for check in self.plan.checks if check.microbatch in hashes]
+        as_owner = sum(hashes[check.microbatch][-1] for check in checks if check.owner == me)
+        as_checker = sum(hashes[check.microbatch][-1] for check in checks if check.checker == me)
         return as_owner - as_checker
 
     def on_all_reduced(self, seal: int, commit_hash: str) -> Action:
@@ -501,9 +502,9 @@ class StepStateMachine:
         self.window = dict(window)
         self.held.clear()
         self.gradient_hashes, self.summaries = {}, {}
-        if self.heal and self.heal.units and step == self.heal.step and took_s < self.heal.worthwhile_s:
-            hashed = self.heal.units if self.rules.recheck >= 1 else frozenset[int]()
-            return effects.Compute(tuple(sorted(self.heal.units)), hashed)
+        if self.heal and self.heal.microbatches and step == self.heal.step and took_s < self.heal.worthwhile_s:
+            hashed = self.heal.microbatches if self.rules.recheck >= 1 else frozenset[int]()
+            return effects.Compute(tuple(sorted(self.heal.microbatches)), hashed)
         return self._await_quorum("healed", cancel=True)
 
     def on_heal_failure(self, reason: str) -> Action:

@@ -84,12 +84,12 @@ def _measure_costs(events: Events) -> dict[str, Any]:
     """Return the medians of the steps after the first. The times are those of the group with the most work."""
     states, starts, by_group = select(events, STATE), select(events, "start"), list[tuple[float, ...]]()
     for life in (each["life"] for each in starts):
-        rows, units = list[tuple[float, ...]](), select(events, "unit", life=life)
+        rows, microbatches = list[tuple[float, ...]](), select(events, "unit", life=life)
         for before, after in pairwise(select(states, STATE, life=life)):
-            units_s = after["rank_share"] * sum(
-                unit["seconds"] for unit in units if before["t"] < unit["t"] <= after["t"]
+            microbatches_s = after["rank_share"] * sum(
+                event["seconds"] for event in microbatches if before["t"] < event["t"] <= after["t"]
             )
-            rows.append((units_s, after["exchange_s"], after["t"] - after["seconds"] - before["t"]))
+            rows.append((microbatches_s, after["exchange_s"], after["t"] - after["seconds"] - before["t"]))
         by_group.append(tuple(map(median, zip(*rows, strict=True))))
     sent = [event["sent_bytes"] for event in events if event.get("sent_bytes")]
     return dict(zip(("microbatches_s", "exchange_s", "step_s"), max(by_group), strict=True)) | {

@@ -114,7 +114,7 @@ class StepInspector(ABC):
         accumulator, ranks = self._accumulator, self._engine.ranks
         microbatches = [*map(self._describe, self._indices, accumulator.mean_losses(), accumulator.side_values())]
         layers: list[dict[str, Any]] = []
-        if not totals.bad_units and not any(math.inf in squares for squares in self._squares.values()):
+        if not totals.bad_microbatches and not any(math.inf in squares for squares in self._squares.values()):
             accumulator.spread()
             norms = (norm_by_rows([mean], ranks) / self._loss_scale for mean in accumulator.means)
             layers = [{"name": name, "grad_norm": norm} for name, norm in zip(self._names, norms, strict=True)]

@@ -6,7 +6,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from outlast.config import MAX_UNITS
-from outlast.replication.protocol.assignment import accept_held, assign_units
+from outlast.replication.protocol.assignment import accept_held, assign_microbatches
 from outlast.replication.protocol.decisions import Attempt, Finish, Heal, Leave
 from outlast.replication.protocol.effects import Participant
 from outlast.replication.protocol.member_info import LINEAGE_WINDOW, MemberInfo, parse_member
@@ -45,9 +45,9 @@ def test_validation_units_are_assigned_separately(
 ) -> None:
     accepted = accept_held({name: h for name, h in held.items() if max(h, default=0) < units})
     paces = dict.fromkeys([*accepted, *others], 1.0)
-    by = assign_units(units, accepted, paces, 7)
+    by = assign_microbatches(units, accepted, paces, 7)
     assert sorted(u for assigned in by.values() for u in assigned) == list(range(units + 7))
-    assert {name: {u for u in assigned if u < units} for name, assigned in by.items()} == assign_units(
+    assert {name: {u for u in assigned if u < units} for name, assigned in by.items()} == assign_microbatches(
         units, accepted, paces
     )
 
@@ -63,7 +63,7 @@ def test_every_unit_has_one_owner_and_all_are_done_together(
 ) -> None:
     accepted = accept_held(held)
     paces = {**dict.fromkeys(accepted, 100), **others}
-    by = assign_units(units, accepted, paces)
+    by = assign_microbatches(units, accepted, paces)
     assert by.keys() == paces.keys()
     assert sorted(u for assigned in by.values() for u in assigned) == list(range(units))
     assert all(accepted[name] <= by[name] for name in accepted)
@@ -77,7 +77,7 @@ def test_every_unit_has_one_owner_and_all_are_done_together(
     assert sum(map(bool, map(new.get, unknown))) == min(len(unknown), sum(new.values())), "each must get measured"
     shuffled = list(paces.items())
     shuffle.shuffle(shuffled)
-    assert assign_units(units, accepted, dict(shuffled)) == by
+    assert assign_microbatches(units, accepted, dict(shuffled)) == by
 
 
 @given(quorums())

@@ -34,11 +34,11 @@ def test_rechecks_are_valid_for_any_quorum(step: int, fraction: float, data: st.
     load = st.builds(GroupLoad, st.integers(0, 12), st.sampled_from([0, 1, 2, 50]), st.integers(0, 30))
     loads = {name: data.draw(load) for name in members}
     checks = plan_rechecks(step, fraction, 12, candidates, loads)
-    assert all(c.unit < 12 and c.owner == owners[c.unit] and c.checker != c.owner for c in checks)
+    assert all(c.microbatch < 12 and c.owner == owners[c.microbatch] and c.checker != c.owner for c in checks)
     assert len(set(checks)) == len(checks)
     assert not checks or hosts(checks) >= {name for name in members if loads[name].unverified_steps}
     assert checks == plan_rechecks(
         step, fraction, 12, dict(reversed(candidates.items())), dict(reversed(loads.items()))
     )
-    assert fraction < 1 or {check.unit for check in checks} == {unit for unit in owners if unit < 12}
+    assert fraction < 1 or {check.microbatch for check in checks} == {unit for unit in owners if unit < 12}
     assert plan_rechecks(step, 0.0, 12, candidates, loads) == ()

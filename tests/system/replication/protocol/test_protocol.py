@@ -90,7 +90,7 @@ def test_all_members_come_to_the_same_plan(
                     )
                 else:
                     assert (name in runs[donor.name].joiners) == (me.heals < MAX_HEALS)
-            assert heal.units == next(iter(runs.values())).assignment.get(name, frozenset())
+            assert heal.microbatches == next(iter(runs.values())).assignment.get(name, frozenset())
             assert heal.away == (me.catch_ups < MAX_CATCH_UPS and len(runs) >= min_groups and heal.step < STEPS)
     shuffled = list(members)
     shuffle.shuffle(shuffled)

@@ -23,7 +23,7 @@ ONE_LONG_SHARE = [200] * 4 + [50] * 4
 
 
 def rules_for(shares, units):
-    return replace(make_rules("g0:a", True, 1), units=units).with_shares(shares, is_exact=shares is None)
+    return replace(make_rules("g0:a", True, 1), num_microbatches=units).with_shares(shares, is_exact=shares is None)
 
 
 def plans(shares, groups, sizes, **fields):

@@ -13,7 +13,7 @@ from outlast.replication.protocol.leases import LeaseTable
 tables = st.builds(
     LeaseTable,
     total=st.integers(1, 200),
-    step_units=st.integers(1, 4),
+    microbatches_per_step=st.integers(1, 4),
     groups=st.integers(1, 4),
     round_steps=st.integers(1, 5),
     closing=st.integers(0, 3),
@@ -28,8 +28,12 @@ def replay(table: LeaseTable, history: Sequence[Sequence[int]]) -> tuple[list[in
     tables = [table]
     for steps in history:
         leases = table.assign({}, names := [f"g{i}:{i}" for i in range(len(steps))])
-        done = {p for name, n in zip(names, steps, strict=True) for p in sorted(leases[name])[: n * table.step_units]}
-        committed += table.units(sorted(done))
+        done = {
+            p
+            for name, n in zip(names, steps, strict=True)
+            for p in sorted(leases[name])[: n * table.microbatches_per_step]
+        }
+        committed += table.microbatches_at(sorted(done))
         table = table.commit(done)
         tables.append(table)
     return committed, tables
@@ -41,7 +45,7 @@ def test_each_unit_is_committed_once_and_the_run_ends(first: LeaseTable, history
     before, (*_, table) = replay(first, history)
     assert table.committed == len(before) == len(set(before))
     left = table.total - table.committed
-    round_units = min(alive, table.groups) * table.round_steps * table.step_units
+    round_units = min(alive, table.groups) * table.round_steps * table.microbatches_per_step
     rounds = -(-left // round_units) + max(0, table.closing - table.closed)
     after, tables = replay(table, [[table.round_steps] * alive] * rounds)
     assert [one.done for one in tables[:-1]] == [False] * rounds and tables[-1].done
@@ -56,11 +60,13 @@ def test_leases_are_disjoint_and_no_larger_than_needed(
     leases = table.assign({}, list(present))
     assert list(leases) == sorted(present), "the same on all groups"
     left = min(table.total - table.committed, table.size)
-    steps = min(table.round_steps, -(-left // (table.step_units * len(present))))
+    steps = min(table.round_steps, -(-left // (table.microbatches_per_step * len(present))))
     sizes = [len(lease) for lease in leases.values()]
     assert sorted(p for lease in leases.values() for p in lease) == list(range(sum(sizes)))
-    assert sum(sizes) == min(left, steps * table.step_units * len(present))
-    assert all(a == steps * table.step_units or b == 0 for a, b in pairwise(sizes)), "full, then partial, then empty"
+    assert sum(sizes) == min(left, steps * table.microbatches_per_step * len(present))
+    assert all(a == steps * table.microbatches_per_step or b == 0 for a, b in pairwise(sizes)), (
+        "full, then partial, then empty"
+    )
 
 
 @given(tables, histories, st.dictionaries(st.sampled_from("abcdef"), st.integers(0, 10**6), min_size=1))
@@ -73,8 +79,8 @@ def test_a_straggler_does_not_slow_down_a_round(
     taken = [p for lease in leases.values() for p in lease]
     assert sorted(taken) == list(range(len(taken)))
     assert bool(taken) == bool(table.left), "the run must make progress"
-    steps = {name: -(-len(lease) // table.step_units) for name, lease in leases.items()}
-    max_steps = min(table.round_steps, -(-min(table.left, table.size) // (table.step_units * len(paces))))
+    steps = {name: -(-len(lease) // table.microbatches_per_step) for name, lease in leases.items()}
+    max_steps = min(table.round_steps, -(-min(table.left, table.size) // (table.microbatches_per_step * len(paces))))
     round_time = max_steps * min((pace for pace in paces.values() if pace), default=0)
     for name, pace in paces.items():
         assert steps[name] * pace <= 1.5 * round_time, "the others wait for half a round at most"
@@ -108,7 +114,7 @@ def test_state_round_trips_through_json_and_returns_less_than_a_round(
 
 
 def test_a_run_ends_if_its_total_is_lowered_below_the_committed_units() -> None:
-    table = LeaseTable(total=10, step_units=2, groups=2, round_steps=2, closing=1)
+    table = LeaseTable(total=10, microbatches_per_step=2, groups=2, round_steps=2, closing=1)
     table = table.with_state({"fresh": 13, "returned": [[3, 5]], "closed": 0})
     assert not any(table.assign({}, ["a", "b"]).values()) and not table.done
     assert table.commit(frozenset()).done

@@ -15,7 +15,9 @@ STEPS = 9
 
 def run_overtaken_group(peers_step: int) -> Replica:
     """Run a former leader until it exits. During its first quorum request, its peers checkpoint `peers_step`."""
-    rules = ProtocolRules("g1:b", units=4, steps=STEPS, num_groups=1, min_groups=1, reproducible=True, fingerprint={})
+    rules = ProtocolRules(
+        "g1:b", num_microbatches=4, steps=STEPS, num_groups=1, min_groups=1, reproducible=True, fingerprint={}
+    )
     replica = Replica(StepStateMachine(rules, 0), patience_s=1.0)
     replica.is_leader = True
     generator, result, saved_step = replica.run(), None, 0

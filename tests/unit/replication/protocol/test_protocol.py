@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from outlast.events import to_ranges
 from outlast.replication.protocol import quorum, state_machine
-from outlast.replication.protocol.assignment import assign_units, pace_after_idle_step, smoothed_pace
+from outlast.replication.protocol.assignment import assign_microbatches, pace_after_idle_step, smoothed_pace
 from outlast.replication.protocol.decisions import Attempt, Decision, Finish, Heal, Leave, Wait, process_group_id
 from outlast.replication.protocol.effects import AllReduce, ApplyUpdate, Compute, Connect, Participant, QuorumResult
 from outlast.replication.protocol.leases import LeaseTable
@@ -28,7 +28,7 @@ NAMES = tuple(f"g{i}:{c}" for i, c in enumerate("abcdef"))
 
 
 def test_a_member_of_half_speed_gets_half_of_the_units() -> None:
-    by = assign_units(50, {}, {"a": 100, "b": 200, "c": 100})
+    by = assign_microbatches(50, {}, {"a": 100, "b": 200, "c": 100})
     assert {name: len(units) for name, units in by.items()} == {"a": 20, "b": 10, "c": 20}
 
 
@@ -45,7 +45,7 @@ def test_a_straggler_is_eventually_retried() -> None:
     """With as many units as groups, a straggler gets none and isn't measured. Slower ones are retried later."""
     for times_slower in (5, 50):
         paces, steps = {"a": 100_000, "b": 100_000, "slow": times_slower * 100_000}, 0
-        while not assign_units(3, {}, paces)["slow"]:
+        while not assign_microbatches(3, {}, paces)["slow"]:
             paces["slow"], steps = pace_after_idle_step(paces["slow"], 200_000), steps + 1
         assert 0.04 < (times_slower - 2) / (2 * steps) < 0.06, "retries should cost the peers about 5% of their time"
 
@@ -113,9 +113,10 @@ def test_heterogeneous_groups_agree_on_a_round_plan(specs: list[tuple[int, str, 
         make_member(f"g{i}:a", 9 - history, history, ranks=ranks, kind=kind, pace=pace, trained=trained[history])
         for i, (history, kind, ranks, pace) in enumerate(specs)
     ]
-    work = LeaseTable(total=1000, step_units=2, groups=4, round_steps=5)
+    work = LeaseTable(total=1000, microbatches_per_step=2, groups=4, round_steps=5)
     decisions = [
-        decide(m, members, replace(make_rules(m.name, reproducible=False), units=work.size), work) for m in members
+        decide(m, members, replace(make_rules(m.name, reproducible=False), num_microbatches=work.size), work)
+        for m in members
     ]
     runs = [decision for decision in decisions if isinstance(decision, Attempt)]
     active = [m for m, decision in zip(members, decisions, strict=True) if isinstance(decision, Attempt)]
@@ -262,11 +263,11 @@ def test_a_thousand_groups_with_ten_thousand_units_stay_below_four_mebibytes() -
     names = list(paces)
     held: Mapping[str, frozenset[int]] = {}
     for dead in (names[::7], names[3::5], names[2::3]):  # each leaves holes that others fill
-        by = assign_units(units, held, paces)
+        by = assign_microbatches(units, held, paces)
         held = {name: assigned for name, assigned in by.items() if name not in dead}
     total = 0
     for name in names:
-        rules = replace(make_rules(name), units=units, fingerprint=fingerprint)
+        rules = replace(make_rules(name), num_microbatches=units, fingerprint=fingerprint)
         p = StepStateMachine(
             rules, 1_000_000, {1_000_000 - i: next_lineage("a", str(i)) for i in range(LINEAGE_WINDOW)}
         )
@@ -294,10 +295,10 @@ def test_two_groups_commit_one_step() -> None:
     for p in (a, b):
         work = p.on_connected()
         assert isinstance(work, Compute)
-        p.held.update(work.units)
+        p.held.update(work.microbatches)
     assert sorted(a.held | b.held) == list(range(UNITS)) and not a.held & b.held
     for p in (a, b):
-        settle = p.on_units_done()
+        settle = p.on_microbatches_done()
         assert isinstance(settle, AllReduce) and len(settle.active) == 2
         commit = p.on_all_reduced(2 * settle.seal, "bits")
         assert isinstance(commit, ApplyUpdate) and commit.lineage == next_lineage(ROOT_LINEAGE, "bits")
@@ -364,9 +365,9 @@ def test_a_healed_group_computes_its_share_unless_it_is_too_late(took_s: float, 
     for p, held in ((a, {0, 1}), (b, {2, 3})):
         p.step, p.window, p.held, p.pace, p.ran = 5, window(0, 5), held, 100_000, True
     heal = deliver_quorum(late, [a, b])
-    assert isinstance(heal, Heal) and len(heal.units) == 1
+    assert isinstance(heal, Heal) and len(heal.microbatches) == 1
     action = late.on_healed(5, window(0, 5), took_s)
-    assert action == Compute(tuple(heal.units)) if helps else isinstance(action, AwaitQuorum)
+    assert action == Compute(tuple(heal.microbatches)) if helps else isinstance(action, AwaitQuorum)
 
 
 def test_a_healed_group_offers_no_earlier_updates() -> None:
@@ -386,7 +387,7 @@ def test_gradients_are_dropped_even_if_the_first_rendezvous_fails() -> None:
     b.begin()
     assert isinstance(deliver_quorum(a, [b], "1.2.4"), Connect)
     work = a.on_connected()
-    assert isinstance(work, Compute) and a.plan and a.plan.drop and not {1, 2, 3} & set(work.units)
+    assert isinstance(work, Compute) and a.plan and a.plan.drop and not {1, 2, 3} & set(work.microbatches)
 
 
 def test_a_lighthouse_outage_does_not_count_toward_the_wait_for_peers() -> None:
@@ -398,9 +399,9 @@ def test_a_lighthouse_outage_does_not_count_toward_the_wait_for_peers() -> None:
 
 def test_a_group_with_fewer_units_per_step_is_rejected() -> None:
     ours, other = {"units": "16"}, {"units": "8"}
-    peers = [make_machine(name, units=16, fingerprint=ours) for name in NAMES[:2]]
+    peers = [make_machine(name, num_microbatches=16, fingerprint=ours) for name in NAMES[:2]]
     peers[0].held, peers[1].held = {12, 13}, {9}
-    odd = make_machine(NAMES[2], units=8, fingerprint=other, ran=False)
+    odd = make_machine(NAMES[2], num_microbatches=8, fingerprint=other, ran=False)
     odd.num_quorums = START_WAIT_QUORUMS + 1
     for p in (*peers, odd):
         p.begin()

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outlast.replication.protocol.assignment import assign_units
+from outlast.replication.protocol.assignment import assign_microbatches
 from outlast.replication.protocol.recheck import GroupLoad, Recheck, plan_rechecks
 from tests.unit.replication.protocol.test_protocol import UNITS, decide_all, make_member
 
@@ -28,7 +28,7 @@ def duration(assignment: Mapping[str, frozenset[int]], paces: Mapping[str, float
 
 def plan_steps(steps: int, fraction: float, units: int, paces: Mapping[str, float]):
     """Return the assignment, each step's rechecks, and the fraction by which they increase the time."""
-    assignment = assign_units(units, {}, paces)
+    assignment = assign_microbatches(units, {}, paces)
     loads = {name: GroupLoad(len(own), paces[name]) for name, own in assignment.items()}
     plans = [plan_rechecks(step, fraction, units, assignment, loads) for step in range(steps)]
     usual = duration(assignment, paces)
@@ -40,7 +40,7 @@ def test_no_sequence_of_memberships_leaves_a_host_unverified(memberships: list[s
     fraction, verified = 0.1, dict[str, int]()
     for step in range(60):
         members = memberships[step % len(memberships)]
-        assignment = assign_units(units, {}, dict.fromkeys(members, 1.0))
+        assignment = assign_microbatches(units, {}, dict.fromkeys(members, 1.0))
         loads = {n: GroupLoad(len(assignment[n]), 1.0, step - verified.setdefault(n, step)) for n in members}
         verified |= dict.fromkeys(hosts(plan_rechecks(step, fraction, units, assignment, loads)), step + 1)
         assert all(step - verified[name] < min(len(members), units) / (units * fraction) for name in members)
@@ -76,5 +76,5 @@ def test_at_rate_one_a_microbatch_that_was_accumulated_without_a_hash_is_recompu
     """That happens to a group that computes while its only peer is healing."""
     members = [make_member("g0:a", 5, held=frozenset({0, 1})), make_member("g1:b", 5)]
     plan = decide_all(members, recheck=1.0)["g0:a"]
-    assert plan.drop and {check.unit for check in plan.checks} == set(range(UNITS))
+    assert plan.drop and {check.microbatch for check in plan.checks} == set(range(UNITS))
     assert not decide_all(members, recheck=0.5)["g0:a"].drop

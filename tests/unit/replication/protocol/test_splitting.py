@@ -118,12 +118,12 @@ def test_the_order_is_checked_by_a_group_that_has_trained_before():
 def test_a_check_after_a_heal_never_takes_a_microbatch_out_of_its_shares_sum():
     """The owner has hashed that microbatch as a later piece, in an attempt that it then dropped."""
     shares = Shares(1, 1, 6)
-    rules = replace(make_rules("g0:a", recheck_after_heal=True), units=6).with_shares(shares, is_exact=False)
+    rules = replace(make_rules("g0:a", recheck_after_heal=True), num_microbatches=6).with_shares(shares, is_exact=False)
     owner, healed = member(0, shares, pace=1, gradient_hashes={2: (7,)}), member(1, shares, pace=9, untried=True)
     protocol = StepStateMachine(rules, 3, gradient_hashes={2: (7,)}, plan=decide(owner, [owner, healed], rules))
-    assert [check.unit for check in protocol.plan.checks] == [2]
+    assert [check.microbatch for check in protocol.plan.checks] == [2]
     compute = protocol.on_connected()
-    assert compute.units == tuple(range(6)) and not compute.hashed and not compute.rechecks
+    assert compute.microbatches == tuple(range(6)) and not compute.hashed and not compute.rechecks
 
 
 @given(st.integers(1, 5), st.integers(1, 5), any_paces, st.integers(0, 3), st.integers(0, 50), st.data())
@@ -156,7 +156,9 @@ def transfers(split, held=frozenset()):
     members = [member(i, shares, pace=SECOND, split=split, held=frozenset() if i else held) for i in range(3)]
     plan = first_plan(members, shares)
     assert plan.is_split
-    return plan_transfers(plan, members, replace(make_rules(members[0].name), units=12).with_shares(shares, False))
+    return plan_transfers(
+        plan, members, replace(make_rules(members[0].name), num_microbatches=12).with_shares(shares, False)
+    )
 
 
 @pytest.mark.parametrize(("max_pieces", "count"), [(100, 3), (6, 2), (4, 0)])

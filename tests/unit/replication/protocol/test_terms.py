@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from outlast.gradients.shares import Shares
-from outlast.replication.protocol.assignment import assign_units, pace_after_idle_step, smoothed_pace
+from outlast.replication.protocol.assignment import assign_microbatches, pace_after_idle_step, smoothed_pace
 from outlast.replication.protocol.decisions import Attempt, Decision, Heal, RollBack
 from outlast.replication.protocol.member_info import MemberInfo
 from outlast.replication.protocol.quorum import decide
@@ -22,7 +22,7 @@ def member(number: int, shares: Shares | None, step: int = 3, branch: int = 0, *
 
 
 def decide_all(members: list[MemberInfo], units: int, **fields: Any) -> list[Decision]:
-    rules = [replace(make_rules(m.name, m.reproducible, 1, **fields), units=units) for m in members]
+    rules = [replace(make_rules(m.name, m.reproducible, 1, **fields), num_microbatches=units) for m in members]
     return [decide(m, members, own) for m, own in zip(members, rules, strict=True)]
 
 
@@ -53,13 +53,15 @@ def test_terms_are_assigned_whole_and_like_single_microbatches(
     shares: Shares, paces: dict[str, int], validation_units: int, data: st.DataObject
 ) -> None:
     size, units, held = shares.term_size, shares.terms * shares.term_size, draw_held(data, shares, [*paces])
-    by = assign_units(units, held, paces, validation_units, size)
+    by = assign_microbatches(units, held, paces, validation_units, size)
     assert sorted(unit for own in by.values() for unit in own) == list(range(units + validation_units))
     assert all(held[name] <= by[name] for name in paces)
     assert all(any(term(i, shares) <= own for own in by.values()) for i in range(shares.terms))
-    single = assign_units(shares.terms, {name: frozenset(unit // size for unit in held[name]) for name in held}, paces)
+    single = assign_microbatches(
+        shares.terms, {name: frozenset(unit // size for unit in held[name]) for name in held}, paces
+    )
     assert {name: {unit // size for unit in own if unit < units} for name, own in by.items()} == single
-    assert assign_units(units, held, dict(reversed(paces.items())), validation_units, size) == by
+    assert assign_microbatches(units, held, dict(reversed(paces.items())), validation_units, size) == by
 
 
 @pytest.mark.parametrize(("spare_pace", "takes_it"), [(0, True), (100, True), (115, True), (300, False)])
@@ -82,7 +84,7 @@ def test_a_restarted_group_computes_its_term_if_it_has_healed_before_a_peer_coul
     shares = Shares(8, 1, 4)
     active = [member(i, shares, pace=10**6) for i in range(1, 8)]
     heal, *_ = decide_all([member(0, shares, 0, ran=False), *active], 32)
-    assert isinstance(heal, Heal) and heal.units == term(0, shares) and heal.worthwhile_s == 4.0
+    assert isinstance(heal, Heal) and heal.microbatches == term(0, shares) and heal.worthwhile_s == 4.0
 
 
 def run_steps(shares: Shares, slowdowns: list[float], steps: int) -> tuple[float, int]:
@@ -92,7 +94,7 @@ def run_steps(shares: Shares, slowdowns: list[float], steps: int) -> tuple[float
     total, moves, previous = 0.0, 0, None
     for _ in range(steps):
         members = [member(i, shares, pace=pace) for i, pace in enumerate(paces)]
-        plan = decide(members[0], members, replace(make_rules("g0:a"), units=shares.terms * size))
+        plan = decide(members[0], members, replace(make_rules("g0:a"), num_microbatches=shares.terms * size))
         assert isinstance(plan, Attempt)
         counts = [len(plan.assignment[m.name]) for m in members]
         step_us = max(1e5 * count * slowdown for count, slowdown in zip(counts, slowdowns, strict=True))
@@ -133,8 +135,10 @@ def test_only_a_shares_first_microbatch_is_rechecked_unless_all_are(
         member(i, shares, step, held=held[name], pace=paces[name], untried=has_healed and not i)
         for i, name in enumerate(paces)
     ]
-    plan = first_plan(members, shares, recheck=rate, recheck_after_heal=True, validation_units=2, validation_interval=1)
-    checked, units = {check.unit for check in plan.checks}, shares.terms * shares.term_size
+    plan = first_plan(
+        members, shares, recheck=rate, recheck_after_heal=True, num_validation_microbatches=2, validation_interval=1
+    )
+    checked, units = {check.microbatch for check in plan.checks}, shares.terms * shares.term_size
     assert checked <= {*range(0, units, shares.size if rate < 1 else 1)}
     assert rate < 1 or len(members) == 1 or checked == {*range(units)}
 
