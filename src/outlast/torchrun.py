@@ -58,7 +58,8 @@ def main(args: Sequence[str]) -> int:
         except SignalException as e:
             code, reason = _result_after_stop(Path(temp_dir), e.sigval)
         except (UserError, RendezvousError, OSError, ValueError) as e:
-            code, reason = EXIT_FAILED, f"cannot start the ranks of this group: {e}"
+            reason = f"cannot start the ranks of this group: {e}"
+            code = EXIT_FAILED
         else:
             return 0
     print(f"outlast: {reason}", file=sys.stderr, flush=True)

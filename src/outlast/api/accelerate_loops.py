@@ -59,7 +59,8 @@ def restrict_to_leader(accelerator: Any, is_leader_group: Callable[[], bool]) ->
         _skip_used_numbers(accelerator.project_configuration)
         return type(accelerator).save_state(accelerator, output_dir, *args, **kwargs)
 
-    accelerator.log, accelerator.save_state = log, save_state
+    accelerator.log = log
+    accelerator.save_state = save_state
 
 
 def _skip_used_numbers(project: Any) -> None:
@@ -81,9 +82,12 @@ class SharedTrigger:
     key = "outlast.trigger"
 
     def __init__(self, accelerator: Any, state: dict[str, Any], log: Callable[[str], None]) -> None:
-        self._accelerator, self._state, self._log = accelerator, state, log
+        self._accelerator = accelerator
+        self._state = state
+        self._log = log
         self._record: dict[str, Any] | None = None
-        accelerator.set_trigger, accelerator.check_trigger = self._set, self._check
+        accelerator.set_trigger = self._set
+        accelerator.check_trigger = self._check
 
     def recording(self, record: dict[str, Any], slot: int) -> AbstractContextManager[None]:
         return assigned(self, "_record", record)
@@ -130,7 +134,8 @@ def adapting(loop: CustomLoop, keeps_division: bool) -> Iterator[int]:
         steps = 1
         if module and module.GradientState._shared_state:  # shared by all accelerators, optimizers and schedulers
             state = module.GradientState()
-            steps, state.sync_gradients = state.num_steps, True
+            steps = state.num_steps
+            state.sync_gradients = True
             stack.enter_context(assigned(state, "plugin_kwargs", {**state.plugin_kwargs, "num_steps": 1}))
         if steps not in (1, microbatches := loop.microbatches // batch_multiplier()):
             loop.log_once(

@@ -38,7 +38,8 @@ def _started_fingerprint(run_dir: Path) -> Mapping[str, Any] | None:
 
 def _run_fingerprint(config: Settings) -> Mapping[str, Any] | None:
     """Return the fingerprint of a checkpoint. Before the first one, the store's owner and the peers must be matched."""
-    run_dir, store = Path(config.job.run_dir), config.checkpoint.store
+    run_dir = Path(config.job.run_dir)
+    store = config.checkpoint.store
     if metadata := stored_metadata(run_dir) or (store and _stored_run(store, run_dir)):
         return metadata["trajectory"]
     return _started_fingerprint(run_dir) if config.fault_tolerance.enable else None

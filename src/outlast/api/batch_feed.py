@@ -52,8 +52,11 @@ class BatchFeed:
 
     def __init__(self, data: Any, seed: int, microbatches: int, is_semi_sync: bool, **options: Any) -> None:
         self.source: BatchSource = open_source(data, seed, bypasses_iter=False, **options)
-        self.data, self.microbatches, self._is_semi_sync = data, microbatches, is_semi_sync
-        loader, length = PreparedLoader(data).plain, self.source.length or 0
+        self.data = data
+        self.microbatches = microbatches
+        self._is_semi_sync = is_semi_sync
+        loader = PreparedLoader(data).plain
+        length = self.source.length or 0
         sampler = getattr(loader, "batch_sampler", None)
         self.batch_size: int | None = getattr(loader if sampler is None else sampler, "batch_size", None)
         is_exact = self.source.is_indexed and (not isinstance(loader, DataLoader) or has_exact_length(loader))
@@ -83,7 +86,9 @@ class BatchFeed:
 
     def load_state_dict(self, state: Mapping[str, int]) -> None:
         """Restore the position of the next step's first batch."""
-        self._epoch, self._index, self._records = state["epoch"], state["index"], None
+        self._epoch = state["epoch"]
+        self._index = state["index"]
+        self._records = None
         self._is_selected = False
 
     def check_continues_after(self, step: int) -> None:
@@ -129,7 +134,8 @@ class BatchFeed:
         Raises:
             DataError: The epoch has no batches.
         """
-        (epoch, start), self._is_selected = self.position(step), True
+        (epoch, start) = self.position(step)
+        self._is_selected = True
         self.enter(epoch)
         self.span = BatchSpan(epoch, start, self.source.available(epoch, start, self.microbatches))
         if not self.span.count:
@@ -151,18 +157,21 @@ class BatchFeed:
 
     def finish_step(self) -> bool:
         """Move past the step's batches, if they were trained on. Return whether that has ended the epoch."""
-        (records, self._records), span = (self._records, None), self.span
+        (records, self._records) = (self._records, None)
+        span = self.span
         if records is not None and len(records) >= span.count:  # the check of the first step may compute fewer
             stop = span.start + span.count
             self.source.commit(span.epoch, stop, records[: span.count])
-            self._epoch, self._index = span.epoch, stop
+            self._epoch = span.epoch
+            self._index = stop
             if not self.source.available(span.epoch, stop, 1):
                 self.skip_to(span.epoch + 1)
         return self._epoch > span.epoch
 
     def skip_to(self, epoch: int) -> None:
         """Make the next step the first of an epoch."""
-        self._epoch, self._index = epoch, 0
+        self._epoch = epoch
+        self._index = 0
 
     # Microbatches ----------------------------------------------------------------------------------
 
@@ -192,4 +201,5 @@ class BatchFeed:
 
     def apply(self, records: Sequence[Mapping[str, Any]]) -> None:
         if self._is_selected:  # not in a later phase, nor in a step that the script has left
-            self._records, self._is_selected = records, False
+            self._records = records
+            self._is_selected = False

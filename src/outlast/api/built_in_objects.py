@@ -42,7 +42,9 @@ class BuiltInObjects:
         front_end: FrontEnd,
     ) -> None:
         may_change = not front_end.has_fixed_loop
-        self.user_values, self.unapplied, self.feed = UserValues(), UnappliedGradients(may_change), feed
+        self.user_values = UserValues()
+        self.unapplied = UnappliedGradients(may_change)
+        self.feed = feed
         self.changes = StructureChanges([model, *others], STRUCTURE in allow_change) if may_change else None
         self.variables = ScriptVariables(variables) if variables else None
         self.epoch_variables = ScriptVariables(is_per_epoch=True)

@@ -121,8 +121,12 @@ class DataCheck:
         self, loop: CustomLoop, driver: StepDriver, user_values: dict[str, Any], is_pure: bool, has_data_hashes: bool
     ) -> None:
         self._has_data_hashes = has_data_hashes
-        self._loop, self._engine, self._state, self._driver = loop, loop.engine, loop.state, driver
-        self._user_values, self._is_pure = user_values, is_pure
+        self._loop = loop
+        self._engine = loop.engine
+        self._state = loop.state
+        self._driver = driver
+        self._user_values = user_values
+        self._is_pure = is_pure
         self._command = loop.engine.ranks.first(command_hash(loop.engine.config.job.run_dir))
         self._beginning: dict[str, Any] = {}
         self._is_first = False
@@ -149,7 +153,8 @@ class DataCheck:
 
         If the first step has changed layers, hooks or schedulers, disable the check, because that can't be undone.
         """
-        state, follows_first, self._is_first = self._state, self._is_first, False
+        state = self._state
+        follows_first, self._is_first = self._is_first, False
         if follows_first and self._driver.has_changed_structure():
             state.origin = {**state.origin, "losses": {}}
         if self._engine.step == 0 and not state.origin:
@@ -160,16 +165,20 @@ class DataCheck:
 
     def record(self, plan: StepPlan) -> None:
         """Record the first step's microbatch losses after its all-reduce, for a later resume to compare against."""
-        loop, sync, beginning, self._beginning = self._loop, self._engine.sync, self._beginning, {}
+        loop = self._loop
+        sync = self._engine.sync
+        beginning, self._beginning = self._beginning, {}
         if not beginning or plan.is_replay:
             return
-        count, by_slot = loop.spec.microbatches, loop.accumulator.mean_losses()
+        count = loop.spec.microbatches
+        by_slot = loop.accumulator.mean_losses()
         indices = range(count) if sync.is_synchronous else sorted(sync.leased)[:count]
         losses = {str(loop.microbatch_number(i)): repr(by_slot[sync.slot(i)]) for i in indices[:MAX_MICROBATCHES]}
         if loop.has_unreproducible_items or (self._has_data_hashes and not (plan.totals and plan.totals.tokens)):
             losses = {}
         origin = {"command": self._command, "machine": self._machine(), "step": plan.number, "losses": losses}
-        self._state.origin, self._is_first = beginning | origin, True
+        self._state.origin = beginning | origin
+        self._is_first = True
 
     def first_step(self) -> Iterator[Step]:
         """Yield the run's first step again at the initial weights, to check its losses against the recorded ones.
@@ -179,7 +188,8 @@ class DataCheck:
         Raises:
             UserError: Its losses aren't those that the run recorded.
         """
-        engine, origin = self._engine, self._state.origin
+        engine = self._engine
+        origin = self._state.origin
         is_finished = engine.step >= engine.total_steps
         if self._has_data_hashes and (engine.is_replay or not is_finished):  # it was reopened, and has a next step
             self._state.drop_initial_state()
@@ -201,7 +211,8 @@ class DataCheck:
         engine.log(f"recomputing step {origin['step']} to check that the data is that of the run in {engine.run_dir}")
         self._user_values.clear()
         self._user_values.update(side_values.decode(base64.b64decode(origin["state"]), self._loop.objects.references))
-        step, numbers = Step(origin["step"]), [int(number) for number in origin["losses"]]
+        step = Step(origin["step"])
+        numbers = [int(number) for number in origin["losses"]]
         with assigned(engine, "events", NullEventLog(**engine.events.common)), diverting_writes():
             if self._loop.objects.front_end.has_fixed_loop:  # it leaves the step without an update
                 with closing(self._driver.body(step, self._first_microbatch(step, numbers[0]))) as body:
@@ -229,8 +240,11 @@ class DataCheck:
 
     def _microbatches(self, step: Step, numbers: Sequence[int]) -> Generator[Microbatch, None, None]:
         self._driver.microbatch_loops.begin_first_phase(step)
-        engine, accumulator, plan = self._engine, self._loop.accumulator, StepPlan(lambda _: iter(()))
-        tasks, has_drawn = accumulator.rank_tasks(range(len(numbers))), False
+        engine = self._engine
+        accumulator = self._loop.accumulator
+        plan = StepPlan(lambda _: iter(()))
+        tasks = accumulator.rank_tasks(range(len(numbers)))
+        has_drawn = False
         settle = partial(accumulator.settle, num_microbatches=len(numbers))
         for task in accumulate_locally(engine, plan, lambda: tasks, settle):
             with engine.coordinator.busy():
@@ -247,7 +261,8 @@ class DataCheck:
         epsilon = max(engine.ranks.all(self._loop.accumulator.epsilon))
         if not engine.reproducibility.allows_rounding:
             epsilon = 0.0
-        origin, machine = self._state.origin, self._machine()
+        origin = self._state.origin
+        machine = self._machine()
         try:
             for number, loss in losses.items():
                 # The run stays reproducible for now, so that the next step's losses are still verified.

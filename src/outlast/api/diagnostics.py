@@ -42,7 +42,8 @@ def rejecting_cuda_graphs(reject: Callable[[str], None]) -> AbstractContextManag
 
     `make_graphed_callables` and `torch.compile` replay their graphs inside autograd functions, where grad mode is off.
     """
-    original, reject = torch.cuda.CUDAGraph.replay, cache(reject)
+    original = torch.cuda.CUDAGraph.replay
+    reject = cache(reject)
 
     def replay(graph: torch.cuda.CUDAGraph) -> None:
         if torch.is_grad_enabled():
@@ -63,7 +64,8 @@ def rejecting_compiled_autograd(reject: Callable[[str], None]) -> AbstractContex
 
 def _rejecting_capture(reject: Callable[[str], None]) -> AbstractContextManager[None]:
     module = import_module("torch._dynamo.compiled_autograd")
-    original, reject = module.AutogradCompilerInstance.__init__, cache(reject)
+    original = module.AutogradCompilerInstance.__init__
+    reject = cache(reject)
 
     @torch.compiler.disable
     def initialize(*args: Any, **kwargs: Any) -> None:

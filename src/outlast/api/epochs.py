@@ -68,15 +68,22 @@ class EpochLoop:
         variables: ScriptVariables,
         is_leader: Callable[[], bool],
     ) -> None:
-        self._loop, self._sequence, self._driver, self._feed = loop, sequence, driver, feed
-        self._variables, self.is_leader = variables, is_leader
+        self._loop = loop
+        self._sequence = sequence
+        self._driver = driver
+        self._feed = feed
+        self._variables = variables
+        self.is_leader = is_leader
         self._until_restored = ExitStack()
         self._until_steps = ExitStack()
-        self._number, self._has_jumped, self._has_steps = -1, False, False
+        self._number = -1
+        self._has_jumped = False
+        self._has_steps = False
 
     def epochs(self, start: int) -> Iterator[Epoch]:
         """Yield the remaining epochs, numbered from `start`."""
-        feed, sequence = self._feed, self._sequence
+        feed = self._feed
+        sequence = self._sequence
         tracker = self._loop.tracker
         tracker.restores_itself = False
         step = sequence.advance()
@@ -95,7 +102,9 @@ class EpochLoop:
                 self._until_steps.enter_context(tracker.opening_code(self._number))
             self._loop.seed(EPOCH, self._number)
             epoch = Epoch(self._number + start)
-            epoch._loop, self._has_jumped, self._has_steps = self, False, True
+            epoch._loop = self
+            self._has_jumped = False
+            self._has_steps = True
             yield epoch
             if self._has_steps:
                 raise UserError(
@@ -112,10 +121,13 @@ class EpochLoop:
 
     def steps(self, variables: Callable[[], Any] | None) -> Generator[tuple[int, Step], None, None]:
         """Yield the remaining steps of the current epoch, each with its index."""
-        feed, sequence = self._feed, self._sequence
+        feed = self._feed
+        sequence = self._sequence
         if not self._has_steps:
             raise UserError("epoch.steps() was called twice in one epoch: expected one loop over its steps")
-        self._has_steps, step, tracker = False, sequence.current, self._loop.tracker
+        step = sequence.current
+        tracker = self._loop.tracker
+        self._has_steps = False
         self._loop.side_effects.watch_loop()
         tracker.program.skip_variables(variables)
         self._until_steps.close()

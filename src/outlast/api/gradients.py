@@ -55,8 +55,12 @@ class GradientManager:
     """
 
     def __init__(self, context: RunContext, objects: StatefulObjects, microbatches: int, frees: bool = False) -> None:
-        self.is_exact, self._num_microbatches = context.config.training.accumulation == "exact", microbatches
-        self._objects, self._ranks, self._log, self.frees = objects, context.ranks, context.log, frees and self.is_exact
+        self.is_exact = context.config.training.accumulation == "exact"
+        self._num_microbatches = microbatches
+        self._objects = objects
+        self._ranks = context.ranks
+        self._log = context.log
+        self.frees = frees and self.is_exact
         self._coordinator = context.coordinator
         has_peers = not (
             isinstance(context.coordinator, LocalCoordinator) or context.config.fault_tolerance.semi_sync_method
@@ -69,12 +73,15 @@ class GradientManager:
         self._folds = self.may_fold and not any(isinstance(o, GradScaler) and o.is_enabled() for o in objects.others)
         self._loaded_ranges: dict[str, int] | None = {}
         """Fixed-point ranges from a checkpoint or peer, possibly for parameters that aren't accumulated yet."""
-        self._phase, self._phase_ranges = 0, dict[int, dict[str, int]]()
-        """The current phase of the step, and the fixed-point ranges of the other ones."""
+        self._phase = 0
+        """The current phase of the step."""
+        self._phase_ranges: dict[int, dict[str, int]] = {}
+        """The fixed-point ranges of the other phases."""
         self._prior_grads: dict[str, tuple[Tensor, Tensor]] = {}
         self._untrained: dict[str, Tensor] = {}
         self._flat_buffers: list[tuple[Tensor, Tensor]] = []
-        self._aliases, self._uses_nccl = set[int](), context.config.fault_tolerance.process_group == "nccl"
+        self._aliases = set[int]()
+        self._uses_nccl = context.config.fault_tolerance.process_group == "nccl"
         self._codec = context.config.gradient_codec
         if self._ranks.size > 1 and not self._ranks.layout:
             from outlast.api.data_parallel_check import check_data_parallel
@@ -85,7 +92,9 @@ class GradientManager:
             self.mesh.check_replicas(trained, is_initial=True)
 
     def _build(self, trained: dict[str, Tensor]) -> None:
-        self._trained, self.params, self._signature = trained, list(trained.values()), _signature(trained)
+        self.params = list(trained.values())
+        self._signature = _signature(trained)
+        self._trained = trained
         self.mesh = mesh = None
         if self._ranks.layout:
             from outlast.gradients.mesh_gradients import MeshGradients
@@ -100,7 +109,8 @@ class GradientManager:
         mesh = self.mesh
 
         def make(params: Sequence[Tensor]) -> ExactAccumulator:
-            ranks, count = self._ranks if mesh else Ranks(device=self._ranks.device), self._num_microbatches
+            ranks = self._ranks if mesh else Ranks(device=self._ranks.device)
+            count = self._num_microbatches
             return ExactAccumulator(params, count, NOMINAL_TARGETS, ranks, 0, ranges, in_place=True)
 
         if mesh:
@@ -118,13 +128,17 @@ class GradientManager:
             else:
                 accumulator = ReplicatedModelAccumulator(make, self.params, self._ranks)
         folder = accumulator.folder
-        folder.is_enabled, folder.on_disabled, folder.hooks.frees = self._folds, self._stop_folding, self.frees
+        folder.is_enabled = self._folds
+        folder.on_disabled = self._stop_folding
+        folder.hooks.frees = self.frees
         return accumulator
 
     def _build_float(self, ranges: GradientRanges) -> Accumulator:
         from outlast.gradients.share_accumulator import ShardedShareAccumulator, ShareAccumulator
 
-        ranks, modules, sizes = self._ranks, self._objects.modules(), (self._num_microbatches, NOMINAL_TARGETS)
+        ranks = self._ranks
+        modules = self._objects.modules()
+        sizes = (self._num_microbatches, NOMINAL_TARGETS)
         if mesh := self.mesh:
             accumulator = ShareAccumulator(list(mesh.slots.values()), *sizes, ranks, ranges=ranges, codec=self._codec)
             accumulator.complete = None if mesh.is_complete_in_backward else mesh.complete
@@ -166,7 +180,8 @@ class GradientManager:
 
     def load_state_dict(self, ranges: dict[str, int]) -> None:
         """Restore the fixed-point ranges of the gradient sums. They take effect when the next step begins."""
-        self._phase, self._phase_ranges = 0, {0: {}}
+        self._phase = 0
+        self._phase_ranges = {0: {}}
         for key, limit in ranges.items():
             phase, _, name = key[1:].partition(" ") if key.startswith("#") else ("0", "", key)
             self._phase_ranges.setdefault(int(phase), {}).update({name: limit} if name else {})
@@ -180,7 +195,8 @@ class GradientManager:
         if phase == self._phase:
             return False
         is_new, self._phase_ranges[self._phase] = phase not in self._phase_ranges, self._current_ranges()
-        self._phase, self._loaded_ranges = phase, self._phase_ranges.pop(phase, {})
+        self._loaded_ranges = self._phase_ranges.pop(phase, {})
+        self._phase = phase
         return is_new
 
     def keep_flat_buffers(self) -> None:
@@ -205,12 +221,15 @@ class GradientManager:
 
     def begin_step(self) -> None:
         """Rebuild the accumulator if the trained parameters have changed, and set aside their existing gradients."""
-        (trained, self._untrained), self._aliases = self._objects.split_parameters(), set()
+        (trained, self._untrained) = self._objects.split_parameters()
+        self._aliases = set()
         has_changed = _signature(trained) != self._signature
         if self._ranks.any(has_changed) if self.mesh else has_changed:
-            self._loaded_ranges, old = self._current_ranges(), self.accumulator
+            self._loaded_ranges = self._current_ranges()
+            old = self.accumulator
             self._build(trained)
-            self.accumulator.shares, self.accumulator.adds_separately = old.shares, old.adds_separately
+            self.accumulator.shares = old.shares
+            self.accumulator.adds_separately = old.adds_separately
             self.accumulator.allows_pieces = old.allows_pieces
         if self._loaded_ranges is not None:
             self.accumulator.ranges.load_state_dict(self._loaded_ranges)

@@ -33,24 +33,32 @@ class ItemMapper:
     """
 
     def __init__(self, loop: CustomLoop, sequence: StepSequence, checks: bool) -> None:
-        self._loop, self._engine, self._ranks, self._sequence = loop, loop.engine, loop.engine.ranks, sequence
-        self._checks, self._checked_calls = checks, set[int]()
+        self._loop = loop
+        self._engine = loop.engine
+        self._ranks = loop.engine.ranks
+        self._sequence = sequence
+        self._checks = checks
+        self._checked_calls = set[int]()
         self._error: Exception | None = None
         """The last error of an item before a step's microbatches."""
 
     def __call__(
         self, step: Step, function: Callable[[Any], Any], items: Sequence[Any], reproducible: bool
     ) -> list[Any]:
-        engine, ranks, sequence = self._engine, self._ranks, self._sequence
+        engine = self._engine
+        ranks = self._ranks
+        sequence = self._sequence
         self._check_call(step, items)
         if sequence.is_stopping:
             sequence.abandon()
         if not reproducible:
             self._declare_unreproducible()
-        call, size = step._count_call("map"), 1 if ranks.layout else ranks.size
+        call = step._count_call("map")
+        size = 1 if ranks.layout else ranks.size
         blocks = [range(start, min(start + size, len(items))) for start in range(0, len(items), size)]
         is_shared = not (sequence.is_checking_data or step.is_replaced)
-        name, results = f"map {call} {hash_batch([*items])}" if is_shared else "", dict[int, bytes]()
+        name = f"map {call} {hash_batch([*items])}" if is_shared else ""
+        results = dict[int, bytes]()
         with closing(engine.coordinator.divide(name, len(blocks), results)) as claimed, self._resharding():
             for index in claimed:
                 if not step.has_begun and ranks.any(engine.stop.must_abandon_step()):
@@ -77,7 +85,8 @@ class ItemMapper:
             raise UserError(f"step.map got {len(items):,} items: expected at most {MAX_ITEMS:,}; use larger items")
 
     def _declare_unreproducible(self) -> None:
-        self._loop.has_unreproducible_items, reason = True, "it takes results from outside, such as from a server"
+        self._loop.has_unreproducible_items = True
+        reason = "it takes results from outside, such as from a server"
         if not self._engine.reproducibility.nondeterminism:
             self._engine.reproducibility.note_nondeterminism(reason)
             message = (
@@ -96,7 +105,8 @@ class ItemMapper:
 
     def _compute_checked(self, step: Step, call: int, block: range, function: Callable[[int], Any]) -> bytes:
         """Like `_compute_block`, but verify that the model stays unchanged and that the results are reproducible."""
-        engine, modules = self._engine, self._loop.objects.modules()
+        engine = self._engine
+        modules = self._loop.objects.modules()
         self._checked_calls.add(call)
         before = module_hashes(modules)
         with self._resharding():
@@ -113,7 +123,9 @@ class ItemMapper:
 
     def _compute_block(self, step: Step, call: int, block: range, function: Callable[[int], Any]) -> bytes:
         """Compute one item on each rank, and return the joined results. An error is raised on all ranks."""
-        ranks, result, error = self._ranks, b"", None
+        ranks = self._ranks
+        result = b""
+        error = None
         for task in self._loop.accumulator.rank_tasks(block):
             try:
                 result = self._compute(step, call, task.index, function)
@@ -142,7 +154,8 @@ class ItemMapper:
 
     def save_after(self, error: BaseException | None) -> None:
         """Checkpoint the last commit if an item's error has ended the run, and the weights are still the commit's."""
-        engine, ranks = self._engine, self._ranks
+        engine = self._engine
+        ranks = self._ranks
         may_save = engine.config.checkpoint.enable and engine.sync.is_synchronous and engine.step
         if error and error is self._error and may_save:
             # The peers take over the item, so they may all fail in turn.

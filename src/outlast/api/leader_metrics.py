@@ -21,7 +21,8 @@ class LeaderMetrics:
     """
 
     def __init__(self, loop: CustomLoop, sequence: StepSequence) -> None:
-        self._loop, self._sequence = loop, sequence
+        self._loop = loop
+        self._sequence = sequence
         self.received = set[str]()
 
     def from_main_process(self, label: str, values: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -31,7 +32,8 @@ class LeaderMetrics:
             label: Tells this kind of call from the others in a step.
             values: This process's values. Those that can't be sent are left out.
         """
-        engine, step = self._loop.engine, self._sequence.current
+        engine = self._loop.engine
+        step = self._sequence.current
         is_shared = engine.sync.is_synchronous and not self._sequence.is_stopping
         if step is None or not is_shared:  # semi-synchronous groups evaluate at different times
             return dict(values)

@@ -80,8 +80,12 @@ class CustomLoopState:
         may_reopen: bool | Callable[[], bool] = False,
         frees: bool = False,
     ) -> None:
-        self._engine, self._ranks, self._may_reopen = engine, engine.ranks, may_reopen
-        self.objects, objects.ranks, objects.initial_device = objects, engine.ranks, engine.ranks.device
+        self._engine = engine
+        self._ranks = engine.ranks
+        self._may_reopen = may_reopen
+        self.objects = objects
+        objects.ranks = engine.ranks
+        objects.initial_device = engine.ranks.device
         config = engine.config
         may_mix_hardware = config.fault_tolerance.mixed_hardware or bool(config.fault_tolerance.semi_sync_method)
         objects.extra.may_differ = may_mix_hardware or is_allowed(FROZEN, config.checkpoint.allow_change)
@@ -94,7 +98,8 @@ class CustomLoopState:
         self._unseeded = UnseededResume(engine, objects, self._fingerprint, self._make_fingerprint)
         self._is_sharded = is_sharded(objects.model)
         self.gradients = GradientManager(engine, objects, config.fault_tolerance.share_of(microbatches), frees)
-        self.loss, self.recent_results = math.nan, RecentResults()
+        self.loss = math.nan
+        self.recent_results = RecentResults()
         self.is_ending = self.is_healed = False
         self.last_rates: dict[str, list[float]] = {}
         self.origin: dict[str, Any] = {}
@@ -105,7 +110,9 @@ class CustomLoopState:
         self.keep_initial: Callable[[Mapping[str, Any]], bool] = lambda _: False
         self._captured = objects.capture()
         """The state after the last commit. Peers may ask for it after the loop body has set the next learning rate."""
-        self._is_loaded, self._is_restorable, self._has_updated = False, True, False
+        self._is_loaded = False
+        self._is_restorable = True
+        self._has_updated = False
         self._initial: StoredState | None = None
         self.unsaved: Summaries = {}
         """Describes the tensors that this process has computed for itself, once a synchronous loop has begun."""
@@ -200,7 +207,9 @@ class CustomLoopState:
         Raises:
             UserError: The ranks of this group have different states.
         """
-        captured, step, tensor_hashes = self._captured, self._engine.step, dict[str, str]()
+        captured = self._captured
+        step = self._engine.step
+        tensor_hashes = dict[str, str]()
         compared = self._compared_values()
         values = repr([compared, captured.structure, self.is_ending]) + plan.items_hash
         values_hash = xxhash.xxh3_128_hexdigest(values.encode())
@@ -215,7 +224,8 @@ class CustomLoopState:
         if self._ranks.layout:  # each rank has a state of its own, which only its counterparts in other groups share
             self.is_ending = any(each[2] for each in by_rank)
         elif odd := next((rank for rank, each in enumerate(comparable) if each != comparable[0]), 0):
-            leaves, tensors = self._ranks.all(plan.describe_update()), self._ranks.all(tensor_hashes)
+            leaves = self._ranks.all(plan.describe_update())
+            tensors = self._ranks.all(tensor_hashes)
             pairs = ((name, value, tensors[odd].get(name, value)) for name, value in tensors[0].items())
             tensor = "" if self._is_sharded else differing_tensor(pairs)
             raise UserError(
@@ -268,7 +278,8 @@ class CustomLoopState:
             raise StorageError(
                 f"this group stopped early after step {engine.step}, but its peers continue: it rejoins after a restart"
             )
-        theirs, is_initial = stored.facts.get("trajectory", {}), not (self._is_loaded or self._has_updated)
+        theirs = stored.facts.get("trajectory", {})
+        is_initial = not (self._is_loaded or self._has_updated)
         if is_initial and incomparable_entries(theirs, engine.fingerprint()):  # which the checkpoint manager skips
             ours = rehashed_like(theirs, engine.fingerprint(), self._make_fingerprint)
             check_changes(theirs, ours, engine.config.checkpoint.allow_change, engine.run_dir, flags=False)
@@ -304,7 +315,8 @@ class CustomLoopState:
         if outer:
             with_outer_state(stored, outer).read_into(outer)
         self._captured = restore_state(self.objects, stored, skipped=outer.keys())
-        self._is_loaded, self.is_healed = True, not _is_checkpoint(metadata)
+        self.is_healed = not _is_checkpoint(metadata)
+        self._is_loaded = True
 
     def metadata(self) -> dict[str, Any]:
         return {
@@ -326,7 +338,8 @@ class CustomLoopState:
     def load_metadata(self, metadata: Mapping[str, Any]) -> None:
         if "uncompared" in metadata and load_uncompared(self.objects, self._captured, metadata["uncompared"]):
             self._captured = self.objects.capture()
-        self.origin, self.end_salt = metadata.get("origin", {}), metadata.get("end_salt", [])
+        self.origin = metadata.get("origin", {})
+        self.end_salt = metadata.get("end_salt", [])
         self.loss = math.nan if metadata["loss"] is None else metadata["loss"]
         self.behavior = ReleaseBehavior.from_metadata(metadata)
         self.last_rates = metadata.get("last_rates", {})
@@ -340,7 +353,8 @@ class CustomLoopState:
         """Return whether to continue training from a checkpoint whose run was stopped early by `run.end()`."""
         from outlast.api.reopen import reopen  # few runs end early
 
-        engine, ranks = self._engine, self._ranks
+        engine = self._engine
+        ranks = self._ranks
         is_open = ranks.first(ranks.rank == 0 and reopen(engine.config, metadata, self._may_reopen, engine.log))
         if is_open:
             engine.checkpoints.emit_event("reopen", metadata["step"])
@@ -404,9 +418,11 @@ class CustomLoopState:
             yield
             return
         resumed = self.snapshot(initial.facts["layout"]["constants"])
-        origin, behavior = self.origin, self.behavior
+        origin = self.origin
+        behavior = self.behavior
         self.restore(initial)
-        self.origin, self.behavior = origin, behavior
+        self.origin = origin
+        self.behavior = behavior
         del initial
         with assigned(self.tracker, "loaded", None):
             yield

@@ -42,7 +42,8 @@ class LossScaling:
         """On the first call, warn of each scaler among the script's objects that wasn't passed to `outlast.run`."""
         if self._has_searched:
             return
-        self._has_searched, loop = True, self._loop
+        self._has_searched = True
+        loop = self._loop
         for o in (entry.value for entry in ProgramWatch(loop.tracker.program).entries):
             if issubclass(type(o), GradScaler) and o.is_enabled() and not holds_reference([loop.objects.others], o):
                 loop.engine.log(

@@ -42,8 +42,13 @@ class MicrobatchLoops:
     def __init__(
         self, loop: CustomLoop, runner: MicrobatchRunner, update: StepUpdate, built_in: BuiltInObjects
     ) -> None:
-        self._loop, self._engine, self._runner, self._step_update = loop, loop.engine, runner, update
-        self._structure_changes, self._unapplied, self._feed = built_in.changes, built_in.unapplied, built_in.feed
+        self._loop = loop
+        self._engine = loop.engine
+        self._runner = runner
+        self._step_update = update
+        self._structure_changes = built_in.changes
+        self._unapplied = built_in.unapplied
+        self._feed = built_in.feed
         self.first_result: tuple[list[float], int | None] | None = None
         """The loss and the batch's hash of the current step's first microbatch, once this rank has computed it."""
         self._computed_numbers: dict[int, int] = {}
@@ -51,8 +56,10 @@ class MicrobatchLoops:
 
     def reset(self) -> None:
         """Forget the previous step."""
-        self._runner.phase, self._runner.is_skipping = 0, False
-        self._computed_numbers, self.first_result = {}, None
+        self._runner.phase = 0
+        self._runner.is_skipping = False
+        self._computed_numbers = {}
+        self.first_result = None
 
     # The first phase -------------------------------------------------------------------------------
 
@@ -108,8 +115,10 @@ class MicrobatchLoops:
 
     def _run_task(self, task: Task, plan: StepPlan) -> Iterator[Microbatch]:
         """Yield a task's microbatch, and accumulate its gradient. For a recheck, only hash the gradient."""
-        runner, started_at = self._runner, time.perf_counter()
-        slot, number = self._engine.sync.slot(task.index), self._loop.microbatch_number(task.index)
+        runner = self._runner
+        started_at = time.perf_counter()
+        slot = self._engine.sync.slot(task.index)
+        number = self._loop.microbatch_number(task.index)
         self._computed_numbers[slot] = number
         module_hashes = yield from runner.check_first(slot, number)
         if task.kind is TaskKind.RECHECK:
@@ -128,7 +137,8 @@ class MicrobatchLoops:
             self._finish_hash(microbatch, task, plan)
 
         loss = torch.tensor(microbatch.loss, dtype=torch.float64, device="cpu")
-        data_hash, samples = self._data_hash(microbatch), range(number, number + 1)
+        data_hash = self._data_hash(microbatch)
+        samples = range(number, number + 1)
         self._engine.record(
             task, MicrobatchResult(loss, microbatch.weight, data_hash, samples, started_at, factor, values)
         )
@@ -182,7 +192,8 @@ class MicrobatchLoops:
             return
         self._loop.shared_weights.begin_later_phase()
         is_new = self._begin_later_phase(step)
-        runner, computed_slots = self._runner, set[int]()
+        runner = self._runner
+        computed_slots = set[int]()
 
         def compute(task: Task) -> Generator[Microbatch, None, None]:
             yield from runner.check_first(task.index, numbers[task.index])

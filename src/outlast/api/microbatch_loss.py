@@ -79,9 +79,14 @@ class MicrobatchLoss:
     def __init__(
         self, number: int, scale: float, scaling: Scaling, ranks: Ranks, gradients: GradientManager | None
     ) -> None:
-        self._number, self._scale, self._scaling = number, scale, scaling
-        self._ranks, self._gradients = ranks, gradients
-        self.total, self.weight, self.is_counted = 0.0, 0, False
+        self._number = number
+        self._scale = scale
+        self._scaling = scaling
+        self._ranks = ranks
+        self._gradients = gradients
+        self.total = 0.0
+        self.weight = 0
+        self.is_counted = False
         self.num_plain_parts = 0
         self.factor: float | None = None
         self.backward_pass: Callable[[], AbstractContextManager[None]] = nullcontext

@@ -43,8 +43,10 @@ FIRST_MICROBATCH_WAIT_S = 1.0
 """How long peers that are already training wait for a group's first microbatch."""
 CLEARED = "outlast.cleared"
 """The key in the first microbatch's `values` that lists the parameters on which it called `zero_grad`."""
-KIND, NO_BATCH, CONTINUED = "outlast.kind", "no batch", "continued"
+KIND = "outlast.kind"
 """The side value that marks a microbatch without a batch, or one that the script has left before a backward pass."""
+NO_BATCH = "no batch"
+CONTINUED = "continued"
 PLAIN_PARTS = "outlast.plain"
 """The side value with `MicrobatchLoss.num_plain_parts`. A group that has only skipped batches can't know that."""
 
@@ -70,19 +72,26 @@ class MicrobatchRunner:
     """
 
     def __init__(self, loop: CustomLoop, built_in: BuiltInObjects, check: Check) -> None:
-        self._loop, self._engine, self._feed = loop, loop.engine, built_in.feed
+        self._loop = loop
+        self._engine = loop.engine
+        self._feed = built_in.feed
         self._front_end = loop.objects.front_end
-        self._user_values, self._unapplied, self.check = built_in.user_values, built_in.unapplied, check
+        self._user_values = built_in.user_values
+        self._unapplied = built_in.unapplied
+        self.check = check
         loop.has_independent_microbatches = check is not False
         # In a custom loop, the trial could define a variable whose absence reveals that a piece depends on it.
         loop.warms_up_when_idle = check is True and self._front_end.has_fixed_loop
-        self.loss_scaling, self.watcher = LossScaling(loop), BackwardWatcher()
+        self.loss_scaling = LossScaling(loop)
+        self.watcher = BackwardWatcher()
         engine = loop.engine
         self.buffers = buffers = BufferRecorder(loop.objects.tree, engine.ranks.size, engine.log)
         # Unchecked microbatches may write buffers directly, if this process computes all those of its steps.
         buffers.records_writes = check is not False or engine.sync.shares_steps or engine.ranks.size > 1
         self.hooks: list[MicrobatchHook] = [buffers, self.loss_scaling, *([self._feed] if self._feed else [])]
-        self.phase, self.is_skipping, self.is_hashed = 0, False, False
+        self.phase = 0
+        self.is_skipping = False
+        self.is_hashed = False
         self._omitted_divisor = 1
         """The number by which `accelerator.backward` would divide a loss without outlast, but doesn't in this run."""
         self._is_loss_divided = False
@@ -154,10 +163,8 @@ class MicrobatchRunner:
 
     def _explain_difference(self, number: int, first: Result, second: Result, summary: Summary) -> None:
         """Reject a microbatch that had two results, unless rounding explains them. `summary` is the first one's."""
-        changed, losses = (
-            summarize(sorted(self._loop.microbatch_effects.accumulated)),
-            (summary.loss, self.trial_summary.loss),
-        )
+        changed = summarize(sorted(self._loop.microbatch_effects.accumulated))
+        losses = (summary.loss, self.trial_summary.loss)
         if nondeterministic_operation():
             is_near = is_loss_rounding(*losses, summary.epsilon, at_least=1e-2)
         else:  # a changed value may explain a slightly different loss too, as in a slow warm-up by a counter
@@ -177,7 +184,8 @@ class MicrobatchRunner:
         its peers. Their first microbatches are slow too, so they wait for the join timeout. If they waited only
         briefly, all but the fastest group would have to heal.
         """
-        coordinator, timeout_s = self._engine.coordinator, None
+        coordinator = self._engine.coordinator
+        timeout_s = None
         if self._loop.state.is_healed or not self._engine.sync.is_synchronous:
             timeout_s = FIRST_MICROBATCH_WAIT_S
         elif self._loop.tracker.num_commits > 0:
@@ -229,7 +237,8 @@ class MicrobatchRunner:
         A projection or a clamp may leave the initial weights as they are, and so pass `check_first`. Therefore one
         microbatch is watched after this process's first update, and again whenever their number has doubled.
         """
-        num_commits, due = self._loop.tracker.num_commits, self._next_watched_commit
+        num_commits = self._loop.tracker.num_commits
+        due = self._next_watched_commit
         if not self.check or due is None or num_commits < due:
             yield
             return
@@ -257,7 +266,8 @@ class MicrobatchRunner:
     def _compute(
         self, slot: int, number: int, is_padding: bool, is_repeat: bool
     ) -> Generator[Microbatch, None, tuple[Microbatch, float]]:
-        loop, user_values = self._loop, self._user_values
+        loop = self._loop
+        user_values = self._user_values
         is_empty = not self._has_data(number)
         if is_empty and self._is_computed(number):
             yield from self._yield_to_script(slot, Microbatch(number, 0.0, loop, self._scalings[self.phase], True))
@@ -304,7 +314,8 @@ class MicrobatchRunner:
 
     def _warn_of_hooks(self, microbatch: Microbatch) -> None:
         """Name the hooks that see a gradient at another scale than in a plain loop, which divides each loss first."""
-        loop, terms = self._loop, self._summed_losses(microbatch.number)
+        loop = self._loop
+        terms = self._summed_losses(microbatch.number)
         is_undivided = terms > 1 and 0 < (microbatch.losses.factor or 0) <= microbatch.weight * loop.accumulator.scale
         if not (is_undivided or self._scalings[self.phase].was_read or loop.gradients.mesh):
             return

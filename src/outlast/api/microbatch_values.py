@@ -36,8 +36,10 @@ class MicrobatchValues:
     """
 
     def __init__(self, program: TrackedProgram, current_step: Callable[[], int]) -> None:
-        self._program, self._current_step = program, current_step
-        self._step, self._due_steps = 0, set[int]()
+        self._program = program
+        self._current_step = current_step
+        self._step = 0
+        self._due_steps = set[int]()
         self._last_calls: dict[tuple[Any, ...], int | None] = {}
         """For each call stack, the step in which it has last called a collective, or None once it is examined."""
         self._names: dict[StorageWeakRef | float, str] = {}
@@ -46,7 +48,8 @@ class MicrobatchValues:
     def after_microbatch(self) -> None:
         """Record the values that a microbatch has left, if its step is due."""
         if (step := self._current_step()) != self._step:
-            self._step, self._names = step, {}
+            self._step = step
+            self._names = {}
         if step not in self._due_steps:
             return
         for name, value in self._assigned_values():
@@ -78,7 +81,8 @@ class MicrobatchValues:
 
     def _assigned_values(self) -> Iterator[tuple[str, Any]]:
         """Yield the name and value of each number and tensor in the places that microbatches change."""
-        program, frames = self._program, Frames(self._program.scope)
+        program = self._program
+        frames = Frames(self._program.scope)
         frames.read(ignored=())
         for entry in watch_objects(program.roots | frames.mirrors | frames.globals, program.scope, _LIMITS).entries:
             if entry.contents is None or entry.kind not in (*KEYED, Kind.SEQUENCE):

@@ -29,7 +29,8 @@ def reduce_phase(
         compute: Computes and accumulates one microbatch.
         is_shared: Whether to divide the microbatches among the groups.
     """
-    engine, accumulator = loop.engine, loop.accumulator
+    engine = loop.engine
+    accumulator = loop.accumulator
     position, groups = engine.coordinator.position if is_shared else (0, 1)
     slots = range(num_slots)
 
@@ -43,7 +44,8 @@ def reduce_phase(
 
     size = accumulator.shares.term_size if accumulator.shares else 1
     held = [slot for slot in slots if slot // size % groups == position]
-    settle, totals = partial(accumulator.settle, num_microbatches=num_slots), None
+    settle = partial(accumulator.settle, num_microbatches=num_slots)
+    totals = None
     yield from accumulate(held)
     if groups > 1:
         exchange = partial(engine.coordinator.exchange, settle, len(slots[:: size * groups]) * size)

@@ -27,12 +27,14 @@ class BackwardWatcher:
         self._params: Sequence[Tensor] = ()
         self._sample: tuple[Tensor, weakref.ref[Tensor], int] | None = None
         """A parameter with a gradient after the last backward pass, that gradient, and its version."""
-        self.hooks, self.num_passes = set[str](), 0
+        self.hooks = set[str]()
+        self.num_passes = 0
 
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Context manager that wraps `torch.autograd.backward`, which `Tensor.backward` calls, and `register_hook`."""
-        original, register = torch.autograd.backward, Tensor.register_hook
+        original = torch.autograd.backward
+        register = Tensor.register_hook
 
         @functools.wraps(register)
         def register_hook(tensor: Tensor, hook: Callable[..., Any]) -> Any:
@@ -72,7 +74,9 @@ class BackwardWatcher:
 
         The earlier losses are dropped if the block clears the gradients of all `params` before a further pass.
         """
-        self._params, self._sample, self.num_passes = params, None, 0
+        self._params = params
+        self._sample = None
+        self.num_passes = 0
         self._losses = losses = []
         try:
             yield losses
@@ -83,7 +87,8 @@ class BackwardWatcher:
 def hook_name(hook: Any) -> str:
     """Return a hook's name and location, or "" for one of PyTorch's own, such as FSDP2's, or of outlast's."""
     hook = getattr(hook, "func", hook)
-    name, code = getattr(hook, "__name__", type(hook).__name__), getattr(hook, "__code__", None)
+    name = getattr(hook, "__name__", type(hook).__name__)
+    code = getattr(hook, "__code__", None)
     if code and str(hook.__module__).startswith(("torch.", "outlast.")):
         return ""
     return f"{name} ({code.co_filename}:{code.co_firstlineno})" if code else name

@@ -80,7 +80,8 @@ def check_unsharded_optimizers(objects: Sequence[Any]) -> None:
 
 def describe_split_optimizer(objects: StatefulObjects, tensors: Mapping[str, Tensor], ranks: Ranks) -> str:
     """Return a message if only optimizers' plain tensors differ between the ranks, or else ""."""
-    unequal, keys = _unequal(tensors, ranks), tuple(f"{key}." for key in objects.named_optimizers)
+    unequal = _unequal(tensors, ranks)
+    keys = tuple(f"{key}." for key in objects.named_optimizers)
     is_split = unequal and all(name.startswith(keys) for name in unequal)
     return _SPLIT_OPTIMIZER.format(display_name(unequal[0])) if is_split else ""
 

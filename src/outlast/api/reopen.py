@@ -36,7 +36,9 @@ def reopen(
         explicit: The argument `resume` of `outlast.run`.
         log: Logs a line.
     """
-    run_dir, step, steps = Path(config.job.run_dir), metadata["step"], config.total_steps
+    run_dir = Path(config.job.run_dir)
+    step = metadata["step"]
+    steps = config.total_steps
     if step >= steps:
         return False
     end = {"step": step, "ended_at": metadata.get("ended_at", 0.0)}

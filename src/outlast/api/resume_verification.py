@@ -90,7 +90,9 @@ class ResumeVerifier:
 
     def __init__(self, engine: Engine, tracker: StateTracker) -> None:
         self._tracker = tracker
-        self._engine, self.is_requested, self._file = engine, False, engine.run_dir / NEXT_LOSSES
+        self._engine = engine
+        self.is_requested = False
+        self._file = engine.run_dir / NEXT_LOSSES
         self.expected: Record | None = None
         self._state_id = self._resumed_id = ""
         self._has_checkpoint = self._is_resumed = False
@@ -103,7 +105,9 @@ class ResumeVerifier:
     def on_commit(self, update_hash: str) -> None:
         """Note that a step was committed."""
         self._state_id = f"{self._engine.step}:{xxhash.xxh3_64_hexdigest(update_hash.encode())}"
-        self.expected, self._has_checkpoint, self._is_resumed = None, False, False
+        self.expected = None
+        self._has_checkpoint = False
+        self._is_resumed = False
 
     def on_first_update(self, is_loaded: bool, is_healed: bool) -> None:
         """Report the harmless differences that no recorded loss has confirmed, if this process continues a run."""
@@ -151,7 +155,8 @@ class ResumeVerifier:
         self._engine.microbatch_events.hold(bool(self.expected))
 
     def _adopt(self, metadata: Mapping[str, Any], is_checkpoint: bool) -> None:
-        self._state_id, self.expected = metadata.get("state_id", ""), metadata.get("expected")
+        self._state_id = metadata.get("state_id", "")
+        self.expected = metadata.get("expected")
         if is_checkpoint:
             self.expected = self._engine.ranks.first(self._read().get(self._state_id))
 
@@ -209,7 +214,8 @@ class ResumeVerifier:
             engine.log(f"verified the resume: step {engine.step + 1} has the loss that was recorded")
             self.report_harmless(LOSS_IS_UNCHANGED)
             return
-        (names, text), allowed = mismatch, engine.config.checkpoint.allow_change
+        allowed = engine.config.checkpoint.allow_change
+        (names, text) = mismatch
         reasons = {
             "allow_change permits that": any(name in allowed for name in (*names, "structure")),
             "settings were changed on purpose": any(step == engine.step for step, *_ in engine.changes),

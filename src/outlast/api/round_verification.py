@@ -36,14 +36,18 @@ class RoundVerifier(ResumeVerifier):
     def on_checkpoint(self) -> None:
         if not self._is_identified:
             # The id is random, because each group would save its own variables for the same round.
-            self._state_id, self._identified_at = f"{self._engine.step}:{uuid.uuid4().hex}", self._progress
-            self.expected, self._has_checkpoint = None, True
+            self._state_id = f"{self._engine.step}:{uuid.uuid4().hex}"
+            self._identified_at = self._progress
+            self.expected = None
+            self._has_checkpoint = True
 
     def metadata(self) -> dict[str, Any]:
         return super().metadata() if self._is_identified else {"state_id": ""}
 
     def load_metadata(self, metadata: Mapping[str, Any], is_checkpoint: bool) -> None:
-        self._state_id, self.expected, self._has_checkpoint = "", None, False
+        self._state_id = ""
+        self.expected = None
+        self._has_checkpoint = False
         if self._engine.sync.round:  # otherwise the checkpoint and its record may be those of a synchronous warm-up
             self._adopt(metadata, is_checkpoint)
             self._identified_at = self._progress
@@ -83,7 +87,8 @@ class RoundVerifier(ResumeVerifier):
 
     def _on_mismatch(self, recorded: Record, found: Record, names: list[str], text: str) -> None:
         """Reject the resume, unless semi-synchronous training itself may have caused the difference."""
-        engine, where = self._engine, f"in step {self._engine.step + 1}"
+        engine = self._engine
+        where = f"in step {self._engine.step + 1}"
         if engine.reproducibility.gpu_difference or recorded["ranks"] != found["ranks"]:
             engine.log(f"notice: {where}, {text}. Continuing, because the GPU or the number of ranks has changed")
         elif cause := find_harmless_cause(recorded, found, self.has_step_setup):

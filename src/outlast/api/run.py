@@ -183,7 +183,9 @@ def run(
             load_step=load_step,
             recheck=recheck,
         )
-        config, recheck, warnings = decided.config, decided.recheck_rate, decided.warnings
+        config = decided.config
+        recheck = decided.recheck_rate
+        warnings = decided.warnings
         check_microbatches(microbatches, config.fault_tolerance)
         is_semi_sync = bool(config.fault_tolerance.semi_sync_method)
 
@@ -210,7 +212,8 @@ def run(
         if device.type != "cpu" and not config.training.deterministic:
             if recheck:
                 warnings.append("warning: rechecks are off, because they need deterministic kernels on a GPU")
-            check, recheck = False, 0.0
+            check = False
+            recheck = 0.0
         for line in warnings if ranks.rank == 0 else ():
             logger.warning(StartupNotice("ignored_setting", line))
 
@@ -275,7 +278,8 @@ def _steps_for_epochs(config: Settings, feed: BatchFeed, ranks: Ranks, epochs: i
 
     A synchronous run whose number of microbatches has changed is open-ended instead; see `_has_other_batch`.
     """
-    checkpoint, max_steps = config.checkpoint, config.training.steps or math.inf
+    checkpoint = config.checkpoint
+    max_steps = config.training.steps or math.inf
     stored = stored_metadata(config.job.run_dir, checkpoint.store, is_newest=True) if ranks.rank == 0 else None
     total = min(feed.total_steps(epochs), max_steps)
     has_other_batch = stored and _has_other_batch(

@@ -40,9 +40,11 @@ def cut_steps_notices(feed: BatchFeed, epochs: int, steps: int) -> list[str]:
 
 def _describe_sized_by_loader(scheduler: LRScheduler, feed: BatchFeed, steps: int) -> str | None:
     """Return a message if a schedule has the length that a run of `steps` would have without a batch multiplier."""
-    batches, length = feed.source.length or 0, _declared_length(scheduler)
+    batches = feed.source.length or 0
+    length = _declared_length(scheduler)
     epochs = steps // feed.epoch_steps if feed.epoch_steps else steps - OPEN_ENDED_STEPS
-    own, epoch_steps = feed.microbatches // batch_multiplier(), _epoch_steps(feed)
+    own = feed.microbatches // batch_multiplier()
+    epoch_steps = _epoch_steps(feed)
     is_sized_by_loader = epochs * (batches // own) - 1 <= length <= epochs * -(-batches // own) + 1
     if not is_sized_by_loader or length <= epochs * epoch_steps + 1:
         return None
@@ -91,8 +93,12 @@ class ScheduleCheck:
     """
 
     def __init__(self, loop: CustomLoop, feed: BatchFeed, changes: StructureChanges | None) -> None:
-        self._engine, self._log, self._feed, self._changes = loop.engine, loop.log_once, feed, changes
-        self._passed, self._has_begun = loop.objects.schedulers(), False
+        self._engine = loop.engine
+        self._log = loop.log_once
+        self._feed = feed
+        self._changes = changes
+        self._passed = loop.objects.schedulers()
+        self._has_begun = False
         self._progress = weakref.WeakKeyDictionary[LRScheduler, _Progress]()
         self._unfinished = list[_Unfinished]()
 
@@ -141,7 +147,8 @@ class ScheduleCheck:
     def _steps_left(self, step: int) -> tuple[int, int]:
         """Return the number of steps from this one to the end of its epoch, and to the end of the run."""
         epoch, index = self._feed.position(step)
-        epoch_steps, total = _epoch_steps(self._feed), self._engine.total_steps
+        epoch_steps = _epoch_steps(self._feed)
+        total = self._engine.total_steps
         in_epoch = epoch_steps - index // self._feed.microbatches
         if total > OPEN_ENDED_STEPS:  # see `BatchFeed.total_steps`
             return in_epoch, in_epoch + (total - OPEN_ENDED_STEPS - epoch - 1) * epoch_steps
@@ -169,7 +176,8 @@ def _position(scheduler: Any) -> int | None:
 def _describe_cut(scheduler: LRScheduler, position: int) -> str | None:
     """Return a warning if a schedule that stops at `position` is unfinished, but wouldn't be without the multiplier."""
     # Scripts round their lengths, and some add a few steps to be safe.
-    shortest, longest = position + position // 10 + 2, position * batch_multiplier() + 2
+    shortest = position + position // 10 + 2
+    longest = position * batch_multiplier() + 2
     if not (lengths := [end for end in _ends(scheduler, position, longest) if shortest <= end <= longest]):
         return None
     line = (

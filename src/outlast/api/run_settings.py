@@ -60,7 +60,8 @@ def run_settings(context: LaunchContext, **arguments: Any) -> RunSettings:
 
 
 def _check_arguments(arguments: Mapping[str, Any]) -> None:
-    recheck, seconds = arguments.get("recheck"), arguments.get("checkpoint_every_s")
+    recheck = arguments.get("recheck")
+    seconds = arguments.get("checkpoint_every_s")
     if recheck is not None and not 0 <= recheck <= 1:
         raise ConfigError(f"outlast.run(recheck={recheck!r}): expected a fraction from 0 to 1")
     if seconds is not None and not (isinstance(seconds, int | float) and 0 <= seconds < math.inf):
@@ -69,7 +70,9 @@ def _check_arguments(arguments: Mapping[str, Any]) -> None:
 
 
 def _warnings(context: LaunchContext, decision: Decision) -> list[str]:
-    lines, outputs, store = conflict_warnings(decision), context.plan.outputs, decision.get("checkpoint.store")
+    lines = conflict_warnings(decision)
+    outputs = context.plan.outputs
+    store = decision.get("checkpoint.store")
     if outputs and decision.origin("checkpoint.store") is Origin.SCRIPT and not is_same_location(store, outputs.store):
         lines.append(
             f"warning: the checkpoints go to {store}, but the script's files to {outputs.store}; to keep the whole run "

@@ -31,7 +31,8 @@ class ScheduleHold:
         Args:
             step_rates: The learning rates to use in the step, as from `rates`. Default: the current ones.
         """
-        objects, rates = self._objects, self.rates()
+        objects = self._objects
+        rates = self.rates()
         custom = [(o, copy.deepcopy(o.state_dict())) for o in objects.others if self._is_custom_scheduler(o)]
         self._set_rates(step_rates)
         with _steps_ignored(objects.schedulers()):

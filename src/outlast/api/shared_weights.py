@@ -31,7 +31,9 @@ class SharedWeights:
     def __init__(
         self, sync: SyncStrategy, ranks: Ranks, state: CustomLoopState, log_once: Callable[[str], None]
     ) -> None:
-        self._ranks, self._state, self._log_once = ranks, state, log_once
+        self._ranks = ranks
+        self._state = state
+        self._log_once = log_once
         self._sync = None if sync.is_synchronous else cast("SemiSync", sync)
         self._evaluated_at = (-1, -1)
         self._is_skipped: Callable[[], bool] = lambda: False
@@ -51,7 +53,8 @@ class SharedWeights:
 
     def begin_step(self, is_skipped: Callable[[], bool]) -> None:
         """Note that a step begins. `is_skipped` returns whether it has turned out to have no update."""
-        self._is_skipped, self._stepped = is_skipped, set()
+        self._stepped = set()
+        self._is_skipped = is_skipped
         self._note_update([])
 
     def _note_update(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
@@ -77,7 +80,8 @@ class SharedWeights:
 
         All ranks must call this together.
         """
-        sync, ranks = self._sync, self._ranks
+        sync = self._sync
+        ranks = self._ranks
         if not (sync and sync.is_at_end_of_round):
             return False
         if sync.pending_update:
@@ -111,7 +115,8 @@ class SharedWeights:
             self._note_evaluation(sync.round + (sync.pending_update is not None), sync.clock)
         with sync.use_shared_weights():
             yield
-            inner, parameters = sync.outer.inner_weights, sync.outer.method_state
+            inner = sync.outer.inner_weights
+            parameters = sync.outer.method_state
             for name, shared in sync.outer.weights_after(sync.pending_update):
                 if name in parameters and not inner[name].equal(shared.to(inner[name])):
                     self._warn(
@@ -133,9 +138,12 @@ class SharedWeights:
         """A hash of each of the user's objects that isn't meant to be local, as an inner optimizer is."""
         if not (self._sync and self._sync.clock):
             return None
-        captured, objects, hashes = self._state._captured, self._state.objects, dict[str, str]()
+        captured = self._state._captured
+        objects = self._state.objects
+        hashes = dict[str, str]()
         for key, plain in objects.compared(captured.plain).items():
-            o, prefix = objects.named[key], f"{key}."
+            o = objects.named[key]
+            prefix = f"{key}."
             is_internal = type(o).__module__.startswith("outlast.") and not isinstance(o, UserValues)
             is_synchronized = any(name.startswith(prefix) for name in self._sync.outer.weights)
             if not (is_internal or is_synchronized or isinstance(o, torch.optim.Optimizer | torch.GradScaler)):

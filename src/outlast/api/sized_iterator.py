@@ -15,7 +15,8 @@ class SizedIterator(Generic[T]):
     """
 
     def __init__(self, items: Generator[T, None, None], length: Callable[[], int]) -> None:
-        self._items, self._length = items, length
+        self._items = items
+        self._length = length
 
     def __iter__(self) -> Generator[T, None, None]:
         return self._items

@@ -59,7 +59,9 @@ class Microbatch:
         is_repeat: bool = False,
         ranks: Ranks | None = None,
     ) -> None:
-        self.number, self.is_repeat, self.is_void = number, is_repeat, not scale
+        self.number = number
+        self.is_repeat = is_repeat
+        self.is_void = not scale
         self.values: dict[str, Any] = {}
         self.records: dict[str, Any] = {}
         self.hashes_batch = False
@@ -256,7 +258,8 @@ class Step(LoopNumber):
         The result is bitwise identical for any number of ranks, whether or not the model is sharded. With a mesh, the
         norm is that of all pipeline stages.
         """
-        grads, ranks = self.grads, self._loop.engine.ranks
+        grads = self.grads
+        ranks = self._loop.engine.ranks
         has_grads = ranks.any(bool(grads)) if ranks.layout else grads
         return clip_by_rows(grads, max_norm, ranks) if has_grads and not self.skipped else self.norm
 
@@ -285,14 +288,19 @@ class Evaluation:
     ) -> None:
         if microbatches < 1:
             raise UserError(f"run.evaluation({microbatches}): expected at least 1 microbatch")
-        self.loss, self._loop, self._microbatches = math.nan, loop, microbatches
-        self._is_logged, self._seed = is_logged, seed
+        self.loss = math.nan
+        self._loop = loop
+        self._microbatches = microbatches
+        self._is_logged = is_logged
+        self._seed = seed
         """Seeds the RNGs for a microbatch, or with -1 for the code after the evaluation."""
         self._step = step
         """The step in which all groups reach this evaluation, if any."""
 
     def __iter__(self) -> Iterator[Microbatch]:
-        engine, count, results = self._loop.engine, self._microbatches, dict[int, bytes]()
+        engine = self._loop.engine
+        count = self._microbatches
+        results = dict[int, bytes]()
         name = f"evaluation {self._step._count_call('evaluation')} {count}" if self._step else ""
         width = 1 if engine.ranks.layout else engine.ranks.size
         size = width * math.ceil(count / width / MAX_EVALUATION_ITEMS)
@@ -303,7 +311,8 @@ class Evaluation:
                 if index is not None:
                     results[index] = yield from self._compute(blocks[index])
         weights, losses = np.frombuffer(b"".join(results[i] for i in range(len(blocks)))).reshape(-1, 2).T.copy()
-        loss, weight = float(losses.sum()), float(weights.sum())
+        loss = float(losses.sum())
+        weight = float(weights.sum())
         self.loss = loss / weight if weight and math.isfinite(loss) else math.nan
         self._seed(-1)
         as_json = self.loss if math.isfinite(self.loss) else None
@@ -326,7 +335,8 @@ class Evaluation:
 
     def _compute(self, indices: range) -> Generator[Microbatch, None, bytes]:
         """Yield this rank's share of some microbatches. Return the target count and the loss of each, in float64."""
-        loop, ranks = self._loop, self._loop.engine.ranks
+        loop = self._loop
+        ranks = self._loop.engine.ranks
         results = torch.zeros(len(indices), 2, dtype=torch.float64, device="cpu")
         for task in loop.accumulator.rank_tasks(indices):
             self._seed(task.index, *([loop.rng_stream] if loop.rng_stream else []))

@@ -49,9 +49,13 @@ class StepDriver:
     """Implements `Step.map`. The run sets it."""
 
     def __init__(self, loop: CustomLoop, runner: MicrobatchRunner, built_in: BuiltInObjects) -> None:
-        self._loop, self._engine, self.runner = loop, loop.engine, runner
+        self._loop = loop
+        self._engine = loop.engine
+        self.runner = runner
         self._structure_changes = built_in.changes
-        self._unapplied, self._feed, self._variables = built_in.unapplied, built_in.feed, built_in.variables
+        self._unapplied = built_in.unapplied
+        self._feed = built_in.feed
+        self._variables = built_in.variables
         self.update = StepUpdate(loop, runner, built_in)
         self.microbatch_loops = MicrobatchLoops(loop, runner, self.update, built_in)
         self._schedule_hold = ScheduleHold(loop.objects)
@@ -113,8 +117,10 @@ class StepDriver:
     def _connect(self, step: Step, microbatches: Generator[Microbatch, None, None]) -> None:
         """Give a step the means to implement `for batch in step` and `step.map`."""
         step._loop = self._loop
-        step.microbatches, step._iterate = microbatches, self._iterate
-        step._map, step._calls = self.map, Counter()
+        step.microbatches = microbatches
+        step._iterate = self._iterate
+        step._map = self.map
+        step._calls = Counter()
 
     def skip_step(self, step: Step) -> None:
         """Complete a step without training on it, because the script has left the loop above its microbatches."""
@@ -149,7 +155,8 @@ class StepDriver:
 
         A schedule may end with a rate of 0, so the last step's rates are kept for the extra steps that follow it.
         """
-        state, engine = self._loop.state, self._engine
+        state = self._loop.state
+        engine = self._engine
         if step.is_extra:
             return self._schedule_hold.holding(state.last_rates.get(str(step), ()))
         if step == engine.total_steps and not engine.sync.is_synchronous:

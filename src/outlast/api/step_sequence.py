@@ -62,11 +62,16 @@ class StepSequence:
         feed: BatchFeed | None,
         epochs: int | None,
     ) -> None:
-        self._loop, self._engine, self._driver, self._data_check = loop, loop.engine, driver, data_check
-        self._feed, self._epochs = feed, epochs
+        self._loop = loop
+        self._engine = loop.engine
+        self._driver = driver
+        self._data_check = data_check
+        self._feed = feed
+        self._epochs = epochs
         self.current: Step | None = None
         self.is_checking_data = self.is_repeating = self.is_stopping = False
-        self._steps, self._opened_at = self._generate(), time.monotonic()
+        self._steps = self._generate()
+        self._opened_at = time.monotonic()
 
     @property
     def interruption(self) -> BaseException | None:
@@ -124,14 +129,16 @@ class StepSequence:
             for step in self._data_check.first_step():
                 self.current = step
                 yield step
-            self.current, self.is_checking_data = None, False
+            self.current = None
+            self.is_checking_data = False
 
     def _run_step(self, plan: StepPlan) -> Iterator[Step]:
         """Open a step and yield it. Commit it when the script asks for the next."""
         if self._data_check:
             self._data_check.before_step()
         self.current = step = Step(plan.number)
-        step.is_extra, step.is_idle = plan.is_extra, plan.is_idle
+        step.is_extra = plan.is_extra
+        step.is_idle = plan.is_idle
         self._open(step)
         yield from self._driver.body(step, self._microbatches(step, plan))
         self.current = None
@@ -160,7 +167,8 @@ class StepSequence:
         An epoch's sample order may depend on such values. A process that enters an epoch in the middle therefore gets
         the values of the epoch's beginning first, fixes the order, and only then gets the current ones.
         """
-        tracker, feed = self._loop.tracker, self._feed
+        tracker = self._loop.tracker
+        feed = self._feed
         if not feed:
             tracker.restore()
             return
@@ -199,7 +207,8 @@ class StepSequence:
         engine.finish(mark_done=False)
         if not self._loop.verifier.needs_record or engine.ranks.any(engine.stop.must_abandon_step()):
             return
-        number, tracker = self._num_counted + 1, self._loop.tracker
+        number = self._num_counted + 1
+        tracker = self._loop.tracker
         if number > engine.total_steps or (tracker.loaded and tracker.restores_itself):  # only `_open` restores that
             return
 
@@ -221,7 +230,9 @@ class StepSequence:
 
     def _record_abandoned_step(self) -> None:
         """Write a stopped run's checkpoint, and record the loss of the open step's first microbatch, if it is known."""
-        engine, verifier, first = self._engine, self._loop.verifier, self._driver.microbatch_loops.first_result
+        engine = self._engine
+        verifier = self._loop.verifier
+        first = self._driver.microbatch_loops.first_result
         if engine.ranks.first(verifier.is_enabled and first is not None):
             engine.discard()
             engine.finish(mark_done=False)
@@ -264,7 +275,8 @@ class StepSequence:
 
     def _commit(self, plan: StepPlan) -> None:
         """Commit a synchronous step, once the script has applied its update."""
-        engine, state = self._engine, self._loop.state
+        engine = self._engine
+        state = self._loop.state
         if self._feed and engine.step + 1 < engine.total_steps:
             next_epoch, _ = self._feed.position(engine.step + 2)  # the engine hasn't counted the open step yet
             state.is_ending |= self.is_past_last_epoch(next_epoch)
@@ -286,7 +298,9 @@ class StepSequence:
 
     def is_last_of_epoch(self) -> bool:
         """Return whether the step whose body has just ended is the last of its epoch, or of the run."""
-        step, feed, engine = self.current, self._feed, self._engine
+        step = self.current
+        feed = self._feed
+        engine = self._engine
         assert step is not None and feed
         if step.is_extra or not step.settled or step.is_replaced or self.is_checking_data:
             return False
@@ -300,7 +314,8 @@ class StepSequence:
         Raises:
             UserError: Semi-synchronous training can't skip batches.
         """
-        step, feed = self.current, self._feed
+        step = self.current
+        feed = self._feed
         assert step is not None and feed
         if not self._engine.sync.is_synchronous:
             if not self.is_last_of_epoch():
@@ -324,7 +339,8 @@ class StepSequence:
             UserError: The step can't be committed.
             StorageError: The run continues, which only a new process can do.
         """
-        step, engine = self.current, self._engine
+        step = self.current
+        engine = self._engine
         assert step is not None
         is_semi_sync = not engine.sync.is_synchronous
         if is_semi_sync or (step.has_begun and not step.settled):

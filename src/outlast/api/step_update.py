@@ -43,8 +43,12 @@ class StepUpdate:
     """
 
     def __init__(self, loop: CustomLoop, runner: MicrobatchRunner, built_in: BuiltInObjects) -> None:
-        self._loop, self._engine, self._runner = loop, loop.engine, runner
-        self._changes, self._unapplied, self._feed = built_in.changes, built_in.unapplied, built_in.feed
+        self._loop = loop
+        self._engine = loop.engine
+        self._runner = runner
+        self._changes = built_in.changes
+        self._unapplied = built_in.unapplied
+        self._feed = built_in.feed
         self._unregistered_optimizers = UnregisteredOptimizerCheck(loop.objects)
         self.cleanup = ExitStack()
         self._last_results: dict[int, StepResult] = {}
@@ -64,7 +68,8 @@ class StepUpdate:
             is_first: Whether no earlier step had this phase.
         """
         sent = self._loop.accumulator.side_values()
-        cleared, self._batch_hash = sent[0].get(CLEARED, {}), sent[0].get(BATCH)
+        cleared = sent[0].get(CLEARED, {})
+        self._batch_hash = sent[0].get(BATCH)
         kinds = [values.get(KIND) for values in sent]
         factor = _sum_factor(sent, totals.tokens)
         step.values = self._script_values(sent, self._runner.hooks)
@@ -73,7 +78,8 @@ class StepUpdate:
                 f"warning: a loop over step {step} ran no backward pass. Unless it has skipped its batches on purpose, "
                 "call backward inside `for batch in step`, and pass int(step) where a library expects a number"
             )
-        step.loss, step.weight = totals.loss * factor, totals.tokens
+        step.loss = totals.loss * factor
+        step.weight = totals.tokens
         self._assign_gradient(step, totals, cleared, factor)
 
         result = StepResult(step.loss, step.weight, step.norm, totals.details["values"], num_computed)
@@ -85,7 +91,8 @@ class StepUpdate:
 
     def report(self, step: Step, plan: StepPlan, totals: Totals) -> None:
         """Record a step's loss, and emit its `commit` event unless it is an inner step or a replay of a peer's step."""
-        state, engine = self._loop.state, self._engine
+        state = self._loop.state
+        engine = self._engine
         if state.verifier.hashes_batch:
             engine.reproducibility.share_nondeterminism()
         if totals.tokens or not plan.is_inner:
@@ -111,7 +118,8 @@ class StepUpdate:
 
     def end(self, step: Step) -> None:
         """Keep the gradients that the script has neither applied nor cleared."""
-        objects, unapplied = self._loop.objects, self._unapplied
+        objects = self._loop.objects
+        unapplied = self._unapplied
         self._unregistered_optimizers.check(unapplied.stepped)
         scale, self._overflowed_scale = self._overflowed_scale, None
         if scale is not None and self._runner.loss_scaling.scale != scale:  # the scaler has skipped the optimizers
@@ -120,14 +128,18 @@ class StepUpdate:
 
     def _assign_gradient(self, step: Step, totals: Totals, cleared: dict[str, bool], factor: float) -> None:
         """Set each `p.grad` and `step.norm`, or `step.skipped` if the gradient can't be applied."""
-        loop, engine, scaling = self._loop, self._engine, self._runner.loss_scaling
+        loop = self._loop
+        engine = self._engine
+        scaling = self._runner.loss_scaling
         step.norm = math.nan
         if not totals.bad_microbatches:
             loop.accumulator.spread()
             step.norm = loop.gradients.assign(cleared, factor) / scaling.scale
         step.skipped = engine.skip_reason(totals, step.norm)
         if scaling.assign_overflows(is_flagged=bool(totals.bad_microbatches)) or (step.skipped and scaling.is_enabled):
-            step.skipped, step.norm, self._overflowed_scale = None, math.inf, scaling.scale
+            step.norm = math.inf
+            self._overflowed_scale = scaling.scale
+            step.skipped = None
         if step.skipped:
             engine.clear_gradients()  # optimizers skip parameters without a gradient
 
@@ -155,11 +167,13 @@ class StepUpdate:
         elif result.weight:
             self._last_results[phase] = result
         elif last := self._last_results.get(phase):  # other groups have all batches of an epoch's short last step
-            step.loss, step.norm = last.loss, last.norm
+            step.loss = last.loss
+            step.norm = last.norm
 
     def _enter_update(self, step: Step) -> None:
         """Mark the step as settled, and set up the missing gradients, the loss scaler and the RNGs for the update."""
-        loop, phase = self._loop, self._runner.phase
+        loop = self._loop
+        phase = self._runner.phase
         if self._changes:
             self._changes.after_microbatches()
         loop.gradients.fill_flat_buffers(bool(step.skipped))
@@ -185,7 +199,8 @@ class StepUpdate:
         This happens only in semi-synchronous training. The step repeats the last known result. A process that has none
         first yields the microbatches of one inner step.
         """
-        loop, phase = self._loop, self._runner.phase
+        loop = self._loop
+        phase = self._runner.phase
         result = self._last_results.get(phase) or (yield from self._estimate(step, loop.spec.microbatches))
         if result:
             self._show(step, result)
@@ -200,8 +215,10 @@ class StepUpdate:
 
         The step gets their result. If they haven't kept it, one microbatch for each rank is yielded to estimate it.
         """
-        loop, ranks = self._loop, self._engine.ranks
-        step.is_replaced, result = True, find_result(plan.peer_metadata, int(step))
+        loop = self._loop
+        ranks = self._engine.ranks
+        result = find_result(plan.peer_metadata, int(step))
+        step.is_replaced = True
         loop.accumulator.clear()  # which lends its memory to the zeros
         if ranks.any(result is None):
             result = yield from self._estimate(step, 1 if ranks.layout else min(ranks.size, loop.microbatches))
@@ -212,7 +229,9 @@ class StepUpdate:
 
     def _estimate(self, step: Step, count: int) -> Generator[Microbatch, None, StepResult | None]:
         """Yield a step's first microbatches, and return their result. Their gradient is discarded."""
-        loop, engine, runner = self._loop, self._engine, self._runner
+        loop = self._loop
+        engine = self._engine
+        runner = self._runner
         if loop.has_sequential_data:
             return None
         first = engine.sync.microbatch_number(step, 0) if engine.sync.is_synchronous else (step - 1) * loop.microbatches
@@ -222,7 +241,8 @@ class StepUpdate:
                 yield from runner.check_before_repeat(first + task.index)
                 yield from runner.accumulate(task, first + task.index, is_repeat=True)
 
-        totals, norm = (yield from reduce_phase(loop, count, compute, is_shared=False)), math.nan
+        totals = yield from reduce_phase(loop, count, compute, is_shared=False)
+        norm = math.nan
         if not totals.bad_microbatches:
             loop.accumulator.spread()
             norm = loop.gradients.assign({}) / runner.loss_scaling.scale
@@ -233,7 +253,9 @@ class StepUpdate:
     def _show(self, step: Step, result: StepResult, applied: Sequence[MicrobatchHook] = ()) -> None:
         """Set a step's attributes to a result. The hooks in `applied` get their records."""
         count = self._loop.spec.microbatches
-        step.loss, step.weight, step.norm = result.loss, result.weight * count // result.num_computed, result.norm
+        step.loss = result.loss
+        step.weight = result.weight * count // result.num_computed
+        step.norm = result.norm
         step.values = self._script_values(result.side_values(count), applied)
 
 

@@ -91,12 +91,17 @@ class Run:
         settings: ExitStack,
         accelerator: Any = None,
     ) -> None:
-        changes, feed = built_in.changes, built_in.feed
-        self._loop, self._engine, self._ranks, self._changes = loop, loop.engine, loop.engine.ranks, changes
+        changes = built_in.changes
+        feed = built_in.feed
+        self._loop = loop
+        self._engine = loop.engine
+        self._ranks = loop.engine.ranks
+        self._changes = changes
         self.group: int = loop.engine.events.common["group"]
         self.microbatches: int = loop.microbatches
         self.state: dict[str, Any] = built_in.user_values
-        self._unapplied, self._feed = built_in.unapplied, feed
+        self._unapplied = built_in.unapplied
+        self._feed = feed
         self._runner = runner = MicrobatchRunner(loop, built_in, check)
         for each in (o for o in built_in.in_order if isinstance(o, ScriptVariables)):
             each.on_copies = self._warn_of_copies
@@ -105,7 +110,8 @@ class Run:
         self._data_check = data_check = self._make_data_check(driver, check, check_data)
         self._sequence = sequence = StepSequence(loop, driver, data_check, feed, epochs)
         self._items = driver.map = ItemMapper(loop, sequence, checks=check is True)
-        self._num_steps, self._num_epochs = known_steps(loop.engine.total_steps), epochs
+        self._num_steps = known_steps(loop.engine.total_steps)
+        self._num_epochs = epochs
         self._epochs = None
         if feed:
             self._epochs = EpochLoop(loop, sequence, driver, feed, built_in.epoch_variables, lambda: self.is_leader)
@@ -113,7 +119,8 @@ class Run:
         self._verifies = bool(check) and (check_data or self.front_end.hashes_data)
         if changes:
             changes.log = loop.engine.log
-        self._until_exit, self._uses_gpu = settings.pop_all(), torch.cuda.is_initialized()
+        self._until_exit = settings.pop_all()
+        self._uses_gpu = torch.cuda.is_initialized()
         self._resumed_values: dict[str, Any] = {}
         self._has_accelerator = accelerator is not None
         if accelerator is not None:
@@ -273,7 +280,8 @@ class Run:
             if not (key in self.state and lacks_secret(value)):
                 self.state[key] = value
         self._resumed_values = {}
-        objects, training = self._loop.objects, self._engine.config.training
+        objects = self._loop.objects
+        training = self._engine.config.training
         device = self._ranks.device = device_of([objects.model, *objects.others])  # the script may have moved it
         if not self._uses_gpu:  # the current GPU stays, because loaded tensors were placed relative to it
             settings = use_script_device(
@@ -539,17 +547,20 @@ class Run:
 
     def _close(self, error: BaseException | None) -> Outcome:
         """Undo what entering the run has set up, and log the outcome of a run that `error` has ended."""
-        outcome, events = outcome_of(error), self._engine.events
+        outcome = outcome_of(error)
+        events = self._engine.events
         if isinstance(error, UserError) and outcome.code != EXIT_STOPPED:
             events.emit("refused", reason=outcome.reason)
-        launch_context.run_exit_code, launch_context.has_finished = outcome.code, outcome.code == EXIT_OK
+        launch_context.run_exit_code = outcome.code
+        launch_context.has_finished = outcome.code == EXIT_OK
         self._until_exit.close()
         events.emit("exit", code=outcome.code, step=self.step, reason=outcome.reason)
         events.close()
         return outcome
 
     def _finish(self) -> None:
-        engine, was_unfinished = self._engine, self._leads_after_end is None
+        engine = self._engine
+        was_unfinished = self._leads_after_end is None
         engine.discard()  # microbatches of a step that was left to the peers
         is_leader = engine.is_leader()
         fields = (

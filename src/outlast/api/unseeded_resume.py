@@ -44,7 +44,10 @@ class UnseededResume:
     def __init__(
         self, context: RunContext, objects: StatefulObjects, fingerprint: dict[str, Any], rehash: Callable[[bool], Any]
     ) -> None:
-        self._context, self._constants, self._init, self.is_waived = context, objects.constants.hashes, None, False
+        self._context = context
+        self._constants = objects.constants.hashes
+        self._init = None
+        self.is_waived = False
         if (digest := fingerprint.get(INITIAL_STATE)) and not UnseededResume.has_run and not context.ranks.layout:
             self._init = RandomInit.of(objects.model, objects.others, objects.front_end.hashes_data)
         UnseededResume.has_run = True
@@ -53,13 +56,15 @@ class UnseededResume:
         stored = context.ranks.first(self._stored_digest(theirs, ours.get(INITIAL_STATE)))
         if stored and self._init:
             self._init.adopt(context.run_dir)
-            fingerprint[INITIAL_STATE], self.is_waived = stored, True
+            fingerprint[INITIAL_STATE] = stored
+            self.is_waived = True
         elif self._init and digest and context.ranks.rank == 0 and (self._init.is_seeded or not theirs):
             self._init.prepare_record(digest, self._constants)
 
     def on_first_commit(self) -> None:
         """Record the initial weights, now that the run has accepted them."""
-        config, is_read_only = self._context.config, self._context.is_replay
+        config = self._context.config
+        is_read_only = self._context.is_replay
         if self._init and (config.checkpoint.enable or config.fault_tolerance.enable) and not is_read_only:
             self._init.record(self._context.run_dir)
 
@@ -73,7 +78,8 @@ class UnseededResume:
 
     def for_data_check(self, metadata: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return a checkpoint's metadata, as if from another command after a waiver: the data may be random too."""
-        origin, is_unseeded = metadata.get("origin"), self._init and not self._init.is_seeded
+        origin = metadata.get("origin")
+        is_unseeded = self._init and not self._init.is_seeded
         return (
             {**metadata, "origin": {**origin, "command": ""}} if self.is_waived and is_unseeded and origin else metadata
         )
@@ -87,7 +93,8 @@ class UnseededResume:
 
     def _stored_digest(self, stored: Mapping[str, Any], digest: str | None) -> str | None:
         """Return the digest of the stored run's initial state if it differs and may be waived, or else log why not."""
-        context, is_same = self._context, stored.get(INITIAL_STATE) in (None, digest)
+        context = self._context
+        is_same = stored.get(INITIAL_STATE) in (None, digest)
         if not self._init or is_same or is_allowed(INITIAL_STATE, context.config.checkpoint.allow_change):
             return None
         if names := changed_constants(context.run_dir, self._constants):

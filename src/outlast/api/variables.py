@@ -43,7 +43,8 @@ class Namespace:
                 "attribute such as args.lr to a variable first"
             )
         self._cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
-        self._globals, self.names = function.__globals__, (*self._cells, *function.__code__.co_names)
+        self._globals = function.__globals__
+        self.names = (*self._cells, *function.__code__.co_names)
 
     def read(self) -> dict[str, Any]:
         """Return the values of the variables that are assigned."""
@@ -106,7 +107,9 @@ class ScriptVariables:
 
     def forget(self) -> None:
         """Stop tracking all variables."""
-        self._namespace, self._loaded, self._copies = Namespace(None), None, {}
+        self._namespace = Namespace(None)
+        self._loaded = None
+        self._copies = {}
 
     def state_dict(self) -> dict[str, Any]:
         """Return the variables, and the copies that the positions of a step have."""
@@ -115,7 +118,8 @@ class ScriptVariables:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Hold stored values until `bind` is called, because the script may still run code that initializes them."""
-        self._loaded, self._copies = dict(state["values"]), dict(state["copies"])
+        self._loaded = dict(state["values"])
+        self._copies = dict(state["copies"])
 
     def begin_step(self) -> None:
         """Forget which tensors had an autograd graph in the previous step."""

@@ -83,7 +83,9 @@ class CustomLoop(Workload):
             recheck_after_heal=recheck_after_heal,
             keeps_position=keeps_position,
         )
-        self.microbatches, self._seed, self._recheck_rate = microbatches, seed, recheck_rate
+        self.microbatches = microbatches
+        self._seed = seed
+        self._recheck_rate = recheck_rate
         self.objects = objects
         self.is_inspected = False
         """Whether a replay examines the current step; see `Microbatch.report_own_mean`."""
@@ -101,7 +103,9 @@ class CustomLoop(Workload):
         self.engine = Engine(config, events, ranks, make_coordinator)
         self.log_once = functools.cache(lambda text: logger.warning(text) if ranks.rank == 0 else None)
         self.state = CustomLoopState(self.engine, objects, microbatches, seed, may_reopen, frees)
-        self.gradients, self.tracker, self.verifier = self.state.gradients, self.state.tracker, self.state.verifier
+        self.gradients = self.state.gradients
+        self.tracker = self.state.tracker
+        self.verifier = self.state.verifier
         self.side_effects = SideEffects(self.tracker)
         self.microbatch_effects = MicrobatchEffects(self.tracker, self.side_effects)
         self.engine.attach(

@@ -39,7 +39,8 @@ class Attendance:
     """Which groups took part in a run's commits, according to any of them."""
 
     def __init__(self, run: RecordedRun) -> None:
-        self._run, self._lighthouses = run, [r for r in run.launcher if isinstance(r, Lighthouse)]
+        self._run = run
+        self._lighthouses = [r for r in run.launcher if isinstance(r, Lighthouse)]
         self._absences: dict[tuple[str, str], Absence] = {}
         """The absences by the member's name and the attempt that was committed without it."""
         self._last_commits: dict[str, Committed] = {}
@@ -59,14 +60,17 @@ class Attendance:
         known = {a.name for a in self._absences.values() if a.t <= commit.t <= a.ended_at}
         known |= {*commit.holders, *(quorum.members if quorum else ())}
         for x in (x for x in running if x.name not in known and x.last_t > commit.t):
-            last, end = x.latest(Committed, commit.t), x.first(Exit)
+            last = x.latest(Committed, commit.t)
+            end = x.first(Exit)
             has_left = x.first(Undo) or (end and end.code == EXIT_STOPPED)  # and only its clock is ahead
             if last and last.holders and new.name not in last.holders and not has_left:
                 back_at = next((c.t for c in x.after(Committed, commit.t) if len(c.holders) > 1), math.inf)
                 self._absences[x.name, commit.attempt] = Absence(x.name, last.t, last.step + 1, commit, back_at)
 
     def _observe(self, observer: Incarnation) -> None:
-        seen_at, absent, quorum = dict[str, float](), dict[str, Absence](), ()
+        seen_at = dict[str, float]()
+        absent = dict[str, Absence]()
+        quorum = ()
         for r in observer.select(Heal, Quorum, Plan, Committed):
             match r:
                 case Heal():  # the observer has missed steps itself
@@ -91,8 +95,10 @@ class Attendance:
         by_number: dict[int, dict[str, Absence]] = {}
         for absence in self._absences.values():
             assert absence.commit
-            name, number = absence.name, _number(absence.commit)
-            last, own = self._last_commits.get(name), self._run.by_name.get(name)
+            name = absence.name
+            number = _number(absence.commit)
+            last = self._last_commits.get(name)
+            own = self._run.by_name.get(name)
             if absence.ended_at == math.inf and last and _number(last) > number:  # back after these peers had left
                 absence.ended_at = ((own.first_after(Committed, absence.commit.t) if own else None) or last).t
             opposite = next((a for a in by_name.get(absence.commit.life, ()) if _is_rival(a, name, number)), None)
@@ -128,7 +134,8 @@ class Attendance:
         reached = _number(newest.commits[-1]) if newest else 0
         successors = {x.group: x for x in run.incarnations}
         for name in sorted(run.by_name.keys() | (self._last_commits.keys() if run.is_uploaded else set())):
-            own, last = run.by_name.get(name), self._last_commits.get(name)
+            own = run.by_name.get(name)
+            last = self._last_commits.get(name)
             t = max(own.last_t if own else 0.0, last.t if last else 0.0)
             is_replaced = own and (successor := successors[own.group]) is not own and successor.first_t >= own.last_t
             # If the group were still training, the commits of a group that started later would name it.

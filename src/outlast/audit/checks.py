@@ -255,7 +255,9 @@ def _check_microbatch_data(run: RecordedRun) -> Iterator[Finding]:
     """Check that a microbatch's samples and data depend only on its step and index, not on the group."""
     if run.reference is None:
         return
-    per_step, size, skipped = run.reference.units, run.reference.unit_samples, run.skipped_batches
+    per_step = run.reference.units
+    size = run.reference.unit_samples
+    skipped = run.skipped_batches
     hashes_vary = run.nondeterminism and run.reference.is_script  # whose hashes cover the losses
     for computed in run.microbatches.values():
         first: dict[int, Unit] = {}
@@ -307,7 +309,8 @@ def check_coverage(run: RecordedRun) -> Iterator[Finding]:
     for before, commit in pairwise(run.final_commits.values()):
         if commit.step != before.step + 1 or not (before.batches and commit.batches):
             continue
-        (last_epoch, _, stop), (epoch, start, _) = before.batches, commit.batches
+        (last_epoch, _, stop) = before.batches
+        (epoch, start, _) = commit.batches
         if (epoch, start) != (last_epoch, stop) and not (epoch > last_epoch and start == 0):
             text = (
                 f"step {commit.step} began at batch {start} of epoch {epoch}: expected batch {stop} of epoch "
@@ -369,7 +372,8 @@ def _first_mismatch(run: RecordedRun, records: Sequence[Compared], field: str) -
         return None
     firsts: dict[Versions, Compared] = {}
     for record in records:
-        versions, b = run.by_name[record.life].versions, _value(record, field)
+        versions = run.by_name[record.life].versions
+        b = _value(record, field)
         for first_versions, first in firsts.items():
             a = _value(first, field)
             if field == "lineage" and (None in (a, b) or _num_ranks(run, record) != _num_ranks(run, first)):

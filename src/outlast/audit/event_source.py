@@ -44,7 +44,8 @@ def open_run(
     Raises:
         UserError: The run has no readable events.
     """
-    now, files = time.time(), fetch_event_files(run)
+    now = time.time()
+    files = fetch_event_files(run)
     for other in others:
         if not (more := fetch_event_files(other)):
             raise DataError(f"{other}/events: no events found; check that {other} is a run directory")

@@ -203,9 +203,11 @@ def _mark_ended(disruptions: Iterable[Disruption], t: float) -> None:
 
 def _losses(run: RecordedRun, recorded: dict[str, Disruption], exit_codes: dict[str, int]) -> Iterator[Disruption]:
     """Yield the groups' absences, except those that a member's last `recorded` disruption or its exit explains."""
-    attendance, ended = Attendance(run), {*exit_codes, *(name for name, d in recorded.items() if d.kind != "stop")}
+    attendance = Attendance(run)
+    ended = {*exit_codes, *(name for name, d in recorded.items() if d.kind != "stop")}
     for absence in attendance.absences():
-        cause, is_final = recorded.get(absence.name), absence.ended_at == math.inf
+        cause = recorded.get(absence.name)
+        is_final = absence.ended_at == math.inf
         if cause and (cause.kind == "stop" or (is_final and not _outlived(cause, absence))):
             continue
         if is_final:
@@ -238,11 +240,13 @@ def _outages(run: RecordedRun, losses: list[Disruption]) -> list[Disruption]:
                 if current is None and not any(d.incarnation is x and d.t <= r.t <= d.ended_at for d in losses):
                     periods.append(current := Disruption("bucket", r.t, x.group, ended_at=x.last_t))
             elif current and (isinstance(r, Bucket) or (isinstance(r, Checkpoint) and r.action == "store_recovered")):
-                current.ended_at, current = r.t, None
+                current.ended_at = r.t
+                current = None
     merged: list[Disruption] = []
     for period in sorted(periods, key=lambda d: d.t):
         if merged and period.t < merged[-1].ended_at:
-            merged[-1].group, merged[-1].ended_at = None, max(merged[-1].ended_at, period.ended_at)
+            merged[-1].ended_at = max(merged[-1].ended_at, period.ended_at)
+            merged[-1].group = None
         else:
             merged.append(period)
     return merged

@@ -77,9 +77,11 @@ def find_incidents(
     """
     if not run.incarnations:
         return ()
-    timeline, began = Timeline(run), run.first_t
+    timeline = Timeline(run)
+    began = run.first_t
     _note_absences(timeline, disruptions)
-    death_times, redone = _death_times(disruptions), RedoneWork(timeline)
+    death_times = _death_times(disruptions)
+    redone = RedoneWork(timeline)
     incidents: list[Incident] = []
     explained = [*_join_and_leave_spans(timeline)]
 
@@ -92,7 +94,8 @@ def find_incidents(
         if history:
             redone_units, never_sent = history.cost(disruption)
         else:
-            redone_units, never_sent = redone.count(disruption, incident.step), None
+            redone_units = redone.count(disruption, incident.step)
+            never_sent = None
         incidents.append(replace(incident, redone_units=redone_units, never_sent=never_sent))
 
     lighthouses = [record for record in run.launcher if isinstance(record, Lighthouse)]
@@ -123,7 +126,9 @@ def _death_times(disruptions: Iterable[Disruption]) -> dict[int | None, list[flo
 def _join_incident(timeline: Timeline, disruption: Disruption, began: float) -> tuple[Incident, float]:
     """Measure how a new group has delayed the others. Return the incident, and the time until which it lasted."""
     incarnation = timeline.next_incarnation(disruption.group, disruption.t)
-    begin, until, gap = disruption.t, disruption.t, None
+    begin = disruption.t
+    until = disruption.t
+    gap = None
     if incarnation is not None:
         begin, until = _joining_span(incarnation)
         gap, _ = _commit_gap(_others(timeline, disruption, begin, until), begin, until)
@@ -279,7 +284,8 @@ def _lighthouse_recovery(timeline: Timeline, disruption: Disruption) -> tuple[Re
 
 def _group_recovery(timeline: Timeline, disruption: Disruption) -> tuple[Record | None, Plan | None]:
     """Return the earliest record in which a survivor misses a lost group, and the first plan without that group."""
-    since, lost = disruption.since, disruption.incarnation
+    since = disruption.since
+    lost = disruption.incarnation
     if lost is None:
         return None, None
     survivors = [x for x in _others(timeline, disruption, since, since) if _plan_includes(x, since, lost.name)]
@@ -320,7 +326,8 @@ def _next_plan(incarnation: Incarnation, after: float, without: str | None = Non
 
 def _standstill_s(timeline: Timeline, disruption: Disruption) -> float | None:
     """Return for how long no group had committed when training continued after a disruption, or None if it hasn't."""
-    t, ended = disruption.t, disruption.ended_member
+    t = disruption.t
+    ended = disruption.ended_member
 
     def first_commit(incarnation: Incarnation) -> Committed | None:
         # Groups that end together report their last step at slightly different times.
@@ -337,7 +344,8 @@ def _commit_gap(incarnations: Iterable[Incarnation], begin: float, end: float) -
     Returns the longest interval between two commits of one group that overlaps the span (None if there is none), and
     the time at which the last overlapping interval ends.
     """
-    longest, until = None, -math.inf
+    longest = None
+    until = -math.inf
     for incarnation in incarnations:
         commits = incarnation.commits
         for previous, commit in pairwise(iter_from(commits, max(0, count_until(commits, begin) - 1))):

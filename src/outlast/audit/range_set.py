@@ -39,7 +39,8 @@ class RangeSet(Set[int]):
         """Return the difference of two sets, without expanding their ranges."""
         spans: list[tuple[int, int]] = []
         for first, end in self.spans():
-            low, high = bisect_right(other._bounds, first), bisect_right(other._bounds, end - 1)
+            low = bisect_right(other._bounds, first)
+            high = bisect_right(other._bounds, end - 1)
             cuts = [first, *other._bounds[low:high], end][low % 2 :]  # `first` is in `other` if `low` is odd
             spans += zip(cuts[::2], cuts[1::2], strict=False)
         return RangeSet.from_spans(spans)

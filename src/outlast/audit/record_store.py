@@ -57,7 +57,9 @@ class _Block(Generic[R]):
     __slots__ = ("data", "first_t", "kind", "life", "steps")
 
     def __init__(self, records: Sequence[R]) -> None:
-        self.kind, self.life, self.first_t = type(records[0]), records[0].life, records[0].t
+        self.kind = type(records[0])
+        self.life = records[0].life
+        self.first_t = records[0].t
         columns = {name: list(map(attrgetter(name), records)) for name in event_fields(self.kind)}
         self.steps = RangeSet(columns.get("step", ()))
         text = json.dumps(columns, separators=(",", ":"), default=_encode_set, check_circular=False)
@@ -74,7 +76,8 @@ class _UnpackedBlock(Generic[R]):
         for name in columns.keys() & {"by", "held", "work", "batches"}:
             read, _ = event_fields(block.kind)[name]
             columns[name] = map(read, columns[name])
-        names, rows = ("life", *columns), zip(repeat(block.life), *columns.values())
+        names = ("life", *columns)
+        rows = zip(repeat(block.life), *columns.values())
         self.records = [new_record(block.kind, zip(names, row, strict=True)) for row in rows]
 
     @cached_property

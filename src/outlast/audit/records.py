@@ -490,7 +490,8 @@ def read_record(event: Mapping[str, Any]) -> tuple[Record, int] | None:
         raise ValueError(f"has format version {event.get('v')!r}; this version of outlast reads {VERSION}")
     if kind in LAUNCHER_KINDS:
         return _build_record(LAUNCHER_KINDS[kind], event, ""), -1
-    group, life = read_field(event, "group", event_checks.count), read_field(event, "life", string)
+    group = read_field(event, "group", event_checks.count)
+    life = read_field(event, "life", string)
     is_round = kind == "commit" and "round" in event
     return _build_record(Round if is_round else GROUP_KINDS[kind], event, sys.intern(f"g{group}:{life}")), group
 

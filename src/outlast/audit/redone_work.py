@@ -16,7 +16,8 @@ class RedoneWork:
     """
 
     def __init__(self, timeline: Timeline) -> None:
-        self._timeline, self._run = timeline, timeline.run
+        self._timeline = timeline
+        self._run = timeline.run
         self._changes = run_changes(self._run)
         self._counted = Counter[tuple[str, int]]()
         """The microbatches that have been attributed so far, by member and step."""
@@ -45,7 +46,8 @@ class RedoneWork:
 
     def _count_rollback(self, undo: Undo) -> int:
         """Count the commits that a rollback has discarded, and the step that it has interrupted."""
-        run, total = self._run, 0
+        run = self._run
+        total = 0
         for step in (step for step in run.commits if step > undo.step):
             if discarded := [c for c in run.commits[step] if _started_before(run.by_name[c.life], undo.t)]:
                 total += sum(self._take(name, step, len(held)) for name, held in discarded[-1].holders.items())

@@ -271,7 +271,8 @@ def _yes_no(value: bool | None) -> str:
 
 
 def _describe_comparison(comparison: Comparison, audits: list[Audit]) -> str:
-    d, is_semisync = comparison.difference, all(a.rounds for a in audits)
+    d = comparison.difference
+    is_semisync = all(a.rounds for a in audits)
     noun = "round" if is_semisync else "step"
     if d is not None and is_semisync and d.field == "groups" and d.step:
         losses = " and ".join("none" if a.final_loss is None else f"{a.final_loss:.4f}" for a in audits)

@@ -40,7 +40,8 @@ class Incarnation(RecordLog):
 
     def __init__(self, name: str, group: int, cache: BlockCache, records: Iterable[Record] = ()) -> None:
         super().__init__(cache, records)
-        self.name, self.group = name, group
+        self.name = name
+        self.group = group
 
     def first(self, kind: type[R]) -> R | None:
         """Return this group process's first event record of type `kind`, or None."""

@@ -188,7 +188,8 @@ def _check_commits_agree(history: RoundHistory) -> Iterator[Finding]:
     for c in history.run.all(Round):
         other = first.setdefault(c.attempt, c)
         for name, invariant in AGREED_FIELDS.items():
-            expected, actual = _display_value(other, name), _display_value(c, name)
+            expected = _display_value(other, name)
+            actual = _display_value(c, name)
             if not bitwise_equal(expected, actual):
                 text = f"round {c.round}: {name} is {expected!r} in {other.life}'s commit and {actual!r} in {c.life}'s"
                 yield Finding(c.round, invariant, text)
@@ -224,7 +225,8 @@ def _check_work_units(history: RoundHistory) -> Iterator[Finding]:
     if history.is_truncated or total is None or not history.final_rounds:
         return
     last = history.final_rounds[-1].round
-    seen, expected = union(committed), RangeSet.from_spans([(history.first_unit, total)])
+    seen = union(committed)
+    expected = RangeSet.from_spans([(history.first_unit, total)])
     if excess := seen.without(RangeSet.from_spans([(0, total)])):
         yield Finding(last, "units", f"microbatches {excess} were committed, but the run has only {total}")
     if repeated := seen.without(excess).without(expected):
@@ -278,7 +280,8 @@ def _check_data(history: RoundHistory) -> Iterator[Finding]:
     for segment in history.segments:
         numerics = segment.incarnation.versions.numerics
         for position, u in enumerate(segment.units, segment.first_unit):
-            number, size = segment.unit_index(u), segment.incarnation.unit_samples
+            number = segment.unit_index(u)
+            size = segment.incarnation.unit_samples
             if u.samples != (number * size, (number + 1) * size):
                 text = f"{u.life} computed samples [{u.samples[0]}, {u.samples[1]}): expected a microbatch of {size}"
                 yield Finding(0, "samples", text)
@@ -312,7 +315,8 @@ def _check_contributions(history: RoundHistory) -> Iterator[Finding]:
             contributed.add((c.node_id, name))
             if history.run.lacks_events(name, c.round, "round"):
                 continue
-            listed, weight = c.holders.get(name, RangeSet()), c.weight_of(name)
+            listed = c.holders.get(name, RangeSet())
+            weight = c.weight_of(name)
             if listed != contribution.done or contribution.repeats:
                 done = to_ranges([*contribution.done, *contribution.repeats])
                 text = f"{name} trained on microbatches {done or 'none'} in round {c.round}"
@@ -348,7 +352,8 @@ def _check_fragments(history: RoundHistory) -> Iterator[Finding]:
         sent = [history.to_common_units(s.round.life, s.sent) for s in contributions]
         for contribution, repeats in zip(contributions, _find_repeats(sent), strict=True):
             if repeats:
-                c, twice = contribution.round, union(repeats.values())
+                c = contribution.round
+                twice = union(repeats.values())
                 which = f"rounds {contributions[next(iter(repeats))].round.round} and {c.round}"
                 text = f"fragment {fragment} received the update from microbatches {twice} twice, in {which}"
                 yield Finding(c.round, "weights", text)

@@ -130,7 +130,8 @@ class RoundHistory:
         """The number of those microbatches that the run has trained on synchronously, before its first round."""
         changes = [*self.run.all(Change), *(r for r in self.run.launcher if isinstance(r, Change))]
         switches = [c for c in changes if SEMI_SYNC_METHOD in c.changes and not c.changes[SEMI_SYNC_METHOD][0]]
-        start, total = self.current_start, self.total_units
+        start = self.current_start
+        total = self.total_units
         return total // start.steps * max(switches, key=lambda c: c.t).step if switches and start and total else 0
 
     @cached_property
@@ -244,7 +245,8 @@ class _Replay:
     """Reads one group process's events in order, to find what it trained on and sent in each round."""
 
     def __init__(self, incarnation: Incarnation, rounds: Mapping[int, list[Round]]) -> None:
-        self.incarnation, self.rounds = incarnation, rounds
+        self.incarnation = incarnation
+        self.rounds = rounds
         self.segments: list[Segment] = []
         self.num_units = 0
         self.begin()
@@ -270,7 +272,8 @@ class _Replay:
                     self.tokens.append(r.tokens)
                     self.num_units += 1
                 case Fragment():
-                    self.captured, self.captured_at = r, len(self.indices)
+                    self.captured_at = len(self.indices)
+                    self.captured = r
                 case Round():
                     self.commit(self.deduplicate(r))
                 case Start() | Heal() | Checkpoint(action="load") | Plan(drop=True):
@@ -295,10 +298,13 @@ class _Replay:
         is_counted = captured is not None and captured.finite and not c.excludes(self.incarnation.name)
         part = slice(self.sent.get(c.fragment, 0), self.captured_at if is_counted else 0)
         indices = self.indices[self.committed :]
-        done, weight = RangeSet(indices), sum(self.tokens[part]) if captured else None
+        done = RangeSet(indices)
+        weight = sum(self.tokens[part]) if captured else None
         repeats = tuple((Counter(indices) - Counter(done)).elements()) if len(done) < len(indices) else ()
         self.current.contributions.append(Contribution(c, done, RangeSet(self.indices[part]), weight, repeats))
-        self.sent[c.fragment], self.committed, self.captured = self.captured_at, len(self.indices), None
+        self.sent[c.fragment] = self.captured_at
+        self.committed = len(self.indices)
+        self.captured = None
         if captured and not is_counted:
             self.end(c.t)  # the update was excluded, so the group reset to the outer weights
 
@@ -312,7 +318,8 @@ class _Replay:
             if peer_commit := next(candidates, None):
                 self.commit(peer_commit)
         if self.indices or self.current.contributions:
-            self.current.ended, self.current.num_units = t, len(self.indices)
+            self.current.num_units = len(self.indices)
+            self.current.ended = t
             self.segments.append(self.current)
         self.begin()
 

@@ -256,7 +256,8 @@ def _with_warm_up(result: Audit, warm_up: Audit) -> Audit:
 
 def _audit_rounds(history: RoundHistory) -> Audit:
     """Audit a semi-synchronous run."""
-    findings, logged = rounds.find_violations(history), rounds.digests(history)
+    findings = rounds.find_violations(history)
+    logged = rounds.digests(history)
     last = history.final_rounds[-1].step if history.final_rounds else 0
     counted = ((s, history.committed_units(s)) for s in history.segments)
     useful = (u for s, counts in counted for u in s.units if s.unit_index(u) in counts)
@@ -362,7 +363,8 @@ def _describe_change(change: Change) -> str:
 
 def compare(a: Audit, b: Audit) -> Comparison:
     """Check whether two runs have the same config and bitwise identical results for the steps they share."""
-    versions_a, versions_b = _versions(a), _versions(b)
+    versions_a = _versions(a)
+    versions_b = _versions(b)
     versions = {step: (versions_a[step], versions_b[step]) for step in versions_a.keys() & versions_b.keys()}
     other_numerics = {step for step, (x, y) in versions.items() if (x.numerics, x.digests) != (y.numerics, y.digests)}
     common_digests = sorted((a.digests.keys() & b.digests.keys()) - other_numerics)
@@ -393,7 +395,8 @@ def _versions(a: Audit) -> dict[int, Versions]:
 
 
 def _config_difference(a: Audit, b: Audit) -> Difference | None:
-    config_a, config_b = {**UNSAID, **a.trajectory}, {**UNSAID, **b.trajectory}
+    config_a = {**UNSAID, **a.trajectory}
+    config_b = {**UNSAID, **b.trajectory}
     if numerics_version(config_a) != numerics_version(config_b):
         return next((Difference(0, key, *values) for key, values in differences(config_a, config_b).items()), None)
     for key in {ROUNDED_BATCHES, *DATASET_ENTRIES}.intersection(ignored_entries(config_a, config_b)):
@@ -413,7 +416,8 @@ def _history(run: RecordedRun) -> Iterator[Step]:
 
 def _count_work(recorded: RecordedRun, kept: RecordedRun) -> tuple[int, float]:
     """Return the number of microbatches that were computed in vain, and the seconds spent on those that were `kept`."""
-    redone, useful_s = 0, list[float]()
+    redone = 0
+    useful_s = list[float]()
     for step in recorded.microbatches:
         redone += len(computed := recorded.computed(step))
         if commit := kept.final_commits.get(step):

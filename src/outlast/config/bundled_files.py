@@ -25,7 +25,8 @@ def config_name(file: str | Path) -> str:
 
 def missing_config_hint(missing: str | Path) -> str:
     """Return a hint for the error message about a missing config file."""
-    path, known = Path(missing), bundled_configs()
+    path = Path(missing)
+    known = bundled_configs()
     name = path.parent.name if path.name == "config.toml" else path.stem
     matches = [name] if name in known else difflib.get_close_matches(name, known, 1, 0.6)
     if matches:

@@ -33,7 +33,8 @@ def load_class(setting: str, spec: str, base: type[T], package: str = "") -> typ
     match = re.fullmatch(r"(\w+(?:\.\w+)*):(\w+)", spec)
     if not match:
         raise ConfigError(f"{context}: expected module:Class, for example my_trainer:MyTrainer")
-    module, name = _import(context, match[1]), match[2]
+    module = _import(context, match[1])
+    name = match[2]
     cls = getattr(module, name, None)
     if cls is None:
         subclasses = [n for n, c in vars(module).items() if isinstance(c, type) and issubclass(c, base)]

@@ -29,7 +29,8 @@ class UnknownArgumentError(ConfigError):
 
     def __init__(self, message: str, argument: str = "", closest: str = "") -> None:
         super().__init__(message)
-        self.argument, self.closest = argument, closest
+        self.argument = argument
+        self.closest = closest
 
 
 @dataclass(frozen=True)

@@ -82,17 +82,21 @@ class LaunchContext:
 
     def adopt(self, plan: RankPlan) -> None:
         """Make this process follow a plan."""
-        self.plan, self.holds_run_lock = plan, self.holds_run_lock or plan.placement is not None
+        self.plan = plan
+        self.holds_run_lock = self.holds_run_lock or plan.placement is not None
         if plan.program:
             plan.options.export()
 
     def decide_training(self, arguments: Mapping[str, Any]) -> Decision:
         """Decide the settings of the current training, from the plan and the arguments of `outlast.run`."""
-        values, origins = dict(leaf_values(self.config)), dict(self.plan.origins)
+        values = dict(leaf_values(self.config))
+        origins = dict(self.plan.origins)
         if self.run_dir:
-            values["job.run_dir"], origins["job.run_dir"] = str(self.run_dir), Origin.LAUNCHER
+            values["job.run_dir"] = str(self.run_dir)
+            origins["job.run_dir"] = Origin.LAUNCHER
         if self.training > 1:  # the flag names a step of the first
-            values["checkpoint.load_step"], origins["checkpoint.load_step"] = -1, Origin.DEFAULT
+            values["checkpoint.load_step"] = -1
+            origins["checkpoint.load_step"] = Origin.DEFAULT
         planned = [Candidate(key, value, origins.get(key, Origin.DEFAULT)) for key, value in values.items()]
         return decide([*(each for each in planned if each.value is not None), *argument_candidates(arguments)])
 

@@ -112,7 +112,9 @@ def take_config_file(args: Sequence[str]) -> tuple[str | None, list[str]]:
     Raises:
         ConfigError: `--config` has no value.
     """
-    file, rest, remaining = None, [], list(args)
+    file = None
+    rest = []
+    remaining = list(args)
     while remaining:
         arg = remaining.pop(0)
         if arg == "--config":
@@ -132,7 +134,9 @@ def with_long_names(args: Sequence[str]) -> list[str]:
     Raises:
         ConfigError: `--allow-change` has no value.
     """
-    out, allowed, remaining = [], [], list(args)
+    out = []
+    allowed = []
+    remaining = list(args)
     while remaining:
         flag, eq, value = remaining.pop(0).partition("=")
         if flag in ("--allow-change", "--allow_change"):  # may be repeated

@@ -38,7 +38,8 @@ def render_reference() -> str:
     out = [_HEAD]
     for section in dataclasses.fields(default):
         part = getattr(default, section.name)
-        hints, descriptions = typing.get_type_hints(type(part)), field_descriptions(type(part))
+        hints = typing.get_type_hints(type(part))
+        descriptions = field_descriptions(type(part))
         out += [f"## [{section.name}]", "", inspect.getdoc(type(part)) or "", ""]
         if scope := _describe_scope(section.name, [f.name for f in dataclasses.fields(part)]):
             out += [scope, ""]

@@ -170,7 +170,8 @@ class Settings:
         The run directory is omitted because it may move, and so are one-time settings and secrets. Paths are made
         absolute, so that the run can be resumed from any working directory.
         """
-        store, bucket = absolute_location(self.checkpoint.store), absolute_location(self.fault_tolerance.bucket)
+        store = absolute_location(self.checkpoint.store)
+        bucket = absolute_location(self.fault_tolerance.bucket)
         ft = self.fault_tolerance
         if ft.public_address:  # the next host has another address and other ports
             ft = dataclasses.replace(ft, public_address="", port_range="")
@@ -209,9 +210,11 @@ def from_values(cls: type[Any], values: Mapping[str, Any], prefix: str = "") -> 
     Raises:
         ConfigError: A field has neither a value nor a default.
     """
-    arguments, kinds = dict[str, Any](), typing.get_type_hints(cls)
+    arguments = dict[str, Any]()
+    kinds = typing.get_type_hints(cls)
     for f in (f for f in dataclasses.fields(cls) if f.init):
-        key, kind = prefix + f.name, kinds[f.name]
+        key = prefix + f.name
+        kind = kinds[f.name]
         is_section = isinstance(kind, type) and dataclasses.is_dataclass(kind)
         is_required = f.default is f.default_factory is dataclasses.MISSING
         if key in values:
@@ -229,7 +232,8 @@ def from_values(cls: type[Any], values: Mapping[str, Any], prefix: str = "") -> 
 def _with_fields(part: Any, values: Mapping[str, Any], prefix: str) -> Any:
     changes = dict[str, Any]()
     for f in dataclasses.fields(part):
-        key, current = prefix + f.name, getattr(part, f.name)
+        key = prefix + f.name
+        current = getattr(part, f.name)
         if dataclasses.is_dataclass(current) and not prefix:
             changes[f.name] = _with_fields(current, values, f"{key}.")
         elif key in values:

@@ -17,7 +17,8 @@ DROP_IN_TRAIN = "outlast.titan.train"
 TORCHFT_EXPERIMENT = "torchtitan.experiments.torchft"
 TORCHFT_TRAINER = f"{TORCHFT_EXPERIMENT}.trainer"
 FRAGMENTS = "module_fqns_per_model_fragment"
-_SECTION, _PREFIX = "--fault_tolerance.", "--outlast."
+_SECTION = "--fault_tolerance."
+_PREFIX = "--outlast."
 _SWITCHES = ("enable", "should_quantize", "use_async_quorum", "error_feedback")
 _SHARD_DEGREE = "parallelism.data_parallel_shard_degree"
 _SHARED_SETTINGS = tuple(
@@ -57,7 +58,10 @@ def split_arguments(args: Sequence[str]) -> TorchtitanArgs:
     Raises:
         ConfigError: A `--fault_tolerance.*` flag has no value.
     """
-    torchtitan, values, outlast, pending = list[str](), dict[str, str](), list[str](), list(args)
+    torchtitan = list[str]()
+    values = dict[str, str]()
+    outlast = list[str]()
+    pending = list(args)
     while pending:
         flag, equals, text = (arg := pending.pop(0)).partition("=")
         name = f"--{flag[2:].replace('-', '_')}" if flag.startswith("--") else ""
@@ -115,7 +119,8 @@ def check_outlast_options(options: Sequence[str]) -> None:
     Raises:
         ConfigError: An option is torchtitan's, or a setting that only the built-in trainer would use.
     """
-    sources, ambiguous = Sources.from_args(options), list[str]()
+    sources = Sources.from_args(options)
+    ambiguous = list[str]()
     for flag in sources.flags:
         if flag.name == "module" or flag.key(SCRIPT_TYPES) in (_SHARD_DEGREE, *IGNORED_SETTINGS):
             raise _misplaced(flag.typed)

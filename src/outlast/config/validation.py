@@ -133,7 +133,8 @@ def _check_ports(f: FaultToleranceSettings) -> None:
 
 def _check_semi_sync(c: Settings) -> None:
     """Reject semi-synchronous settings that conflict with each other or would be ignored."""
-    f, o = c.fault_tolerance, c.outer_optimizer
+    f = c.fault_tolerance
+    o = c.outer_optimizer
     _check_sparsity(f)
     if not f.semi_sync_method:
         _check_synchronous(f, o)

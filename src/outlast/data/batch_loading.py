@@ -41,7 +41,8 @@ def isolated_rng() -> Iterator[None]:
 
     The thread count affects rounding, so a batch would otherwise depend on the process that loads it.
     """
-    rng, threads = RngState(), torch.get_num_threads()
+    rng = RngState()
+    threads = torch.get_num_threads()
     try:
         if threads != 1:
             torch.set_num_threads(1)

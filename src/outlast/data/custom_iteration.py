@@ -57,9 +57,11 @@ def is_per_batch(loader: "DataLoader[Any]", load: Callable[[int], list[Any]]) ->
     """
     if needs_own_iterator(loader):
         return False
-    batches, generators = load(PROBED_BATCHES), find_generators(loader)
+    batches = load(PROBED_BATCHES)
+    generators = find_generators(loader)
     parts = [part for part in (loader, *vars(loader).values()) if type(getattr(part, "__dict__", None)) is dict]
-    saved, states = [(vars(part), dict(vars(part))) for part in parts], generator_states(generators)
+    saved = [(vars(part), dict(vars(part))) for part in parts]
+    states = generator_states(generators)
 
     def state() -> list[Any]:
         held = [id(value) for part in parts for value in vars(part).values()]

@@ -62,7 +62,8 @@ class GeneratorSearch:
 
     def is_current(self) -> bool:
         """Return whether another search would find the same generators: only data, such as a counter, has changed."""
-        old, new = self._values, self._read_watched()
+        old = self._values
+        new = self._read_watched()
         self._values = new
         if len(old) != len(new):
             return False

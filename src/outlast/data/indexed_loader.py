@@ -104,7 +104,9 @@ class Batches(Wrapper):
     """Receives a loader's first finding. A run sets it, and outside a run, reads aren't checked."""
 
     def __init__(self, loader: "DataLoader[Any]", seed: int = 0, ranks: Ranks | None = None) -> None:
-        self._loader, self._seed, ranks = loader, seed % 2**64, ranks or Ranks()
+        self._loader = loader
+        self._seed = seed % 2**64
+        ranks = ranks or Ranks()
         self._orders = SampleOrders(loader, self._seed, ranks)
         self._batches = BatchLoader(
             loader, BatchRequest(self._seed, self._orders.example, loader.batch_sampler is not None), ranks
@@ -114,7 +116,8 @@ class Batches(Wrapper):
         self._epoch: int | None = None
         self._is_reported = False
         self._snapshot = DatasetSnapshot(loader)
-        self.added_length, self._applies_iter = self._orders.added_length, False
+        self.added_length = self._orders.added_length
+        self._applies_iter = False
         self._applies_iter = overrides(loader) and is_per_batch(loader, self.peek)
         self.bypasses_iter = overrides(loader) and not self._applies_iter
         PrivateGenerators.were_found |= self._applies_iter  # older numerics gave such a loader other batches too
@@ -164,7 +167,8 @@ class Batches(Wrapper):
 
     def peek(self, count: int) -> list[Any]:
         """Return up to `count` of the first batches, without fixing the first epoch's order or workers."""
-        epoch, first = self._epoch, [self.read(0, index) for index in range(min(count, len(self)))]
+        epoch = self._epoch
+        first = [self.read(0, index) for index in range(min(count, len(self)))]
         self.refresh()
         self._epoch = epoch
         return first
@@ -232,9 +236,12 @@ class BatchLoader(Dataset[Any]):
     """
 
     def __init__(self, loader: "DataLoader[Any]", first: BatchRequest, ranks: Ranks) -> None:
-        self.dataset, self._collate_fn, self._first = loader.dataset, [loader.collate_fn], first
+        self.dataset = loader.dataset
+        self._collate_fn = [loader.collate_fn]
+        self._first = first
         self._generators = PrivateGenerators(self.dataset, self._collate_fn)
-        self._is_new_worker, self._check = bool(loader.num_workers), ReadCheck()
+        self._is_new_worker = bool(loader.num_workers)
+        self._check = ReadCheck()
         if loader.num_workers:
             from outlast.data.loader_workers import load_user_seeds  # only a loader with workers loads their code
 

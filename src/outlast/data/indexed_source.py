@@ -25,7 +25,9 @@ class IndexedSource:
     has_fixed_shards = False
 
     def __init__(self, loader: "DataLoader[Any]", prepared: PreparedLoader, batches: Batches) -> None:
-        self._loader, self._prepared, self._batches = loader, prepared, batches
+        self._loader = loader
+        self._prepared = prepared
+        self._batches = batches
 
     @property
     def length(self) -> int:

@@ -45,8 +45,10 @@ class BatchPredictor:
     """
 
     def __init__(self) -> None:
-        self._last, self._length = -1, 0
-        self._last_length, self._jump = 0, 1
+        self._last = -1
+        self._length = 0
+        self._last_length = 0
+        self._jump = 1
 
     def observe(self, number: int) -> None:
         """Record that a batch number was requested."""
@@ -58,7 +60,9 @@ class BatchPredictor:
 
     def predict(self, count: int) -> list[int]:
         """Return up to `count` batch numbers that are likely to be requested next."""
-        number, length, out = self._last, self._length, list[int]()
+        number = self._last
+        length = self._length
+        out = list[int]()
         for _ in range(count):
             number, length = (number + self._jump, 1) if length == self._last_length else (number + 1, length + 1)
             out.append(number)
@@ -85,14 +89,16 @@ class PrefetchPool:
     def __init__(self, loader: "DataLoader[Any]", batches: Dataset[Any]) -> None:
         self._max_prefetched = loader.num_workers * (loader.prefetch_factor or 1)
         self._pins = loader.pin_memory and torch.accelerator.is_available()
-        self._predictor, self._predicted = BatchPredictor(), list[int]()
+        self._predictor = BatchPredictor()
+        self._predicted = list[int]()
         self._expected: list[int] = []
         self._stride = 0
         """The number of batches in a step, or 0 if none have been announced."""
         self._num_ahead = self._max_prefetched
         """How many of the expected batches are prefetched."""
         self._prefetched = dict[int, Future[Any]]()
-        self._prefetch_queue, self._urgent_queue = SimpleQueue[Any](), SimpleQueue[Any]()
+        self._prefetch_queue = SimpleQueue[Any]()
+        self._urgent_queue = SimpleQueue[Any]()
         queues = [self._prefetch_queue] * loader.num_workers + [self._urgent_queue]
         self._stop = weakref.finalize(self, _stop_readers, queues)
         self._stop.atexit = False  # at exit, the workers die with this process
@@ -100,7 +106,10 @@ class PrefetchPool:
 
     def discard(self) -> None:
         """Drop the prefetched batches."""
-        self._predictor, self._predicted, self._expected, self._stride = BatchPredictor(), [], [], 0
+        self._predictor = BatchPredictor()
+        self._predicted = []
+        self._expected = []
+        self._stride = 0
         while self._prefetched:
             self._prefetched.popitem()[1].cancel()
 
@@ -162,7 +171,8 @@ class PrefetchPool:
 
 def load_user_seeds(loader: "DataLoader[Any]", batches: Dataset[Any]) -> dict[str, int | None]:
     """Return the result of `batches[None]` in a temporary worker 0."""
-    queue, seeds = SimpleQueue[Any](), Future[Any]()
+    queue = SimpleQueue[Any]()
+    seeds = Future[Any]()
     queue.put((seeds, None, None))
     queue.put(None)
     reader = _Reader(loader, batches, 0, loader.num_workers + 1, queue)
@@ -193,7 +203,9 @@ class _Reader:
     def __init__(
         self, loader: "DataLoader[Any]", batches: Dataset[Any], number: int, count: int, queue: SimpleQueue[Any]
     ) -> None:
-        self._queue, self._requests, self._is_closed = queue, list[BatchRequest](), False
+        self._queue = queue
+        self._requests = list[BatchRequest]()
+        self._is_closed = False
         self._options: dict[str, Any] = {
             "dataset": batches,
             "collate_fn": iter,  # hides the finished batch from a patched fetcher, which has already seen it

@@ -36,7 +36,8 @@ def open_source(
         DataError: The data can't be read identically by all groups.
     """
     prepared = PreparedLoader(data)
-    data, seed = prepared.plain, seed % 2**64
+    data = prepared.plain
+    seed = seed % 2**64
     is_loader = isinstance(data, DataLoader)
     dataset = data.dataset if is_loader else data
     is_map_style = is_loader and not isinstance(dataset, IterableDataset) and _length(data) is not None

@@ -43,7 +43,8 @@ class PrivateGenerators:
     """Whether a dataset in this process has private generators, so that older numerics gave it other batches."""
 
     def __init__(self, *roots: Any) -> None:
-        self._roots, self.user_seeds = roots, dict[str, int | None]()
+        self._roots = roots
+        self.user_seeds = dict[str, int | None]()
         self._search: GeneratorSearch | None = None
         self._recreated = set[str]()
         """The paths at which every call puts a new generator."""
@@ -62,7 +63,8 @@ class PrivateGenerators:
         A function may create a generator on first use, and draw from it before it could be seeded. The call is then
         repeated. If it replaces the same generator again, it does so every time, and no repetition would help.
         """
-        before, created_earlier = self._find(), set[str]()
+        before = self._find()
+        created_earlier = set[str]()
         while True:
             result = self._call_seeded(function, seed, before)
             after = self._find()
@@ -123,7 +125,8 @@ def _state_hash(state: Any) -> int:
 def _user_seed(generator: Any) -> int | None:
     """Return a hash of a generator's seed, or of its state if it keeps no seed. Return None if the user gave none."""
     if isinstance(generator, torch.Generator):
-        seed, default_seed = generator.initial_seed(), torch.Generator().initial_seed()
+        seed = generator.initial_seed()
+        default_seed = torch.Generator().initial_seed()
         return None if seed == default_seed else hash_batch(seed)
     if isinstance(generator, random.Random):
         return None if _is_unseeded(generator) else _state_hash(generator.getstate())
@@ -161,6 +164,7 @@ def _recover_seed_words(words: list[int]) -> np.ndarray:
         return np.roll((state ^ (state >> 30)) * multiplier, 1)
 
     initial = np.array(np.random.RandomState(19650218).get_state()[1])  # pyright: ignore
-    final, indices = np.array(words, np.uint32), np.arange(len(words), dtype=np.uint32)
+    final = np.array(words, np.uint32)
+    indices = np.arange(len(words), dtype=np.uint32)
     after_first_pass = (final + indices) ^ predecessor_terms(final, 1566083941)
     return after_first_pass - (initial ^ predecessor_terms(after_first_pass, 1664525))

@@ -54,7 +54,8 @@ class ReadCheck:
     """
 
     def __init__(self) -> None:
-        self._num_reads, self._epoch = 0, -1
+        self._num_reads = 0
+        self._epoch = -1
         self._checked = set[str]()
         """The attributes for which a batch has been loaded again in this epoch."""
         self._unchanged: Watch | None = None
@@ -64,9 +65,11 @@ class ReadCheck:
         self, load: Callable[[], Any], roots: Mapping[str, Any], epoch: int
     ) -> tuple[Any, UnrepeatableRead | None]:
         """Return the batch that `load` gives first, and a finding if its changes to `roots` lead to another one."""
-        in_worker, is_new_epoch = get_worker_info() is not None, epoch != self._epoch
+        in_worker = get_worker_info() is not None
+        is_new_epoch = epoch != self._epoch
         is_thorough = self._num_reads < NUM_FIRST_READS
-        self._num_reads, self._epoch = self._num_reads + 1, epoch
+        self._num_reads += 1
+        self._epoch = epoch
         if is_new_epoch:
             self._checked.clear()
             self._unchanged = None

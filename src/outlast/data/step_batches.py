@@ -44,7 +44,9 @@ class StepBatches:
     """
 
     def __init__(self, source: BatchSource, epoch: int, indices: Sequence[int | None]) -> None:
-        self.source, self.epoch, self._indices = source, epoch, indices
+        self.source = source
+        self.epoch = epoch
+        self._indices = indices
         self.count_targets: TargetCounter | None = None
         self.later_reads: list[int] = []
         self._usual: list[int] = []

@@ -122,7 +122,8 @@ class BulkSnapshot(Snapshot):
 
 def _member_dicts(entry: Entry) -> list[Mapping[Any, Any]]:
     """Return the dictionaries that hold all members of an object, or none if it has other members too."""
-    value, cls = entry.value, type(entry.value)
+    value = entry.value
+    cls = type(entry.value)
     is_copied_dict = cls is dict and entry.contents is not None
     if entry.kind is Kind.VARIABLES or is_copied_dict:
         return [value]

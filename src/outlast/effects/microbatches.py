@@ -50,7 +50,8 @@ class MicrobatchEffects:
     @contextmanager
     def computing(self, is_repeat: bool, phase: int = 0, microbatch: object = ...) -> Iterator[None]:
         """Context manager for a microbatch. It observes the first two, and undoes what a repeated one accumulates."""
-        tracker, program = self._tracker, self._program
+        tracker = self._tracker
+        program = self._program
         count = self._counts.get(phase, 0)
         if count >= 2 and not (is_repeat and self.accumulated):
             yield

@@ -47,7 +47,8 @@ class Unavailable:
     """
 
     def __init__(self, original: Any, obstacle: str) -> None:
-        self._original, self._obstacle = original, obstacle
+        self._original = original
+        self._obstacle = obstacle
 
     def _use(self) -> Any:
         interrupt(self._obstacle)

@@ -36,7 +36,8 @@ class OutputGuard:
     """
 
     def __init__(self, resources: Mapping[str, Any], is_sharded: bool) -> None:
-        self._is_sharded, self.output = is_sharded, ""
+        self._is_sharded = is_sharded
+        self.output = ""
         self._thread: threading.Thread | None = None
         """The thread that is running a batch. Others write checkpoints, and a library may keep a guarded function."""
         self._calls: list[tuple[Any, str, str]] = [(torch, "save", "a batch writes a file")]

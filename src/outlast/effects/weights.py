@@ -135,8 +135,10 @@ def writable_parameters(module: nn.Module, trained: Collection[Tensor]) -> tuple
     A teacher is about as large as its student. If the others are much larger, as under LoRA, none of them is returned.
     Nothing is returned for a model above `MAX_WRITABLE_BYTES`.
     """
-    ids, dense = set(map(id, trained)), list[Tensor](filter(is_dense, module.parameters()))
-    students, others = [p for p in dense if id(p) in ids], [p for p in dense if id(p) not in ids]
+    ids = set(map(id, trained))
+    dense = list[Tensor](filter(is_dense, module.parameters()))
+    students = [p for p in dense if id(p) in ids]
+    others = [p for p in dense if id(p) not in ids]
     if _size(others) > 2 * _size(students) + _SPARE_BYTES:
         others = []
     return (students, others) if _size([*students, *others]) <= MAX_WRITABLE_BYTES else ([], [])
@@ -160,7 +162,8 @@ def recording_writes(parameters: Sequence[Tensor], are_expected: bool) -> Iterat
     """
     writes: dict[Tensor, Tensor] = {}
     if are_expected:
-        signatures, staged = sampled_contents(parameters), StagedWeights(parameters)
+        signatures = sampled_contents(parameters)
+        staged = StagedWeights(parameters)
         try:
             yield writes
             writes |= {p: p.data for p in parameters}

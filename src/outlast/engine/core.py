@@ -96,7 +96,9 @@ class Engine:
     def __init__(
         self, config: Settings, events: EventLog, ranks: Ranks, make_coordinator: Callable[["Engine"], Coordinator]
     ) -> None:
-        self.config, self.events, self.ranks = config, events, ranks
+        self.config = config
+        self.events = events
+        self.ranks = ranks
         self.run_dir = Path(config.job.run_dir)
         self.stop = StopToken(config.checkpoint.stop_grace_s)
         self.step = self.previous_step = self.consecutive_skips = 0
@@ -114,7 +116,8 @@ class Engine:
 
     def attach(self, state: TrainState, workload: Workload, make_strategy: Callable[["Engine"], SyncStrategy]) -> None:
         """Finish setting up the engine with the state and workload to train, once the model has its initial weights."""
-        self.state, self.workload = state, workload
+        self.state = state
+        self.workload = workload
         self.sync = make_strategy(self)
         self.schedule = MicrobatchSchedule(workload.spec, self.sync.is_synchronous)
         self.shares = ShareSetup(self.config, workload, self.ranks, self.events, self.log)
@@ -130,11 +133,13 @@ class Engine:
 
     def override_settings(self, config: Settings) -> None:
         """Replace the settings that the program has chosen, as a replay and a rehearsal do before the first step."""
-        self.config, self.stop.grace_s = config, config.checkpoint.stop_grace_s
+        self.config = config
+        self.stop.grace_s = config.checkpoint.stop_grace_s
 
     def begin_replay(self, fingerprint: dict[str, Any]) -> None:
         """Make this process recompute a recorded run, under that run's fingerprint."""
-        self._recorded_fingerprint, self.is_replay = fingerprint, True
+        self._recorded_fingerprint = fingerprint
+        self.is_replay = True
 
     def log(self, text: str) -> None:
         """Log a line, on rank 0 only."""
@@ -145,7 +150,8 @@ class Engine:
 
     def resume(self) -> SavedCheckpoint | None:
         """Load the newest complete checkpoint and return it, if there is one."""
-        spec, gpu = self.workload.spec, describe_gpu(self.ranks.device)
+        spec = self.workload.spec
+        gpu = describe_gpu(self.ranks.device)
         request = ResumeRequest(
             self.config, self.fingerprint(), not spec.is_user_program, self.events, self.log, spec.keeps_position, gpu
         )
@@ -206,7 +212,8 @@ class Engine:
             note_start(self.config, self.ranks.rank, self.step)
             self.ranks.wait_first(lambda: on_start(self.config, self.step, lambda: self.stop.requested))
         self._committed_at = time.perf_counter()
-        (microbatches, microbatch_samples), ft = self.sync.step_shape, self.config.fault_tolerance
+        (microbatches, microbatch_samples) = self.sync.step_shape
+        ft = self.config.fault_tolerance
         self.events.emit(
             "start",
             steps=total_steps,
@@ -275,7 +282,9 @@ class Engine:
         Raises:
             StepAbandoned: A stop was requested, and the last commit can still be checkpointed.
         """
-        accumulator, ranks, began_at = self.workload.accumulator, self.ranks, time.monotonic()
+        accumulator = self.workload.accumulator
+        ranks = self.ranks
+        began_at = time.monotonic()
         can_agree = ranks.size == 1 or not accumulator.divides_microbatches or accumulator.scatters_in_backward
         for num_done, task in enumerate(tasks):
             if num_done and can_agree and self.sync.is_synchronous:
@@ -296,8 +305,10 @@ class Engine:
 
     def record(self, task: Task, result: MicrobatchResult) -> None:
         """Move a microbatch's gradients from `p.grad` into the accumulator, and emit its event."""
-        accumulator, slot = self.workload.accumulator, self.sync.slot(task.index)
-        num_targets, data_hash = result.num_targets, result.data_hash
+        accumulator = self.workload.accumulator
+        slot = self.sync.slot(task.index)
+        num_targets = result.num_targets
+        data_hash = result.data_hash
         if task.is_padding and accumulator.divides_microbatches:
             accumulator.add_padding()
         else:
@@ -367,7 +378,8 @@ class Engine:
         self, totals: Totals, lr: float | None, grad_norm: float, skipped: str | None, fields: Mapping[str, Any]
     ) -> float:
         """Emit the `commit` event of a synchronous step, and return the seconds since the previous one."""
-        now, spec = time.perf_counter(), self.workload.spec
+        now = time.perf_counter()
+        spec = self.workload.spec
         seconds, self._committed_at = now - self._committed_at, now
         first_sample = self.sync.samples(self.step + 1, 0)[0].start
         self.events.emit(
@@ -441,7 +453,8 @@ class Engine:
         if launch_context.plan.outputs:
             from outlast.state.outputs.hooks import on_commit
 
-            group, rank = self.config.fault_tolerance.replica_id, self.ranks.rank
+            group = self.config.fault_tolerance.replica_id
+            rank = self.ranks.rank
             on_commit(f"g{group}.{rank}", self.is_leader() and rank == 0, self.step)
 
     # End -------------------------------------------------------------------------------------------
@@ -548,7 +561,8 @@ class Engine:
 
     def load_metadata(self, metadata: Mapping[str, Any]) -> None:
         """Restore the non-tensor training state, after the tensors were loaded or a peer's update was replayed."""
-        self.consecutive_skips, self.changes = metadata["skipped_in_a_row"], metadata["changes"]
+        self.consecutive_skips = metadata["skipped_in_a_row"]
+        self.changes = metadata["changes"]
         self.reproducibility.note_nondeterminism(metadata.get("nondeterminism", ""))
         self.shares.load_metadata(metadata)
         self.coordinator.load_metadata(metadata)

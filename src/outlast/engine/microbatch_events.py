@@ -17,7 +17,9 @@ class MicrobatchEvents:
     """
 
     def __init__(self, events: Callable[[], EventLog], ranks: Ranks, are_shared: Callable[[], bool]) -> None:
-        self._event_log, self._ranks, self._are_shared = events, ranks, are_shared
+        self._event_log = events
+        self._ranks = ranks
+        self._are_shared = are_shared
         self._pending: list[kinds.Unit] = []
         self._is_held = False
 

@@ -32,7 +32,10 @@ class Reproducibility:
     def __init__(
         self, config: Callable[[], Settings], events: Callable[[], EventLog], ranks: Ranks, log: Callable[[str], None]
     ) -> None:
-        self._config, self._event_log, self._ranks, self._log = config, events, ranks, log
+        self._config = config
+        self._event_log = events
+        self._ranks = ranks
+        self._log = log
         self.nondeterminism = self.gpu_difference = ""
         self._suspected_nondeterminism = ""
 

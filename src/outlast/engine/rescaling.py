@@ -30,7 +30,8 @@ def reduce_in_range(
     Raises:
         UserError: The step has been redone too often.
     """
-    accumulator, ranges = engine.workload.accumulator, engine.workload.accumulator.ranges
+    accumulator = engine.workload.accumulator
+    ranges = engine.workload.accumulator.ranges
     for attempt in range(MAX_RESCALES + 1):
         try:
             return reduce()

@@ -31,20 +31,28 @@ class ShareSetup:
     def __init__(
         self, config: Settings, workload: Workload, ranks: Ranks, events: EventLog, log: Callable[[str], None]
     ) -> None:
-        ft, accumulator = config.fault_tolerance, workload.accumulator
+        ft = config.fault_tolerance
+        accumulator = workload.accumulator
         _check_codec(config, accumulator)
-        self._workload, self._event_log, self._log, self._has_peers = workload, events, log, ft.enable
+        self._workload = workload
+        self._event_log = events
+        self._log = log
+        self._has_peers = ft.enable
         self._is_used = config.training.accumulation == "float" and not ft.semi_sync_method
         self._per_term = ranks.size if accumulator.divides_microbatches else 1
-        self._has_started, self._is_mixed, self._keeps_whole = False, ft.mixed_hardware, False
+        self._has_started = False
+        self._is_mixed = ft.mixed_hardware
+        self._keeps_whole = False
         self._checks_all = workload.recheck_rate() >= 1  # a microbatch can be hashed only if `p.grad` has no other
         self._initial, self._obstacle = self._choose(ft.groups) if self._is_used else (None, "")
-        accumulator.shares, accumulator.adds_separately = self._initial, self._checks_all
+        accumulator.shares = self._initial
+        accumulator.adds_separately = self._checks_all
         accumulator.allows_pieces = ft.enable  # without peers, a trainer may choose the order of its microbatches
 
     def _choose(self, groups: int) -> tuple[Shares | None, str]:
         """Return the shares of a new run, or why it has none."""
-        microbatches, per_term = self._workload.spec.microbatches, self._per_term
+        microbatches = self._workload.spec.microbatches
+        per_term = self._per_term
         if self._is_mixed:  # which has a notice of its own
             return None, ""
         if recorded := launch_context.shares:
@@ -99,13 +107,16 @@ class ShareSetup:
         """Adopt the shares of a checkpoint or a peer, as far as they fit this group."""
         if not self._is_used:
             return
-        accumulator, stored, before = self._workload.accumulator, metadata.get("shares"), self.counts
+        accumulator = self._workload.accumulator
+        stored = metadata.get("shares")
+        before = self.counts
         accumulator.adds_separately = self._checks_all or metadata.get("adds_separately", False)
         if not stored or self._is_mixed:
             accumulator.shares = None
             self._obstacle = self._obstacle or ("" if self._is_mixed else "the run began without a fixed order")
         else:
-            microbatches, count = self._workload.spec.microbatches, stored[0] * stored[1]
+            microbatches = self._workload.spec.microbatches
+            count = stored[0] * stored[1]
             accumulator.shares = divide(microbatches, count, self._per_term) or self._initial
             if self.counts and self.counts != stored:
                 message = (

@@ -16,7 +16,8 @@ class Synchronous(SyncStrategy):
     is_synchronous = True
 
     def __init__(self, engine: Engine) -> None:
-        self._engine, spec = engine, engine.workload.spec
+        self._engine = engine
+        spec = engine.workload.spec
         self.shares_steps = engine.config.fault_tolerance.groups > 1
         self.step_shape = spec.microbatches, spec.microbatch_samples
         self.last_commit_samples = spec.microbatches * spec.microbatch_samples
@@ -40,10 +41,12 @@ class Synchronous(SyncStrategy):
         return (step - 1) * self.step_shape[0] + index
 
     def samples(self, step: int, index: int) -> tuple[range, range]:
-        (microbatches, size), ranks = self.step_shape, self._engine.ranks
+        (microbatches, size) = self.step_shape
+        ranks = self._engine.ranks
         assert step >= 1 and 0 <= index < microbatches, (step, index, microbatches)
         first = self.microbatch_number(self._skipped.batch_of(step), index) * size
-        samples, per_rank = range(first, first + size), size // ranks.size
+        samples = range(first, first + size)
+        per_rank = size // ranks.size
         return samples, samples[ranks.rank * per_rank :][:per_rank]
 
     def reduce(self, peers: Exchange | None, seal: int) -> Totals:

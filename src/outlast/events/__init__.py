@@ -166,7 +166,8 @@ class EventTail:
         check: Callable[[dict[str, Any]], object] | None = None,
     ) -> None:
         self.folder = Path(run_dir) / "events"
-        self._on_damaged, self._check = on_damaged, check
+        self._on_damaged = on_damaged
+        self._check = check
         self._offsets: dict[Path, int] = {}
         self._finished = set[str]() if past else _file_names(self.folder)
         """Files that are no longer written. A long run has thousands, so they are not opened again."""
@@ -334,7 +335,8 @@ def _reversed_lines(path: Path) -> Iterator[bytes]:
             begin = max(end - BLOCK_BYTES, 0)
             f.seek(begin)
             *earlier, last = f.read(end - begin).split(b"\n")
-            end, tail = begin, None if tail is None or len(tail) > MAX_EVENT_BYTES else last + tail
+            end = begin
+            tail = None if tail is None or len(tail) > MAX_EVENT_BYTES else last + tail
             if earlier:
                 yield from (tail or b"", *reversed(earlier[1:]))
                 tail = earlier[0]
@@ -467,7 +469,8 @@ def _parse_range(text: str, limit: int | None) -> tuple[int, int]:
     first, _, last = text.partition("-")
     if not (text.isascii() and len(text) <= 40 and first.isdigit() and (last.isdigit() or not last)):
         raise ValueError(f"not a range of numbers: {text[:40]!r}")
-    lo, hi = int(first), int(last or first)
+    lo = int(first)
+    hi = int(last or first)
     if hi < lo or (limit is not None and hi >= limit):
         raise ValueError(f"not a range below {limit}: {text!r}")
     return lo, hi

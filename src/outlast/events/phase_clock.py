@@ -26,7 +26,8 @@ class _Clock(threading.local):
         """End the current phase, and begin another."""
         now = time.perf_counter()
         self.seconds[self.phase] += now - self._since
-        self.phase, self._since = phase, now
+        self.phase = phase
+        self._since = now
 
     def take(self) -> dict[Phase, float]:
         """Return the seconds of each phase since the last call."""
@@ -65,7 +66,8 @@ def discard_exchange_time() -> None:
 
 def timed_steps(steps: Iterable[T], report: Callable[[dict[Phase, float]], object]) -> Iterator[T]:
     """Yield steps, and report the total seconds by phase from the start of the first to the end of the latest."""
-    totals, reported_at = dict[Phase, float](), time.perf_counter()
+    totals = dict[Phase, float]()
+    reported_at = time.perf_counter()
     for step in steps:
         if not totals:
             _clock.take()  # drops the time before the first step, such as that of loading the model

@@ -58,11 +58,13 @@ class ExactAccumulator(Accumulator):
         ranges: GradientRanges | None = None,
         in_place: bool = False,
     ) -> None:
-        params, ranks = list(params), ranks or Ranks()
+        params = list(params)
+        ranks = ranks or Ranks()
         ranges = ranges or GradientRanges({str(i): p for i, p in enumerate(params)}, num_microbatches, "shared")
         self.device = params[0].device if params else ranks.device
         self.buffer = SumBuffer(params, ranges, self.device, in_place)
-        self.num_slots, self.size = num_microbatches + num_validation_microbatches, len(self.buffer.grad)
+        self.num_slots = num_microbatches + num_validation_microbatches
+        self.size = len(self.buffer.grad)
         reduction = SumReduction(self.buffer, ranges, num_microbatches, self.num_slots, microbatch_tokens)
         means = [shaped_like(part, p) for part, p in zip(self.split(self.buffer.grad), params, strict=True)]
         super().__init__(params, means, ranks, Folder(params, reduction, ranks, self._add_bucket), reduction)
@@ -79,7 +81,9 @@ class ExactAccumulator(Accumulator):
 
     def join(self) -> None:
         """Copy all ranks' losses, non-finite flags and largest gradient magnitudes from the device to the counters."""
-        n, ledger, stats = self.num_slots, self.ledger, self._device_stats.cpu().numpy()
+        n = self.num_slots
+        ledger = self.ledger
+        stats = self._device_stats.cpu().numpy()
         rows = np.full((self.ranks.size, n), np.iinfo(np.int64).min)  # gathers the losses, to sum them in a fixed order
         rows[self.ranks.rank] = stats[:n].view(np.int64)
         # The bits of floats without a sign have the floats' order, with NaN last.
@@ -117,7 +121,8 @@ class ExactAccumulator(Accumulator):
         layouts, encoded = self._describe(grads, values, is_shared=self.ranks.size > 1)
         for index in self.folder.end_microbatch(factor, tokens):
             bucket = self.buffer.buckets[index]
-            layouts[bucket], grads[bucket] = DENSE, [None] * len(grads[bucket])
+            grads[bucket] = [None] * len(grads[bucket])
+            layouts[bucket] = DENSE
         self.flag(microbatch, self._add_rest(grads))
         if self.retains:
             self._retained.append((self._copies, factor))

@@ -38,7 +38,9 @@ class ChunkExchange(ChunkPipeline):
         self, exchange: Exchange, buffer: SumBuffer, schedule: ChunkSchedule, opening: GatheredCounters
     ) -> None:
         super().__init__(opening)
-        self._exchange, self._buffer, self._schedule = exchange, buffer, schedule
+        self._exchange = exchange
+        self._buffer = buffer
+        self._schedule = schedule
         self._peers = [r for r in range(exchange.size) if r != exchange.rank]
 
     def _encodings(self, chunk: int) -> Sequence[Encoding]:
@@ -55,7 +57,9 @@ class ChunkExchange(ChunkPipeline):
         return self._buffer.sums[slice(*self._buffer.bounds(chunk))].tensor_split(self._exchange.size)
 
     def _scatter(self, chunk: int) -> tuple[Wait, Any]:
-        rank, parts, encodings = self._exchange.rank, self._parts(chunk), self._encodings(chunk)
+        rank = self._exchange.rank
+        parts = self._parts(chunk)
+        encodings = self._encodings(chunk)
         header = parts[0].new_zeros(HEADER_WORDS, dtype=torch.int64)
         header[STAMP].fill_(self._opening.stamp + chunk)
         # While some backward passes are still running, the ranges haven't been checked yet.
@@ -69,9 +73,12 @@ class ChunkExchange(ChunkPipeline):
         return self._exchange.swap(give, take), (parts[rank], take)
 
     def _reduce(self, chunk: int, scattered: tuple[Tensor, list[Tensor]]) -> tuple[Wait, Tensor]:
-        exchange, buffer, (own, messages) = self._exchange, self._buffer, scattered
+        exchange = self._exchange
+        buffer = self._buffer
+        (own, messages) = scattered
         headers = self._read_headers(chunk, messages)
-        encodings, total = self._encodings(chunk), None
+        encodings = self._encodings(chunk)
+        total = None
         for r in self._peers:
             if (part := sum_codec.decode(messages[r], encodings[r], own)) is not None:
                 total = part if total is None else total.add_(part)

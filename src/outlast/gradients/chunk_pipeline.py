@@ -28,7 +28,8 @@ class ChunkPipeline(ABC):
 
     def __init__(self, opening: GatheredCounters) -> None:
         self._opening = opening
-        self._scattering, self._gathering = deque[tuple[int, Wait, Any]](), deque[tuple[int, Wait, Tensor]]()
+        self._scattering = deque[tuple[int, Wait, Any]]()
+        self._gathering = deque[tuple[int, Wait, Tensor]]()
 
     def run(self) -> None:
         """Exchange all chunks."""

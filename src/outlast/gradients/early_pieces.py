@@ -85,7 +85,8 @@ class EarlyPieces:
         return self._received
 
     def _start(self, transfer: Transfer, own: Term | None) -> None:
-        rank, size = self._exchange.rank, self._exchange.size
+        rank = self._exchange.rank
+        size = self._exchange.size
         nothing = torch.empty(0, dtype=torch.uint8, device="cpu")
         received = {sender: dict[Chunk, Tensor]() for sender in transfer}
         for chunk in self._layout.own:

@@ -45,7 +45,8 @@ class Exchange(Protocol):
 class LocalExchange(Exchange):
     """A no-op implementation of the `Exchange` collectives, for a replica group that has no peers."""
 
-    rank, size = 0, 1
+    rank = 0
+    size = 1
 
     def add(self, tensor: Tensor) -> None:
         """Do nothing: the tensor already is the sum."""

@@ -36,7 +36,8 @@ class FloatAccumulator(ShareAccumulator):
         super().__init__(
             params, num_microbatches, microbatch_tokens, ranks, num_validation_microbatches, ranges, codec=codec
         )
-        self.in_place, self._sizes = in_place, [flat_size(p) for p in self.params]
+        self._sizes = [flat_size(p) for p in self.params]
+        self.in_place = in_place
         self.size = sum(self._sizes)
 
     def split(self, flat: Tensor) -> list[Tensor]:

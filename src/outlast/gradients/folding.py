@@ -49,7 +49,8 @@ class Folder(GradientWatcher):
         self._buffer = buffer = reduction.buffer
         super().__init__(GradientHooks(params, buffer.buckets), reduction, ranks)
         self._add = add
-        self._index_of, self._memory = {id(p): i for i, p in enumerate(params)}, buffer.grad.split(buffer.sizes)
+        self._index_of = {id(p): i for i, p in enumerate(params)}
+        self._memory = buffer.grad.split(buffer.sizes)
         self._folded: Expected | None = None
         """The microbatch of which some gradients are in the sums."""
         self._announced_tokens: int | None = None
@@ -130,14 +131,17 @@ class Folder(GradientWatcher):
         if factor != folded.factor or (not tokens if folded.tokens is None else tokens != folded.tokens):
             self.disable()
         self.verify()
-        self._folded, self._reduction.arrivals = None, list(self.hooks.taken)
+        self._reduction.arrivals = list(self.hooks.taken)
+        self._folded = None
         return self.hooks.taken
 
     def reset(self) -> None:
         """Forget the current microbatch. If part of it is in the sums, they are invalid."""
         if self._folded:
             self._reduction.status[IS_INVALID] = True
-        self._folded, self._announced_tokens, self._released = None, None, {}
+        self._folded = None
+        self._announced_tokens = None
+        self._released = {}
         self.hooks.reset()
 
     # Overlap ---------------------------------------------------------------------------------------

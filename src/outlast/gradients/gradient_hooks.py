@@ -27,7 +27,8 @@ class GradientSummary(Generic[T]):
     """Applies a function to each gradient of one microbatch, whether or not the backward pass has freed it."""
 
     def __init__(self, params: Sequence[Tensor], function: Callable[[Tensor], T]) -> None:
-        self._params, self._function = params, function
+        self._params = params
+        self._function = function
         self._early: dict[int, T] = {}
 
     def observe(self, index: int, grad: Tensor) -> None:
@@ -56,7 +57,8 @@ class GradientHooks:
     """
 
     def __init__(self, params: Sequence[Tensor], buckets: Sequence[slice]) -> None:
-        self._params, self._buckets = params, buckets
+        self._params = params
+        self._buckets = buckets
         self.bucket_of = [index for index, bucket in enumerate(buckets) for _ in params[bucket]]
         self.frees = True
         self.reset()
@@ -64,11 +66,13 @@ class GradientHooks:
     def reset(self) -> None:
         """Forget the current microbatch."""
         self.taken: dict[int, None] = {}
-        self._arrived, self._freed = defaultdict[int, set[int]](set), set[int]()
+        self._arrived = defaultdict[int, set[int]](set)
+        self._freed = set[int]()
         self._hashes: dict[int, Tensor] = {}
         self._summaries: list[GradientSummary[Any]] = []
         self._moved: dict[int, tuple[Tensor, Tensor]] = {}
-        self._version, self._was_changed = 0, False
+        self._was_changed = False
+        self._version = 0
         """The version counter of the buffer after the last move. Any in-place change of a view increments it."""
 
     def summarize(self, function: Callable[[Tensor], T]) -> GradientSummary[T]:
@@ -81,7 +85,8 @@ class GradientHooks:
 
         def hook(i: int) -> None:
             index = self.bucket_of[i]
-            bucket, arrived = self._buckets[index], self._arrived[index]
+            bucket = self._buckets[index]
+            arrived = self._arrived[index]
             arrived.add(i)
             self._was_changed |= index in self.taken
             if index in self.taken or len(arrived) < bucket.stop - bucket.start:
@@ -114,7 +119,8 @@ class GradientHooks:
             self._was_changed |= i in self._moved or bool(self._moved and memory[i]._version != self._version)
             if i not in self._moved and p.grad is not None and (view := view_like(memory[i], p.grad)) is not None:
                 p.grad = view.copy_(p.grad)
-                self._moved[i], self._version = (view, memory[i]), memory[i]._version
+                self._moved[i] = (view, memory[i])
+                self._version = memory[i]._version
                 self._hash(i, view)
 
         return self.installed(hook)

@@ -138,8 +138,14 @@ class Accumulator(ABC):
     def __init__(
         self, params: list[Tensor], means: list[Tensor], ranks: Ranks, folder: GradientWatcher, reduction: Reduction
     ) -> None:
-        self.params, self.means, self.ranks, self.folder, self.reduction = params, means, ranks, folder, reduction
-        self.num_microbatches, self.scale, self.ranges = reduction.num_microbatches, reduction.scale, reduction.ranges
+        self.params = params
+        self.means = means
+        self.ranks = ranks
+        self.folder = folder
+        self.reduction = reduction
+        self.num_microbatches = reduction.num_microbatches
+        self.scale = reduction.scale
+        self.ranges = reduction.ranges
         self.settled = reduction.counters
         self._observer: Observer | None = None
         self._hasher: xxhash.xxh3_64 | None = None
@@ -316,8 +322,10 @@ class Accumulator(ABC):
             self.join()  # with several ranks, the caller has already run this collective
         peers = exchange or LocalExchange()
         gathered, limits = self.reduction.finish(peers, seal, num_microbatches or self.num_microbatches)
-        ledger, training = gathered.counters, gathered.counters.slots[: self.num_microbatches]
-        bad, tokens = tuple(training[:, BAD].nonzero()[0].tolist()), int(training[:, TOKENS].sum())
+        ledger = gathered.counters
+        training = gathered.counters.slots[: self.num_microbatches]
+        bad = tuple(training[:, BAD].nonzero()[0].tolist())
+        tokens = int(training[:, TOKENS].sum())
         ledger.gather_values(peers.add, self.ledger.values)
         counters_hash = xxhash.xxh3_128_hexdigest(ledger.slots[:, :LENGTH].tobytes())  # side values may be timings
         if not bad:
@@ -424,7 +432,8 @@ class Accumulator(ABC):
 
     def _gradients(self) -> Iterator[Tensor | None]:
         """Yield each of the `means` as autograd would have left it, which usually is that very tensor."""
-        layouts, sparse = self.settled.layouts.tolist(), list[dict[int, Tensor]]()
+        layouts = self.settled.layouts.tolist()
+        sparse = list[dict[int, Tensor]]()
         if SPARSE in layouts:
             sparse = [side_values.decode(data).get(SPARSE_KEY, {}) for data in self.settled.values.values()]
         for i, (p, mean, layout) in enumerate(zip(self.params, self.means, layouts, strict=True)):
@@ -450,7 +459,8 @@ class Accumulator(ABC):
 
         If `keeps_gradients` is set, each `p.grad` stays set, which reveals a script that changes them.
         """
-        self.is_trial, self._keeps_trial_gradients = True, keeps_gradients
+        self.is_trial = True
+        self._keeps_trial_gradients = keeps_gradients
         yield
         self.is_trial = False
 

@@ -44,7 +44,9 @@ class MeshGradients:
 
     def __init__(self, trained: Mapping[str, Tensor], modules: Sequence[nn.Module], ranks: Ranks) -> None:
         assert ranks.layout is not None
-        self._ranks, self._layout, self._params = ranks, (layout := ranks.layout), list(trained.values())
+        self._ranks = ranks
+        self._layout = (layout := ranks.layout)
+        self._params = list(trained.values())
         managed = fsdp_parameter_ids(modules)
         if error := ranks.error(_unsupported(trained, modules, managed, layout)):
             raise ConfigError(error)
@@ -127,7 +129,8 @@ def _unsupported(
             )
         if not isinstance(p, DTensor):
             continue
-        name, holders = name.removeprefix("model."), _holders(p, layout)
+        name = name.removeprefix("model.")
+        holders = _holders(p, layout)
         if any(placement.is_partial() for placement in p.placements):
             return f"{name} has the placements {p.placements}: expected Shard or Replicate; redistribute it"
         if layout.rank not in holders or not holders <= set(layout.stage_ranks):

@@ -17,7 +17,8 @@ from outlast.gradients.numerics.fixed_point_ranges import NO_PEAK, Exponents
 COUNT, BAD, LOSS, TOKENS, DATA, LENGTH, _VALUES = range(7)
 """Columns of a microbatch's row: times added, non-finite flag, float64 bits of the summed loss, target count, hash of
 the samples, size of the side values in bytes, and from there on their bytes, if they fit."""
-_MAX_VALUE_WORDS, _MAX_TOTAL_VALUE_WORDS = 32, 8192
+_MAX_VALUE_WORDS = 32
+_MAX_TOTAL_VALUE_WORDS = 8192
 ABSENT, SPARSE, DENSE = range(3)
 """Layouts of a parameter's gradient. As in autograd, a step's layout is the maximum over its microbatches."""
 
@@ -75,7 +76,8 @@ class StepCounters:
 
     def set_values(self, slot: int, encoded: bytes) -> None:
         """Record a microbatch's serialized side values. Short ones travel in its row."""
-        self.values[slot], self.slots[slot, LENGTH] = encoded, len(encoded)
+        self.slots[slot, LENGTH] = len(encoded)
+        self.values[slot] = encoded
         if len(encoded) <= len(inline := self.slots[slot, _VALUES:].view(np.uint8)):
             inline[: len(encoded)] = np.frombuffer(encoded, np.uint8)
 

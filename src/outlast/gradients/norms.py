@@ -55,7 +55,8 @@ def _exact_terms(values: Tensor) -> list[float]:
         if len(bits) < 256 or not np.isfinite(block.numpy()).all():
             terms += block.tolist()
             continue
-        exponents, high = bits >> 52 & 0x7FF, (bits >> _HALF_BITS << _HALF_BITS).view(np.float64)
+        exponents = bits >> 52 & 0x7FF
+        high = (bits >> _HALF_BITS << _HALF_BITS).view(np.float64)
         for half in (high, block.numpy() - high):
             sums = np.bincount(exponents, half)
             terms += sums[sums != 0].tolist()

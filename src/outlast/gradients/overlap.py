@@ -56,14 +56,16 @@ class Overlap:
     """The background exchange."""
 
     def __init__(self, buffer: Chunks, timeout_s: float) -> None:
-        self._buffer, self._timeout_s = buffer, timeout_s
+        self._buffer = buffer
+        self._timeout_s = timeout_s
         self._missing = [set[int]() for _ in range(buffer.num_chunks)]
         """The buckets of each chunk to which something may still be added."""
         for index in range(len(buffer.buckets)):
             for chunk in buffer.chunks_of(index):
                 self._missing[chunk].add(index)
         self._events: list[list[Any]] = [[] for _ in self._missing]
-        self._changed, self._is_cancelled = threading.Condition(), False
+        self._changed = threading.Condition()
+        self._is_cancelled = False
         self._closing: tuple[StepCounters, int] | None = None
 
     def release(self, buckets: Iterable[int]) -> None:
@@ -123,7 +125,8 @@ def completion_times(buffer: Chunks, arrivals: Sequence[int]) -> np.ndarray[Any,
     Buckets that aren't listed count as last.
     """
     position = {index: i for i, index in enumerate(arrivals)}
-    times, num_buckets = [0] * buffer.num_chunks, len(buffer.buckets)
+    times = [0] * buffer.num_chunks
+    num_buckets = len(buffer.buckets)
     for index in range(num_buckets):
         for chunk in buffer.chunks_of(index):
             times[chunk] = max(times[chunk], position.get(index, num_buckets))

@@ -72,7 +72,8 @@ def plan_share(pieces: Sequence[Piece]) -> SharePlan | None:
 
     The result is None where that reports a late factor: the groups must then add all microbatches separately.
     """
-    factor, multipliers = pieces[0].factor, list[float]()
+    factor = pieces[0].factor
+    multipliers = list[float]()
     for piece in pieces[1:]:
         multipliers.append(rescaling(factor, piece.announced_factor))
         if piece.announced_factor:
@@ -100,9 +101,11 @@ def gather_pieces(exchange: Exchange, own: dict[int, Piece], slots: Sequence[int
         slots: The first microbatch of every group's pieces.
         num_params: The number of trainable parameters.
     """
-    obstacles, num_fields = list(Obstacle), 3
+    obstacles = list(Obstacle)
+    num_fields = 3
     rows = np.zeros((len(slots), num_fields + -(-num_params // 64)), np.int64)  # one group fills each, so a sum gathers
-    factors, bits = rows[:, :2].view(np.float64), rows[:, num_fields:].view(np.uint8)
+    factors = rows[:, :2].view(np.float64)
+    bits = rows[:, num_fields:].view(np.uint8)
     for row, slot in enumerate(slots):
         if piece := own.get(slot):
             factors[row] = piece.factor, piece.announced_factor

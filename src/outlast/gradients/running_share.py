@@ -33,10 +33,13 @@ class RunningShare:
     """
 
     def __init__(self, params: Sequence[Tensor], weighted: Sequence[int]) -> None:
-        self.params, self.weighted = params, weighted
+        self.params = params
+        self.weighted = weighted
         self.grads: list[Tensor | None] = [None] * len(params)
-        self.factor, self.count = 0.0, 0
-        self.announced_factor, self.obstacle = 0.0, Obstacle.NONE
+        self.factor = 0.0
+        self.count = 0
+        self.announced_factor = 0.0
+        self.obstacle = Obstacle.NONE
 
     def assign_gradients(self) -> None:
         """Set each `p.grad` to its sum."""
@@ -53,7 +56,8 @@ class SeparateAddition:
     """
 
     def __init__(self, share: RunningShare, watcher: ShareWatcher) -> None:
-        self._share, self._watcher = share, watcher
+        self._share = share
+        self._watcher = watcher
 
     def has_gradients(self) -> bool:
         """Return whether the microbatch has produced any gradient so far."""
@@ -73,7 +77,8 @@ class SeparateAddition:
                 grads[i] = None
         if (multiplier := rescaling(share.factor, factor)) != 1:
             scale_([share.grads[i] for i in share.weighted], multiplier)
-        share.factor, share.announced_factor = factor or share.factor, factor
+        share.factor = factor or share.factor
+        share.announced_factor = factor
         for i, (p, total, grad) in enumerate(zip(share.params, share.grads, grads, strict=True)):
             p.grad = grads[i] = None  # which frees each gradient as soon as it is added
             if grad is not None:
@@ -91,7 +96,9 @@ class AutogradAddition:
     """
 
     def __init__(self, share: RunningShare, watcher: ShareWatcher, on_late_factor: Callable[[], None]) -> None:
-        self._share, self._watcher, self._on_late_factor = share, watcher, on_late_factor
+        self._share = share
+        self._watcher = watcher
+        self._on_late_factor = on_late_factor
         share.assign_gradients()
         self._initial_versions = self._versions()
 
@@ -157,13 +164,15 @@ class LaterPiece(SeparateAddition):
         is_late = not self._first_factor and self.has_gradients()
         if is_late or rescaling(self._last_factor, factor) != 1:
             self._reject(Obstacle.CHANGES_WEIGHT)
-        self._first_factor, self._last_factor = self._first_factor or factor, factor
+        self._first_factor = self._first_factor or factor
+        self._last_factor = factor
         super().change_factor(previous, factor)
 
     def finish(self, factor: float, copies: bool) -> None:
         share = self._share
         share.grads = [p.grad for p in share.params]
-        share.factor, share.announced_factor = self._last_factor or factor, self._first_factor
+        share.factor = self._last_factor or factor
+        share.announced_factor = self._first_factor
         if not (factor and is_close(share.factor, factor)) and self.has_gradients():
             self._on_late_factor()
         if any(version_of(grad) != self._versions.get(i) for i, grad in enumerate(share.grads)):

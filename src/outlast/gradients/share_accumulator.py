@@ -79,9 +79,11 @@ class ShareAccumulator(Accumulator):
         divides: bool = False,
         codec: str = "",
     ) -> None:
-        params, ranks = list(params), ranks or Ranks()
+        params = list(params)
+        ranks = ranks or Ranks()
         ranges = ranges or GradientRanges({str(i): p for i, p in enumerate(params)}, num_microbatches, "shared")
-        self.divides_microbatches, device = divides, params[0].device if params else ranks.device
+        self.divides_microbatches = divides
+        device = params[0].device if params else ranks.device
         self._replicated = {i for i, p in enumerate(params) if divides and not isinstance(p, DTensor)}
         self._weighted = [i for i in range(len(params)) if i in self._replicated or not divides]
         self.codec = codec
@@ -110,7 +112,8 @@ class ShareAccumulator(Accumulator):
         """Return this rank's share of each term. The ranks of a sharded model get equally many tasks."""
         if not self.divides_microbatches:
             return super().rank_tasks(indices)
-        tasks, shares = list[Task](), self.shares
+        tasks = list[Task]()
+        shares = self.shares
         for _, term in groupby(indices, lambda index: shares and index // shares.term_size):
             size = -(-len(term := list(term)) // self.ranks.size)
             tasks += map(Task, own := term[self.ranks.rank * size :][:size])
@@ -190,7 +193,8 @@ class ShareAccumulator(Accumulator):
         holds_term = is_in_place and not isinstance(self._addition, LaterPiece) and not self.complete
         factor = (last.factor if last else 0.0) if factor is None else factor
         self.reduction.running = Term([], factor, [None] * len(self.params))
-        own, ranks = self._pending.slots[:, [COUNT, TOKENS]], self.ranks if self.divides_microbatches else None
+        own = self._pending.slots[:, [COUNT, TOKENS]]
+        ranks = self.ranks if self.divides_microbatches else None
         self.folder.start_overlap(last if holds_term else None, own, ranks)
 
     @torch.no_grad()
@@ -250,7 +254,9 @@ class ShareAccumulator(Accumulator):
     @torch.no_grad()
     def join(self) -> None:
         """Add the ranks' shares to a term, if they have computed any microbatch since the last one."""
-        ranks, counters, status = self.ranks, self._pending, self.reduction.status
+        ranks = self.ranks
+        counters = self._pending
+        status = self.reduction.status
         status[IS_SEPARATE] |= self.adds_separately
         if ranks.size == 1 and not (self._share.count or self._losses):
             self._begin_share()
@@ -302,9 +308,12 @@ class ShareAccumulator(Accumulator):
 
     def _all_reduce(self, grads: list[Tensor | None], multiplier: float) -> None:
         """Replace the gradients of replicated parameters, times a multiplier, by their flat sums over the ranks."""
-        device, dtypes, flats = self._layout.device, self._layout.dtypes, [self.grad] * len(grads)
+        device = self._layout.device
+        dtypes = self._layout.dtypes
+        flats = [self.grad] * len(grads)
         for i in sorted(self._replicated):  # copies, because a script may have given several parameters one tensor
-            grad, size = grads[i], flat_size(self.params[i])
+            grad = grads[i]
+            size = flat_size(self.params[i])
             flats[i] = grads[i] = (
                 torch.zeros(size, dtype=dtypes[i], device=device)
                 if grad is None
@@ -341,7 +350,8 @@ class ShareAccumulator(Accumulator):
     @torch.no_grad()
     def spread(self) -> None:
         """Turn the terms into `means`. A step's only term becomes its mean without a copy."""
-        reduction, layout = self.reduction, self._layout
+        reduction = self.reduction
+        layout = self._layout
         if self.means or not self.params:
             return
         terms, reduction.terms = reduction.terms, []
@@ -361,11 +371,13 @@ class ShareAccumulator(Accumulator):
             if layout.is_divided:
                 dist.broadcast(means, chunk.owner)
             chunk.write(shards, means)
-        self.means, reduction.means = [*map(from_local_like, shards, self.params)], None
+        self.means = [*map(from_local_like, shards, self.params)]
+        reduction.means = None
 
     def _adopt(self, grads: list[Tensor | None]) -> list[Tensor]:
         """Return a term's gradients as means. Copy those with an unusual dtype, strides or address."""
-        means, addresses = list[Tensor](), set[int]()
+        means = list[Tensor]()
+        addresses = set[int]()
         for i, (p, dtype) in enumerate(zip(self.params, self._layout.dtypes, strict=True)):
             grad, grads[i] = grads[i], None
             if grad is None:

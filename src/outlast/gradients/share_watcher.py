@@ -65,7 +65,9 @@ class ShareWatcher(GradientWatcher):
         self, params: Sequence[Tensor], reduction: TermReduction, ranks: Ranks, unreduced: Collection[int]
     ) -> None:
         super().__init__(GradientHooks(params, []), reduction, ranks)
-        self._params, self._unreduced, self._index_of = params, unreduced, {id(p): i for i, p in enumerate(params)}
+        self._params = params
+        self._unreduced = unreduced
+        self._index_of = {id(p): i for i, p in enumerate(params)}
         self._released: dict[int, tuple[int, ...] | None] = {}
         self._is_paused = False
 
@@ -123,12 +125,14 @@ class ShareWatcher(GradientWatcher):
             self._is_paused = was_paused
 
     def _release(self, index: int) -> None:
-        term, overlap = self._reduction.running, self._reduction.overlap
+        term = self._reduction.running
+        overlap = self._reduction.overlap
         if not (term and overlap) or index in self._unreduced:
             return
         grad = self._params[index].grad  # after a second backward pass, this read marks the term as stale
         if grad is not None and grad.layout is torch.strided and grad.device == self._reduction.layout.device:
-            term.grads[index], self._released[index] = grad, version_of(grad)
+            self._released[index] = version_of(grad)
+            term.grads[index] = grad
             overlap.release([index])
 
     def end_term(self, grads: Sequence[Tensor | None]) -> None:

@@ -43,7 +43,8 @@ def decode(encoded: bytes, references: References = NO_REFERENCES) -> dict[str, 
         dtype = dtype_named(dtype_name)
         end = start + math.prod(shape) * dtype.itemsize
         t = tensor_from_bytes(encoded[start:end], dtype, shape)
-        tensors[name], start = t.to(decode_device(*device) if device else "cpu"), end
+        tensors[name] = t.to(decode_device(*device) if device else "cpu")
+        start = end
     return unflatten(plain, tensors, references)
 
 

@@ -50,10 +50,13 @@ class SumBuffer:
     """
 
     def __init__(self, params: Sequence[Tensor], ranges: GradientRanges, device: torch.device, in_place: bool) -> None:
-        self.in_place, self._ranges, self.device = in_place, ranges, device
+        self.in_place = in_place
+        self._ranges = ranges
+        self.device = device
         self.sizes = [flat_size(p) for p in params]
         self._starts = [0, *accumulate(self.sizes)]
-        size, dtype = self._starts[-1], flat_dtype(params)
+        size = self._starts[-1]
+        dtype = flat_dtype(params)
         self.sums = torch.zeros(size, dtype=torch.int64, device=device)
         self.grad = self.sums.view(dtype)[:size] if in_place else torch.zeros(size, dtype=dtype, device=device)
         self.buckets = buckets(params) if self.sums.is_cpu else [slice(i, i + 1) for i in range(len(params))]
@@ -70,7 +73,8 @@ class SumBuffer:
 
     def clear(self) -> None:
         """Discard all sums and means. The memory is overwritten only when it is next used."""
-        self.final, self.num_terms = set[int](), 0.0
+        self.final = set[int]()
+        self.num_terms = 0.0
         self._unwritten = set(range(len(self.buckets)))
         self._is_finished = False
         self._peaks.zero_()
@@ -95,14 +99,17 @@ class SumBuffer:
 
     def add(self, index: int, flat: Tensor) -> None:
         """Add the current term's flat gradient of the bucket with this index."""
-        (peaks, factor), bucket, start = self._term, self.buckets[index], self._spans[index][0]
+        (peaks, factor) = self._term
+        bucket = self.buckets[index]
+        start = self._spans[index][0]
         if self.final.isdisjoint(self.chunks_of(index)):
             self._add(bucket, self._bucket_sums[index], flat, peaks[bucket], factor, index in self._unwritten)
             self._unwritten.discard(index)
             return
         size = self.chunk_size if bucket.stop - bucket.start == 1 else len(flat)
         for offset in range(0, len(flat), size):
-            part, found = flat[offset : offset + size], torch.zeros_like(peaks[bucket])
+            part = flat[offset : offset + size]
+            found = torch.zeros_like(peaks[bucket])
             self._add(bucket, sums := self.sums.new_empty(len(part)), part, found, factor, True)
             torch.maximum(peaks[bucket], found, out=peaks[bucket])
             self._add_outside_final(start + offset, sums)
@@ -133,7 +140,8 @@ class SumBuffer:
         for chunk in self._chunks_between(start, start + len(sums)):
             if chunk not in self.final:
                 lo, hi = self.bounds(chunk)
-                lo, hi = max(lo, start), min(hi, start + len(sums))
+                lo = max(lo, start)
+                hi = min(hi, start + len(sums))
                 self.sums[lo:hi].add_(sums[lo - start : hi - start])
 
     # Chunks ----------------------------------------------------------------------------------------
@@ -157,7 +165,8 @@ class SumBuffer:
 
     def is_out_of_range(self, chunk: int) -> Tensor:
         """Return a device bool that is true if a chunk's sums are invalid, because a gradient didn't fit its range."""
-        (lo, hi), (latest, factor) = self.bounds(chunk), self._term
+        (lo, hi) = self.bounds(chunk)
+        (latest, factor) = self._term
         params = slice(int(np.searchsorted(self._starts, lo, "right")) - 1, int(np.searchsorted(self._starts, hi)))
         peaks = torch.maximum(self._peaks[params], latest[params].mul(abs(factor)))
         limits = torch.from_numpy(np.ldexp(1.0, self._ranges.limits[params].clip(max=1023).astype(np.int32)))
@@ -170,7 +179,8 @@ class SumBuffer:
         chunks = set(chunks) - self.final
         for chunk in range(self.num_chunks):  # in this order, a chunk overwrites only what has been moved
             lo, hi = self.bounds(chunk)
-            source, target = self.means_of(chunk), self.grad[lo:hi]
+            source = self.means_of(chunk)
+            target = self.grad[lo:hi]
             if chunk in chunks and self.in_place and chunk == 0:
                 target.copy_(self.write_means(self.sums[lo:hi], lo, torch.empty_like(target), segments))
             elif chunk in chunks:
@@ -178,13 +188,15 @@ class SumBuffer:
             elif source.storage_offset() != target.storage_offset():
                 target.copy_(source)
         if self.in_place:
-            self.final, self._is_finished = set(range(self.num_chunks)), True
+            self.final = set(range(self.num_chunks))
+            self._is_finished = True
 
     def write_means(self, total: Tensor, start: int, out: Tensor, segments: Sequence[Segment]) -> Tensor:
         """Convert the sums of all microbatches, which begin at element `start`, to means in `out`. Return `out`."""
         end = start + len(total)
         for first, last, factor in segments:
-            lo, hi = max(first, start), min(last, end)
+            lo = max(first, start)
+            hi = min(last, end)
             if lo < hi:
                 part = factor[lo - first : hi - first] if isinstance(factor, Tensor) else factor
                 fixed_point.mean(total[lo - start : hi - start], out[lo - start : hi - start], part)
@@ -194,7 +206,8 @@ class SumBuffer:
 
     def segments(self, limits: Exponents, factor: float) -> list[Segment]:
         """Split the sums into ranges, each with what multiplies it to get `factor` times the summed gradient."""
-        factors, segments = np.ldexp(factor, limits - self._ranges.precision), list[Segment]()
+        factors = np.ldexp(factor, limits - self._ranges.precision)
+        segments = list[Segment]()
         for bucket, (lo, hi) in zip(self.buckets, self._spans, strict=True):
             values = factors[bucket]
             if len(values) > 1 and (values != values[0]).any():

@@ -26,7 +26,8 @@ class SumReduction(Reduction):
     def __init__(
         self, buffer: SumBuffer, ranges: GradientRanges, num_microbatches: int, num_slots: int, num_targets: int
     ) -> None:
-        self.buffer, self.can_overlap = buffer, buffer.in_place
+        self.buffer = buffer
+        self.can_overlap = buffer.in_place
         super().__init__(buffer, ranges, num_microbatches, num_slots, num_targets)
 
     def clear_chunks(self) -> None:
@@ -38,7 +39,8 @@ class SumReduction(Reduction):
         super().start(background, counts, tokens)
 
     def finish(self, exchange: Exchange, seal: int, num_microbatches: int) -> tuple[GatheredCounters, Exponents]:
-        buffer, rank = self.buffer, exchange.rank
+        buffer = self.buffer
+        rank = exchange.rank
         buffer.zero_unwritten()
         gathered, was_sent = self._gather_complete_counters(exchange, seal, num_microbatches)
         reports = _reports(gathered)
@@ -79,7 +81,8 @@ class SumReduction(Reduction):
     def _schedule(self, gathered: GatheredCounters, limits: Exponents, plan: ChunkPlan) -> ChunkSchedule:
         """Return the schedule of the chunks, and record that they may become final from now on."""
         if self.buffer.in_place:
-            self.status[BASIS], self.status[IS_SPECULATIVE] = self._basis(gathered, limits), not gathered.is_complete
+            self.status[BASIS] = self._basis(gathered, limits)
+            self.status[IS_SPECULATIVE] = not gathered.is_complete
         segments = self.buffer.segments(limits, 1.0 / (max(self._count_targets(gathered), 1) * self.scale))
         encodings = [Encoding(word) for word in gathered.rows[:, _ENCODING].tolist()]
         return ChunkSchedule(plan.sources, encodings, segments)

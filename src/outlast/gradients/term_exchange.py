@@ -135,7 +135,8 @@ class TermExchange(ChunkPipeline):
         for position in opening.chunk_order:
             self._sections += _divide_chunk(position, layout.own[position], exchange.size, schedule.max_terms)
         super().__init__(replace(opening, chunk_order=range(len(self._sections))))
-        self._rank, self._size = exchange.rank, exchange.size
+        self._rank = exchange.rank
+        self._size = exchange.size
         self._swap = exchange.swap if self._size > 1 else lambda give, take: lambda: None
         self._layout = layout
         self._schedule = schedule
@@ -174,7 +175,8 @@ class TermExchange(ChunkPipeline):
         stamp = self._opening.stamp + number
 
         unused = torch.full((1,), stamp, dtype=torch.int64, device=device).view(torch.uint8)
-        give, take = [unused] * self._size, [unused] * self._size
+        give = [unused] * self._size
+        take = [unused] * self._size
         encodings = dict[int, Tensor]()
         for peer in set(range(self._size)) - {self._rank}:
             give[peer] = self._write_message(chunk, parts[peer], stamp)

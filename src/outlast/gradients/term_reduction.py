@@ -62,7 +62,9 @@ class TermReduction(Reduction):
     def __init__(
         self, layout: ChunkLayout, ranges: GradientRanges, num_microbatches: int, num_slots: int, num_targets: int
     ) -> None:
-        self.layout, self.on_device, self._has_repeated = layout, False, False
+        self.layout = layout
+        self.on_device = False
+        self._has_repeated = False
         self._buffers = HostBuffer(layout.device), HostBuffer(layout.device)
         """The second is allocated only if the previous step's means are kept for peers while the next ones arrive."""
         self._early_pieces: EarlyPieces | None = None
@@ -84,7 +86,8 @@ class TermReduction(Reduction):
     def abort(self) -> None:
         """End a failed attempt, and release its tensors, because the device may be needed for a lost peer's term."""
         super().abort()
-        self._opening_terms, self.means = list[Term](), None
+        self._opening_terms = list[Term]()
+        self.means = None
         self._early_pieces = None
 
     def send_pieces_early(self, exchange: Exchange, transfers: Sequence[Transfer]) -> None:
@@ -105,7 +108,8 @@ class TermReduction(Reduction):
         self.store_terms()
         if running := self.running:
             running.grads[:] = term.grads
-        self.terms, self.running = sorted([*self.terms, term], key=lambda term: term.slots[0]), None
+        self.terms = sorted([*self.terms, term], key=lambda term: term.slots[0])
+        self.running = None
         if self.overlap:
             self.overlap.release(self.layout.buckets)
 
@@ -116,7 +120,8 @@ class TermReduction(Reduction):
             first, second = terms[:2]
             if first.piece or second.piece:  # a share is added in the gradient's dtype, before it is added to others
                 break
-            stored, factor = {} if first.stored is None else first.stored, first.factor or second.factor
+            stored = {} if first.stored is None else first.stored
+            factor = first.factor or second.factor
             for chunk in self.layout.own:  # a chunk at a time, so that there is never a second sum in memory
                 parts = [self._rounded_on_host(term, chunk) for term in (first, second)]
                 stored[chunk] = add_in_order(parts, [first.factor, second.factor])
@@ -154,13 +159,17 @@ class TermReduction(Reduction):
     def finish(self, exchange: Exchange, seal: int, num_microbatches: int) -> tuple[GatheredCounters, Exponents]:
         received = self._receive_early_pieces()
         if not self.overlap:
-            self.means, self._hashes, self._opening_terms = None, None, self.terms
+            self.means = None
+            self._hashes = None
+            self._opening_terms = self.terms
             has_only_term = exchange.size == 1 and len(self.terms) == 1 and self.terms[0].stored is None
             if not has_only_term or any(chunk.is_rounded for chunk in self.layout.all):
                 self._allocate_means()
         gathered, was_sent = self._gather_complete_counters(exchange, seal, num_microbatches)
-        found, self._opening_terms = gathered.rows.max(0), []
-        self.status[IS_SEPARATE], self.is_stale = found[IS_SEPARATE], False
+        found = gathered.rows.max(0)
+        self._opening_terms = []
+        self.status[IS_SEPARATE] = found[IS_SEPARATE]
+        self.is_stale = False
         if found[IS_INVALID] or (found[IS_SEPARATE] and found[HAS_ACCUMULATED]):
             raise OutOfRangeError(self.ranges.limits)
         if meter := self.attempt.meter:
@@ -239,7 +248,8 @@ class TermReduction(Reduction):
         if not slots or self.shares is None:
             return {}, {}
         own = {term.slots[0]: term.piece for term in self.terms if term.piece}
-        pieces, size = gather_pieces(exchange, own, slots, len(self.layout.dtypes)), self.shares.size
+        pieces = gather_pieces(exchange, own, slots, len(self.layout.dtypes))
+        size = self.shares.size
         if obstacles := [piece.obstacle for piece in pieces.values() if piece.obstacle is not Obstacle.NONE]:
             raise CannotSplitError(obstacles[0].value)
         skipped = dict[int, frozenset[int]]()
@@ -255,7 +265,9 @@ class TermReduction(Reduction):
         return skipped, plans
 
     def _schedule(self, gathered: GatheredCounters, plans: Mapping[int, SharePlan]) -> TermSchedule:
-        entries, multipliers, factors = _entries(gathered), list[float | None](), list[float]()
+        entries = _entries(gathered)
+        multipliers = list[float | None]()
+        factors = list[float]()
         for entry in entries:
             if plan := plans.get(entry.slot):
                 multipliers += [None, *plan.multipliers]
@@ -272,7 +284,8 @@ class TermReduction(Reduction):
     # The result ------------------------------------------------------------------------------------
 
     def _allocate_means(self) -> Tensor:
-        self.means, size = None, self.layout.num_bytes  # which ends the last loan
+        self.means = None  # which ends the last loan
+        size = self.layout.num_bytes
         if self.on_device or not size:
             self.means = torch.empty(size, dtype=torch.uint8, device=self.layout.device)
         else:
@@ -292,7 +305,8 @@ class TermReduction(Reduction):
         """Return the bytes of this rank's mean gradient, which stay unchanged while anything references them."""
         if self.means is not None:
             return self.means
-        means, self.means = self._allocate_means(), None
+        means = self._allocate_means()
+        self.means = None
         for chunk in self.layout.own:
             chunk.view(means).copy_(self.mean_of(chunk))
         return means

@@ -71,7 +71,8 @@ class Chunk:
         """Return the `spans` of some of the chunk's elements. An empty range has one empty span."""
         spans = list[tuple[int, int, int]]()
         for position in range(bisect_right(self.starts, elements.start) - 1, len(self.spans)):
-            (i, lo, hi), start = self.spans[position], self.starts[position]
+            (i, lo, hi) = self.spans[position]
+            start = self.starts[position]
             spans.append((i, lo + max(0, elements.start - start), min(hi, lo + elements.stop - start)))
             if start + hi - lo >= elements.stop:
                 break
@@ -142,10 +143,13 @@ class ChunkLayout:
         num_ranks: int,
         codec: str = "",
     ) -> None:
-        self.device, self.buckets, self.all = device, range(len(params)), list[Chunk]()
+        self.device = device
+        self.buckets = range(len(params))
+        self.all = list[Chunk]()
         self.dtypes = [(getattr(p, "grad_dtype", None) or p.dtype).to_real() for p in params]
         self.is_divided = bool(replicated) and len(replicated) == len(params)
-        by_kind, total = defaultdict[tuple[torch.dtype, bool], list[int]](list), sum(p.numel() for p in params)
+        by_kind = defaultdict[tuple[torch.dtype, bool], list[int]](list)
+        total = sum(p.numel() for p in params)
         for i, dtype in enumerate(self.dtypes):
             by_kind[dtype, i in replicated].append(i)
         num_replicated = 0
@@ -154,7 +158,8 @@ class ChunkLayout:
             limit = round_up(chunk_size(total, dtype.itemsize, device), number_format.block)
             chunk = None
             for i in indices:
-                lo, size = 0, round_up(flat_size(params[i]), number_format.block)
+                lo = 0
+                size = round_up(flat_size(params[i]), number_format.block)
                 while lo < size:
                     if chunk is None or chunk.size == limit:
                         owner = num_replicated % num_ranks if is_replicated else None
@@ -166,7 +171,9 @@ class ChunkLayout:
                     chunk.size, lo = chunk.size + hi - lo, hi
         self.own = [chunk for chunk in self.all if chunk.owner == rank or not self.is_divided]
         self.encoded_bytes = sum(chunk.format.num_bytes(chunk.size) for chunk in self.own)
-        self.num_chunks, self.num_bytes, self._chunks_of = len(self.own), 0, [range(0)] * len(params)
+        self.num_chunks = len(self.own)
+        self.num_bytes = 0
+        self._chunks_of = [range(0)] * len(params)
         for index, chunk in enumerate(self.own):
             chunk.offset = self.num_bytes
             self.num_bytes += round_up(chunk.size * chunk.dtype.itemsize, _ALIGNMENT)
@@ -265,7 +272,8 @@ def add_in_order(parts: Sequence[Tensor], factors: Sequence[float], out: Tensor 
 
     If there are several parts, the sum is written to `out`, or else to one new tensor.
     """
-    total, first = None, next(filter(None, factors), 0.0)
+    total = None
+    first = next(filter(None, factors), 0.0)
     for part, factor in zip(parts, factors, strict=True):
         part = part.to(sum_dtype(part.dtype))
         part = part * (factor / first) if factor not in (0.0, first) else part

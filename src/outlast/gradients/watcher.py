@@ -49,7 +49,9 @@ class GradientWatcher:
     """
 
     def __init__(self, hooks: GradientHooks, reduction: Reduction, ranks: Ranks) -> None:
-        self.hooks, self._reduction, self._ranks = hooks, reduction, ranks
+        self.hooks = hooks
+        self._reduction = reduction
+        self._ranks = ranks
         self.is_enabled = reduction.can_overlap
         self.on_disabled: Callable[[], None] = lambda: None
         self.background: Background | None = None

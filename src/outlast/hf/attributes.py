@@ -42,12 +42,16 @@ class TrainerAttributes(EarlierFormat):
 
     def attach(self, tracker: StateTracker) -> None:
         """Have a run's tracker cover the trainer. Values are restored after the hooks that create their objects."""
-        self.tracker, trainer = tracker, self._roots["trainer"]
-        scope, callbacks = tracker.program.scope, trainer.callback_handler.callbacks
-        tracker.program.roots, tracker.restores_itself = tracker.program.roots | self.callbacks | self._roots, False
+        self.tracker = tracker
+        trainer = self._roots["trainer"]
+        scope = tracker.program.scope
+        callbacks = trainer.callback_handler.callbacks
+        tracker.program.roots = tracker.program.roots | self.callbacks | self._roots
+        tracker.restores_itself = False
         scope.skip(c for c in callbacks if all(c is not tracked for tracked in self.callbacks.values()))
         tracker.program.ignored |= {"loader.iteration": "", "batch_sampler.sampler.epoch": ""}  # set by `set_epoch`
-        tracker.program.roots["state"], scope.opaque_types = trainer.state, (TrainerControl,)
+        tracker.program.roots["state"] = trainer.state
+        scope.opaque_types = (TrainerControl,)
         reporters = tuple(
             b for c in callbacks for b in type(c).__mro__ if b.__module__.startswith("transformers.integrations")
         )

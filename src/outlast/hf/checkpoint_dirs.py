@@ -34,8 +34,12 @@ class CheckpointDirs:
     def __init__(
         self, trainer: Any, training: int, ranks: Ranks, history: LogHistory, best_weights: BestWeights | None
     ) -> None:
-        self._trainer, self._ranks, self._history, self._best_weights = trainer, ranks, history, best_weights
-        self._output_dir, self._first_step = Path(trainer.args.output_dir), trainer.state.global_step
+        self._trainer = trainer
+        self._ranks = ranks
+        self._history = history
+        self._best_weights = best_weights
+        self._output_dir = Path(trainer.args.output_dir)
+        self._first_step = trainer.state.global_step
         self._training = training
         self._has_saved = False
         self._written = set[Path]()
@@ -45,7 +49,8 @@ class CheckpointDirs:
     def on_save(self) -> None:
         """Record that the trainer saves the current step. Every group calls this, because any may lead at the end."""
         state = self._trainer.state
-        self._history.saved_step, self._has_saved = state.global_step, True
+        self._history.saved_step = state.global_step
+        self._has_saved = True
         if state.best_global_step == state.global_step:
             self._note_best()  # the store must drop this one, also if another host has uploaded it
             state.best_model_checkpoint = str(self._path(state.global_step))
@@ -64,7 +69,8 @@ class CheckpointDirs:
 
         It first removes those that a killed leader has left incomplete and, with `clears`, any of the same step.
         """
-        path, is_leader = self._path(step), self._trainer.is_world_process_zero()
+        path = self._path(step)
+        is_leader = self._trainer.is_world_process_zero()
         if is_leader:
             self._output_dir.mkdir(parents=True, exist_ok=True)
             if clears:
@@ -102,8 +108,10 @@ class CheckpointDirs:
 
         All ranks of the leader group call this once the run has ended, before the trainer loads the best model.
         """
-        t, step = self._trainer, self._history.saved_step
-        last, best = self._path(step), self._best
+        t = self._trainer
+        step = self._history.saved_step
+        last = self._path(step)
+        best = self._best
         is_kept = step > 0 and (best in (None, last) or t.args.save_total_limit != 1)
         is_missing = trainer_checkpoints.is_missing(last / TRAINER_STATE_NAME) or self._is_incomplete(last)
         if self._ranks.first(is_kept and is_missing and last not in self._written):
@@ -134,7 +142,8 @@ class CheckpointDirs:
 
     def write_best_if_lost(self) -> None:
         """Save the model, which has the best weights by now, unless this host has their checkpoint."""
-        t, best = self._trainer, self._best
+        t = self._trainer
+        best = self._best
         if not best or self._ranks.first(self._is_own(best)):
             return
         step = _step_of(best)
@@ -175,7 +184,8 @@ class CheckpointDirs:
             saved = json.loads((path / TRAINER_STATE_NAME).read_text(encoding="utf-8"))["log_history"]
         except (OSError, ValueError, KeyError):
             return False
-        metric, step = self._trainer.args.metric_for_best_model, _step_of(path)
+        metric = self._trainer.args.metric_for_best_model
+        step = _step_of(path)
         theirs, ours = (_evaluation(entries, step, metric) for entries in (saved, self._trainer.state.log_history))
         return ours <= theirs and not self._is_incomplete(path)
 
@@ -187,7 +197,8 @@ class CheckpointDirs:
         return dataclasses.replace(state, global_step=step, epoch=epoch, log_history=entries)
 
     def _apply_total_limit(self) -> None:
-        t, output_dir = self._trainer, str(self._output_dir)
+        t = self._trainer
+        output_dir = str(self._output_dir)
         if hasattr(t, "_rotate_checkpoints"):  # transformers 4
             t._rotate_checkpoints(use_mtime=True, output_dir=output_dir)
         else:

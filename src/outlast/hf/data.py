@@ -69,7 +69,9 @@ class StepLoader:
     def __init__(
         self, loader: "DataLoader[Any]", num_microbatches: int, seed: int, num_ranks: int = 1, **options: Any
     ) -> None:
-        self.loader, self.num_microbatches, self.num_ranks = loader, num_microbatches, num_ranks
+        self.loader = loader
+        self.num_microbatches = num_microbatches
+        self.num_ranks = num_ranks
         self.dataset: Any = getattr(loader, "dataset", loader)
         if getattr(loader, "persistent_workers", False):  # they start now and keep their copy of the dataset
             self._forward_epoch(0)
@@ -87,7 +89,8 @@ class StepLoader:
 
     def __len__(self) -> int:
         """Return the declared number of batches in an epoch. Like the loader, raise `TypeError` if there is none."""
-        length, plain = (self.source.is_indexed and self.source.length) or len(self.loader), self._prepared.plain
+        length = (self.source.is_indexed and self.source.length) or len(self.loader)
+        plain = self._prepared.plain
         drops_last = getattr(getattr(plain, "batch_sampler", plain), "drop_last", False)
         return length - length % self.num_ranks if drops_last else length
 
@@ -113,19 +116,23 @@ class StepLoader:
             prepare: Called before a step is yielded to the trainer. It returns False if it has made the step itself.
             commit: Called before a step is committed, if another is to follow.
         """
-        self._steps, self._prepare, self._commit = steps, prepare, commit
+        self._steps = steps
+        self._prepare = prepare
+        self._commit = commit
         self.advance()
 
     def advance(self) -> None:
         """Commit the current training step and begin the next, if there is one."""
         self.current = next(self._steps, None)
-        self.is_waiting, self._is_consumed = self.current is not None, False
+        self.is_waiting = self.current is not None
+        self._is_consumed = False
         if self.current == 1 and self.prior_steps:
             self._skip_prior_batches()
 
     def __iter__(self) -> Iterator[Step]:
         """Yield the remaining steps of the run's current epoch. The trainer's own epoch count may lag behind."""
-        epoch, self.jumped = None, False
+        epoch = None
+        self.jumped = False
         if self.current and self._is_consumed and not self.available(*self.locate(self.current + 1)):
             return  # the trainer stops after an empty epoch
         while True:
@@ -138,7 +145,8 @@ class StepLoader:
                 return
             epoch, indices = self.locate(step)
             self._reload_leftover(epoch)
-            is_pending, self.is_waiting = self._prepare(step), False
+            is_pending = self._prepare(step)
+            self.is_waiting = False
             if not is_pending:
                 continue
             yield step
@@ -220,7 +228,9 @@ class StepLoader:
         epoch, indices = self.locate(step)
         slots = sorted(range(len(records)), key=self.batch_of)
         self.source.commit(epoch, indices.stop, [records[slot] for slot in slots[: len(indices)]])
-        self.leftover, self._leftover_batches, self._is_consumed = None, (None, []), True
+        self.leftover = None
+        self._leftover_batches = (None, [])
+        self._is_consumed = True
 
     def leftover_batches(self) -> list[Any]:
         """Return copies of the previous epoch's batches that the current step trains on too."""
@@ -261,7 +271,8 @@ class StepLoader:
         if not indices.start:
             return
         self.start_epoch(epoch)
-        size, is_short = self.num_microbatches, False
+        size = self.num_microbatches
+        is_short = False
         for start in () if self.source.is_indexed else range(0, indices.start, size):
             if is_short := self.available(epoch, range(start, start + size)) < size:
                 break

@@ -29,7 +29,9 @@ class EpochPosition:
     compared = False
 
     def __init__(self, steps: StepLoader) -> None:
-        self._steps, self.epoch_start, self.has_stopped = steps, dict[str, Any](), False
+        self._steps = steps
+        self.epoch_start = dict[str, Any]()
+        self.has_stopped = False
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position in the data, the state at the start of the epoch, and whether training was stopped."""
@@ -38,7 +40,8 @@ class EpochPosition:
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Restore the position in the data, the state at the start of the epoch, and whether training was stopped."""
-        self._steps.offset, self.epoch_start = values["offset"], values["epoch start"]
+        self._steps.offset = values["offset"]
+        self.epoch_start = values["epoch start"]
         self._steps.leftover = Leftover(*values["leftover"]) if "leftover" in values else None
         self.has_stopped = values["stopped"]
 
@@ -58,7 +61,9 @@ class EpochHooks:
     def __init__(
         self, trainer: Any, steps: StepLoader, attributes: TrainerAttributes, notify: Callable[[str], Any]
     ) -> None:
-        self._trainer, self._steps, self._attributes = trainer, steps, attributes
+        self._trainer = trainer
+        self._steps = steps
+        self._attributes = attributes
         self._notify = notify
         self.position = EpochPosition(steps)
         self._epoch: int | None = None
@@ -66,7 +71,8 @@ class EpochHooks:
 
     def prepare(self, step: Step) -> None:
         """Run the epoch-start hooks if this process is new to the step's epoch, and restore loaded user attributes."""
-        epoch, start = self._steps.locate(step)[0], self.position.epoch_start
+        epoch = self._steps.locate(step)[0]
+        start = self.position.epoch_start
         if epoch != self._epoch:
             is_resumed = self._trainer.state.global_step > self._steps.prior_steps
             if start.get("epoch") == epoch or (not start and is_resumed):
@@ -111,13 +117,16 @@ class EpochHooks:
 
     def _repeat(self, epoch: int) -> None:
         """Rerun `on_epoch_begin` and `set_epoch` after a mid-epoch resume, to recreate effects that aren't saved."""
-        t, start = self._trainer, self.position.epoch_start  # empty in checkpoints of earlier versions
-        counters, control = (t.state.global_step, t.state.epoch), copy.copy(t.control)
+        t = self._trainer
+        start = self.position.epoch_start  # empty in checkpoints of earlier versions
+        counters = (t.state.global_step, t.state.epoch)
+        control = copy.copy(t.control)
         with self.repeating("on_epoch_begin", start.get("parameter groups", len(t.optimizer.param_groups))):
             self._attributes.rewind(epoch, start.get("attributes", {}))
             t.state.global_step, t.state.epoch = start.get("state", counters)
             found = self._call(epoch)
-        (t.state.global_step, t.state.epoch), t.control = counters, control
+        (t.state.global_step, t.state.epoch) = counters
+        t.control = control
         expected = start.get("first batch")
         if found and expected and found != expected and t._run_options.get("check", True):
             raise DataError(
@@ -131,7 +140,9 @@ class EpochHooks:
 
         A stream's first batch isn't hashed, because a process that starts in mid-epoch can't go back to it.
         """
-        t, steps, self._epoch = self._trainer, self._steps, epoch
+        t = self._trainer
+        steps = self._steps
+        self._epoch = epoch
         rng = RngState()
         seed_all(xxhash.xxh3_64_intdigest(f"epoch {epoch}".encode(), seed=t.args.seed % 2**64))
         with self._attributes.tracker.opening_code(epoch):

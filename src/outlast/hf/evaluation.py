@@ -51,8 +51,13 @@ class PredictedLoader:
     _current: ComputedBatch | PendingBatch
 
     def __init__(self, trainer: Any, divider: EvaluationDivider, loader: Any, arguments: dict[str, Any]) -> None:
-        self._trainer, self._divider, self._loader, self._arguments = trainer, divider, loader, arguments
-        self._prepared, self._cleanup, self._num_batches = PreparedLoader(loader), ExitStack(), 0
+        self._trainer = trainer
+        self._divider = divider
+        self._loader = loader
+        self._arguments = arguments
+        self._prepared = PreparedLoader(loader)
+        self._cleanup = ExitStack()
+        self._num_batches = 0
         self._prediction_step: Callable[..., Any] = trainer.prediction_step
         self._preprocess: Callable[..., Any] | None = trainer.preprocess_logits_for_metrics
 
@@ -68,13 +73,15 @@ class PredictedLoader:
     @contextmanager
     def installed(self) -> Iterator["PredictedLoader"]:
         """Context manager for the library's loop, which gets logits that are already preprocessed."""
-        t, unchanged = self._trainer, self._preprocess and (lambda logits, _: logits)
+        t = self._trainer
+        unchanged = self._preprocess and (lambda logits, _: logits)
         with replaced(t, "prediction_step", self._answer), assigned(t, "preprocess_logits_for_metrics", unchanged):
             with self._cleanup:
                 yield self
 
     def _iterate(self) -> Generator[Any]:
-        t, plain = self._trainer, self._prepared.plain
+        t = self._trainer
+        plain = self._prepared.plain
         t.callback_handler.eval_dataloader = self._loader
         work = EvaluationWork(
             self._arguments.get("metric_key_prefix", "eval"),
@@ -123,8 +130,10 @@ class PredictedLoader:
     # On the worker that computes a batch -------------------------------------------------------------
 
     def _compute_ahead(self, model: Any, index: int, batch: Any, record: EffectRecord) -> None:
-        t, inputs = self._trainer, self._prepared.to_device(batch)
-        size, is_loss_only = find_batch_size(inputs), self._arguments.get("prediction_loss_only")
+        t = self._trainer
+        inputs = self._prepared.to_device(batch)
+        size = find_batch_size(inputs)
+        is_loss_only = self._arguments.get("prediction_loss_only")
         is_loss_only = t.args.prediction_loss_only if is_loss_only is None else is_loss_only
 
         def record_log(*args: Any, **kwargs: Any) -> None:
@@ -145,7 +154,8 @@ class PredictedLoader:
 
     def _inputs_for_metrics(self, inputs: Any) -> Any:
         """Return the part of a batch that the loop passes to `compute_metrics`, if any."""
-        args, main_input = self._trainer.args, getattr(self._trainer.model, "main_input_name", "input_ids")
+        args = self._trainer.args
+        main_input = getattr(self._trainer.model, "main_input_name", "input_ids")
         if "inputs" not in args.include_for_metrics:
             return None
         return inputs if args.batch_eval_metrics else {main_input: inputs[main_input]}
@@ -162,7 +172,8 @@ class PredictedLoader:
         return {} if size is None else {"size": torch.empty(size, 0, device="cpu")}
 
     def _answer(self, *args: Any, **kwargs: Any) -> tuple[Any, Any, Any]:
-        t, current = self._trainer, self._current
+        t = self._trainer
+        current = self._current
         if isinstance(current, PendingBatch):
             with current.seeded():
                 return self._predict(*args, **kwargs)

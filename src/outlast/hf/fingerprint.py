@@ -35,7 +35,8 @@ SAMPLES = 1024
 
 def fingerprint_entries(trainer: Any, steps: StepLoader, others: Mapping[str, Any]) -> FingerprintEntries:
     """Return the trainer's settings and the hashes of its model and data, which a resumed run must match."""
-    args, model = trainer.args, trainer.model
+    args = trainer.args
+    model = trainer.model
     inherited = {field.name for field in dataclasses.fields(TrainingArguments)}
     added = [f.name for f in dataclasses.fields(args) if f.name not in inherited and not _IRRELEVANT.search(f.name)]
     names = [*ARGUMENTS, *(EVALUATION if args.metric_for_best_model else ()), *added]

@@ -162,7 +162,8 @@ class TrainerOverrides(Trainer):
     def _disable_distributed(self) -> None:
         """Make transformers and accelerate see a single process: the run divides microbatches among ranks itself."""
         for state in accelerate_states(self):
-            state.distributed_type, state.num_processes = DistributedType.NO, 1
+            state.distributed_type = DistributedType.NO
+            state.num_processes = 1
 
     def _set_process_index(self, index: int) -> None:
         """Set the process index that transformers, accelerate, TRL and the script see. 0 is the main process."""

@@ -29,7 +29,8 @@ class ItemCounter:
     """
 
     def __init__(self, count: Callable[[Any, int], Any], num_batches: int) -> None:
-        self._count, self._num_batches = count, num_batches
+        self._count = count
+        self._num_batches = num_batches
         self.is_additive: bool | None = None
         self._example: Any = None
         self._extremes: tuple[float, float] = math.inf, -math.inf

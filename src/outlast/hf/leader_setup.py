@@ -25,7 +25,10 @@ class LeaderSetup:
     """
 
     def __init__(self, trainer: Any, run: IntegrationRun, notify: Callable[[str], Any]) -> None:
-        self._trainer, self._run, self._notify, self._is_pending = trainer, run, notify, False
+        self._trainer = trainer
+        self._run = run
+        self._notify = notify
+        self._is_pending = False
         record = run.run_dir / RECORDS / "on_train_begin"
         self._hook = SetupHook(trainer.callback_handler, "on_train_begin", record)
         self._initial = {name: dict(vars(callback)) for name, callback in self._hook.callbacks.items()}
@@ -41,7 +44,9 @@ class LeaderSetup:
         """Set up a group that leads for the first time, within `preserving()`. All ranks call this."""
         if not (self._is_pending and self._run.is_leader_group):
             return
-        t, first, self._is_pending = self._trainer, self._hook.first_effects(), False
+        t = self._trainer
+        first = self._hook.first_effects()
+        self._is_pending = False
         lacking = {name: dict(first.get(name, {}).items() - own.items()) for name, own in self._hook.effects.items()}
         for name, keys in self._run.ranks.first(lacking).items():
             if keys and self._hook.callbacks.get(name) in t.callback_handler.callbacks:
@@ -50,7 +55,8 @@ class LeaderSetup:
 
     def _repeat(self, name: str, keys: Collection[str]) -> None:
         """Call a callback's hook with its initial attributes, and keep those of `keys` that the hook assigns."""
-        callback, initial = self._hook.callbacks[name], self._initial[name]
+        callback = self._hook.callbacks[name]
+        initial = self._initial[name]
         current, callback.__dict__ = vars(callback), dict(initial)  # it may have noted that it is initialized
         with replaced(self._trainer.callback_handler, "callbacks", [callback]):
             self._notify("on_train_begin")

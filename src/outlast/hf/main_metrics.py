@@ -22,13 +22,16 @@ class MainMetrics:
     """
 
     def __init__(self, trainer: Any, run: IntegrationRun, is_semi_sync: bool) -> None:
-        self._trainer, self._run, self._is_semi_sync = trainer, run, is_semi_sync
+        self._trainer = trainer
+        self._run = run
+        self._is_semi_sync = is_semi_sync
         self.is_scheduled = False
 
     @contextmanager
     def scheduled(self) -> Iterator[None]:
         """Context manager for `Trainer._evaluate`."""
-        trainer, evaluate = self._trainer, self._trainer.evaluate
+        trainer = self._trainer
+        evaluate = self._trainer.evaluate
 
         def evaluate_and_complete(*args: Any, **kwargs: Any) -> Any:
             history = trainer.state.log_history

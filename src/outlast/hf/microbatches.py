@@ -28,7 +28,8 @@ class Placeholder(dict[str, Tensor]):
                 "attention_mask": torch.zeros(1, dtype=torch.int64, device="cpu"),
             }
         )
-        self.index, self.is_last = index, is_last
+        self.index = index
+        self.is_last = is_last
 
 
 class MicrobatchRunner:

@@ -56,7 +56,8 @@ class _RankLoader:
         vars(self).update(_loader=loader, _view=view)
 
     def __len__(self) -> int:
-        loader, view = self._loader, self._view
+        loader = self._loader
+        view = self._view
         drops_last = getattr(getattr(loader, "batch_sampler", loader), "drop_last", False)
         return len(loader) // view.num_ranks if drops_last else view.count(len(loader))
 

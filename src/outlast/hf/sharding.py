@@ -37,7 +37,8 @@ class FsdpSharding:
 
     def __init__(self, trainer: Any) -> None:
         self._states = accelerate_states(trainer)
-        self._rank, self._size = trainer.args.process_index, trainer.args.world_size
+        self._rank = trainer.args.process_index
+        self._size = trainer.args.world_size
         state = trainer.accelerator.state
         if not trainer.is_fsdp_enabled:
             state.fsdp_plugin = FullyShardedDataParallelPlugin(

@@ -44,7 +44,9 @@ class StartingPoint:
     def __init__(
         self, run_dir: Path, context: TrainingContext, checkpoint: str | None, tracker_ids: dict[str, Any]
     ) -> None:
-        self.run_dir, self._store, self._file = run_dir, context.starting_store, run_dir / "trainer" / "facts.json"
+        self.run_dir = run_dir
+        self._store = context.starting_store
+        self._file = run_dir / "trainer" / "facts.json"
         self.checkpoint = starting_checkpoint(run_dir, self._store, checkpoint and str(checkpoint), context.is_replay)
         if self.checkpoint and not Path(self.checkpoint).is_dir():
             raise ConfigError(f"the run starts from {self.checkpoint}: expected the directory of a checkpoint there")
@@ -59,7 +61,8 @@ class StartingPoint:
 
         Such a step ends the run, so it counts only if this process `reopens` the run, or an earlier one has.
         """
-        run_dir, store = self.run_dir, self._store
+        run_dir = self.run_dir
+        store = self._store
         stored = store and read_ending(run_dir, store, lambda: read_startup_files(store, run_dir, [ABANDONED_STEPS]))
         steps = {int(str(path).rpartition("-")[2]) for path in (*run_dir.glob(ABANDONED_STEPS), *(stored or ()))}
         for step in steps:  # for a restart during an outage

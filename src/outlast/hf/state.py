@@ -29,7 +29,9 @@ class TrainerCounters:
     names = ("global_step", "epoch", "num_input_tokens_seen", "total_flos", "best_metric", "best_global_step")
 
     def __init__(self, trainer: Any, totals: TrainerTotals, metrics: TrlMetrics | None) -> None:
-        self._trainer, self._totals, self._metrics = trainer, totals, metrics
+        self._trainer = trainer
+        self._totals = totals
+        self._metrics = metrics
 
     def state_dict(self) -> dict[str, Any]:
         """Return the trainer's counters, callback states and TRL metrics."""
@@ -48,8 +50,10 @@ class TrainerCounters:
         """Restore the trainer's counters, callback states and TRL metrics."""
         t = self._trainer
         vars(t.state).update({name: values[name] for name in self.names})
-        t.current_flos, self._totals.loss = values["flos"], values["loss"]
-        t._total_loss_scalar, t._globalstep_last_logged = values["total loss"], values["last logged"]
+        t.current_flos = values["flos"]
+        self._totals.loss = values["loss"]
+        t._total_loss_scalar = values["total loss"]
+        t._globalstep_last_logged = values["last logged"]
         self.load_callbacks(values["callbacks"])
         if self._metrics:
             self._metrics.load_state_dict(values["metrics"])
@@ -80,9 +84,12 @@ class LogHistory(SummarizedState):
     _outlast_label = "History"
 
     def __init__(self, trainer: Any) -> None:
-        self._trainer, self._entries = trainer, list[Any]()
-        self._began_at, self._earlier_s = time.time(), 0.0
-        self._cwd, self._output_dir = working_dir(), str(Path(trainer.args.output_dir).absolute())
+        self._trainer = trainer
+        self._entries = list[Any]()
+        self._began_at = time.time()
+        self._earlier_s = 0.0
+        self._cwd = working_dir()
+        self._output_dir = str(Path(trainer.args.output_dir).absolute())
         self.saved_step = 0
 
     def speed_metrics(self, split: str, start_time: float, *args: Any, **kwargs: Any) -> dict[str, float]:
@@ -177,7 +184,8 @@ class BestWeights:
     _outlast_label = "Best"
 
     def __init__(self, model: nn.Module) -> None:
-        self._model, self._weights = model, dict(model.named_parameters())
+        self._model = model
+        self._weights = dict(model.named_parameters())
         self._best = dict[str, Tensor]()
         self.track()
 
@@ -208,7 +216,8 @@ class BestWeights:
 
     def load_state_dict(self, values: Mapping[str, Tensor]) -> None:
         """Restore the best weights."""
-        best, tensors = self._best, self._weights | self._statistics()
+        best = self._best
+        tensors = self._weights | self._statistics()
         self._best = {name: best[name] if name in best else torch.empty_like(tensors[name]) for name in values}
         for name, weights in values.items():
             self._best[name].copy_(weights)

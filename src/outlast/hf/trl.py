@@ -35,8 +35,10 @@ _EXTERNAL = ("use_vllm", "use_transformers_continuous_batching", "rollout_func",
 """The attributes that are set if completions may depend on more than the prompts, the weights and the RNGs."""
 _CUDNN_PADDING = 128
 """The multiple to which TRL pads on some GPUs. That is for cuDNN's attention, which a run turns off."""
-_MAX_REFUSALS, _UPDATE_S = 32, 600.0
-"""How often a vLLM server is asked to start a weight update, and how long it may take to answer."""
+_MAX_REFUSALS = 32
+"""How often a vLLM server is asked to start a weight update."""
+_UPDATE_S = 600.0
+"""How long the server may take to answer."""
 
 
 def check_supported(trainer: Any, options: Mapping[str, Any] | None = None) -> None:
@@ -151,7 +153,8 @@ def moving_teacher(trainer: Any) -> list[Any]:
 
 def pads_by_gpu(trainer: Any) -> bool:
     """Return whether TRL may have chosen a trainer's padding by the GPU, and the run's hosts may have other GPUs."""
-    args, ft = trainer.args, launch_context.config.fault_tolerance
+    args = trainer.args
+    ft = launch_context.config.fault_tolerance
     is_automatic = getattr(type(args), "pad_to_multiple_of", None) == "auto"
     may_differ = ft.mixed_hardware or launch_context.is_semi_sync
     return may_differ and is_automatic and args.pad_to_multiple_of in (None, _CUDNN_PADDING)
@@ -251,7 +254,8 @@ class TrlMetrics:
         t = self._trainer
         with self.recording(values):
             if self._adapts_entropy:  # or TRL adapts to this microbatch alone
-                t.accelerator.sync_gradients, t._entropy_window_stats = False, None
+                t.accelerator.sync_gradients = False
+                t._entropy_window_stats = None
             yield
             if self._adapts_entropy and t._entropy_window_stats is not None:  # the entropy's sum and token count
                 values["entropy"], t._entropy_window_stats = t._entropy_window_stats.tolist(), None
@@ -259,9 +263,14 @@ class TrlMetrics:
     @contextmanager
     def recording(self, values: dict[str, Any]) -> Iterator[None]:
         """Context manager that moves the metrics that TRL records into `values`, for `add`."""
-        t, owner, key = self._trainer, self._owner, self._key
-        before, tokens, totals = owner[key], self._tokens, self._current_totals()
-        owner[key], self._tokens = defaultdict(list), 0
+        t = self._trainer
+        owner = self._owner
+        key = self._key
+        before = owner[key]
+        tokens = self._tokens
+        totals = self._current_totals()
+        owner[key] = defaultdict(list)
+        self._tokens = 0
         vars(t).update(dict.fromkeys(totals, 0.0))
         try:
             yield
@@ -288,7 +297,8 @@ class TrlMetrics:
         """Change an adaptive entropy coefficient by one increment, to move the step's entropy toward its target."""
         if not self._adapts_entropy:
             return
-        t, args = self._trainer, self._trainer.args
+        t = self._trainer
+        args = self._trainer.args
         if found := [values["entropy"] for values in step_values if "entropy" in values]:
             entropy, tokens = map(math.fsum, zip(*found, strict=True))
             t._last_world_entropy = entropy / max(tokens, 1.0)
@@ -321,7 +331,8 @@ class TrlMetrics:
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Restore the trained token count, the metric sums since the last log line, and any adaptive entropy state."""
-        self._tokens, self._sums = values["tokens"], dict(values["sums"])
+        self._tokens = values["tokens"]
+        self._sums = dict(values["sums"])
         if self._adapts_entropy:
             vars(self._trainer).update(values.get("entropy", {}))  # older checkpoints have none
         vars(self._trainer).update({name: values.get(name, 0.0) for name in self._totals})

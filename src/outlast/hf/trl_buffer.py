@@ -36,11 +36,14 @@ def scale_generation_batch(trainer: Any, stored: Mapping[str, Any], stack: ExitS
     Raises:
         ConfigError: The batch doesn't consist of whole prompts, or can't be shared in this mode.
     """
-    args, multiplier, sizes = trainer.args, 1 if launch_context.is_semi_sync else batch_multiplier(), dict[str, int]()
+    args = trainer.args
+    multiplier = 1 if launch_context.is_semi_sync else batch_multiplier()
+    sizes = dict[str, int]()
     if hasattr(args, "steps_per_generation"):
         steps = args.steps_per_generation * multiplier
         sizes = {"steps_per_generation": steps, "generation_batch_size": steps * args.per_device_train_batch_size}
-        completions, generations = sizes["generation_batch_size"], args.num_generations
+        completions = sizes["generation_batch_size"]
+        generations = args.num_generations
         message = (
             f"a generation batch has {completions} completions, however many ranks compute them: expected a multiple "
             f"of num_generations={generations}; pass --data-parallel with the number of ranks"
@@ -71,7 +74,8 @@ def scale_generation_batch(trainer: Any, stored: Mapping[str, Any], stack: ExitS
 
 def _has_placeholder_prompts(trainer: Any) -> bool:
     """Return whether the dataset is the generation batch of empty prompts that TRL makes for an environment."""
-    data, args = trainer.train_dataset, trainer.args
+    data = trainer.train_dataset
+    args = trainer.args
     if not (getattr(trainer, "environment_factories", None) and hasattr(data, "num_rows")):
         return False
     count = args.generation_batch_size // args.num_generations
@@ -103,14 +107,17 @@ class GenerationBuffer:
     _outlast_label = "Generations"
 
     def __init__(self, trainer: Any, steps: StepLoader, metrics: trl.TrlMetrics) -> None:
-        self._trainer, self._steps, self._metrics = trainer, steps, metrics
+        self._trainer = trainer
+        self._steps = steps
+        self._metrics = metrics
         self._counter = trl.counter_name(trainer)
         self._prepared = dict[int, tuple[Any, int]]()
         """Each batch's inputs, and the trainer's counter after preparing them, by index in the step."""
         self._is_spent = True
         self._streamed = range(0)
         """The numbers of this epoch's batches so far, counted across epochs, if the loader has no length."""
-        options, generations = trainer._run_options, getattr(trainer, "num_generations", 1)
+        options = trainer._run_options
+        generations = getattr(trainer, "num_generations", 1)
         prompts = options.get("prompts_per_item") or -(-trainer.args.per_device_train_batch_size // generations)
         is_declared = not options.get("reproducible", True)
         self._items = GenerationItems(trainer, prompts * generations, trl.is_reproducible(trainer), is_declared)
@@ -124,8 +131,11 @@ class GenerationBuffer:
 
     def prepare(self, step: Step) -> None:
         """Prepare the inputs of a step's batches. The previous epoch's leftover batches get negative indices."""
-        t, steps, values = self._trainer, self._steps, dict[str, Any]()
-        (epoch, indices), leftover = steps.locate(step), steps.leftover_batches()
+        t = self._trainer
+        steps = self._steps
+        values = dict[str, Any]()
+        (epoch, indices) = steps.locate(step)
+        leftover = steps.leftover_batches()
         previous = self._streamed
         if not steps.is_sized:
             first = previous.start if indices.start else previous.stop + len(leftover)
@@ -154,7 +164,9 @@ class GenerationBuffer:
         Raises:
             UserError: `is_checked` is set, and `training_step` has changed the batch.
         """
-        t, (inputs, counter), expected = self._trainer, self._prepared[slot], is_checked and hash_batch(batch)
+        t = self._trainer
+        (inputs, counter) = self._prepared[slot]
+        expected = is_checked and hash_batch(batch)
 
         def prepared(given: Any) -> Any:
             if is_checked and hash_batch(given) != expected:
@@ -176,4 +188,5 @@ class GenerationBuffer:
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Restore the buffered inputs and the count of a stream's batches."""
         self._streamed = range(*values["streamed"])
-        self._trainer._buffered_inputs, self._is_spent = decode_images(values["inputs"]), values["inputs"] is None
+        self._trainer._buffered_inputs = decode_images(values["inputs"])
+        self._is_spent = values["inputs"] is None

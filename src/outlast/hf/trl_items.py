@@ -40,8 +40,11 @@ class GenerationItems:
     """
 
     def __init__(self, trainer: Any, size: int, is_reproducible: bool, covers_overrides: bool) -> None:
-        self._trainer, self._size, self._is_reproducible = trainer, size, is_reproducible
-        self._covers_overrides, self._is_in_item = covers_overrides, False
+        self._trainer = trainer
+        self._size = size
+        self._is_reproducible = is_reproducible
+        self._covers_overrides = covers_overrides
+        self._is_in_item = False
         if hasattr(trainer, "_fill_buffer"):
             self._names = ("_fill_buffer",)
         elif getattr(trainer, "tools", None) or getattr(trainer, "environment_factories", None):
@@ -94,7 +97,9 @@ class GenerationItems:
     @contextmanager
     def _recording(self) -> Iterator[dict[str, Any]]:
         """Context manager that moves what an item adds to the trainer's logs and buffers into a dictionary."""
-        t, effects, before = self._trainer, dict[str, Any](), dict(vars(self._trainer))
+        t = self._trainer
+        effects = dict[str, Any]()
+        before = dict(vars(self._trainer))
         names = [name for name in (*_RECORDS, *(TABLES if before.get("log_completions") else ())) if name in before]
         with _recording_lists(t, names, omitted="images") as records, assigned(t.state, "num_input_tokens_seen", 0):
             yield effects
@@ -104,7 +109,8 @@ class GenerationItems:
 
     def _apply(self, effects: Sequence[dict[str, Any]], sizes: Sequence[int]) -> None:
         """Apply the items' effects in order. As between TRL's processes, a column that an item lacks is None there."""
-        t, extra = self._trainer, [each["records"].get("_pending_extra_logs", {}) for each in effects]
+        t = self._trainer
+        extra = [each["records"].get("_pending_extra_logs", {}) for each in effects]
         for each, columns, size in zip(effects, extra, sizes, strict=True):
             columns |= {name: [None] * size for others in extra for name in others if name not in columns}
             _extend(vars(t), each["records"])

@@ -77,7 +77,9 @@ class AlertProcess:
     """
 
     def __init__(self, loop: EventLoop, alerts: Alerts, save_every: int) -> None:
-        self._loop, self._alerts, self._save_every = loop, alerts, save_every
+        self._loop = loop
+        self._alerts = alerts
+        self._save_every = save_every
         self._process: Popen[bytes] | None = None
         self._lines = LineSplitter()
 

@@ -35,7 +35,8 @@ def default_run_dir(given: Decision) -> str:
 
     That is `--bucket`, or for a run on several hosts the checkpoint store. Without one, return "".
     """
-    store, suffix = given.get("checkpoint.store"), ""
+    store = given.get("checkpoint.store")
+    suffix = ""
     if not (bucket := given.get("bucket")):
         if not (store and (given.get("with_others") or given.get("ray") or given.get("nodes_per_group", 1) != 1)):
             return ""
@@ -57,7 +58,8 @@ def bucket_candidates(others: Sequence[Candidate], file: str | None, front_end: 
         UserError: The options don't suit a bucket, or the bucket has another run or can't be read.
     """
     given = decide(others)
-    bucket, lighthouse = given.get("fault_tolerance.bucket"), given.get("lighthouse")
+    bucket = given.get("fault_tolerance.bucket")
+    lighthouse = given.get("lighthouse")
     if given.get("bucket") and not lighthouse:
         raise ConfigError(
             "--bucket needs --lighthouse: give the address of the `outlast lighthouse` that all sites use"

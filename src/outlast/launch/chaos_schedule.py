@@ -342,7 +342,10 @@ def initial_state(schedule: Schedule) -> ScheduleState:
 def advance(schedule: Schedule, state: ScheduleState, now: JobState) -> tuple[ScheduleState, tuple[Action, ...]]:
     """Return a `--chaos` schedule's next state, and the faults to inject now."""
     actions: list[Action] = []
-    live, running, left, total = dict(now.live), dict(now.running), set(now.left), now.total
+    live = dict(now.live)
+    running = dict(now.running)
+    left = set(now.left)
+    total = now.total
     stopped: list[PausedProcess] = []
     for stop in state.stopped:
         if running.get(stop.target) != stop.pid:
@@ -374,7 +377,8 @@ def advance(schedule: Schedule, state: ScheduleState, now: JobState) -> tuple[Sc
             actions.append(Action(s.verb, name, pid, str(s)))
             if s.verb == "join":
                 number = int(name[1:])
-                left, total = left - {number}, max(total, number + 1)
+                left = left - {number}
+                total = max(total, number + 1)
             elif s.verb in ("kill", "leave"):  # the target's entire group exits
                 gone = {other for other in running if _group_of(other) == _group_of(name)}
                 live = {other: pid for other, pid in live.items() if other not in gone}

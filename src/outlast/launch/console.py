@@ -124,7 +124,9 @@ class Progress:
     def for_next_training(self) -> "Progress":
         """Return an empty progress with the same groups, for the program's next training."""
         new = Progress(self._log)
-        new.groups, new._local_groups, new.store = self.groups, self._local_groups, self.store
+        new.groups = self.groups
+        new._local_groups = self._local_groups
+        new.store = self.store
         return new
 
     def add(self, event: kinds.Event) -> None:
@@ -135,7 +137,8 @@ class Progress:
         self._track_training(event)
         self._track_groups(event)
         if incident := _describe_incident(event):
-            self.incident, self.incident_t = incident, event["t"]
+            self.incident = incident
+            self.incident_t = event["t"]
 
     def _track_first_microbatch(self, event: kinds.Event) -> None:
         """Note that an event's writer is alive, and whether it has got past its first microbatch."""
@@ -212,8 +215,10 @@ class Progress:
 
     def _record_position(self, event: kinds.Start | kinds.Committed | kinds.Heal) -> tuple[int, str]:
         """Record the step at which an event shows its incarnation. Return the group and the incarnation."""
-        group, incarnation = event["group"], event["life"]
-        self.reached[incarnation], self.last_commits[incarnation] = event["step"], CommitId.of(event)
+        group = event["group"]
+        incarnation = event["life"]
+        self.reached[incarnation] = event["step"]
+        self.last_commits[incarnation] = CommitId.of(event)
         return group, incarnation
 
     def _on_quorum(self, event: kinds.Quorum) -> None:
@@ -368,7 +373,8 @@ class Progress:
 
 def round_status(commits: Collection[kinds.Round]) -> dict[str, Any]:
     """Return the latest of some rounds, the mean bytes sent per group and round, and the compute utilization."""
-    last, seconds = max(commits, key=lambda c: c["t"]), max(sum(c["seconds"] for c in commits), 1e-3)
+    last = max(commits, key=lambda c: c["t"])
+    seconds = max(sum(c["seconds"] for c in commits), 1e-3)
     return {
         "round": last["round"],
         "fragment": last["fragment"],
@@ -428,11 +434,14 @@ class Screen:
         if now - self._shown_at < (0.2 if self._live else PLAIN_INTERVAL_S):
             return
         self._shown_at = now
-        line, mark = progress.line(time.time()), progress.mark()
+        line = progress.line(time.time())
+        mark = progress.mark()
         if mark != self._mark:
-            self._mark, self._changed_at = mark, now
+            self._mark = mark
+            self._changed_at = now
         if bar and now - self._changed_at > IDLE_S:
-            line, mark = f"{line}  {bar}", f"{mark} {bar}"
+            line = f"{line}  {bar}"
+            mark = f"{mark} {bar}"
         line = single_line(line)  # it quotes errors
         if self._live:
             if line != self._shown:

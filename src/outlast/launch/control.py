@@ -38,8 +38,11 @@ class ControlServer:
     def __init__(
         self, loop: EventLoop, pool: ReplicaPool, closed: Callable[[], str], kill: Callable[[list[str]], None]
     ) -> None:
-        self._loop, self._pool, self._options = loop, pool, pool.options
-        self._closed, self._kill = closed, kill
+        self._loop = loop
+        self._pool = pool
+        self._options = pool.options
+        self._closed = closed
+        self._kill = kill
         self._listener: socket.socket | None = None
         self._waiting: list[tuple[socket.socket, list[ReplicaGroup]]] = []
         """Clients of `leave`, each with the groups whose exit it is waiting for."""
@@ -96,7 +99,8 @@ class ControlServer:
             ConfigError: The groups can't be added.
         """
         self._check_resizable()
-        pool, present = self._pool, len(self._pool.present())
+        pool = self._pool
+        present = len(self._pool.present())
         if isinstance(requested, list):
             numbers = self._validate_numbers(requested)
             groups = [pool.group(number) for number in numbers]
@@ -117,7 +121,8 @@ class ControlServer:
         check_enough_ports(self._options, present + len(numbers))
         self._loop.emit("join", groups=numbers)
         self._pool.add(numbers)
-        config, total = self._options.config, present + len(numbers)
+        config = self._options.config
+        total = present + len(numbers)
         microbatches = self._options.front_end.microbatches(config, self._options.ranks)
         spare = total - config.fault_tolerance.busy(total, microbatches or total)
         spares = f"; groups outnumber microbatches by {spare}: spares stay idle until a group is lost" if spare else ""
@@ -285,7 +290,8 @@ def _request(run_dir: Path, path: Path, request: dict[str, Any], timeout_s: floa
 def _explain_no_response(run_dir: Path, lock_holders: Sequence[LockHolder]) -> str:
     """Return an error message for a run directory in which no launcher responds, given the processes that use it."""
     if manual := [user for user in lock_holders if user.kind != "launch"]:
-        names, pid = _format_names([str(user) for user in manual]), manual[0].pid
+        names = _format_names([str(user) for user in manual])
+        pid = manual[0].pid
         if manual[0].kind == "train":
             return (
                 f"{run_dir} is a plain run without replica groups ({names}): press Ctrl-C in its terminal or run "

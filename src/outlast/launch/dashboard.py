@@ -74,7 +74,9 @@ class DashboardListener:
     """
 
     def __init__(self, loop: EventLoop, at: str) -> None:
-        self._loop, self._at, self._token = loop, at, ""
+        self._loop = loop
+        self._at = at
+        self._token = ""
         self._log = loop.run_dir / "logs" / "page.log"
         self._listener: socket.socket | None = None
         self._process: subprocess.Popen[bytes] | None = None
@@ -102,7 +104,8 @@ class DashboardListener:
         fd = self._listener.fileno()
         self._loop.unwatch(fd)
         self._started_at = time.monotonic()
-        args, env = (os.getpid(), fd, self._loop.run_dir), os.environ | {TOKEN_ENV: self._token}
+        args = (os.getpid(), fd, self._loop.run_dir)
+        env = os.environ | {TOKEN_ENV: self._token}
         try:
             with self._log.open("ab") as log:
                 self._process = start_helper(

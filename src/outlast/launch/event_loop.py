@@ -105,7 +105,8 @@ class EventLoop:
         while (path := Path(training_location(self.run_dir, self.training + 1))).is_dir():
             if not (events := self._tails.setdefault(path, self._new_tail(path, past=True)).read()):
                 return
-            self.training, self.progress = self.training + 1, self.progress.for_next_training()
+            self.training += 1
+            self.progress = self.progress.for_next_training()
             self.log(f"training {self.training} of the program has its own run in {path}")
             self._add(events)
 

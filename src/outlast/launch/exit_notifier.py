@@ -34,7 +34,10 @@ class ExitNotifier:
     """
 
     def __init__(self, address: str, token: str, timeout_s: float, registration: Registration | None = None) -> None:
-        self._address, self._token, self._timeout_s, self._registration = address, token, timeout_s, registration
+        self._address = address
+        self._token = token
+        self._timeout_s = timeout_s
+        self._registration = registration
         self.lighthouse_hung = False
         """Whether the lighthouse accepts connections but doesn't respond. The caller resets it after acting on it."""
         self._exits: queue.SimpleQueue[tuple[str, str]] = queue.SimpleQueue()

@@ -26,26 +26,34 @@ class FaultInjector:
     """
 
     def __init__(self, loop: EventLoop, pool: ReplicaPool, monitor: LighthouseMonitor, control: ControlServer) -> None:
-        self._loop, self._pool, self._monitor, self._control, self._options = loop, pool, monitor, control, pool.options
+        self._loop = loop
+        self._pool = pool
+        self._monitor = monitor
+        self._control = control
+        self._options = pool.options
         self._state = chaos_schedule.initial_state(pool.options.schedule)
         self._started_s = time.monotonic()
 
     def start(self) -> None:
         """Log the `--chaos` schedule and its problems, and start the clock from which its times are measured."""
-        options, schedule = self._options, self._options.schedule
+        options = self._options
+        schedule = self._options.schedule
         if schedule.statements:
             self._loop.log(f"chaos (seed {schedule.seed}): {schedule}")
-        size, has_lighthouse = (options.groups, options.ranks), self._monitor.lighthouse is not None
+        size = (options.groups, options.ranks)
+        has_lighthouse = self._monitor.lighthouse is not None
         for problem in chaos_schedule.find_problems(schedule, size, options.config.training.steps, has_lighthouse):
             self._loop.log(f"chaos: {problem}")
         self._started_s = time.monotonic()
 
     def poll(self, now_s: float) -> None:
         """Inject the faults that are due."""
-        schedule, config = self._options.schedule, self._options.config
+        schedule = self._options.schedule
+        config = self._options.config
         if not schedule.statements:
             return
-        progress, running = self._loop.progress, self._running_groups()
+        progress = self._loop.progress
+        running = self._running_groups()
         ready = [g for g in running if progress.incarnations.get(g.number) == g.incarnation]
         job = chaos_schedule.JobState(
             now_s - self._started_s,

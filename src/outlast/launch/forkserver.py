@@ -108,7 +108,8 @@ class ForkServer:
         if token := message["env"].get("OUTLAST_TOKEN"):
             JobKey.from_token(token).server_context()  # its slow parts are cached, so a restart doesn't repeat them
         identity = {key: message[key] for key in ("group", "rank", "life")}
-        parent, result = os.getpid(), _Result.from_buffer(mmap.mmap(-1, ctypes.sizeof(_Result)))
+        parent = os.getpid()
+        result = _Result.from_buffer(mmap.mmap(-1, ctypes.sizeof(_Result)))
         sys.stdout.flush()
         sys.stderr.flush()
         try:
@@ -120,7 +121,8 @@ class ForkServer:
                 self._release_in_child()
                 _set_up_rank(message, fds, parent)
                 _run_rank(message, result)
-            self.ranks[pid], self._results[pid] = identity, result
+            self.ranks[pid] = identity
+            self._results[pid] = result
             ipc.send(self.sock, {"is": "forked", **identity, "pid": pid, "started": start_time(pid)})
         for fd in fds:
             os.close(fd)
@@ -141,13 +143,15 @@ class ForkServer:
                 self._reap(pid)
 
     def _reap(self, pid: int) -> None:
-        identity, result = self.ranks.pop(pid), self._results.pop(pid)
+        identity = self.ranks.pop(pid)
+        result = self._results.pop(pid)
         # Kill the rank's descendants before reaping it, while its process id can't be reused.
         os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(pid, signal.SIGKILL)
         _, status = os.waitpid(pid, 0)
-        code, why = os.waitstatus_to_exitcode(status), result.why
+        code = os.waitstatus_to_exitcode(status)
+        why = result.why
         if result.is_final and code != -signal.SIGKILL:
             if code < 0 and not why:
                 why = f"its shutdown {'timed out' if code == -signal.SIGALRM else 'crashed'}"
@@ -181,12 +185,15 @@ def _set_up_rank(message: dict[str, Any], fds: list[int], parent: int) -> None:
 
 def _run_rank(message: dict[str, Any], result: _Result) -> NoReturn:
     """Call a rank's entry point, and then let the interpreter shut down."""
-    code, why, pid = EXIT_FAILED, "", os.getpid()
+    code = EXIT_FAILED
+    why = ""
+    pid = os.getpid()
     try:
         code = pkgutil.resolve_name(message["entry"])(message["plan"])
     except UserError as e:
         print(error_line(str(e)), flush=True)
-        code, why = e.exit_code, str(e)
+        code = e.exit_code
+        why = str(e)
     except SystemExit as e:
         if isinstance(e.code, int | None):
             code = (e.code or 0) % 256
@@ -200,7 +207,8 @@ def _run_rank(message: dict[str, Any], result: _Result) -> NoReturn:
     if os.getpid() == pid:  # not a fork that the program made
         first_line = why.partition("\n")[0][:200]  # a CUDA error's other lines are only hints
         result.why = first_line if code == EXIT_FAILED else ""
-        result.code, result.is_final = code, bool(code)
+        result.is_final = bool(code)
+        result.code = code
         shut_down(code, message["plan"]["config"]["checkpoint"]["stop_grace_s"])
         result.is_final = True
         if "triton" in sys.modules:  # it reports leaks unless the preloaded modules are freed, which takes a second
@@ -241,7 +249,8 @@ def main(args: list[str]) -> int:
     sock.set_inheritable(False)
     die_with_parent(int(args[1]))
     started = time.perf_counter()
-    modules, environment = [*filter(None, args[2].split(","))], dict(os.environ)
+    modules = [*filter(None, args[2].split(","))]
+    environment = dict(os.environ)
     gc.disable()  # the imports create many objects and little garbage
     try:
         unsafe = preload_modules(modules)

@@ -44,7 +44,8 @@ class ForkServerClient:
     def __init__(self, preload: Sequence[str], entry: str, **env: str) -> None:
         self.preload = tuple(preload)
         self.entry = launch_context.rank_entry or entry
-        self._env, self._output = env, -1
+        self._env = env
+        self._output = -1
         self.rank_env: dict[str, str] = {}
         """Environment variables for the ranks, such as the job's token. They may be set after the start."""
         self.process: subprocess.Popen[bytes] | None = None
@@ -59,7 +60,8 @@ class ForkServerClient:
             return self._output
         parent_end, child_end = ipc.pair()
         self._output, write_end = os.pipe()
-        fd, env = child_end.fileno(), os.environ | self._env
+        fd = child_end.fileno()
+        env = os.environ | self._env
         with child_end:
             args = "outlast.launch.forkserver", fd, os.getpid(), ",".join(self.preload)
             self.process = start_helper(*args, stdout=write_end, stderr=write_end, pass_fds=[fd], env=env)
@@ -97,7 +99,8 @@ class ForkServerClient:
         """Wait for the fork server to exit, killing it after the timeout. Return its exit code (negative: a signal)."""
         assert self.process is not None and self.sock is not None
         self.sock.close()
-        self.sock, self.ready = None, False
+        self.sock = None
+        self.ready = False
         try:
             return self.process.wait(timeout_s)
         except subprocess.TimeoutExpired:

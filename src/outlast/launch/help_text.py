@@ -126,7 +126,8 @@ def _setting_lines(section: str, defaults: Any, hidden_keys: Collection[str]) ->
 
 def _described_fields(cls: type) -> Iterator[tuple[dataclasses.Field[Any], Any, str]]:
     """Yield each field of a dataclass with its type and docstring."""
-    kinds, descriptions = typing.get_type_hints(cls), field_descriptions(cls)
+    kinds = typing.get_type_hints(cls)
+    descriptions = field_descriptions(cls)
     for field in dataclasses.fields(cls):
         yield field, kinds[field.name], descriptions.get(field.name, "")
 

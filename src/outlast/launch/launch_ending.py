@@ -88,7 +88,8 @@ class LaunchEnding:
 
     def unfinished_leader(self) -> ReplicaGroup | None:
         """Return this launcher's group that leads the code after a finished run's loop, unless that code has ended."""
-        run_dir, marker = self._loop.training_dir, checkpoint_files.done_marker(self._loop.training_dir)
+        run_dir = self._loop.training_dir
+        marker = checkpoint_files.done_marker(self._loop.training_dir)
         if not (marker and self._pool.options.is_script and self._pool.options.nodes == 1) or self.pool_result:
             return None
         if script_outcome(run_dir, self._launched_s):  # perhaps in a group that has taken over
@@ -108,7 +109,9 @@ class LaunchEnding:
     def _describe_end(self, cause: LaunchResult, is_standing_by: bool) -> EndedLaunch:
         """Return what this launcher knows, once its groups have exited."""
         self._loop.read_events()
-        options, progress, groups = self._pool.options, self._loop.progress, self._pool.groups
+        options = self._pool.options
+        progress = self._loop.progress
+        groups = self._pool.groups
         exits = restart_policy.end_of_run(group.outcome for group in groups)
         is_trained = cause.code == EXIT_OK or (
             cause.code == EXIT_STOPPED and exits is not None and exits.code == EXIT_OK

@@ -95,7 +95,8 @@ def ephemeral_ports() -> range:
     try:
         first, last = map(int, EPHEMERAL_PORTS.read_text().split())
     except (OSError, ValueError):  # some sandboxes hide the file
-        first, last = 32768, 60999
+        first = 32768
+        last = 60999
     return range(first, last + 1)
 
 
@@ -223,7 +224,8 @@ class LighthouseProcess:
                 )
             time.sleep(0.01)
         lines = self.log.read_text(errors="replace").strip().splitlines() if self.log.exists() else []
-        cause, code = lines[-1] if lines else "no output", self.process.returncode
+        cause = lines[-1] if lines else "no output"
+        code = self.process.returncode
         raise UnavailableError(f"the lighthouse exited at startup (code {code}): {cause}; see {self.log}")
 
     def reap(self) -> int:

@@ -26,7 +26,10 @@ class LighthouseMonitor:
     """
 
     def __init__(self, loop: EventLoop, settings: FaultToleranceSettings, log: Path, first: int, token: str) -> None:
-        self._loop, self._settings, self._log, self._first = loop, settings, log, first
+        self._loop = loop
+        self._settings = settings
+        self._log = log
+        self._first = first
         self._token = token
         self.lighthouse: LighthouseProcess | None = None
         """The lighthouse, or None if it runs elsewhere."""
@@ -50,7 +53,8 @@ class LighthouseMonitor:
 
     def _spawn(self) -> None:
         assert self.lighthouse
-        self._restart_at_s, self._killed = None, False
+        self._restart_at_s = None
+        self._killed = False
         pid = self.lighthouse.start()
         self._loop.watch(self.lighthouse.exit_fd, self._on_exit)
         self._loop.emit("lighthouse", action="start", pid=pid, address=self.lighthouse.address.url, first=self._first)
@@ -71,7 +75,8 @@ class LighthouseMonitor:
 
     def _on_exit(self) -> None:
         assert self.lighthouse
-        pid, uptime_s = self.lighthouse.pid, time.monotonic() - self.lighthouse.started_at
+        pid = self.lighthouse.pid
+        uptime_s = time.monotonic() - self.lighthouse.started_at
         self._loop.unwatch(self.lighthouse.exit_fd)
         code = self.lighthouse.reap()
         self._loop.emit("lighthouse", action="died", pid=pid, address=self.lighthouse.address.url)
@@ -91,4 +96,6 @@ class LighthouseMonitor:
         if self.lighthouse:
             self._loop.unwatch(self.lighthouse.exit_fd)
             self.lighthouse.close()
-        self.lighthouse, self._failures, self._restart_at_s = None, 0, None
+        self.lighthouse = None
+        self._failures = 0
+        self._restart_at_s = None

@@ -72,8 +72,11 @@ class Interruptions:
         """
         if not commits:
             return 0.0
-        total_s, outage, num_wanted = 0.0, None, 0
-        unchanged_since, step_s = commits[0], 0.0
+        total_s = 0.0
+        outage = None
+        num_wanted = 0
+        unchanged_since = commits[0]
+        step_s = 0.0
         num_left = self._count_leaves(commits)
         for previous, commit in pairwise(commits):
             if not outage and previous.step > unchanged_since.step:
@@ -87,7 +90,8 @@ class Interruptions:
             is_retry = commit.members == previous.members and commit.step in self.retried_steps
             has_lost_group = len(previous.members - commit.members) > num_left[commit.step]
             if not outage and not is_stop and step_s > 0 and (is_retry or has_lost_group):
-                outage, num_wanted = _Outage(previous, step_s), len(previous.members)
+                outage = _Outage(previous, step_s)
+                num_wanted = len(previous.members)
 
             num_wanted -= num_left[commit.step]
             if outage or commit.members != previous.members:

@@ -57,7 +57,8 @@ class _ArgumentWatch:
 
     def __init__(self, plan: RankPlan) -> None:
         self._suspects = _suspect_flags(plan)
-        self._accepted, self._left_over = set[str](), set[str]()
+        self._accepted = set[str]()
+        self._left_over = set[str]()
         self._patch = ExitStack()
 
     def start(self) -> None:

@@ -263,7 +263,8 @@ def _choose_groups(parsed: _Parsed, decision: Decision, ddp_ranks: int) -> int:
 
     Each group stands for `ddp_ranks` of the ranks that `--data-parallel` counts.
     """
-    size, origin = parsed.fault_tolerance.group_size, decision.origin("fault_tolerance.group_size")
+    size = parsed.fault_tolerance.group_size
+    origin = decision.origin("fault_tolerance.group_size")
     data_parallel = decision.explicit_values.get("data_parallel")
     counts_all_groups = _counts_all_groups(parsed)
     is_site = bool(parsed.lighthouse and parsed.fault_tolerance.bucket)
@@ -414,7 +415,8 @@ def check_gpus(options: LaunchOptions, shards: bool, gpus_per_rank: int = 1) -> 
     Raises:
         ConfigError: There are too few GPUs.
     """
-    device, nccl_across_groups = options.config.training.device, options.config.fault_tolerance.process_group == "nccl"
+    device = options.config.training.device
+    nccl_across_groups = options.config.fault_tolerance.process_group == "nccl"
     nccl = nccl_across_groups or (shards and options.ranks > 1 and device != "cpu" and has_driver())
     if options.ray or not (nccl or (shards and device == "cuda")) or (num_gpus := count_gpus()) is None:
         return

@@ -43,7 +43,8 @@ class LineSplitter:
     def end(self) -> list[str]:
         """Return the remaining output, including an unterminated last line."""
         lines = [*(self._finish_line(self._pending) if self._pending else []), *[""] * self._empty]
-        self._pending, self._empty = b"", 0
+        self._pending = b""
+        self._empty = 0
         return lines
 
     def _finish_line(self, text: bytes) -> list[str]:

@@ -49,7 +49,8 @@ class NoticeSource:
             raise ConfigError("--preemption-notice: expected aws, gcp, azure, or an http:// or https:// URL") from None
         self.ask = {"aws": self._ask_aws, "gcp": self._ask_gcp, "azure": self._ask_azure}.get(provider, self._ask_url)
         """Returns the notice, or "" if there is none."""
-        self._timeout_s, self._token = AZURE_FIRST_TIMEOUT_S if provider == "azure" else TIMEOUT_S, None
+        self._timeout_s = AZURE_FIRST_TIMEOUT_S if provider == "azure" else TIMEOUT_S
+        self._token = None
 
     def _ask_aws(self) -> str:
         token, self._token = self._token, None  # after any failure, such as its expiry, request another
@@ -108,7 +109,8 @@ def poll_for_notice(ask: Callable[[], str], on_notice: Callable[[str], object], 
     """Call `ask` in a daemon thread until it returns a notice, and pass that on. If it keeps failing, warn once."""
 
     def poll() -> None:
-        failures, has_warned = 0, False
+        failures = 0
+        has_warned = False
         while True:
             try:
                 if notice := ask():

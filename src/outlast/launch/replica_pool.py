@@ -98,8 +98,11 @@ class ReplicaPool:
         """The error with which a group has failed last."""
         self.ending = False
         """Whether the launcher is shutting down, so that nothing is started or restarted."""
-        self._loop, self._run_dir, self._job = loop, job.run_dir, job
-        self._fork_server, self._exit_notifier = job.fork_server, job.exit_notifier
+        self._loop = loop
+        self._run_dir = job.run_dir
+        self._job = job
+        self._fork_server = job.fork_server
+        self._exit_notifier = job.exit_notifier
         self._threads = threads_per_rank(job.options.config, job.options.local_ranks)
         self._shown_errors: list[ExceptionInfo] = []
         self._shown_notices = NoticeDeduplicator()
@@ -170,7 +173,9 @@ class ReplicaPool:
         for group in groups:
             group.leaving = True
             if group.state == "waiting":
-                group.state, group.outcome, group.reason = "out", "stopped", "it was waiting to be restarted"
+                group.state = "out"
+                group.outcome = "stopped"
+                group.reason = "it was waiting to be restarted"
                 self._exits.append("stopped")
             else:
                 self._terminate(group)
@@ -182,7 +187,8 @@ class ReplicaPool:
             if group.kill_at_s is not None and now_s >= group.kill_at_s:
                 if _may_hang(group):
                     group.log_stacks()
-                group.kill_at_s, group.survivors_killed = None, bool(group.exits)
+                group.survivors_killed = bool(group.exits)
+                group.kill_at_s = None
                 group.signal(signal.SIGKILL)
         if self.ending:
             return
@@ -236,7 +242,8 @@ class ReplicaPool:
             self._announce_exit(held.group, held.decision)
         for group in self.groups:
             if group.state == "waiting":
-                group.state, group.outcome = "out", "stopped"
+                group.state = "out"
+                group.outcome = "stopped"
             if terminate and not group.terminate:
                 self._terminate(group)
             else:
@@ -387,14 +394,18 @@ class ReplicaPool:
         self._close_output(member.output)
         if member.handle:
             member.handle.close()
-        member.state, member.handle, member.exit_fd = "out", None, -1
+        member.state = "out"
+        member.handle = None
+        member.exit_fd = -1
 
     def _on_forked(self, group: ReplicaGroup, member: RankProcess, handle: ProcessHandle) -> None:
         if member.state != "forking":  # abandoned while the fork was pending
             handle.send_signal(signal.SIGKILL)
             handle.close()
             return
-        member.state, member.pid, member.handle = "running", handle.pid, handle
+        member.pid = handle.pid
+        member.state = "running"
+        member.handle = handle
         if member is group.members[0]:
             self._earlier_restarts[group.number] = self._counter.submit(self._restart_count.read, self.store)
         if group.mark_running_if_forked() and group.members[0].rank == 0:
@@ -470,15 +481,18 @@ class ReplicaPool:
     def _count_failure(self, group: ReplicaGroup, code: int) -> None:
         progress = self._loop.progress
         timed_out = longest_killed_s(self._loop.training_dir, self._loop.member(group.name, group.incarnation)) > 0
-        step, commits = progress.reached.get(group.incarnation, 0) + 1, progress.committed[group.incarnation]
+        step = progress.reached.get(group.incarnation, 0) + 1
+        commits = progress.committed[group.incarnation]
         group.failures = group.failures.add(restart_policy.Failure(code, step, commits, timed_out))
         group.counts_as_restart = not (timed_out or group.was_preempted or code == -signal.SIGTERM)
 
     def _apply_decision(self, group: ReplicaGroup, decision: RestartDecision, reason: str) -> None:
         self._release(group)
-        group.outcome, group.reason = decision.outcome, reason
+        group.outcome = decision.outcome
+        group.reason = reason
         if decision.restart_in_s is not None:
-            group.state, group.due_s = "waiting", math.inf
+            group.state = "waiting"
+            group.due_s = math.inf
         is_failure = group.counts_as_restart and decision.outcome in ("restart", "given up")
         if is_failure and not (self.ending or self.check_common_error()) and self._has_no_local_survivor(group):
             self._held_exits.append(_HeldExit(group, decision, self._count_restart(group)))
@@ -535,7 +549,8 @@ class ReplicaPool:
 
     def _on_fork_server_message(self) -> None:
         assert self._fork_server.sock
-        fd, was_ready = self._fork_server.sock.fileno(), self._fork_server.ready
+        fd = self._fork_server.sock.fileno()
+        was_ready = self._fork_server.ready
         message = self._fork_server.receive()
         if message is None:
             self._loop.unwatch(fd)

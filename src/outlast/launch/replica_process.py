@@ -69,7 +69,8 @@ class ProcessOutput:
 
     def begin(self) -> None:
         """Forget how the previous process ended."""
-        self.last, self._tracebacks.last = "", None
+        self.last = ""
+        self._tracebacks.last = None
         self._last_line = self._last_report = ""
 
     def feed(self, data: bytes) -> None:
@@ -227,15 +228,21 @@ class ReplicaGroup:
 
     def begin_incarnation(self, incarnation: str) -> None:
         """Reset the group's state for a start or restart, just before its ranks are forked."""
-        self.state, self.incarnation, self.killed = "forking", incarnation, False
-        self.exits, self.kill_at_s, self.survivors_killed = [], None, False
+        self.state = "forking"
+        self.incarnation = incarnation
+        self.killed = False
+        self.exits = []
+        self.kill_at_s = None
+        self.survivors_killed = False
         self.was_preempted = self.counts_as_restart = False
         for member in self.members:
-            member.state, member.pid = "forking", 0
+            member.state = "forking"
+            member.pid = 0
 
     def mark_running_if_forked(self) -> bool:
         """Set the group's state to "running" if none of its ranks is still being forked. Return whether it changed."""
         up = self.state == "forking" and not any(m.state == "forking" for m in self.members)
         if up:
-            self.state, self.spawns = "running", self.spawns + 1
+            self.state = "running"
+            self.spawns += 1
         return up

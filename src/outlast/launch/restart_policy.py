@@ -101,7 +101,8 @@ class FailureStreak:
         """Return the streak with one more failure. A failure at a different point in training starts a new streak."""
         if failure.timed_out:  # the growing limit is the backoff, and a slow microbatch fits into it eventually
             return FailureStreak(failure, 1)
-        last, same_code = self.last, self.last is not None and self.last.code == failure.code
+        last = self.last
+        same_code = self.last is not None and self.last.code == failure.code
         if last and failure.commits == last.commits == 0:
             where = "without a commit"
         elif last and same_code and last.step == failure.step:  # bad data, reached again from the same checkpoint
@@ -168,7 +169,8 @@ def end_of_run(outcomes: Iterable[Outcome], last_error: str = "") -> LaunchResul
         last_error: The error with which a group has failed last, if it is known.
     """
     outcomes = list(outcomes)
-    is_single, logs = len(outcomes) == 1, "its log" if len(outcomes) == 1 else "the groups' logs"
+    is_single = len(outcomes) == 1
+    logs = "its log" if len(outcomes) == 1 else "the groups' logs"
     seen = set(outcomes)
     if "restart" in seen:
         return None

@@ -35,7 +35,8 @@ def choose_run_dir(
     Raises:
         ConfigError: The directory can't be created or written.
     """
-    settings, has_fixed_name = options.config.checkpoint, bool(options.lighthouse or options.ray)
+    settings = options.config.checkpoint
+    has_fixed_name = bool(options.lighthouse or options.ray)
     if options.run_dir or has_fixed_name:
         return make_run_dir(options.run_dir, name, settings.enable, has_fixed_name)
     digest = _digest(command, program, settings.store)
@@ -68,8 +69,10 @@ def _earlier_dirs(parent: Path, digests: Collection[str]) -> list[tuple[int, Pat
 
 def _find_current(earlier: list[tuple[int, Path]], address: str) -> Path | None:
     """Return a directory that holds a store's run, knows of all its rollbacks, and isn't behind it."""
-    store, run_id = CheckpointStore(address), stored_run_id(address)
-    stored_step, rollbacks = max(store.valid_steps(), default=0), {each.machine for each in store.rollbacks()}
+    store = CheckpointStore(address)
+    run_id = stored_run_id(address)
+    stored_step = max(store.valid_steps(), default=0)
+    rollbacks = {each.machine for each in store.rollbacks()}
     for step, run_dir in earlier:
         known = {each.machine for each in rollback_log.read_all(run_dir)}
         if run_id and read_run_id(run_dir) == run_id and rollbacks <= known and step >= stored_step:

@@ -113,7 +113,8 @@ class RunDirectory:
 
     def __init__(self, path: Path, port: int = 0, others: bool = False) -> None:
         self.path = path
-        self.socket, self._job_file = path / "launch.sock", path / "job.json"
+        self.socket = path / "launch.sock"
+        self._job_file = path / "job.json"
         self._owns_files = not others
         task = None if others else SchedulerTask.from_env()
         self._lock = RunLock(path, LockHolder("launch", port, task, others=others))
@@ -133,7 +134,8 @@ class RunDirectory:
             with contextlib.suppress(OSError):
                 file.unlink()
         name = f"{socket.gethostname()}.{tag}"
-        self.socket, self._job_file = self.path / f"launch-{name}.sock", self.path / f"job-{name}.json"
+        self.socket = self.path / f"launch-{name}.sock"
+        self._job_file = self.path / f"job-{name}.json"
         self._owns_files = True
 
     def has_other_users(self) -> bool:

@@ -81,7 +81,8 @@ def run_script(plan: RankPlan) -> int:
 
 def run_program(plan: RankPlan, prepare: Callable[[], AfterTraining]) -> int:
     """Set up this process as a rank, call `prepare`, run the plan's program, and return the exit code."""
-    config, program = plan.config, plan.program
+    config = plan.config
+    program = plan.program
     assert program
     _set_up_process(plan)
     try:
@@ -101,7 +102,8 @@ def run_program(plan: RankPlan, prepare: Callable[[], AfterTraining]) -> int:
 
 def _set_up_process(plan: RankPlan) -> None:
     """Give this process its threads and its network settings and, unless torchrun has, its GPUs and its rendezvous."""
-    config, rank_env = plan.config, RankEnv.from_env()
+    config = plan.config
+    rank_env = RankEnv.from_env()
     os.environ["OUTLAST_GROUP"] = str(config.fault_tolerance.replica_id or 0)
     torch.set_num_threads(config.training.threads or 1)
     retain_freed_memory()

@@ -50,7 +50,8 @@ class _TrainingPlaces:
     """Keeps a program's first training where the flags say, and any other where the program says."""
 
     def __init__(self, context: LaunchContext) -> None:
-        self._context, self._first_plan = context, context.plan
+        self._context = context
+        self._first_plan = context.plan
         self._first_dir: Path | None = None
 
     def place(self, own_dir: Path, is_custom_loop: bool) -> None:

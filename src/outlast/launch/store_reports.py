@@ -58,7 +58,9 @@ class StoreReporter:
     """
 
     def __init__(self, events: EventLog, log: LaunchLog, store: Callable[[], str]) -> None:
-        self._events, self._log, self._store = events, log, store
+        self._events = events
+        self._log = log
+        self._store = store
         self._run_dir = events.path.parent.parent
         self._has_joined = False
         """Whether the groups in the run directory are known to train the store's run."""

@@ -69,13 +69,15 @@ def resolve_program(program: Program, options: Sequence[str]) -> tuple[Program, 
 def prepare_preload(program: Program) -> tuple[str, ...]:
     """Return the torchtitan modules for the fork server to preload, and let it find the copy that the program would."""
     if is_torchtitan_train(program):
-        name, root = last_value(program.args, "module") or "", Path(program.module_root)
+        name = last_value(program.args, "module") or ""
+        root = Path(program.module_root)
         registries = [f"torchtitan.{package}.{name}.config_registry" for package in ("models", "experiments")]
         modules = [*registries, name, f"{name}.config_registry"]
     elif program.module_root or b"sys.path" in Path(program.target).read_bytes():  # it may choose another copy
         return ()
     else:
-        root, modules = Path(program.target).resolve().parent, _imports(Path(program.target))
+        root = Path(program.target).resolve().parent
+        modules = _imports(Path(program.target))
     # The user's own modules may run torch operations or start threads, which a fork server must not.
     if not (modules := [name for name in modules if name.partition(".")[0] in ("torchtitan", "torchtitan_recipes")]):
         return ()

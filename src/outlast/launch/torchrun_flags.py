@@ -18,7 +18,9 @@ def translate(args: Sequence[str]) -> list[str]:
         ConfigError: A value has no equivalent.
     """
     end = args.index("--") if "--" in args else len(args)
-    remaining, options, per_node = [arg for arg in args[:end] if arg != "--standalone"], list[str](), None
+    remaining = [arg for arg in args[:end] if arg != "--standalone"]
+    options = list[str]()
+    per_node = None
     while remaining:
         flag, equals, value = (arg := remaining.pop(0)).partition("=")
         if flag.replace("_", "-").startswith(_UNNEEDED):

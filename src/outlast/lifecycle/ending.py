@@ -98,7 +98,8 @@ def store_last_step(group: LeavingGroup) -> Stage[Departure]:
 
 def _save(group: LeavingGroup) -> Stage[bool]:
     """Wait until the last checkpoint is on disk or isn't needed. Return whether this group has tried to write it."""
-    saved, has_tried = NO_COMMIT, False
+    saved = NO_COMMIT
+    has_tried = False
     for delay_s in (0, *LAST_TRIES_S, None):
         if (written := (yield effects.AwaitWrite())) is None:
             break
@@ -237,7 +238,8 @@ def claim_rest_of_script(group: FinishedGroup) -> Stage[Continuation]:
 
     In a pool, one host is chosen first. Then, if the script must run only once, one group of the run directory is.
     """
-    is_leader, when_done = group.is_leader, Continuation(Role.EXIT if group.is_exclusive else Role.FOLLOW)
+    is_leader = group.is_leader
+    when_done = Continuation(Role.EXIT if group.is_exclusive else Role.FOLLOW)
     if group.is_in_pool:
         if not group.has_weights:
             return when_done
@@ -256,7 +258,8 @@ def claim_rest_of_script(group: FinishedGroup) -> Stage[Continuation]:
         return Continuation(Role.LEAD if is_leader and not is_behind else Role.FOLLOW, has_next_training)
 
     if not group.has_weights:  # the groups that have them go first
-        job, is_leader = replace(job, head_start_s=2 * job.head_start_s), False
+        job = replace(job, head_start_s=2 * job.head_start_s)
+        is_leader = False
     status = yield from await_turn(job, is_leader)
     if status.state is JobState.DONE and not status.has_next_training:
         return when_done

@@ -42,15 +42,20 @@ class LastCheckpoint:
         relies_on_peers: Callable[[], bool],
         mark_done: Callable[[], bool],
     ) -> None:
-        self._checkpoints, self._ranks, self._step = checkpoints, checkpoints.ranks, commit.step
-        self._get_state, self._is_out_of_time, self._mark_done = get_state, is_out_of_time, mark_done
+        self._checkpoints = checkpoints
+        self._ranks = checkpoints.ranks
+        self._step = commit.step
+        self._get_state = get_state
+        self._is_out_of_time = is_out_of_time
+        self._mark_done = mark_done
         self._relies_on_peers = cache(relies_on_peers)
         self._writers = _OtherWriters(checkpoints, commit, is_leader)
         self._has_claimed = False
 
     def perform(self, effect: effects.Effect) -> Any:
         """Perform an effect, and return its result."""
-        checkpoints, ranks = self._checkpoints, self._ranks
+        checkpoints = self._checkpoints
+        ranks = self._ranks
         match effect:
             case effects.ReadClock():
                 clocks, are_late = zip(*ranks.all([time.monotonic(), self._is_out_of_time()]), strict=True)
@@ -103,11 +108,15 @@ class _OtherWriters:
     """Watches a run directory for other groups that write a step's checkpoint, or that train beyond the step."""
 
     def __init__(self, checkpoints: CheckpointManager, commit: CommitId, is_leader: bool) -> None:
-        self._loader, self._run_dir = checkpoints.loader, checkpoints.run_dir
-        self._commit, self._step = commit, commit.step
-        self._is_leader, self._has_begun = is_leader, False
+        self._loader = checkpoints.loader
+        self._run_dir = checkpoints.run_dir
+        self._commit = commit
+        self._step = commit.step
+        self._is_leader = is_leader
+        self._has_begun = False
         self._committed: int | None = None
-        self._progress, self._progressed_at = 0, time.monotonic()
+        self._progress = 0
+        self._progressed_at = time.monotonic()
 
     def observe(self) -> JobState:
         """Return the state of the step's checkpoint."""
@@ -115,7 +124,8 @@ class _OtherWriters:
         if self._committed is None:  # an earlier incarnation may have got further than this one
             self._committed = max(self._step, committed)
         if (progress := writer_progress(checkpoint_files.checkpoints_dir(self._run_dir))) != self._progress:
-            self._progress, self._progressed_at = progress, time.monotonic()
+            self._progressed_at = time.monotonic()
+            self._progress = progress
         self._has_begun |= has_unfinished_write(checkpoint_files.checkpoint_path(self._run_dir, self._step))
         steps = checkpoint_files.checkpoint_steps(self._run_dir)
         if committed > self._committed or any(map(self._has_commit, steps)):

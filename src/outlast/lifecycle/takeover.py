@@ -37,7 +37,9 @@ def await_turn(job: Job, is_leader: bool, is_optional: bool = False) -> Stage[Jo
             as done.
     """
     began: effects.Clock = yield effects.ReadClock()
-    clock, must_pause, has_logged = began, not is_leader, False
+    clock = began
+    must_pause = not is_leader
+    has_logged = False
     while True:
         status: JobStatus = yield effects.Inspect(job)
         if status.state in (JobState.DONE, JobState.CLAIMED) or clock.is_out_of_time:

@@ -117,7 +117,9 @@ class UserAttributes(DeferredState):
     """Watches what a batch may change of those attributes."""
 
     def __init__(self, trainer: Any, loader: Any) -> None:
-        self._trainer, self._loader, self._created_in = trainer, loader, dict[Any, int]()
+        self._trainer = trainer
+        self._loader = loader
+        self._created_in = dict[Any, int]()
         self.roots = program_roots(trainer)
         super().__init__()
 
@@ -176,10 +178,8 @@ class UserAttributes(DeferredState):
             if path[-1] == TRANSFORMERS_HOOK_FLAG:
                 continue
             if action == "append" and isinstance(present := resolve(roots, path), list | deque):
-                action, value = (
-                    "fill",
-                    [*getattr(self.tracker.program.initial.entries.get(id(present)), "contents", ()), *value],
-                )
+                action = "fill"
+                value = [*getattr(self.tracker.program.initial.entries.get(id(present)), "contents", ()), *value]
             if not (isinstance(value, bool) and path[:-1] in incomplete):  # it may mean that the missing object exists
                 Write(path, action, value).apply(roots)
 

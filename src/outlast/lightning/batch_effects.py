@@ -182,13 +182,15 @@ class BatchEffects:
         has_results = any(isinstance(effect, Output) and effect.name == CALL_RESULT for effect in effects)
         watch = watch_metrics(metrics.values()) if checks_results and has_results else None
         remaining = list[Callable[[], None]]()
-        path, result = (), None
+        path = ()
+        result = None
         for effect in effects:
             match effect:
                 case Call(path=()):
                     remaining.append(self._prepare_log(*effect.args, **effect.kwargs))
                 case Call():
-                    path, result = effect.path, replay_call(metrics[effect.path], effect, self._device_type)
+                    path = effect.path
+                    result = replay_call(metrics[effect.path], effect, self._device_type)
                 case Write():
                     remaining.append(partial(effect.apply, roots))
                 case Output(name, recorded):

@@ -26,15 +26,18 @@ class BatchReader(DeferredState):
     """A loader's snapshot may differ between groups, and a group that replays a step reads that step's batches."""
 
     def __init__(self, loop: Any, data: TrainingData) -> None:
-        self._loop, self._data = loop, data
+        self._loop = loop
+        self._data = data
         self.is_streamed = not data.source.is_indexed
         self._forget()
         super().__init__()
 
     def _forget(self) -> None:
-        self._epoch, self._positions = -1, range(0)
-        """The epoch and the batches that the stream has ready."""
-        self._used, self._end = 0, inf
+        self._epoch = -1
+        self._positions = range(0)
+        """The batches of that epoch that the stream has ready."""
+        self._used = 0
+        self._end = inf
         self._records: dict[int, Mapping[str, Any]] = {}
         self._step_batches: StepBatches | None = None
 
@@ -73,7 +76,8 @@ class BatchReader(DeferredState):
 
     def reach(self, index: int) -> bool:
         """Return whether the epoch has a batch at `index`, and make the batches of its step ready."""
-        trainer, first = self._loop.trainer, self.position(index)
+        trainer = self._loop.trainer
+        first = self.position(index)
         if self._epoch == trainer.current_epoch and first > self._end:  # the last batch hasn't sufficed for all ranks
             return False
         if self.is_streamed and (self._epoch != trainer.current_epoch or first not in self._positions):
@@ -82,7 +86,8 @@ class BatchReader(DeferredState):
             size = int(min(step_size - first % step_size, self.num_batches - first))
             limit = size + (self.length == inf)  # one more shows whether the epoch ends with this step
             count = self._data.source.available(trainer.current_epoch, first, limit) if limit > 0 else 0
-            self._epoch, self._positions = trainer.current_epoch, range(first, first + min(count, size))
+            self._epoch = trainer.current_epoch
+            self._positions = range(first, first + min(count, size))
             self._end = first + count if count < limit else inf
         return index < self.length
 
@@ -107,10 +112,12 @@ class BatchReader(DeferredState):
 
         The result is None for a rank that has no batch left in the epoch.
         """
-        position, record = self.position(index), dict[str, Any]()
+        position = self.position(index)
+        record = dict[str, Any]()
         if position % self._data.num_ranks and position >= self.num_batches:
             return None
-        batches, source = self._step_batches, self._data.source
+        batches = self._step_batches
+        source = self._data.source
         if batches and batches.epoch == epoch and batches.source is source:
             batch = batches.read(position, record)
         else:

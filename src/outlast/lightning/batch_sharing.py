@@ -28,7 +28,8 @@ class BatchSharingPolicy(DeferredState):
     _outlast_label = "Sharing"
 
     def __init__(self, trainer: Any, sequential: bool | None) -> None:
-        self._trainer, self._forced = trainer, sequential
+        self._trainer = trainer
+        self._forced = sequential
         self._remaining = self._trial_steps = TRIAL_STEPS
         if has_rank_loop(trainer) and not _may_have_teacher(trainer):
             self._remaining = 1
@@ -70,7 +71,8 @@ class BatchSharingPolicy(DeferredState):
 
     def write(self, values: Mapping[str, Any]) -> None:
         """Restore the sequential step counters, and `should_stop` if `min_epochs` or `min_steps` still defers it."""
-        self._remaining, self._trial_steps = values["sequential steps"], values["trial steps"]
+        self._remaining = values["sequential steps"]
+        self._trial_steps = values["trial steps"]
         self.writes_weights = values.get("writes weights", False)
         self.has_collectives = values.get("has collectives", False)
         self._trainer.should_stop = values["should_stop"] and not self._trainer.fit_loop._can_stop_early

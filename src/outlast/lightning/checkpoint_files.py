@@ -25,13 +25,15 @@ class CheckpointFiles:
     """
 
     def __init__(self, trainer: Any) -> None:
-        self._trainer, self.recent = trainer, dict[str, int]()
+        self._trainer = trainer
+        self.recent = dict[str, int]()
         self._training = launch_context.training  # which advances when the run ends
         self._earlier_saves = [*map(_last_save, self._callbacks)]
         self.cwd = working_dir()
         self._own_dirs = dict[str, str]()
         """A callback's `state_key` -> the local directory that the script has chosen for it in this process."""
-        self._written, self._warned_dirs = set[str](), set[str]()
+        self._written = set[str]()
+        self._warned_dirs = set[str]()
 
     @property
     def _callbacks(self) -> list[Any]:
@@ -61,7 +63,8 @@ class CheckpointFiles:
         checkpoints = [path for state in loaded.values() for path in _paths_in(state)]
         new_dirs = dict[str, str]()
         for key, state in loaded.items():
-            saved_dir, own_dir = str(state["dirpath"]), self._own_dirs[key]
+            saved_dir = str(state["dirpath"])
+            own_dir = self._own_dirs[key]
             new_dirs[saved_dir] = relocate(saved_dir, own_dir, old_cwd, self.cwd, checkpoints)
             if new_dirs[saved_dir] == saved_dir != own_dir and self._began_elsewhere(saved_dir, own_dir, old_cwd):
                 self._warn_of_directory(saved_dir, own_dir)

@@ -26,7 +26,9 @@ class CombinedSource:
     """
 
     def __init__(self, sources: Sequence[BatchSource], mode: str, combine: Callable[[list[Any]], Any]) -> None:
-        self._sources, self._combine, self._mode = sources, combine, mode
+        self._sources = sources
+        self._combine = combine
+        self._mode = mode
         cycles = mode == "max_size_cycle"
         self._parts = [(_IndexedPart if s.is_indexed else _StreamedPart)(s, cycles) for s in sources]
         self.is_indexed = all(source.is_indexed for source in sources)
@@ -98,7 +100,8 @@ class _IndexedPart:
     """An indexed source, continued past its end by further passes or by None."""
 
     def __init__(self, source: BatchSource, cycles: bool) -> None:
-        self._source, self._cycles = source, cycles
+        self._source = source
+        self._cycles = cycles
         self.available = source.available
         self.starts: dict[int, list[int]] = {}
         """The current epoch -> the indices at which its passes start. A sampler's length may be an estimate."""
@@ -160,14 +163,17 @@ class _StreamedPart:
     """
 
     def __init__(self, source: BatchSource, cycles: bool) -> None:
-        self._source, self._cycles = source, cycles
-        self._position, self._kept = _Position(0), dict[int, Any]()
+        self._source = source
+        self._cycles = cycles
+        self._position = _Position(0)
+        self._kept = dict[int, Any]()
         self.committed = self._state()
 
     def available(self, epoch: int, start: int, limit: int) -> int:
         """Return how many batches the first pass has from index `start` on, up to `limit`."""
         if epoch != self._position.epoch:
-            self._position, self._kept = _Position(epoch), {}
+            self._position = _Position(epoch)
+            self._kept = {}
         length = self._position.length
         end = self._end(start + limit) if length is None else min(length, start + limit)
         return max(0, end - start)
@@ -201,7 +207,9 @@ class _StreamedPart:
 
     def load(self, state: Mapping[str, Any]) -> None:
         self._source.load_state_dict(state["source"])
-        self._position, self._kept, self.committed = _Position(**state["position"]), {}, dict(state)
+        self._position = _Position(**state["position"])
+        self.committed = dict(state)
+        self._kept = {}
 
     def _state(self) -> dict[str, Any]:
         return {"source": self._source.state_dict(), "position": asdict(self._position)}

@@ -36,7 +36,10 @@ class TrainingData:
     """
 
     def __init__(self, loop: Any, seed: int, sampling: DdpSampling) -> None:
-        self._loop, self._trainer, self._seed, self.sampling = loop, loop.trainer, seed, sampling
+        self._loop = loop
+        self._trainer = loop.trainer
+        self._seed = seed
+        self.sampling = sampling
         self.loaders = [as_loader(loader) for loader in loop._combined_loader.flattened]
         self.loader = self.loaders[0]
         self.num_ranks = num_loop_ranks(self._trainer) if has_rank_loop(self._trainer) else 1

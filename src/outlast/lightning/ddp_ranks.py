@@ -83,7 +83,8 @@ def deal_to_turns(batches: list[Any], num_turns: int) -> list[Any]:
 def reducing_turns(trainer: Any, num_turns: int) -> Iterator[None]:
     """Context manager in which the value that is logged for a step is rank 0's, or with `sync_dist` all ranks'."""
     epoch_loop = trainer.fit_loop.epoch_loop
-    results, log = epoch_loop._results, epoch_loop._results.log
+    results = epoch_loop._results
+    log = epoch_loop._results.log
     logged = dict[str, tuple[int, dict[int, Tensor]]]()
     """Each key's last global batch, by the number of its first batch, and its values in that one by turn."""
 
@@ -92,7 +93,8 @@ def reducing_turns(trainer: Any, num_turns: int) -> Iterator[None]:
         log(hook, name, value, **options)
         if not (isinstance(value, Tensor) and options["on_step"]):
             return
-        progress, result = epoch_loop.batch_progress, results[key := f"{hook}.{name}"]
+        progress = epoch_loop.batch_progress
+        result = results[key := f"{hook}.{name}"]
         turn = (progress.current.ready - 1) % num_turns
         if key not in logged or logged[key][0] != progress.total.ready - turn:
             logged[key] = progress.total.ready - turn, {}

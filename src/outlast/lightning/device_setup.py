@@ -29,7 +29,8 @@ def watch_new_trainers(root: str) -> None:
         root: The name of Lightning's package.
     """
     connector = import_module(f"{root}.trainer.connectors.accelerator_connector")._AcceleratorConnector
-    initialize, resolve_auto = connector.__init__, connector._set_devices_flag_if_auto_passed
+    initialize = connector.__init__
+    resolve_auto = connector._set_devices_flag_if_auto_passed
     if not launch_context.is_launched or hasattr(initialize, "__wrapped__"):
         return
 
@@ -45,7 +46,8 @@ def watch_new_trainers(root: str) -> None:
             self._devices_flag = gpu_count(self._devices_flag, self._num_nodes_flag, RankEnv.from_env().size)
         resolve_auto(self)
 
-    connector.__init__, connector._set_devices_flag_if_auto_passed = initialize_for_group, resolve_for_group
+    connector.__init__ = initialize_for_group
+    connector._set_devices_flag_if_auto_passed = resolve_for_group
 
 
 def _drop_devices_without_ranks(connector: Any, num_ranks: int) -> None:
@@ -54,7 +56,8 @@ def _drop_devices_without_ranks(connector: Any, num_ranks: int) -> None:
         return
     count = _count_devices(connector._devices_flag) * connector._num_nodes_flag
     if count > num_ranks and launch_context.ddp_ranks % count == 0:
-        connector._devices_flag, connector._num_nodes_flag = num_ranks, 1
+        connector._devices_flag = num_ranks
+        connector._num_nodes_flag = 1
         if connector._strategy_flag == "auto":  # the script may expect a process group
             connector._strategy_flag = "ddp"
 
@@ -85,8 +88,10 @@ def use_group_ranks(trainer: Any) -> None:
     Raises:
         ConfigError: The strategy isn't supported, or the group has the wrong number of ranks.
     """
-    strategy, rank_env = trainer.strategy, RankEnv.from_env()
-    is_ddp, devices = _is_ddp(strategy), trainer.world_size
+    strategy = trainer.strategy
+    rank_env = RankEnv.from_env()
+    is_ddp = _is_ddp(strategy)
+    devices = trainer.world_size
     if not is_ddp and (devices > 1 or inherits(strategy, ["ParallelStrategy"])):
         raise ConfigError(f'the strategy {type(strategy).__name__} isn\'t supported: expected "ddp" or "auto"')
     _adapt_strategy(strategy)
@@ -130,7 +135,8 @@ def _adapt_strategy(strategy: Any) -> None:
         if strategy._ddp_comm_hook is not None:
             raise ConfigError("DDPStrategy has a ddp_comm_hook, but outlast reduces the gradients itself: remove it")
         mix_in(strategy, DeviceStrategy)
-        strategy.rank_env, strategy.device = rank_env, _own_device(strategy.parallel_devices, rank_env)
+        strategy.device = _own_device(strategy.parallel_devices, rank_env)
+        strategy.rank_env = rank_env
         strategy._launcher = None
         cast(Any, rank_zero_only).rank = rank_env.rank
 

@@ -61,7 +61,8 @@ class FitLoop(Mixin):
         self.setup_data()
         if self.skip:
             return
-        self._has_started, self._started_epochs = False, set[int]()
+        self._started_epochs = set[int]()
+        self._has_started = False
         with ExitStack() as cleanup:
             self.reset()
             session = self._open(cleanup)
@@ -130,7 +131,9 @@ class FitLoop(Mixin):
         The start hooks run again, because they create what a checkpoint doesn't hold. Their effects on what it does
         hold are undone.
         """
-        trainer, attributes, progress = self.trainer, session.state.attributes, self.epoch_progress.current
+        trainer = self.trainer
+        attributes = session.state.attributes
+        progress = self.epoch_progress.current
         session.state.apply(attributes=False)
         if attributes.loaded is None:
             _reopen_epoch(self, session)
@@ -205,7 +208,8 @@ def _unmark_optimizers(trainer: Any) -> None:
 
 def _reopen_epoch(loop: Any, session: Session) -> None:
     """Mark a partly trained epoch as unfinished, in checkpoints of early releases that closed it at `max_steps`."""
-    epochs, batches = loop.epoch_progress, loop.epoch_loop.batch_progress.current.ready
+    epochs = loop.epoch_progress
+    batches = loop.epoch_loop.batch_progress.current.ready
     if epochs.current.ready == epochs.current.processed and 0 < batches < session.data.length:
         for counters in (epochs.current, epochs.total):
             counters.processed = counters.completed = counters.ready - 1

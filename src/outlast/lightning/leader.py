@@ -67,7 +67,8 @@ class LeaderRole:
         """For each logger, restores the file that it had before this `fit`, and returns whether there was one."""
         self._is_leader = RankEnv.from_env().rank == 0
         self._is_leader_group = not launch_context.is_launched
-        self._until_elected, self._until_fit_ends = ExitStack(), ExitStack()
+        self._until_elected = ExitStack()
+        self._until_fit_ends = ExitStack()
         self.checkpoint_files = CheckpointFiles(trainer)
         self._leader_name: str | None = None
         """The process that has led the previous step, or "" if this group has only replayed that."""
@@ -215,7 +216,8 @@ class LeaderRole:
     @contextmanager
     def sharing_metrics(self, run: IntegrationRun) -> Iterator[None]:
         """Context manager for a validation, whose callbacks then also see what only the main process has logged."""
-        trainer, connector = self._trainer, self._trainer._logger_connector
+        trainer = self._trainer
+        connector = self._trainer._logger_connector
         loop = trainer.fit_loop.epoch_loop.val_loop
         end_epoch = loop._on_evaluation_epoch_end
         earlier = dict(connector._callback_metrics)

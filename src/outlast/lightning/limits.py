@@ -9,7 +9,8 @@ UNLIMITED_STEPS = 10**8 - 1
 
 def count_steps(loop: Any, length: float) -> int:
     """Return the most steps that the run can have, if an epoch has at most `length` batches."""
-    trainer, is_manual = loop.trainer, not loop.trainer.lightning_module.automatic_optimization
+    trainer = loop.trainer
+    is_manual = not loop.trainer.lightning_module.automatic_optimization
     limits = [trainer.max_steps] if trainer.max_steps >= 0 and not is_manual else []
     if loop.max_epochs >= 0 and length != inf:
         limits.append(loop.max_epochs * ceil(length / trainer.accumulate_grad_batches))

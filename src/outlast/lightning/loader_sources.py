@@ -123,7 +123,8 @@ def resharded(loader: Any, num_shards: int) -> Any:
         return loader
     if num_shards > 1 and type(shard) is not DistributedSampler:  # a subclass may derive more from that number
         return loader
-    shard.rank, shard.num_replicas = 0, num_shards
+    shard.rank = 0
+    shard.num_replicas = num_shards
     share = len(cast(Any, shard.dataset)) / num_shards
     shard.num_samples = math.floor(share) if getattr(shard, "drop_last", False) else math.ceil(share)
     shard.total_size = shard.num_samples * num_shards
@@ -208,7 +209,10 @@ class _EpochSampler(Wrapper):
     _wrapped_attribute = "_samplers"
 
     def __init__(self, sampler: Any, seed: int, device: int | None, num_turns: int = 1) -> None:
-        self._samplers, self._seed, self._device, self._epoch = _with_inner(sampler), seed, device, 0
+        self._samplers = _with_inner(sampler)
+        self._seed = seed
+        self._device = device
+        self._epoch = 0
         self._num_turns = num_turns
 
     def set_epoch(self, epoch: int) -> None:
@@ -268,9 +272,14 @@ class _DeviceSources:
                 f"a training loader can only be read in order, but the trainer has {len(sources)} devices: expected a "
                 "sampler with an exact length; or set devices=1 and use more groups with --data-parallel"
             )
-        self._sources, self._strategy, first = sources, strategy, sources[0]
-        self.length, self.available, self.commit = first.length, first.available, first.commit
-        self.state_dict, self.load_state_dict = first.state_dict, first.load_state_dict
+        self._sources = sources
+        self._strategy = strategy
+        first = sources[0]
+        self.length = first.length
+        self.available = first.available
+        self.commit = first.commit
+        self.state_dict = first.state_dict
+        self.load_state_dict = first.load_state_dict
 
     def read(self, epoch: int, index: int, record: dict[str, Any]) -> Any:
         return self._sources[self._strategy.device_index or 0].read(epoch, index, record)

@@ -59,7 +59,8 @@ def csv_restorer(logger: Any) -> Callable[[], bool]:
 
     Lightning deletes that file when `fit` begins, before it is known whether a run resumes. The function works once.
     """
-    file, rows = Path(), b""
+    file = Path()
+    rows = b""
     if inherits(logger, ["CSVLogger"]):
         with suppress(OSError):
             rows = (file := Path(logger.log_dir, "metrics.csv")).read_bytes()

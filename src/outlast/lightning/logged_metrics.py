@@ -27,7 +27,8 @@ class LoggedMetrics(DeferredState):
     """Not compared between groups, because logged values may include timings."""
 
     def __init__(self, trainer: Any) -> None:
-        self._trainer, self._results = trainer, trainer.fit_loop.epoch_loop._results
+        self._trainer = trainer
+        self._results = trainer.fit_loop.epoch_loop._results
         self._types = import_for(trainer, "trainer.connectors.logger_connector.result")
         self._sums: dict[str, Any] = {}
         """Metric name -> total and batch size, loaded from an older-format checkpoint."""
@@ -55,10 +56,8 @@ class LoggedMetrics(DeferredState):
         self._results.clear()
         if "sums" in values:
             self._sums = dict(values["sums"])
-            results, latest = (
-                {},
-                {"_callback_metrics": {n: torch.tensor(v, device="cpu") for n, v in values["newest"].items()}},
-            )
+            results = {}
+            latest = {"_callback_metrics": {n: torch.tensor(v, device="cpu") for n, v in values["newest"].items()}}
         else:
             results, latest = decode(values["results"])
         for name, metrics in latest.items():
@@ -77,7 +76,8 @@ class LoggedMetrics(DeferredState):
     def merge_sums(self) -> None:
         """Add the metric totals from an older-format checkpoint to Lightning's, once each metric is logged again."""
         for key in self._sums.keys() & self._results.keys():
-            (total, size), result = self._sums.pop(key), self._results[key]
+            (total, size) = self._sums.pop(key)
+            result = self._results[key]
             if result.is_tensor and result.meta.on_epoch:
                 result.value = result.value + total
                 if result.meta.is_mean_reduction:

@@ -31,10 +31,13 @@ class LoggerHistories:
     """
 
     def __init__(self, trainer: Any, tracker: StateTracker) -> None:
-        self._trainer, self._tracker = trainer, tracker
+        self._trainer = trainer
+        self._tracker = tracker
         self._loggers = {type(each).__name__: each for each in trainer.loggers if not _is_lightnings(type(each))}
-        self._lengths, self._times_grown = dict[str, int](), Counter[str]()
-        self._epoch, self._num_epochs = trainer.current_epoch, 0
+        self._lengths = dict[str, int]()
+        self._times_grown = Counter[str]()
+        self._epoch = trainer.current_epoch
+        self._num_epochs = 0
 
     def after_commit(self) -> None:
         """Examine the loggers if this process's number of steps or epochs has just reached a power of two."""
@@ -48,7 +51,8 @@ class LoggerHistories:
 
     def examine(self) -> None:
         """Warn of each collection that has grown for the second time. The first may be the logger's setup."""
-        program, lightning = self._tracker.program, import_for(self._trainer)
+        program = self._tracker.program
+        lightning = import_for(self._trainer)
         scope = dataclasses.replace(
             program.scope,
             inspected=set(map(id, self._loggers.values())),

@@ -18,7 +18,8 @@ class Fetcher:
     fetched = 0
 
     def __init__(self, epoch_loop: Any, session: Session) -> None:
-        self._loop, self._session = epoch_loop, session
+        self._loop = epoch_loop
+        self._session = session
         self.done = False
         """Whether the last batch that was fetched ends the epoch."""
 
@@ -26,7 +27,8 @@ class Fetcher:
         return self
 
     def __next__(self) -> tuple[Any, int, int]:
-        index, reader = self._loop.batch_progress.current.ready, self._session.reader
+        index = self._loop.batch_progress.current.ready
+        reader = self._session.reader
         if not reader.reach(index):
             raise StopIteration
         self._loop._on_before_fetch()
@@ -105,7 +107,8 @@ class Optimization(Mixin):
             if unread.read() is None:
                 return self.output_result_cls(None)
             kwargs["batch"] = unread.read()
-        result, loop = super()._training_step(kwargs), self.trainer.fit_loop
+        result = super()._training_step(kwargs)
+        loop = self.trainer.fit_loop
         if loop.session and result.closure_loss is not None and (factor := loop.session.batches.loss_factor()) != 1:
             result.closure_loss = result.closure_loss * factor
         return result

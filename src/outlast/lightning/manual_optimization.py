@@ -62,7 +62,8 @@ class ManualSteps(DeferredState):
         Raises:
             StateReplaced: This group has left the step to its peers.
         """
-        loss, self._loss = self.state_dict()["loss"], 0.0
+        loss = self.state_dict()["loss"]
+        self._loss = 0.0
         gradients = {p: p.grad for p in self._trainer.lightning_module.parameters()}
         for p in gradients:
             p.grad = None

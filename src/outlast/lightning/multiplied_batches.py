@@ -60,7 +60,8 @@ def multiply_evaluation_limits(trainer: Any) -> None:
 
 def set_up_multiplied(loop: Any, setup_data: Callable[[], None]) -> None:
     """Call Lightning's `setup_data`, with `limit_train_batches` and `val_check_interval` in global batches."""
-    trainer, multiplier = loop.trainer, device_multiplier(loop.trainer)
+    trainer = loop.trainer
+    multiplier = device_multiplier(loop.trainer)
     if multiplier == 1 or loop._combined_loader is not None:
         setup_data()
         return
@@ -91,7 +92,8 @@ def set_up_multiplied(loop: Any, setup_data: Callable[[], None]) -> None:
 
 def global_indices(epoch_loop: Any) -> tuple[int, int]:
     """Return the index of the current global batch in its epoch, and across epochs."""
-    progress, epochs = epoch_loop.batch_progress, max(1, epoch_loop.trainer.current_epoch)
+    progress = epoch_loop.batch_progress
+    epochs = max(1, epoch_loop.trainer.current_epoch)
     multiplier = device_multiplier(epoch_loop.trainer)
     index = (progress.current.ready - 1) // multiplier
     return index, index + epochs * ceil((progress.total.ready - progress.current.ready) / (epochs * multiplier))

@@ -28,7 +28,8 @@ class RankAttributes:
     """
 
     def __init__(self, watcher: BatchWatcher, num_ranks: int) -> None:
-        self._watcher, self._num_ranks = watcher, num_ranks
+        self._watcher = watcher
+        self._num_ranks = num_ranks
         self._example = ""
         """The name of an attribute that differs between ranks."""
         self._num_batches = 0

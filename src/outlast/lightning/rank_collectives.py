@@ -63,7 +63,9 @@ class _Call:
     """One call by the program. The methods take the arguments of their namesakes in `torch.distributed`."""
 
     def __init__(self, strategy: RankStrategy, original: Callable[..., Any], place: str) -> None:
-        self._strategy, self._original, self._place = strategy, original, place
+        self._strategy = strategy
+        self._original = original
+        self._place = place
         is_connected = dist.is_initialized() and strategy.device_index is None
         self._num_processes = dist.get_world_size() if is_connected else 1
         self.has_all_ranks = self._num_processes == strategy.num_ranks

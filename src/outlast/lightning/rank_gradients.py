@@ -22,7 +22,8 @@ class RankGradients:
     """
 
     def __init__(self, parameters: Sequence[Tensor], num_ranks: int) -> None:
-        self._parameters, self._num_ranks = parameters, num_ranks
+        self._parameters = parameters
+        self._num_ranks = num_ranks
         num_bytes = sum(p.nbytes for p in parameters if p.requires_grad)
         self._last_separate = max(1, MAX_SEPARATE_BYTES // max(1, num_bytes))
         self._separate: dict[int, dict[Tensor, Tensor]] = {}

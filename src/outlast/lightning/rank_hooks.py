@@ -35,7 +35,9 @@ from outlast.lightning.synced_effects import SyncedEffects, as_rank_zeros, synce
 from outlast.state.tracking.objects import Kind
 from outlast.utils.patching import replaced
 
-_START, _END, _AFTER_BACKWARD = "on_train_batch_start", "on_train_batch_end", "on_after_backward"
+_START = "on_train_batch_start"
+_END = "on_train_batch_end"
+_AFTER_BACKWARD = "on_after_backward"
 
 
 @dataclass
@@ -70,7 +72,9 @@ class RankHooks:
     """
 
     def __init__(self, context: FitContext, load: Callable[[], Any]) -> None:
-        self._context, self._trainer, self._load = context, context.trainer, load
+        self._context = context
+        self._trainer = context.trainer
+        self._load = load
         self._results = context.trainer.fit_loop.epoch_loop._results
         self.gradients: RankGradients | None = None
         self.begin_batch()
@@ -150,7 +154,8 @@ class RankHooks:
         self, call: "_ObservedCall", name: str, hook: Callable[..., Any], args: Sequence[Any]
     ) -> list[list[Call]]:
         """Repeat a hook for the other ranks, and return the `synced_calls` of each."""
-        others, rng = list[list[Call]](), RngState()
+        others = list[list[Call]]()
+        rng = RngState()
         for rank, own in self.batches.items():
             with self._trainer.strategy.as_device(rank), ExitStack() as stack:
                 batch = self._load() if own.edited is None else own.edited
@@ -158,7 +163,8 @@ class RankHooks:
                     continue
                 if name == _AFTER_BACKWARD and self.gradients:
                     stack.enter_context(self.gradients.of_rank(rank))
-                signature, index = batch_signature(batch), self._trainer.fit_loop.batch_idx
+                signature = batch_signature(batch)
+                index = self._trainer.fit_loop.batch_idx
                 own_args = {_START: (batch, index), _END: (own.output, batch, index), _AFTER_BACKWARD: ()}[name]
                 recording = call.repeat(partial(hook, *own_args), batch, [*own.assignments, *own.step_assignments])
             if name == _START:
@@ -194,7 +200,8 @@ class _ObservedCall:
     """
 
     def __init__(self, context: FitContext) -> None:
-        self._context, self._trainer = context, context.trainer
+        self._context = context
+        self._trainer = context.trainer
         self._models = nn.ModuleList([self._trainer.lightning_module, *callback_models(self._trainer)])
         self._before = context.watcher.watch()
         self._rng = RngState()
@@ -208,8 +215,10 @@ class _ObservedCall:
     @contextmanager
     def observing(self, inputs: Any) -> Iterator[None]:
         """Context manager for the call."""
-        results, use = self._trainer.fit_loop.epoch_loop._results, _TensorUse(tensors_in(inputs))
-        signature, signatures = batch_signature(inputs), Weights(self._models).signatures()
+        results = self._trainer.fit_loop.epoch_loop._results
+        use = _TensorUse(tensors_in(inputs))
+        signature = batch_signature(inputs)
+        signatures = Weights(self._models).signatures()
         recorder = MetricRecorder(
             self._metric_calls, self._before.metrics, True, self._trainer.strategy.root_device.type
         )
@@ -282,7 +291,8 @@ class _TensorUse(TorchFunctionMode):
 
     def __init__(self, tensors: Iterable[Tensor]) -> None:
         super().__init__()
-        self._ids, self.is_used = set(map(id, tensors)), False
+        self._ids = set(map(id, tensors))
+        self.is_used = False
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Mapping[str, Any] | None = None

@@ -51,8 +51,10 @@ def why_no_rank_loop(trainer: Any, sampling: DdpSampling, context: TrainingConte
 @contextmanager
 def showing_ranks(trainer: Any, num_ranks: int, seed: int) -> Iterator[None]:
     """Context manager for `fit`, in which the trainer has the world size and the training loaders of DDP's rank 0."""
-    strategy, data = trainer.strategy, _DataSetup(trainer, num_ranks, seed)
-    calls, validation = import_for(trainer, "trainer.call"), trainer.fit_loop.epoch_loop.val_loop
+    strategy = trainer.strategy
+    data = _DataSetup(trainer, num_ranks, seed)
+    calls = import_for(trainer, "trainer.call")
+    validation = trainer.fit_loop.epoch_loop.val_loop
     with ExitStack() as stack:
         _forget_logged_results(trainer)
         stack.callback(_forget_logged_results, trainer)
@@ -106,7 +108,9 @@ class _DataSetup:
     """
 
     def __init__(self, trainer: Any, num_ranks: int, seed: int) -> None:
-        self._trainer, self._num_ranks, self._seed = trainer, num_ranks, seed
+        self._trainer = trainer
+        self._num_ranks = num_ranks
+        self._seed = seed
         self._has_one_device = trainer.world_size == 1
         self._reads = set[str]()
         """What the hooks that may set up data have read of the ranks, except in the calls that were repeated."""
@@ -124,7 +128,9 @@ class _DataSetup:
         return result
 
     def _call_for_all_data(self, hook: Callable[[], Any], name: str) -> Any:
-        trainer, reads, rng = self._trainer, set[str](), RngState()
+        trainer = self._trainer
+        reads = set[str]()
+        rng = RngState()
         watch = _watch_program(trainer)
 
         def note_read(attribute: str) -> None:
@@ -181,8 +187,10 @@ class _DataSetup:
 
     def set_up_loaders(self, setup_data: Callable[[], None]) -> None:
         """Call Lightning's `setup_data`, with the number of batches that each rank takes from a loader."""
-        loop, module = self._trainer.fit_loop, import_for(self._trainer, "loops.fit_loop")
-        limit, lengths = module._parse_num_batches, list[float]()
+        loop = self._trainer.fit_loop
+        module = import_for(self._trainer, "loops.fit_loop")
+        limit = module._parse_num_batches
+        lengths = list[float]()
 
         def limit_share(stage: Any, length: float, *args: Any) -> float:
             lengths.append(self._share_length(loop._combined_loader.flattened[len(lengths)], length))

@@ -18,7 +18,8 @@ from outlast.api.collectives import program_caller, warn_of_difference
 from outlast.lightning.internals import Mixin
 from outlast.utils.patching import replaced
 
-WORLD_SIZE, RANK = "world_size", "global_rank"
+WORLD_SIZE = "world_size"
+RANK = "global_rank"
 
 
 class RankStrategy(ABC, Mixin):

@@ -42,7 +42,9 @@ _PRIVATE_SETTINGS = ("_swa_epoch_start", "_swa_lrs", "_annealing_epochs", "_anne
 
 def fingerprint_entries(trainer: Any, data: TrainingData) -> FingerprintEntries:
     """Return the hyperparameters, trainer settings and model and data hashes that a resumed run must match."""
-    module, datamodule, loader = trainer.lightning_module, trainer.datamodule, data.loader
+    module = trainer.lightning_module
+    datamodule = trainer.datamodule
+    loader = data.loader
     data_settings = {**_public(datamodule, int | float | str), **datamodule.hparams} if datamodule else {}
     settings = {
         "hparams": SettingsOf(module, module.hparams) if isinstance(module.hparams, Mapping) else module.hparams,
@@ -62,7 +64,8 @@ def fingerprint_entries(trainer: Any, data: TrainingData) -> FingerprintEntries:
 
 def attribute_entries(trainer: Any) -> dict[str, str]:
     """Return those of the fingerprint's entries that a hook can change by assigning an attribute."""
-    module, datamodule = trainer.lightning_module, trainer.datamodule
+    module = trainer.lightning_module
+    datamodule = trainer.datamodule
     entries = module_entries([module]) | settings_entries("module", _public(module, Mapping))
     return entries | settings_entries("datamodule", _public(datamodule, int | float | str) if datamodule else {})
 
@@ -147,7 +150,8 @@ def choose_run_dir(
     Raises:
         ConfigError: The user named the directory, and it holds the finished run of another program.
     """
-    root, first_step = Path(trainer.default_root_dir), trainer.global_step
+    root = Path(trainer.default_root_dir)
+    first_step = trainer.global_step
     label = Path(trainer.ckpt_path).stem if trainer.ckpt_path else first_step
     run_dir = run_dir_in(root, label if first_step else None)
     if context.is_launched or context.run_dir:
@@ -182,9 +186,12 @@ def _find_run_dir(first: Path, experiment: Experiment, program: Mapping[str, str
 
     The candidates are `first` and its siblings with a numbered suffix.
     """
-    root, name = first.parent, first.name
-    steps, others = options["steps"], sorted(root.glob(f"{name}.*"), key=lambda path: (len(path.name), path.name))
-    matches, nearest = list[tuple[bool, int, Path]](), list[tuple[Path, dict[str, Any]]]()
+    root = first.parent
+    name = first.name
+    steps = options["steps"]
+    others = sorted(root.glob(f"{name}.*"), key=lambda path: (len(path.name), path.name))
+    matches = list[tuple[bool, int, Path]]()
+    nearest = list[tuple[Path, dict[str, Any]]]()
     for run_dir in (first, *others):
         if (found := experiment.differences(run_dir)) is None:
             continue

@@ -30,13 +30,16 @@ class SanityCheck:
     """
 
     def __init__(self, trainer: Any, context: TrainingContext, set_leader: Callable[[bool], None]) -> None:
-        self._trainer, self._context, self._set_leader = trainer, context, set_leader
+        self._trainer = trainer
+        self._context = context
+        self._set_leader = set_leader
         self.effects = EarlyChanges()
 
     @contextmanager
     def running(self) -> Iterator[None]:
         """Context manager for `Trainer._run_sanity_check`."""
-        trainer, context = self._trainer, self._context
+        trainer = self._trainer
+        context = self._context
         if not (context.run_dir and trainer.enable_validation and trainer.num_sanity_val_steps):
             yield
             return

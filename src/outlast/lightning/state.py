@@ -45,7 +45,8 @@ class DeferredState:
 
     def commit(self) -> None:
         """Capture the current values from Lightning's objects as the result of `state_dict`."""
-        self._values, self.loaded = self.read(), None
+        self._values = self.read()
+        self.loaded = None
 
     def apply(self) -> None:
         """Write the values loaded from a checkpoint or peer, if any, into Lightning's objects."""
@@ -97,7 +98,9 @@ class CallbackStates(DeferredState):
     """Not compared between groups, because checkpoint paths and times differ."""
 
     def __init__(self, trainer: Any, clock: SharedClock, limits: Mapping[str, float], files: CheckpointFiles) -> None:
-        self._clock, self._limits, self._files = clock, dict(limits), files
+        self._clock = clock
+        self._limits = dict(limits)
+        self._files = files
         self._callbacks = [c for c in trainer.callbacks if type(c).state_dict.__qualname__ not in _UNUSED_STATE_DICTS]
         self._patience = {c.state_key: c.patience for c in trainer.early_stopping_callbacks}
         """The configured patience by callback. If a resumed run changes it, it replaces the one in the state dict."""

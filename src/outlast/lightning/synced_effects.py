@@ -53,7 +53,9 @@ class SyncedEffects:
     """
 
     def __init__(self, results: Any, roots: Mapping[str, Any], others: Sequence[Sequence[Effect]]) -> None:
-        self._results, self._roots, self._log = results, roots, results.log
+        self._results = results
+        self._roots = roots
+        self._log = results.log
         self._updates = defaultdict[Path, list[deque[Any]]](lambda: [deque() for _ in others])
         self._logged = defaultdict[tuple[str, str], list[deque[Any]]](lambda: [deque() for _ in others])
         self._is_updating = False
@@ -105,7 +107,8 @@ class SyncedEffects:
     ) -> Any:
         if self._is_updating:  # a call from within a metric
             return method(*args, **kwargs)
-        inputs, update = _pop_first(queues), metric.update
+        inputs = _pop_first(queues)
+        update = metric.update
         with replaced(self, "_is_updating", True):
             if getattr(metric, "dist_sync_on_step", False) and method.__name__ == "forward":
                 with replaced(metric, "update", lambda *_, **__: _call_each(update, [(args, kwargs), *inputs])):

@@ -94,7 +94,8 @@ class _FaultTolerantFit:
 
     def __init__(self, trainer: Any, fit: Callable[..., Any], options: Mapping[str, Any]) -> None:
         functools.update_wrapper(self, fit)
-        self._trainer, self.options = trainer, options
+        self._trainer = trainer
+        self.options = options
 
     def __call__(self, model: Any, *args: Any, **kwargs: Any) -> Any:
         trainer = self._trainer
@@ -142,7 +143,9 @@ def _prepare(trainer: Any) -> None:
 @contextmanager
 def _adapted(trainer: Any, context: TrainingContext, options: Mapping[str, Any]) -> Iterator[None]:
     """Context manager in which a trainer's loops take steps of `outlast.run`."""
-    loop, checkpoints, signals = trainer.fit_loop, trainer._checkpoint_connector, trainer._signal_connector
+    loop = trainer.fit_loop
+    checkpoints = trainer._checkpoint_connector
+    signals = trainer._signal_connector
     has_handler = signals._has_already_handler
 
     def has_program_handler(number: int) -> bool:  # outlast's own mustn't keep Lightning from requeueing
@@ -162,7 +165,9 @@ def _adapted(trainer: Any, context: TrainingContext, options: Mapping[str, Any])
         stack.enter_context(replaced(signals, "_has_already_handler", has_program_handler))
         if context.is_launched and trainer.progress_bar_callback:
             stack.enter_context(printing_metrics(trainer))
-        loop.context, loop.options, loop.leader_role = context, options, LeaderRole(trainer)
+        loop.leader_role = LeaderRole(trainer)
+        loop.context = context
+        loop.options = options
         stack.enter_context(loop.leader_role.during_fit())
         loop.sanity_check = SanityCheck(trainer, context, loop.leader_role.set_leader)
         check_sanity = loop.sanity_check.running()(trainer._run_sanity_check)

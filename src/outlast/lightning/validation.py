@@ -38,9 +38,12 @@ class DividedValidation:
     """
 
     def __init__(self, trainer: Any, watcher: BatchWatcher, run: IntegrationRun) -> None:
-        self._trainer, self._watcher, self._divider = trainer, watcher, run.evaluations
+        self._trainer = trainer
+        self._watcher = watcher
+        self._divider = run.evaluations
         self._loop = loop = trainer.fit_loop.epoch_loop.val_loop
-        self._reset, self._evaluation_step = loop.reset, loop._evaluation_step
+        self._reset = loop.reset
+        self._evaluation_step = loop._evaluation_step
         self._effects = BatchEffects(trainer, watcher, loop._results, run.may_round_differently)
         self._cleanup = ExitStack()
 
@@ -53,7 +56,8 @@ class DividedValidation:
 
     def _begin(self) -> None:
         """Reset the loop, and have its fetcher iterate over the divider's batches in place of each suitable loader."""
-        trainer, combined = self._trainer, self._loop._combined_loader
+        trainer = self._trainer
+        combined = self._loop._combined_loader
         has_parameter = import_for(trainer, "utilities.signature_utils").is_param_in_hook_signature
         takes_iterator = has_parameter(trainer.lightning_module.validation_step, "dataloader_iter", explicit=True)
         loaders = [*combined.flattened]
@@ -89,7 +93,9 @@ class DividedValidation:
         self, number: int, metrics: list[tuple[Path, Any]], index: int, batch: Any, record: EffectRecord
     ) -> None:
         """Take Lightning's step for a batch, without its counters, its logs and the local callbacks."""
-        trainer, loop, connector = self._trainer, self._loop, self._trainer._logger_connector
+        trainer = self._trainer
+        loop = self._loop
+        connector = self._trainer._logger_connector
         progress = copy.deepcopy(loop.batch_progress)
         progress.is_last_batch = index + 1 == loop.max_batches[number] and not any(loop.max_batches[number + 1 :])
         is_leader = Unavailable(trainer.strategy.is_leader, "a batch depends on trainer.is_global_zero")
@@ -141,7 +147,8 @@ class DividedValidation:
     @contextmanager
     def _replacing_program(self, apply_effects: Callable[[], None]) -> Iterator[None]:
         """Context manager in which a batch's recorded effects take the place of the program's code."""
-        trainer, module = self._trainer, self._trainer.lightning_module
+        trainer = self._trainer
+        module = self._trainer.lightning_module
         with ExitStack() as stack:
             for owner, name, value in (
                 (trainer.precision_plugin, "convert_input", _do_nothing),
@@ -159,8 +166,10 @@ class _LoaderStandIn:
     """Has a loader's length and samplers, but yields other batches."""
 
     def __init__(self, loader: Any, batches: Iterator[Any]) -> None:
-        self._loader, self._batches = loader, batches
-        self.sampler, self.batch_sampler = loader.sampler, loader.batch_sampler
+        self._loader = loader
+        self._batches = batches
+        self.sampler = loader.sampler
+        self.batch_sampler = loader.batch_sampler
 
     def __len__(self) -> int:
         return len(self._loader)

@@ -59,7 +59,8 @@ class Ranks:
         """How the ranks divide each microbatch and the model, if a user's program has passed its own mesh."""
         self.group: dist.ProcessGroup | None = None
         """The process group that these methods use; None for the default one."""
-        self._timeout, self._broadcast_bytes = timedelta(seconds=wait_s), _SHORT_BYTES
+        self._timeout = timedelta(seconds=wait_s)
+        self._broadcast_bytes = _SHORT_BYTES
         if self.size == 1:
             return
         raise_open_file_limit(self.size)
@@ -73,11 +74,13 @@ class Ranks:
             return
         from outlast.parallel.rendezvous import join_rendezvous  # a single rank needs none
 
-        backend, device_id = "gloo", None
+        backend = "gloo"
+        device_id = None
         if self.device.type == "cuda":
             from outlast.parallel.torch_versions import has_nccl2
 
-            backend, device_id = "cpu:gloo,cuda:nccl", self.device if has_nccl2() else None
+            backend = "cpu:gloo,cuda:nccl"
+            device_id = self.device if has_nccl2() else None
         try:
             dist.init_process_group(
                 backend,
@@ -138,7 +141,8 @@ class Ranks:
             return [value]
         text = json.dumps(value).encode()
         label = text if len(text) <= _SHORT_BYTES else f"#{xxhash.xxh3_128_hexdigest(text)}#{len(text)}".encode()
-        own, rows = label.ljust(_SHORT_BYTES), torch.empty(self.size, _SHORT_BYTES, dtype=torch.uint8, device="cpu")
+        own = label.ljust(_SHORT_BYTES)
+        rows = torch.empty(self.size, _SHORT_BYTES, dtype=torch.uint8, device="cpu")
         dist.all_gather([*rows], _to_tensor(own), group=self.group)
         labels = [row.tobytes() for row in rows.numpy()]
         values = {each: json.loads(each) for each in {*labels} if not each.startswith(b"#")}
@@ -219,7 +223,8 @@ class Ranks:
         """
         if self.size == 1:
             return call()
-        result, text = list[T](), b""
+        result = list[T]()
+        text = b""
         if self.rank == 0:
             caller = threading.Thread(target=lambda: result.append(call()), daemon=True)
             caller.start()

@@ -94,7 +94,8 @@ class UnreducedScatter(_BufferAllocator):
     """
 
     def __init__(self, prepare: Callable[[Tensor], Tensor], received: Callable[[Tensor, Tensor], None]) -> None:
-        self._prepare, self._received = prepare, received
+        self._prepare = prepare
+        self._received = received
 
     def __call__(
         self, output_tensor: Tensor, input_tensor: Tensor, group: ProcessGroup, op: _ReduceOp, async_op: bool = False

@@ -207,7 +207,8 @@ def read_scalar_async(scalar: torch.Tensor) -> Callable[[], float]:
     """Start copying a scalar to the host. Return a function that waits for that copy alone and returns the value."""
     if not scalar.is_cuda:
         return lambda: float(scalar)
-    copy, copied = scalar.to("cpu", non_blocking=True), torch.cuda.Event(blocking=True)
+    copy = scalar.to("cpu", non_blocking=True)
+    copied = torch.cuda.Event(blocking=True)
     copied.record(torch.cuda.current_stream(scalar.device))
 
     def wait() -> float:

@@ -56,7 +56,8 @@ def deterministic_kernels(is_required: bool, modules: Iterable[nn.Module] = ()) 
 
 @contextmanager
 def _deterministic_algorithms(warn_only: bool) -> Iterator[None]:
-    mode, warned = torch.are_deterministic_algorithms_enabled(), torch.is_deterministic_algorithms_warn_only_enabled()
+    mode = torch.are_deterministic_algorithms_enabled()
+    warned = torch.is_deterministic_algorithms_warn_only_enabled()
     torch.use_deterministic_algorithms(True, warn_only=warn_only)
     try:
         yield

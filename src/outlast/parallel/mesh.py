@@ -80,7 +80,8 @@ class MeshLayout:
 
     def index(self, *dims: str, rank: int | None = None) -> int:
         """Return a rank's position along some dimensions together, in the mesh's order. Default: this rank's."""
-        position, index = self._coordinates[self.rank if rank is None else rank], 0
+        position = self._coordinates[self.rank if rank is None else rank]
+        index = 0
         for name, size in self.sizes.items():
             index = index * size + position[name] if name in dims else index
         return index

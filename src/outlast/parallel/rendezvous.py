@@ -20,7 +20,9 @@ from outlast.utils.sockets import serve_store, wait_for_listener
 PATIENCE_S = 5.0
 """How long to wait before logging which ranks are missing."""
 _POLL_INTERVAL_S = 0.05
-_COUNT, _ALL, _RANK = "outlast/ranks", "outlast/all", "outlast/rank"
+_COUNT = "outlast/ranks"
+_ALL = "outlast/all"
+_RANK = "outlast/rank"
 
 
 def join_rendezvous(rank: int, size: int, wait_s: float) -> Store:
@@ -53,7 +55,8 @@ def _wait(
     is_ready: Callable[[], bool], missing: Callable[[], str], size: int, deadline: float, *, should_log: bool
 ) -> None:
     """Poll until `is_ready` is true. Unlike a blocking store call, polling lets signal handlers run."""
-    logged, began = not should_log, time.monotonic()
+    logged = not should_log
+    began = time.monotonic()
     while not is_ready():
         now = time.monotonic()
         if now > deadline:

@@ -66,7 +66,8 @@ def configure_torchrun(shutdown_timeout_s: int) -> list[str]:
     from torch.distributed.elastic.multiprocessing.api import PContext
     from torch.distributed.run import parse_args
 
-    known, start = vars(parse_args(["script"])), PContext.start
+    known = vars(parse_args(["script"]))
+    start = PContext.start
     timeout_s = int(os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(shutdown_timeout_s)))
     if "shutdown_timeout" not in known:
         PContext.close = partialmethod(PContext.close, timeout=timeout_s)

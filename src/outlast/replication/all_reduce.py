@@ -54,8 +54,12 @@ class PeerCollectives:
         heartbeat: Heartbeat,
         timeouts: Timeouts,
     ) -> None:
-        self._engine, self._ranks, self._transport, self._membership = engine, engine.ranks, transport, membership
-        self._heartbeat, self._timeouts = heartbeat, timeouts
+        self._engine = engine
+        self._ranks = engine.ranks
+        self._transport = transport
+        self._membership = membership
+        self._heartbeat = heartbeat
+        self._timeouts = timeouts
         self.deadlines = Deadlines(timeouts, engine.schedule)
         self.round_began_at = 0.0
         self._is_single_threaded = transport.uses_nccl and self._ranks.size > 1
@@ -111,9 +115,15 @@ class PeerCollectives:
             OutOfRangeError: On all ranks of all groups, which stay connected.
             CannotSplitError: Likewise. Such groups have one rank.
         """
-        engine, timeouts, error, unanswered, totals = self._engine, self._timeouts, "", 0, None
-        arrival_s, size = self._arrival_s(plan), self._size_for_rank(request.active, plan)
-        overlapped, submitted, self._overlapped, self._submitted = self._overlapped, self._submitted, None, None
+        engine = self._engine
+        timeouts = self._timeouts
+        error = ""
+        unanswered = 0
+        totals = None
+        arrival_s = self._arrival_s(plan)
+        size = self._size_for_rank(request.active, plan)
+        overlapped, self._overlapped = self._overlapped, None
+        submitted, self._submitted = self._submitted, None
         with self._heartbeat.phase(arrival_s + 2 * timeouts.exchange, stuck=timeouts.exchange):
             try:
                 if started := overlapped or submitted:  # this thread only waits, so the other one reports progress
@@ -147,7 +157,9 @@ class PeerCollectives:
         Raises:
             OutOfRangeError: As in `reduce`.
         """
-        timeouts, arrival_s, result = self._timeouts, self.deadlines.arrival_s(microbatches, self._engine.step), None
+        timeouts = self._timeouts
+        arrival_s = self.deadlines.arrival_s(microbatches, self._engine.step)
+        result = None
         with self._heartbeat.phase(arrival_s + 2 * timeouts.exchange, stuck=timeouts.exchange):
             try:
                 result = work(self._transport.exchange(self._heartbeat, arrival_s))
@@ -196,7 +208,8 @@ class PeerCollectives:
 
     def early_exchange(self, plan: Attempt) -> Exchange | None:
         """Return the means to start swaps for which the next `reduce` waits. If it is None, that `reduce` fails."""
-        arrival_s, exchange_s = self._arrival_s(plan), self._timeouts.exchange
+        arrival_s = self._arrival_s(plan)
+        exchange_s = self._timeouts.exchange
         exchange = self._transport.exchange(None, arrival_s, overlaps=True)
         if exchange.size != len(plan.active):
             return None
@@ -238,7 +251,8 @@ class PeerCollectives:
         stop request shortens it.
         """
         most_microbatches = max(map(len, plan.assignment.values()))
-        timeouts, limit_s = self._timeouts, self.deadlines.arrival_s(most_microbatches, self._engine.step)
+        timeouts = self._timeouts
+        limit_s = self.deadlines.arrival_s(most_microbatches, self._engine.step)
         if self._engine.sync.is_synchronous:
             return limit_s
         slowest_host_s = timeouts.first_microbatch if math.isinf(plan.longest_s) else 3 * plan.longest_s

@@ -26,13 +26,15 @@ class SummaryExchange:
     """
 
     def __init__(self, engine: Engine, connection: Connection) -> None:
-        self._engine, self._connection = engine, connection
+        self._engine = engine
+        self._connection = connection
         self.read_s: dict[int, float] = {}
         self._recent_read_s = deque[float](maxlen=20)
 
     def finish_attempt(self) -> None:
         """Record for the next quorum request whether the front end needs summaries, and lets its batches move."""
-        workload, protocol = self._engine.workload, self._connection.protocol
+        workload = self._engine.workload
+        protocol = self._connection.protocol
         self.read_s = {}
         if batches := workload.batches:
             protocol.needs_targets = batches.count_targets is not None
@@ -41,7 +43,8 @@ class SummaryExchange:
 
     def perform(self, effect: effects.ExchangeSummaries) -> tuple[int, ...] | Failed:
         """Exchange the summaries, and return the size of each microbatch. All ranks call this together."""
-        engine, connection = self._engine, self._connection
+        engine = self._engine
+        connection = self._connection
         slots = [task.index for task in engine.rank_tasks(effect.microbatches) if not task.is_padding]
         own = [[slot, *summary] for slot, summary in zip(slots, self._summarize(slots), strict=True)]
         with connection.heartbeat.microbatch(connection.collectives.deadlines.microbatch_s(0)):
@@ -57,14 +60,16 @@ class SummaryExchange:
 
     def _summarize(self, slots: Sequence[int]) -> list[BatchSummary]:
         """Read the batches of this rank's microbatches, and return their summaries."""
-        connection, batches = self._connection, self._engine.workload.batches
+        connection = self._connection
+        batches = self._engine.workload.batches
         self.read_s = {}
         if batches is None:
             return [BatchSummary()] * len(slots)
         batches.assign(slots, for_summaries=True)
         summaries: list[BatchSummary] = []
         for slot in slots:
-            limit_s, began_at = connection.collectives.deadlines.microbatch_s(slot), time.perf_counter()
+            limit_s = connection.collectives.deadlines.microbatch_s(slot)
+            began_at = time.perf_counter()
             with connection.heartbeat.microbatch(limit_s, step=connection.protocol.step):
                 summaries.append(batches.summarize(slot))
             self.read_s[slot] = time.perf_counter() - began_at
@@ -73,7 +78,9 @@ class SummaryExchange:
 
     def _gather(self, of_group: dict[int, BatchSummary]) -> list[BatchSummary] | None:
         """Return the summaries of all microbatches, given this group's, or None if the exchange fails."""
-        ranks, connection, plan = self._engine.ranks, self._connection, self._connection.plan
+        ranks = self._engine.ranks
+        connection = self._connection
+        plan = self._connection.plan
         rows = [[0, 0, 0]] * connection.protocol.rules.num_microbatches  # one group fills each, so a sum gathers them
         for slot, (size, num_targets) in of_group.items():
             rows[slot] = [1, size, -1 if num_targets is None else num_targets]

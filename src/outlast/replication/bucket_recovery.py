@@ -45,7 +45,8 @@ class _Worker:
     """Runs jobs on the bucket one after the other, in a daemon thread. A failed job is dropped with a warning."""
 
     def __init__(self, log: Callable[[str], None]) -> None:
-        self._jobs, self._log = queue.Queue[tuple[str, Callable[[], object]]](), log
+        self._jobs = queue.Queue[tuple[str, Callable[[], object]]]()
+        self._log = log
         threading.Thread(target=self._run, name="bucket", daemon=True).start()
 
     def submit(self, what: str, job: Callable[[], object]) -> None:
@@ -90,18 +91,23 @@ class BucketRecovery(StateLoader):
         missing: Callable[[Sequence[str]], str],
     ) -> None:
         super().__init__(engine, heartbeat, timeouts)
-        self._transport, self._store, self._name, self._missing = transport, transport.store, name, missing
+        self._transport = transport
+        self._store = transport.store
+        self._name = name
+        self._missing = missing
         self._records, self._snapshots, self._pruning = (_Worker(engine.log) for _ in range(3))
         self.first_kept_step: int | None = None
         """The first step that the log is known to have. None unless this group has logged its last commit."""
         self._mean: FragmentMean | None = None
-        self._uploaded, self._num_commits = "", 0
+        self._uploaded = ""
+        self._num_commits = 0
         self._lagging = set[str]()
         self._path: list[Commit] = []
 
     def close(self, timeout_s: float) -> None:
         """Finish the pending uploads, and after the run's last round, delete all but the newest rounds."""
-        engine, until = self._engine, time.monotonic() + timeout_s
+        engine = self._engine
+        until = time.monotonic() + timeout_s
         if engine.step == engine.total_steps and self._ranks.rank == 0 and engine.is_leader():
             self._pruning.submit("deleting old rounds", partial(self._prune, self._num_commits - KEPT_AT_END))
         while not all(w.is_idle for w in (self._records, self._snapshots, self._pruning)) and time.monotonic() < until:
@@ -111,11 +117,14 @@ class BucketRecovery(StateLoader):
 
     def serve(self, step: int, lineage: str, request: effects.ServeState) -> int | None:
         """Start uploading a snapshot if a peer needs one and this is the first group. Return `first_kept_step`."""
-        engine, ranks = self._engine, self._ranks
+        engine = self._engine
+        ranks = self._ranks
         self._lagging = (self._lagging | groups_of(request.behind + request.replaying)) - groups_of(request.active)
         directory = _snapshot_directory(step, lineage, self._name, request.unsharded, ranks.rank)
         if request.behind and request.active[0] == self._name and directory != self._uploaded:
-            self._uploaded, began_at, gathers = directory, time.perf_counter(), request.unsharded and ranks.size > 1
+            began_at = time.perf_counter()
+            gathers = request.unsharded and ranks.size > 1
+            self._uploaded = directory
             with self._heartbeat.phase(self._timeouts.phase):
                 tensors, metadata = engine.export_state()
                 tensors = gather(tensors, ranks) if gathers else tensors
@@ -147,11 +156,14 @@ class BucketRecovery(StateLoader):
 
     def keep_round(self, previous_step: int, previous_lineage: str) -> None:
         """Add the round that was just committed to the log, and let the leader delete expired rounds."""
-        engine, mean, self._mean, self._num_commits = self._engine, self._mean, None, previous_step + 1
+        engine = self._engine
+        mean, self._mean = self._mean, None
+        self._num_commits = previous_step + 1
         assert mean is not None
         with self._heartbeat.phase(self._timeouts.phase):
             record = self._sync.replay_metadata()
-        lanes, rank = engine.coordinator.num_exchanging_ranks, self._ranks.rank
+        lanes = engine.coordinator.num_exchanging_ranks
+        rank = self._ranks.rank
         commit = Commit(previous_step, previous_lineage, record["window"][str(previous_step + 1)], lanes)
         contributions = [each for each in mean.contributions if each.weight]
         record |= {"weights": [each.weight for each in contributions], "chunks": mean.part_sizes}
@@ -176,7 +188,8 @@ class BucketRecovery(StateLoader):
     # As a joiner -----------------------------------------------------------------------------------
 
     def fetch_state(self, request: effects.FetchState) -> tuple[FetchedPayload, float] | Failed:
-        began_at, donor = time.perf_counter(), next(iter(request.donors))
+        began_at = time.perf_counter()
+        donor = next(iter(request.donors))
         directory = _snapshot_directory(request.step, request.lineage, donor, request.unsharded, self._ranks.rank)
         self.first_kept_step = None
         result = self._on_all_ranks(partial(self._download_state, directory, donor), request.unsharded)
@@ -196,7 +209,8 @@ class BucketRecovery(StateLoader):
                     pause(waited_s, self._check)
 
         manifest = once_uploaded(self._store.get_message, f"{directory}/manifest")
-        parts, offset = [Part(*part) for part in manifest["parts"]], 0
+        parts = [Part(*part) for part in manifest["parts"]]
+        offset = 0
         body = allocate_buffer(sum(part.size for part in parts))
         for data in in_parallel(partial(once_uploaded, self._store.get_part, part) for part in parts):
             body[offset : offset + len(data)] = data
@@ -204,7 +218,9 @@ class BucketRecovery(StateLoader):
         return FetchedPayload(manifest["facts"], tensors_in(body, manifest["tensors"]), offset, {donor: offset})
 
     def replay_round(self, request: effects.ReplayRound) -> effects.FetchResult | Failed:
-        began_at, ranks, self.first_kept_step = time.perf_counter(), self._ranks, None
+        began_at = time.perf_counter()
+        ranks = self._ranks
+        self.first_kept_step = None
         known = round_log.path(self._path, request.step, request.lineage, request.target)
         if not known:
             found = self._on_all_ranks(partial(self._find_path, request), unsharded=True)
@@ -233,7 +249,8 @@ class BucketRecovery(StateLoader):
 
     def _download_round(self, commit: Commit) -> FetchedPayload:
         """Download a round's record and contributions, in the form that `unpack_update` reads."""
-        began_at, name = time.monotonic(), commit.name(self._ranks.rank)
+        began_at = time.monotonic()
+        name = commit.name(self._ranks.rank)
         while self._ranks.rank and name not in self._store.names(round_log.DIRECTORY, self._check):
             if (waited_s := time.monotonic() - began_at) > self._timeouts.exchange:  # ranks log independently
                 break

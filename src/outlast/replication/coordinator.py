@@ -69,7 +69,9 @@ class ReplicatedCoordinator(Coordinator):
     def __init__(self, engine: Engine) -> None:
         ft = engine.config.fault_tolerance
         check_nccl(ft.process_group, engine.ranks.device)
-        self.engine, self.ranks, self.timeouts = engine, engine.ranks, Timeouts.from_config(ft)
+        self.engine = engine
+        self.ranks = engine.ranks
+        self.timeouts = Timeouts.from_config(ft)
         self.name = f"g{ft.replica_id}:{engine.events.common['life']}"
         self.driver: ProtocolDriver | None = None
         self._bucket: BucketStore | None = None
@@ -235,7 +237,8 @@ class ReplicatedCoordinator(Coordinator):
 
         That is so if the run has committed several steps that it would never recompute from the start.
         """
-        config, run_dir = self.engine.config, self.engine.run_dir
+        config = self.engine.config
+        run_dir = self.engine.run_dir
         is_irreplaceable = is_progress_lost(run_dir, config.checkpoint.enable)
         return self.ranks.first(is_irreplaceable and last_commit(run_dir, "round") > 1)
 
@@ -284,7 +287,8 @@ class ReplicatedCoordinator(Coordinator):
         plan = self.connection.plan
         if len(plan.active) == 1:
             return True
-        tensors, buffer = self.engine.replicated_tensors(), self.engine.checkpoints.writer.buffer
+        tensors = self.engine.replicated_tensors()
+        buffer = self.engine.checkpoints.writer.buffer
         leader = plan.active.index(plan.leader)
         own_hash = int(self.driver.handler.hasher.hash_state()[:15], 16)
         result = None
@@ -367,7 +371,8 @@ class ReplicatedCoordinator(Coordinator):
     ) -> Generator[int | None]:
         """Return the items that this group takes from the queue that it shares with groups that have its weights."""
         assert isinstance(self.driver, SynchronousDriver)
-        engine, connection = self.engine, self.connection
+        engine = self.engine
+        connection = self.connection
         # Each rank hashes its own part of the gradient, but the ranks of an evaluation share one queue.
         gradient_hash = engine.plan.totals.hash if engine.plan and engine.plan.totals and not workers else ""
         key = Key(engine.step + 1, f"{name} {self.driver.step_lineage} {gradient_hash}", count, workers is not None)
@@ -377,7 +382,8 @@ class ReplicatedCoordinator(Coordinator):
     def result_of_leader(self, name: str, own: bytes) -> bytes | None:
         if not (self._leader_results and isinstance(self.driver, SynchronousDriver)):
             return own
-        step, name = self.engine.step + 1, f"{name} {self.driver.step_lineage}"
+        step = self.engine.step + 1
+        name = f"{name} {self.driver.step_lineage}"
         if self.is_leader and self.ranks.rank == 0:
             self._leader_results.offer(step, name, own)
             return own

@@ -30,8 +30,10 @@ class Deadlines:
     """Derives timeouts for microbatches and all-reduces from recent training and validation microbatch durations."""
 
     def __init__(self, timeouts: Timeouts, schedule: MicrobatchSchedule) -> None:
-        self._timeouts, self._schedule = timeouts, schedule
-        self._training_s, self._validation_s = deque[float](maxlen=100), deque[float](maxlen=100)
+        self._timeouts = timeouts
+        self._schedule = schedule
+        self._training_s = deque[float](maxlen=100)
+        self._validation_s = deque[float](maxlen=100)
 
     def _durations(self, index: int) -> deque[float]:
         return self._validation_s if self._schedule.is_validation(index) else self._training_s

@@ -19,7 +19,8 @@ class EarlyExchange(Exchange):
     def __init__(self, exchange: Exchange, on_wait: Callable[[], None]) -> None:
         self._exchange = exchange
         self._on_wait = on_wait
-        self.rank, self.size = exchange.rank, exchange.size
+        self.rank = exchange.rank
+        self.size = exchange.size
 
     def add(self, tensor: Tensor) -> None:
         self._exchange.add(tensor)

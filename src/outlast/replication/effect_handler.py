@@ -43,7 +43,8 @@ class EffectHandler:
     totals: Totals
 
     def __init__(self, engine: Engine, connection: Connection) -> None:
-        self._engine, self._connection = engine, connection
+        self._engine = engine
+        self._connection = connection
         self.hasher = StateHasher(engine.ranks, engine.replicated_tensors, connection.protocol)
         self.previous_lineage = self.gradient_hash = ""
         self.awaits_verification = False
@@ -67,7 +68,8 @@ class EffectHandler:
         return self._all_reduce(effect)
 
     def _perform_locally(self, effect: effects.LocalEffect) -> Any:
-        engine, checkpoints = self._engine, self._engine.checkpoints
+        engine = self._engine
+        checkpoints = self._engine.checkpoints
         match effect:
             case effects.PollStatus(max_age_s):
                 return self._poll(max_age_s)
@@ -119,7 +121,8 @@ class EffectHandler:
                 return connection.recovery.replay_round(effect)
 
     def _report(self, effect: effects.ReportEffect) -> None:
-        checkpoints, connection = self._engine.checkpoints, self._connection
+        checkpoints = self._engine.checkpoints
+        connection = self._connection
         match effect:
             case effects.Emit(kind, fields):
                 self._emit(kind, fields)
@@ -137,7 +140,8 @@ class EffectHandler:
         Returns:
             Whether that all-reduce may start during a backward pass, here or on a peer.
         """
-        protocol, reduction = self._connection.protocol, self._engine.workload.accumulator.reduction
+        protocol = self._connection.protocol
+        reduction = self._engine.workload.accumulator.reduction
         meter = self._connection.splitting.meter
         reduction.begin_attempt(AttemptInfo(protocol.expected_seal, len(protocol.rollbacks), protocol.seal, meter))
         self._overlaps = effect.overlaps and reduction.can_overlap
@@ -157,12 +161,14 @@ class EffectHandler:
 
     def _poll(self, max_age_s: float) -> effects.Status:
         """Return the time, and whether the group must stop or the run is done, as agreed between the ranks."""
-        engine, stop = self._engine, self._engine.stop
+        engine = self._engine
+        stop = self._engine.stop
         is_done = engine.ranks.rank == 0 and self._is_done(max_age_s)
         is_overtaken = engine.checkpoints.loader.stored_step > engine.step
         status = [time.monotonic(), stop.requested, stop.must_abandon_step(), is_done, is_overtaken]
         clocks, stopping, late, done, overtaken = zip(*engine.ranks.all(status), strict=True)
-        saved_step, digest = engine.checkpoints.saved_step, engine.digests.get(engine.step, "")
+        saved_step = engine.checkpoints.saved_step
+        digest = engine.digests.get(engine.step, "")
         return effects.Status(clocks[0], any(stopping), any(late), done[0], saved_step, overtaken[0], digest)
 
     def _is_done(self, max_age_s: float) -> bool:
@@ -189,7 +195,9 @@ class EffectHandler:
         return result
 
     def _all_reduce(self, effect: effects.AllReduce) -> effects.AllReduced | effects.CannotSplit | Failed:
-        connection, protocol, began_at = self._connection, self._connection.protocol, time.perf_counter()
+        connection = self._connection
+        protocol = self._connection.protocol
+        began_at = time.perf_counter()
         try:
             totals = connection.collectives.reduce(effect, connection.plan, self._overlaps)
         except CannotSplitError as e:
@@ -201,7 +209,8 @@ class EffectHandler:
             return totals
         # Without this group's time, a restarted peer doesn't warn again.
         took_us = 0 if connection.warnings.warned_of_exchange else round(1e6 * seconds_since(began_at))
-        self.totals, self.previous_lineage = totals, protocol.lineage
+        self.previous_lineage = protocol.lineage
+        self.totals = totals
         self.awaits_verification = connection.replica.needs_verification
 
         by_tensor: dict[str, str] = {}
@@ -241,7 +250,9 @@ class EffectHandler:
 
     def _inspect_plan(self) -> None:
         """Log what the user should know about the current attempt's plan."""
-        engine, connection, plan = self._engine, self._connection, self._connection.plan
+        engine = self._engine
+        connection = self._connection
+        plan = self._connection.plan
         connection.splitting.on_plan(plan)
         connection.warnings.inspect(plan.active, engine.step)
         is_on_gpu = engine.ranks.device.type == "cuda"

@@ -50,7 +50,10 @@ class ItemSharing:
         has_left: Callable[[str], bool],
         network: RankNetwork | None = None,
     ) -> None:
-        self._name, self._timeouts, self._committed_step, self._has_left = name, timeouts, committed_step, has_left
+        self._name = name
+        self._timeouts = timeouts
+        self._committed_step = committed_step
+        self._has_left = has_left
         self._queues: dict[Key, ItemQueue] = {}
         self._dropped: set[Key] = set()
         self._current: Key | None = None
@@ -66,7 +69,8 @@ class ItemSharing:
     def forget(self, step: int, first_kept_step: int | None) -> None:
         """Drop the results from before a committed step, unless a peer may replay their update and they are small."""
         with self._changed:
-            earlier_bytes, self._dropped = 0, {key for key in self._dropped if key.step > step}
+            earlier_bytes = 0
+            self._dropped = {key for key in self._dropped if key.step > step}
             for key in sorted((key for key in self._queues if key.step < step), reverse=True):
                 earlier_bytes += sum(map(len, self._queues[key].results.values()))
                 if first_kept_step is None or key.step < first_kept_step or earlier_bytes > MAX_EARLIER_BYTES:
@@ -76,7 +80,8 @@ class ItemSharing:
         self, key: Key, peers: Mapping[str, str], results: dict[int, bytes], preferred: Sequence[int] = ()
     ) -> Generator[int | None]:
         """Yield the items that this group computes; see `Coordinator.divide`. `peers` maps names to addresses."""
-        client, is_over = ItemClient(self._name, [*peers], key.num_items, preferred), threading.Event()
+        client = ItemClient(self._name, [*peers], key.num_items, preferred)
+        is_over = threading.Event()
         self._current = key
 
         def receive() -> None:
@@ -111,7 +116,8 @@ class ItemSharing:
 
     def _exchange(self, key: Key, client: ItemClient, peers: Mapping[str, str], claims: bool) -> None:
         with self._changed:
-            host, request = client.host, client.request(claims)
+            host = client.host
+            request = client.request(claims)
         reply = self._answer(key, request) if host == self._name else self._ask(key, host, peers[host], request)
         with self._changed:
             client.on_reply(host, reply) if reply else client.on_failure(host)
@@ -142,7 +148,8 @@ class ItemSharing:
     def _answer(self, key: Key, request: ItemRequest) -> ItemReply:
         """Return a queue's answer. A request for results waits briefly for a new one."""
         with self._changed:
-            queue, known = self._queue(key), request.num_received
+            queue = self._queue(key)
+            known = request.num_received
             reply = queue.on_request(request, time.monotonic(), lambda name: self._has_left(name.partition("/")[0]))
             self._changed.notify_all()
             if known is None or reply.results:

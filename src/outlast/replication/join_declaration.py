@@ -31,8 +31,13 @@ def make_rules(
         address: Where peers connect to its ranks.
         store: Where this rank's rendezvous store for NCCL listens, if it has one.
     """
-    config, ft, ranks, workload = context.config, context.config.fault_tolerance, context.ranks, context.workload
-    spec, work, device = workload.spec, context.sync.work, context.ranks.device
+    config = context.config
+    ft = context.config.fault_tolerance
+    ranks = context.ranks
+    workload = context.workload
+    spec = workload.spec
+    work = context.sync.work
+    device = context.ranks.device
     probes = ranks.all(f"{numerics_probe(device, spec.uses_bfloat16)}{workload.probe()}")
     numerics = {"ranks per group": str(ranks.size), "numerics probe": " ".join(sorted(set(probes)))}
     local_size = RankEnv.from_env().local_size
@@ -94,7 +99,8 @@ def with_shares(rules: ProtocolRules, context: RunContext) -> ProtocolRules:
 
 def _depends_on_nccl_order(context: RunContext) -> bool:
     """Return whether NCCL adds floats of three or more ranks, in a run that is meant to be reproducible."""
-    ranks, training = context.ranks, context.config.training
+    ranks = context.ranks
+    training = context.config.training
     adds_floats = training.accumulation == "float" or ranks.layout is not None
     return ranks.device.type == "cuda" and ranks.size >= 3 and adds_floats and training.deterministic
 

@@ -51,7 +51,8 @@ def receive_leader_state(
     shards = dict(sorted(shards.items(), key=lambda item: -item[1].element_size()))  # which keeps each one aligned
     layout = repr([values, *((name, t.shape, t.dtype) for name, t in shards.items())])
     table = torch.zeros(2, peers.size, dtype=torch.int64, device="cpu")
-    table[0, peers.rank], table[1, peers.rank] = state_hash, xxhash.xxh3_64_intdigest(layout.encode()) >> 1
+    table[1, peers.rank] = xxhash.xxh3_64_intdigest(layout.encode()) >> 1
+    table[0, peers.rank] = state_hash
     peers.add(table)
     hashes, layouts = table.tolist()
     if len(set(layouts)) > 1:
@@ -76,9 +77,12 @@ def receive_leader_state(
 
 def _broadcast(peers: Exchange, leader: int, receivers: list[int], chunk: Tensor, device: torch.device) -> None:
     """Copy the leader's `chunk` to that of each receiver, by a scatter and an all-gather. All groups call this."""
-    me, staged = peers.rank, chunk.to(device)
-    parts, nothing = dict(zip(receivers, staged.tensor_split(len(receivers)), strict=True)), staged[:0]
-    own, everyone = parts.get(me, nothing), range(peers.size)
+    me = peers.rank
+    staged = chunk.to(device)
+    parts = dict(zip(receivers, staged.tensor_split(len(receivers)), strict=True))
+    nothing = staged[:0]
+    own = parts.get(me, nothing)
+    everyone = range(peers.size)
     give = [parts.get(rank, nothing) if me == leader else nothing for rank in everyone]
     peers.swap(give, [own if rank == leader else nothing for rank in everyone])()
     take = [parts.get(rank, nothing) if me in parts else nothing for rank in everyone]

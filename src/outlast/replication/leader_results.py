@@ -35,7 +35,10 @@ class LeaderResults:
         has_left: Callable[[str], bool],
         waiting: Callable[[], AbstractContextManager[Any]],
     ) -> None:
-        self._timeouts, self._may_compute, self._has_left, self._waiting = timeouts, may_compute, has_left, waiting
+        self._timeouts = timeouts
+        self._may_compute = may_compute
+        self._has_left = has_left
+        self._waiting = waiting
         self._results: dict[tuple[int, str], bytes] = {}
         self._changed = threading.Condition()
         self._requests = PeerRequests(network, "leader results", self._serve, timeouts)

@@ -64,7 +64,8 @@ def direct_links(
     engine: Engine, name: str, heartbeat: Heartbeat, timeouts: Timeouts, client: LighthouseClient
 ) -> PeerLinks:
     """Start the listener through which peers connect to this group. All ranks call this together."""
-    ft, ranks = engine.config.fault_tolerance, engine.ranks
+    ft = engine.config.fault_tolerance
+    ranks = engine.ranks
     network = _open_network(engine, name)
     address = network.group_address(ranks.all(str(network.endpoint)))
     transport = CrossGroupTransport(network, timeouts, ft.process_group, ranks.device)
@@ -81,7 +82,8 @@ def direct_links(
 
 
 def _open_network(engine: Engine, name: str) -> RankNetwork:
-    ft, ranks = engine.config.fault_tolerance, engine.ranks
+    ft = engine.config.fault_tolerance
+    ranks = engine.ranks
     sock, endpoint = open_rank_port(ft, ft.host)
     if token := job_token():
         return RankNetwork(sock, endpoint, name, ranks.rank, JobKey.from_token(token), ft.encrypt)

@@ -34,7 +34,9 @@ class ProtocolDriver:
     """
 
     def __init__(self, engine: Engine, connection: Connection, perform: Callable[[effects.Effect], Any]) -> None:
-        self.engine, self.connection, self._perform = engine, connection, perform
+        self.engine = engine
+        self.connection = connection
+        self._perform = perform
         self.handler = EffectHandler(engine, connection)
         self.effect: effects.Effect | None = None
         self._effects = connection.replica.run()
@@ -60,7 +62,8 @@ class ProtocolDriver:
 
     def _next_effect(self) -> effects.Effect | None:
         """Send the last effect's result to the protocol, and return its next request, or None if it has ended."""
-        engine, protocol = self.engine, self.connection.protocol
+        engine = self.engine
+        protocol = self.connection.protocol
         engine.reproducibility.note_nondeterminism(protocol.rules.nondeterminism, protocol.has_found_rounding)
         protocol.record_nondeterminism(engine.reproducibility.nondeterminism)
         try:
@@ -91,7 +94,8 @@ class ProtocolDriver:
 
         `read_s` is the time that it took to read the batch in advance.
         """
-        deadlines, started_at = self.connection.collectives.deadlines, time.perf_counter()
+        deadlines = self.connection.collectives.deadlines
+        started_at = time.perf_counter()
         limit_s = deadlines.microbatch_s(task.index)
         timer = DeviceTimer(self.engine.ranks.device)
         with self.connection.heartbeat.microbatch(limit_s, step=self.connection.protocol.step):

@@ -41,7 +41,8 @@ class LighthouseConnection:
     """A connection to the lighthouse that converts quorum requests and replies to and from its gRPC messages."""
 
     def __init__(self, address: str, timeouts: Timeouts) -> None:
-        self.address, self._timeouts = address, timeouts
+        self.address = address
+        self._timeouts = timeouts
         self.client = LighthouseClient(address, job_token())
         self._last_quorum: tuple[int, list[str]] = (0, [])
 
@@ -51,7 +52,8 @@ class LighthouseConnection:
         Raises:
             UserError: Nothing listens within the quorum timeout, or what listens is not such a lighthouse.
         """
-        timeouts, endpoint = self._timeouts, host_and_port(self.address)
+        timeouts = self._timeouts
+        endpoint = host_and_port(self.address)
         error = wait_for_listener(endpoint, min(timeouts.quorum_request, PATIENCE_S), timeouts.heartbeat_interval)
         if error and timeouts.quorum_request > PATIENCE_S:
             logger.info(f"waiting for a lighthouse at {self.address} ({error})")
@@ -137,9 +139,14 @@ class QuorumClient:
         heartbeat: Heartbeat,
         timeouts: Timeouts,
     ) -> None:
-        self._context, self._ranks, self._name = context, context.ranks, name
-        self._lighthouse, self._membership = lighthouse, links.membership
-        self._heartbeat, self._timeouts, self._transport = heartbeat, timeouts, links.transport
+        self._context = context
+        self._ranks = context.ranks
+        self._name = name
+        self._lighthouse = lighthouse
+        self._membership = links.membership
+        self._heartbeat = heartbeat
+        self._timeouts = timeouts
+        self._transport = links.transport
         self._logged_step = -1
         self._warned_of_address = False
         self._logged_hosts: dict[str, str] = {}
@@ -148,11 +155,13 @@ class QuorumClient:
     @timed_as("exchanging")
     def request(self, effect: effects.RequestQuorum) -> QuorumResult | Failed:
         """Request a quorum from the lighthouse, and return the same result on all ranks."""
-        timeouts, self.requested_at = self._timeouts, time.perf_counter()
+        timeouts = self._timeouts
+        self.requested_at = time.perf_counter()
         self._membership.reset()
         if effect.local_key:
             return QuorumResult(effect.local_key, [Participant(**self._ranks.first(vars(effect.request)))])
-        own, workload = effect.request, self._context.workload
+        own = effect.request
+        workload = self._context.workload
         data = dict(own.data)
         if self._transport:
             self._transport.measure_rate()
@@ -202,8 +211,11 @@ class QuorumClient:
 
     def _call(self, effect: effects.RequestQuorum) -> dict[str, Any]:
         """Request a quorum on rank 0, and return the result as a JSON-compatible dict for the other ranks."""
-        context, stop, timeouts = self._context, self._context.stop, self._timeouts
-        notice_at, beats_at_start = time.monotonic() + timeouts.join, self._heartbeat.beats
+        context = self._context
+        stop = self._context.stop
+        timeouts = self._timeouts
+        notice_at = time.monotonic() + timeouts.join
+        beats_at_start = self._heartbeat.beats
         next_check = time.monotonic() + timeouts.heartbeat  # not at once: peers may be about to count on this group
         deadline = time.monotonic() + OPTIONAL_BEATS * timeouts.heartbeat if effect.optional else math.inf
 

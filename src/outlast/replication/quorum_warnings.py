@@ -92,16 +92,20 @@ class QuorumWarnings:
         """The highest committed step in the run directory's events when this process started."""
         self.lighthouse_step = lighthouse_step
         """The highest step that the lighthouse had seen when this process started, possibly from an earlier run."""
-        self._name, self._log = name, log
+        self._name = name
+        self._log = log
         self._warned_of_duplicate = self.warned_of_exchange = False
         self._exchanges_us = list[int]()
-        self._usual, self._missing_s = (0, 0), 0.0
-        """The most groups that have trained together, with their microbatches per process; the time without them."""
+        self._usual = (0, 0)
+        """The most groups that have trained together, and their microbatches per process."""
+        self._missing_s = 0.0
+        """The time without those groups."""
 
     def inspect_absence(self, plan: Attempt, microbatches: int, moves_terms: bool = False) -> None:
         """Record the most microbatches that a process has in a step, and explain once why missing groups slow it."""
         if len(plan.active) >= self._usual[0]:
-            self._usual, self._missing_s = (len(plan.active), microbatches), min(self._missing_s, 0.0)
+            self._usual = (len(plan.active), microbatches)
+            self._missing_s = min(self._missing_s, 0.0)
         self._missing_s += plan.step_us / 1e6 * (len(plan.active) < self._usual[0])
         if self._missing_s > MISSING_S and (
             text := missing_groups_notice(len(plan.active), microbatches, *self._usual, moves_terms)

@@ -52,7 +52,8 @@ class Recovery(StateLoader):
         has_left: Callable[[str], bool] = lambda _: False,
     ) -> None:
         super().__init__(engine, heartbeat, timeouts)
-        self._server, self._has_left = server, has_left
+        self._server = server
+        self._has_left = has_left
         # A user program that misses an update would otherwise need a full heal in the middle of its loop body.
         self._keeps_last_update = has_custom_update(engine)
         self._buffer = engine.checkpoints.writer.buffer
@@ -87,7 +88,8 @@ class Recovery(StateLoader):
         if request.behind:
             name = state_name(step, lineage, request.unsharded)
             emit = partial(engine.events.emit, "snapshot", step=engine.step, joiners=list(request.behind))
-            tensors, metadata = {}, {}
+            tensors = {}
+            metadata = {}
             gathers = request.unsharded and self._ranks.size > 1
             is_missing = not self._cache.has(name) and not (gathers and self._ranks.rank)
             with self._heartbeat.phase(self._timeouts.phase):
@@ -157,7 +159,8 @@ class Recovery(StateLoader):
     # As a joiner -----------------------------------------------------------------------------------
 
     def fetch_state(self, request: effects.FetchState) -> tuple[FetchedPayload, float] | Failed:
-        began_at, name = time.perf_counter(), state_name(request.step, request.lineage, request.unsharded)
+        began_at = time.perf_counter()
+        name = state_name(request.step, request.lineage, request.unsharded)
         is_gathered = request.unsharded and self._ranks.size > 1
         allocate_body = allocate_buffer if is_gathered else self._buffer.borrow
         result = self._fetch(request.donors, name, request.unsharded, allocate_body=allocate_body)
@@ -193,7 +196,8 @@ class Recovery(StateLoader):
         self._engine.load_metadata(self._replayed_metadata)
 
     def replay_round(self, request: effects.ReplayRound) -> effects.FetchResult | Failed:
-        began_at, name = time.perf_counter(), update_name(request.step, request.lineage, request.unsharded)
+        began_at = time.perf_counter()
+        name = update_name(request.step, request.lineage, request.unsharded)
         fetched = self._fetch(request.donors, name, request.unsharded, waits=False)
         return fetched if isinstance(fetched, Failed) else self._apply_round(request, fetched, began_at)
 

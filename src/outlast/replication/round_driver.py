@@ -50,7 +50,8 @@ class RoundDriver(ProtocolDriver):
         """Yield this group's inner steps, and report them to the protocol."""
         sync = self._sync
         self.connection.collectives.round_began_at = time.monotonic()
-        computed_before, began_at = sync.num_computed, time.perf_counter()
+        computed_before = sync.num_computed
+        began_at = time.perf_counter()
 
         def result() -> effects.Computed:
             computed = sync.num_computed - computed_before
@@ -74,7 +75,8 @@ class RoundDriver(ProtocolDriver):
         self._result = computed
         while effect := self._next_effect():
             if isinstance(effect, effects.Compute) and not effect.microbatches:  # a retry only repeats the exchange
-                self.connection.collectives.round_began_at, self._result = time.monotonic(), effects.Computed((), ())
+                self.connection.collectives.round_began_at = time.monotonic()
+                self._result = effects.Computed((), ())
             elif isinstance(effect, STATE_CHANGING_EFFECTS):
                 self._deferred = effect
                 return cast("RoundTotals", self.handler.totals) if isinstance(effect, effects.ApplyUpdate) else None
@@ -84,7 +86,8 @@ class RoundDriver(ProtocolDriver):
 
     def _commit(self, effect: effects.ApplyUpdate) -> None:
         """Apply the outer update of a round that has been all-reduced, and keep it for peers that missed it."""
-        connection, handler = self.connection, self.handler
+        connection = self.connection
+        handler = self.handler
         connection.recovery.before_round(cast("RoundTotals", handler.totals).fragment_mean)
         sent_bytes, received_bytes = connection.collectives.take_traffic()
         self._sync.commit(

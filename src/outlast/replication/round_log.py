@@ -40,7 +40,8 @@ def path(log: Iterable[Commit], step: int, lineage: str, target: str = "") -> li
 
     The result is empty if the log has no such path.
     """
-    leading_to, end = dict[tuple[int, str], Commit | None]({(step, lineage): None}), (step, lineage)
+    leading_to = dict[tuple[int, str], Commit | None]({(step, lineage): None})
+    end = (step, lineage)
     for commit in sorted(log):
         if (commit.step, commit.previous) in leading_to:
             leading_to[commit.step + 1, commit.lineage] = commit

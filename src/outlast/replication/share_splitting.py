@@ -37,9 +37,11 @@ DEPENDS_ON_ORDER = "a microbatch had another loss when it was also computed with
 def idle_group_notice(limit: SplitLimit) -> str:
     """Return the notice that a group gets no work because of this limit."""
     if limit is SplitLimit.LINK:
-        cause, remedy = "take longer to send than the group would save", "a faster link"
+        cause = "take longer to send than the group would save"
+        remedy = "a faster link"
     else:
-        cause, remedy = f"take more than {MEMORY_FRACTION:.0%} of a host's available memory", "more host memory"
+        cause = f"take more than {MEMORY_FRACTION:.0%} of a host's available memory"
+        remedy = "more host memory"
     return (
         f"notice: a group is idle, because the gradients of single microbatches would {cause}: keep it as a spare, "
         f"use {remedy}, or raise --data-parallel in a new run; see `outlast docs costs`"
@@ -71,15 +73,21 @@ class ShareSplitting:
         packing: Packing | None = None,
     ) -> None:
         self._sends_early = sends_early
-        self._workload, self._schedule, self._shares, self._log = workload, schedule, shares, log
-        self._obstacle, self._has_logged = "", False
+        self._workload = workload
+        self._schedule = schedule
+        self._shares = shares
+        self._log = log
+        self._obstacle = ""
+        self._has_logged = False
         self.meter = LinkMeter(packing)
-        self._idle_steps, self._has_logged_idle = 0, False
+        self._idle_steps = 0
+        self._has_logged_idle = False
         self._has_trained = self._has_attempted = False
         self._is_checked = not workload.spec.is_user_program  # a trainer's microbatch gets only its samples
         self._loss_out_of_order: tuple[int, float] | None = None
         """The index and the loss of a microbatch that was computed before its predecessor, until they are compared."""
-        self._memory_bytes, self._memory_read_at = 0, -math.inf
+        self._memory_bytes = 0
+        self._memory_read_at = -math.inf
 
     def describe(self) -> SplitInfo | None:
         """Return this group's report for a quorum."""
@@ -91,7 +99,8 @@ class ShareSplitting:
         if any(p._post_accumulate_grad_hooks for p in workload.accumulator.params):
             self.reject(HAS_HOOKS)
         if time.monotonic() > self._memory_read_at + MEMORY_INTERVAL_S:
-            self._memory_bytes, self._memory_read_at = available_memory(), time.monotonic()
+            self._memory_bytes = available_memory()
+            self._memory_read_at = time.monotonic()
         sending_us = round(1e6 * num_bytes / self.meter.piece_rate)
         return SplitInfo(
             piece_us=PIECE_LATENCY_US + round(1e6 * num_bytes / COPY_RATE) + sending_us,
@@ -141,7 +150,8 @@ class ShareSplitting:
         first one in the step that checks the order may read all batches, to count their targets. An idle group does
         that while its peers do, so that they needn't wait for it later.
         """
-        workload, batches = self._workload, self._workload.batches
+        workload = self._workload
+        batches = self._workload.batches
         is_first, self._has_attempted = not self._has_attempted, True
         if effect.microbatches or effect.rechecks or not (attempt and batches and workload.warms_up_when_idle):
             return

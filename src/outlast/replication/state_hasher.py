@@ -29,14 +29,17 @@ class StateHasher:
     """
 
     def __init__(self, ranks: Ranks, tensors: Callable[[], Mapping[str, Tensor]], protocol: StepStateMachine) -> None:
-        self._ranks, self._tensors, self._protocol = ranks, tensors, protocol
+        self._ranks = ranks
+        self._tensors = tensors
+        self._protocol = protocol
         self._names: list[str] = []
         """The tensors of all ranks whose hashes are summed. Pipeline stages differ in them."""
         self.duration_s = 0.0
 
     def hash_state(self) -> str:
         """Return a hash of the state, and give the protocol that of each tensor."""
-        by_tensor, began_at = dict[str, str](), time.perf_counter()
+        by_tensor = dict[str, str]()
+        began_at = time.perf_counter()
         state_hash = fast_digest(self._tensors(), self._ranks, by_tensor)
         self.duration_s = seconds_since(began_at)
         self.publish(by_tensor)

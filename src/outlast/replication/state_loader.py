@@ -43,7 +43,10 @@ class StateLoader(ABC):
     _download_errors: tuple[type[Exception], ...] = (TransferError,)
 
     def __init__(self, engine: Engine, heartbeat: Heartbeat, timeouts: Timeouts) -> None:
-        self._engine, self._ranks, self._heartbeat, self._timeouts = engine, engine.ranks, heartbeat, timeouts
+        self._engine = engine
+        self._ranks = engine.ranks
+        self._heartbeat = heartbeat
+        self._timeouts = timeouts
 
     @property
     def _sync(self) -> "SemiSync":
@@ -122,7 +125,8 @@ class StateLoader(ABC):
     @timed_as("exchanging")
     def _on_all_ranks(self, download: Callable[[], FetchedPayload], unsharded: bool) -> FetchedPayload | Failed:
         """Run a download on every rank, or if it is unsharded, on rank 0. It fails on all ranks or on none."""
-        fetched, error = None, ""
+        fetched = None
+        error = ""
         unreachable: Mapping[str, str] = {}
         if unsharded and self._ranks.size > 1:
             return self._fetch_on_rank_zero(download)

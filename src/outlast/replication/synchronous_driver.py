@@ -76,12 +76,14 @@ class SynchronousDriver(ProtocolDriver):
 
     def _attempt(self, effect: effects.Compute, plan: StepPlan) -> Iterator[Task]:
         """Yield this rank's tasks in one attempt at a step, and set the result for the protocol."""
-        engine, attempt = self.engine, self.connection.protocol.plan
+        engine = self.engine
+        attempt = self.connection.protocol.plan
         overlaps = self.handler.begin_attempt(effect)
         if attempt is None or len(attempt.active) > 1:  # without a plan, this group has just healed
             self._had_peers_at = engine.step
         engine.workload.prefetch(effect.microbatches)
-        plan.hashed_indices, plan.gradient_hashes = effect.hashed, {}
+        plan.hashed_indices = effect.hashed
+        plan.gradient_hashes = {}
         engine.clear_gradients()  # a failed attempt may have left some
 
         splitting = self.connection.splitting
@@ -130,8 +132,10 @@ class SynchronousDriver(ProtocolDriver):
         If `overlaps` is set, the all-reduce may start during the last one that has a gradient. With `may_abandon`, a
         stop may raise `StepAbandoned`.
         """
-        engine, collectives = self.engine, self.connection.collectives
-        accumulator, tasks = engine.workload.accumulator, engine.rank_tasks(indices)
+        engine = self.engine
+        collectives = self.connection.collectives
+        accumulator = engine.workload.accumulator
+        tasks = engine.rank_tasks(indices)
         timers = dict[int, DeviceTimer]()
         last = next((task for task in reversed(tasks) if task.kind is not TaskKind.VALIDATE), None)
         for task in engine.while_in_time(tasks) if may_abandon else tasks:
@@ -175,7 +179,8 @@ class SynchronousDriver(ProtocolDriver):
                 case effects.FetchState():
                     fetched = self.connection.recovery.fetch_state(effect)
                     if not isinstance(fetched, Failed):
-                        self._pending_state, self._result = (effect, *fetched), None
+                        self._pending_state = (effect, *fetched)
+                        self._result = None
                         return True
                     self._result = fetched
                 case effects.HashState():
@@ -202,7 +207,8 @@ class SynchronousDriver(ProtocolDriver):
 
     def _commit(self, effect: effects.ApplyUpdate, plan: StepPlan) -> None:
         """Give the training loop the step's totals, whether they were all-reduced or fetched from a peer."""
-        engine, accumulator = self.engine, self.engine.workload.accumulator
+        engine = self.engine
+        accumulator = self.engine.workload.accumulator
         plan.is_replay = not effect.key
         plan.totals = totals = self.handler.replay_totals() if plan.is_replay else self.handler.totals
         accumulator.commit(totals)
@@ -228,7 +234,8 @@ class SynchronousDriver(ProtocolDriver):
 
     def _after_update(self, plan: StepPlan) -> effects.UpdateApplied:
         """Finish a step whose weight update the training loop has applied, and return the result for the protocol."""
-        recovery, items = self.connection.step_recovery, self.connection.links.items
+        recovery = self.connection.step_recovery
+        items = self.connection.links.items
         seconds = self._stop_step_clock()
         if plan.is_replay:
             recovery.finish_replay()

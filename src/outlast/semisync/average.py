@@ -96,7 +96,8 @@ def average_in_bucket_(
         All groups' contributions, the result of `judge`, and the `exact_data` of each group that has a weight. A
         contribution has parts of `part_sizes` elements, followed by those of its `exact_data`.
     """
-    chunks, own = _split(segments, _blocks_per_part), list[Tensor]()
+    chunks = _split(segments, _blocks_per_part)
+    own = list[Tensor]()
 
     def encode() -> Iterator[bytes]:
         for span, codec in chunks:
@@ -139,16 +140,19 @@ def _blocks_per_part(codec: Codec) -> int:
 
 def _split(segments: Segments, num_blocks: Callable[[Codec], int]) -> list[tuple[slice, Codec]]:
     """Split each segment into chunks of `num_blocks` of its codec's blocks, and return their spans and codecs."""
-    chunks, end = list[tuple[slice, Codec]](), 0
+    chunks = list[tuple[slice, Codec]]()
+    end = 0
     for numel, codec in segments:
-        size, first, end = num_blocks(codec) * codec.block, end, end + numel
+        size = num_blocks(codec) * codec.block
+        first, end = end, end + numel
         chunks += [(slice(start, min(start + size, end)), codec) for start in range(first, end, size)]
     return chunks
 
 
 def decode_mean(chunks: Sequence[EncodedChunk], weights: Sequence[int], segments: Segments) -> Tensor:
     """Recompute the result of `average_` from the chunks that it recorded, and the nonzero weights."""
-    ends, start = list(itertools.accumulate(numel for numel, _ in segments)), 0
+    ends = list(itertools.accumulate(numel for numel, _ in segments))
+    start = 0
     mean = torch.empty(ends[-1], device=chunks[0][1][0].device)
     for numel, encoded in chunks:
         _mean(encoded, weights, segments[bisect.bisect(ends, start)][1], out=mean[start : start + numel])
@@ -187,7 +191,8 @@ def _start_reduce_scatter(
     The returned function waits for this group's shard, starts broadcasting its mean, and returns a function that waits
     for the other groups' means.
     """
-    rank, size = exchange.rank, exchange.size
+    rank = exchange.rank
+    size = exchange.size
     blocks = -(-len(chunk) // codec.block)
     ends = [min(-(-blocks * r // size) * codec.block, len(chunk)) for r in range(size + 1)]
     shards = [chunk[lo:hi] for lo, hi in itertools.pairwise(ends)]
@@ -236,7 +241,8 @@ def _weighted_means(
     dense_weight = total.new_tensor(sum(weights))
     for values, out in zip(blocks, outs, strict=True):
         if out.numel() < total.numel():
-            total, term = total[: len(out)], term[: len(out)]
+            total = total[: len(out)]
+            term = term[: len(out)]
         total.zero_()
         sparse_weight = torch.zeros_like(total) if codec.is_sparse else None
         for value, weight in zip(values, weights, strict=True):

@@ -27,7 +27,8 @@ class DiLoCo(Method):
     def __init__(self, config: Settings) -> None:
         outer = config.outer_optimizer
         self.lr = FORMER_DEFAULT.lr if outer.lr is None else outer.lr
-        self.momentum, self.nesterov = outer.momentum, outer.nesterov
+        self.momentum = outer.momentum
+        self.nesterov = outer.nesterov
 
     def move(self, outer: Tensor, gradient: Tensor, state: Mapping[str, Tensor]) -> None:
         """Apply one SGD step with classical or Nesterov momentum to the outer weights."""

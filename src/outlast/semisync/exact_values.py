@@ -60,7 +60,8 @@ def _shared_value(sent: Sequence[tuple[int, Tensor]]) -> Tensor:
     if not heaviest.is_floating_point():
         return heaviest
     reference = heaviest.double()
-    total, is_equal = torch.zeros_like(reference), torch.ones_like(reference, dtype=torch.bool)
+    total = torch.zeros_like(reference)
+    is_equal = torch.ones_like(reference, dtype=torch.bool)
     for weight, value in sent:
         total += value.double() * weight
         is_equal &= value.double() == reference

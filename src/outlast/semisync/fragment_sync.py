@@ -94,7 +94,9 @@ class FragmentExchanger:
     """Averages this group's pseudo-gradients with its peers', one fragment (subset of the weights) at a time."""
 
     def __init__(self, context: RunContext, outer: OuterState) -> None:
-        self._context, self._ranks, self._outer = context, context.ranks, outer
+        self._context = context
+        self._ranks = context.ranks
+        self._outer = outer
         self.records = False
         """Whether to keep the compressed contributions to each mean, for a lagging group."""
 
@@ -108,7 +110,8 @@ class FragmentExchanger:
         An update that isn't finite is empty, and counts no tokens. If groups have different numbers of ranks, the
         shards are gathered on rank 0. All ranks must call this.
         """
-        outer, gathers = self._outer, self._via_rank_zero
+        outer = self._outer
+        gathers = self._via_rank_zero
         flat, flat_norms = outer.pseudo_gradient(fragment)
         values, value_norms = outer.changed_values(fragment)
         norm, name = max(((norm, name) for name, norm in (flat_norms | value_norms).items()), default=(0.0, ""))
@@ -116,12 +119,14 @@ class FragmentExchanger:
         norm, name, _ = max(by_rank)
         outer_norm = max(each for _, _, each in by_rank)
         if norm == math.inf:
-            flat, tokens = flat.zero_(), 0
+            flat = flat.zero_()
+            tokens = 0
         if not tokens:
             values = {}
         size = UpdateSize(tokens, norm, outer_norm, outer.names.index(name) if name else 0)
         if gathers:
-            flat, values = outer.gather(fragment, flat), outer.gather_values(values)
+            flat = outer.gather(fragment, flat)
+            values = outer.gather_values(values)
         return LocalUpdate(fragment, flat, outer.segments(fragment, gathers), values, size)
 
     def start(self, update: LocalUpdate) -> Future[FragmentMean] | None:
@@ -140,10 +145,13 @@ class FragmentExchanger:
 
         Outliers get no weight. It changes no training state, so it can overlap with inner steps.
         """
-        flat, segments, exact_data = update.flat, update.segments, exact_values.serialize(update.values)
+        flat = update.flat
+        segments = update.segments
+        exact_data = exact_values.serialize(update.values)
         judge = partial(exclude_outliers, recent=self._outer.recent_norms[update.fragment], names=self._outer.names)
         residual = torch.empty_like(flat) if self._outer.residuals and update.size.tokens else None
-        stored, encoded = list[Contribution](), list[EncodedChunk]()
+        stored = list[Contribution]()
+        encoded = list[EncodedChunk]()
         if isinstance(exchange, BucketExchange):
             stored, verdict, sent = average_in_bucket_(
                 flat, exact_data, update.size, judge, segments, exchange, residual
@@ -157,7 +165,8 @@ class FragmentExchanger:
                 flat.zero_()  # no group has trained, but with α > 0 their weights may still differ from the outer ones
             num_bytes = [count if weight else 0 for count, weight in zip(num_bytes, verdict.weights, strict=True)]
             sent = exact_values.all_gather(exact_data, num_bytes, exchange, flat.device)
-        values, weight = exact_values.combine(sent, verdict.weights), verdict.weights[exchange.rank]
+        values = exact_values.combine(sent, verdict.weights)
+        weight = verdict.weights[exchange.rank]
         mean_hash = _hash([flat, *values.values()])
         return FragmentMean(flat, values, verdict, weight, mean_hash, residual, encoded, stored, part_sizes(segments))
 

@@ -56,8 +56,10 @@ def automatic_schedule(rounds: int, groups: int) -> OuterSchedule:
     short_gain = math.sqrt(min(groups, 8))
     published_lr = 0.4 if groups == 1 else 0.6 if groups < 8 else 0.8  # arXiv 2503.09799, with momentum 0.9
     length = _log_fraction(rounds, MEASURED_ROUNDS, LONG_ROUNDS)
-    lr, memory = published_lr**length, short_gain ** (1 - length) * 10**length
-    momentum, warmup_rounds = round(1 - 1 / memory, 2), max(2, min(rounds, MEASURED_ROUNDS) // 5)
+    lr = published_lr**length
+    memory = short_gain ** (1 - length) * 10**length
+    momentum = round(1 - 1 / memory, 2)
+    warmup_rounds = max(2, min(rounds, MEASURED_ROUNDS) // 5)
     if not momentum or rounds <= 2 * warmup_rounds:
         return OuterSchedule(1.0, 0.0)
     return OuterSchedule(round(lr, 2), momentum, warmup_rounds)

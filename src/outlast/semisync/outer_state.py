@@ -137,7 +137,9 @@ class OuterState:
         statistics: Mapping[str, Tensor],
     ) -> None:
         self._settings = settings = config.fault_tolerance
-        self._model, self._ranks, self.device = model, ranks, ranks.device
+        self._model = model
+        self._ranks = ranks
+        self.device = ranks.device
         device = _outer_device(settings, ranks)
 
         trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
@@ -373,9 +375,11 @@ class OuterState:
         hide the parameters.
         """
         self._refresh_inner_weights()
-        values, norms = dict[str, Tensor](), dict[str, float]()
+        values = dict[str, Tensor]()
+        norms = dict[str, float]()
         for name in (name for name in self.fragments[fragment] if name not in self._in_flat):
-            outer, inner = self._rounded_weight(name), self.inner_weights[name]
+            outer = self._rounded_weight(name)
+            inner = self.inner_weights[name]
             if name in self.method_state:
                 (norms[name],) = _max_norms([_difference(outer, inner)])
             elif flat_bytes(outer).equal(flat_bytes(inner)):
@@ -419,7 +423,8 @@ class OuterState:
         self._refresh_inner_weights()
         alpha = self._settings.fragment_update_alpha
         for name, received in self._received(update):
-            outer, inner = self.weights[name], self.inner_weights[name]
+            outer = self.weights[name]
+            inner = self.inner_weights[name]
             self._move(name, outer, received, self.method_state.get(name, {}), update.round)
             if alpha and name in self.method_state:
                 shared = outer.to(self.device)

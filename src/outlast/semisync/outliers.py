@@ -74,7 +74,10 @@ def exclude_outliers(updates: Sequence[UpdateSize], recent: Sequence[float], nam
     """
     ratio = EARLY_RATIO if len(recent) < EARLY_ROUNDS else MAX_RATIO
     outer_norm = min(update.outer_norm for update in updates)
-    weights, reasons, accepted, exceeded = list[int](), list[str](), list[float](), list[float]()
+    weights = list[int]()
+    reasons = list[str]()
+    accepted = list[float]()
+    exceeded = list[float]()
     for tokens, norm, _, tensor in updates:
         similar = [each.norm for each in updates if 2 * each.tokens >= tokens and 0 < each.norm < math.inf]
         if len(similar) > 1:

@@ -29,7 +29,8 @@ class TopKCodec(Codec):
         density: The fraction of elements to keep.
     """
 
-    cpu_chunk, is_sparse = 1 << 19, True
+    cpu_chunk = 1 << 19
+    is_sparse = True
 
     def __init__(self, density: float) -> None:
         super().__init__("top-k", bits=2, block=BLOCK, scale_bytes=_LEVEL_BYTES)
@@ -55,7 +56,8 @@ class TopKCodec(Codec):
         return torch.cat((levels.view(torch.uint8), entries.to(torch.uint8), row_bytes), 1).flatten()
 
     def _decode(self, data: Tensor) -> Tensor:
-        size, numbers = self.num_bytes(BLOCK), torch.arange(self.k, device=data.device)
+        size = self.num_bytes(BLOCK)
+        numbers = torch.arange(self.k, device=data.device)
         levels, entries, row_bytes = data.view(len(data) // size, size).split(
             (_LEVEL_BYTES, self.k, self._row_bytes), 1
         )
@@ -104,7 +106,8 @@ def _two_levels(magnitudes: Tensor, is_kept: Tensor) -> tuple[Tensor, Tensor]:
     is_large = is_kept
     for _ in range(_LLOYD_STEPS):
         is_large = is_kept & (2 * fixed >= small + large)
-        small, large = mean(is_kept & ~is_large), mean(is_large)
+        small = mean(is_kept & ~is_large)
+        large = mean(is_large)
     levels = torch.cat((small, large), 1).float().mul_(1 / _FIXED_POINT).mul_(largest)
     return levels.clamp_(MIN_SCALE, BF16_MAX).bfloat16(), is_large
 

@@ -22,7 +22,8 @@ class SparseLoCo(Method):
     def __init__(self, config: Settings) -> None:
         settings = config.fault_tolerance
         self.lr = config.outer_optimizer.lr or DEFAULT_LR
-        self.matrix_codec, self.error_decay = TopKCodec(settings.density), settings.error_decay
+        self.matrix_codec = TopKCodec(settings.density)
+        self.error_decay = settings.error_decay
         rounds = config.total_steps / settings.sync_steps
         self.warmup_rounds = min(math.ceil(WARMUP_FRACTION * rounds), MAX_WARMUP_ROUNDS)
 

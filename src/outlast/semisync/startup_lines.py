@@ -45,7 +45,8 @@ def _describe_diloco(outer: OuterState, method: DiLoCo, groups: int) -> Iterator
     automatic = automatic_schedule(outer.num_rounds, groups)
     run = f"{pluralize(outer.num_rounds, 'round')} and {pluralize(groups, 'group')}"
     if outer.schedule is None:
-        origin, remedy = "as configured", "set outer_optimizer.lr=None"
+        origin = "as configured"
+        remedy = "set outer_optimizer.lr=None"
     else:
         origin = f"automatic for {run}" if setting == automatic else "stored with the run"
         remedy = "start a new run in another directory"

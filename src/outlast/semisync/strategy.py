@@ -85,8 +85,10 @@ class SemiSync(SyncStrategy):
     work: LeaseTable
 
     def __init__(self, engine: Engine, outer: OuterState) -> None:
-        spec, ft = engine.workload.spec, engine.config.fault_tolerance
-        self._engine, self._ranks = engine, engine.ranks
+        spec = engine.workload.spec
+        ft = engine.config.fault_tolerance
+        self._engine = engine
+        self._ranks = engine.ranks
         self._inner_microbatches = spec.microbatches * spec.sample_shares
         self._microbatch_samples = spec.microbatch_samples // spec.sample_shares
         self.step_shape = self._inner_microbatches, self._microbatch_samples
@@ -153,19 +155,24 @@ class SemiSync(SyncStrategy):
             round_size: The number of microbatches that all groups were assigned. Default: as many for each.
             exchange: Performs `exchange_early`. It is called at most once.
         """
-        engine, clock, delay = self._engine, self.clock, self._engine.config.fault_tolerance.fragment_sync_delay
-        self._began_at, self._is_ending = time.monotonic(), self._ranks.any(self._is_ending)
+        engine = self._engine
+        clock = self.clock
+        delay = self._engine.config.fault_tolerance.fragment_sync_delay
+        self._began_at = time.monotonic()
+        self._is_ending = self._ranks.any(self._is_ending)
         self.leased |= zip(indices, self.work.microbatches_at(indices), strict=True)
         if not indices and not self._is_new:  # a spare follows the run; a joiner mustn't delay its first exchange
             yield from self._idle_steps(self.work.step)
-        size, num_leased = self._inner_microbatches, self.num_computed + len(indices)
+        size = self._inner_microbatches
+        num_leased = self.num_computed + len(indices)
         round_size = round_size or num_leased * engine.coordinator.num_groups
         steps = [] if self._is_ending else [indices[i : i + size] for i in range(0, len(indices), size)]
         engine.workload.prefetch([task.index for step in steps for task in self._rank_tasks(step)])
         for count, step in enumerate(steps, 1):
             tasks = partial(self._tasks, step, around)
             progress = self._progress(Fraction(round_size * (self.num_computed + len(step)), num_leased))
-            reached, exchange_at_end = math.floor(progress), exchange if count == len(steps) else None
+            reached = math.floor(progress)
+            exchange_at_end = exchange if count == len(steps) else None
             if clock:
                 plan = clock.inner_step(tasks, reached)
             else:
@@ -230,7 +237,8 @@ class SemiSync(SyncStrategy):
                 with around(task):
                     yield task
 
-        engine, slots = self._engine, -(-len(indices) // self._per_slot)
+        engine = self._engine
+        slots = -(-len(indices) // self._per_slot)
         return accumulate_locally(
             engine, plan, tasks, lambda: engine.workload.accumulator.settle(num_microbatches=slots)
         )
@@ -318,7 +326,8 @@ class SemiSync(SyncStrategy):
         exchange = LocalExchange() if peers is None or is_alone else peers
         overlapped, self._overlapped = self._overlapped, None
 
-        was_stopping, is_ending = self._ranks.any(self._engine.stop.requested), int(self._ranks.any(self._is_ending))
+        was_stopping = self._ranks.any(self._engine.stop.requested)
+        is_ending = int(self._ranks.any(self._is_ending))
 
         def summands() -> list[int]:
             # No collective of the ranks here: one whose exchange has failed never gets this far.
@@ -371,14 +380,17 @@ class SemiSync(SyncStrategy):
             UserError: A fragment gets no update, because all are excluded.
         """
         assert isinstance(totals, RoundTotals)
-        engine, mean, fragment = self._engine, totals.fragment_mean, self.fragment
+        engine = self._engine
+        mean = totals.fragment_mean
+        fragment = self.fragment
         leases = [sorted(from_ranges(ranges)) for ranges in by.values()] if by else [sorted(self.leased)]
         trained = [indices[:count] for indices, count in zip(leases, totals.completed, strict=True)]
         committed = {index for indices in trained for index in indices}
         microbatches = self.work.microbatches_at(sorted(committed))
         work = replace(self.work.commit(committed), stopping=self._ranks.any(totals.all_stopping))
         work = work.ended(engine.step) if totals.any_ending else work
-        names, step = list(by) if by else [""], work.step
+        names = list(by) if by else [""]
+        step = work.step
         excluded = {name: reason for name, reason in zip(names, mean.verdict.reasons, strict=True) if reason}
         for name, reason in excluded.items():
             event = engine.events.emit(
@@ -413,7 +425,9 @@ class SemiSync(SyncStrategy):
         if excluded and names[self._ranks.first(totals.position)] in excluded:
             self._reset_to_outer_weights()
         self.last_commit_samples = len(microbatches) * self._microbatch_samples
-        self.work, self.round, self._is_new = work, self.round + 1, False
+        self.work = work
+        self.round += 1
+        self._is_new = False
         self._last_loss = totals.loss if totals.tokens else self._last_loss
         self.start_round()
         metrics: dict[str, float] = {"loss": self._last_loss, "round": self.round, "fragment": fragment}
@@ -500,12 +514,15 @@ class SemiSync(SyncStrategy):
             )
 
     def _unpack_update(self, tensors: Mapping[str, Tensor], metadata: Mapping[str, Any], scatters: bool) -> OuterUpdate:
-        outer, fragment = self.outer, self.fragment
-        mean, values = None, {}
+        outer = self.outer
+        fragment = self.fragment
+        mean = None
+        values = {}
         if not scatters or self._ranks.rank == 0:
             mean, values = update_replay.unpack_update(outer, fragment, tensors, metadata, is_gathered=scatters)
         if scatters:
-            mean, values = outer.scatter(fragment, mean), outer.scatter_values(values)
+            mean = outer.scatter(fragment, mean)
+            values = outer.scatter_values(values)
         assert mean is not None
         return OuterUpdate(fragment, self.round, mean, values)
 

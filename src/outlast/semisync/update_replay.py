@@ -48,7 +48,8 @@ def unpack_update(
     outer: OuterState, fragment: int, tensors: Mapping[str, Tensor], metadata: Mapping[str, Any], is_gathered: bool
 ) -> tuple[Tensor, dict[str, Tensor]]:
     """Return a round's flat mean pseudo-gradient, on the ranks' device, and its shared values, bit for bit."""
-    weights, chunks = metadata["weights"], metadata.get("chunks")
+    weights = metadata["weights"]
+    chunks = metadata.get("chunks")
     if chunks is None:
         mean = tensors["mean"].to(outer.device)
     elif chunks:

@@ -60,7 +60,8 @@ class SimAllReduce:
     """
 
     def __init__(self, replica: SimGroup) -> None:
-        self.replica, self.world = replica, replica.world
+        self.replica = replica
+        self.world = replica.world
         self.started: Reduced | Reopen | Failed | None = None
         self.early_pieces = SimEarlyPieces(replica)
 
@@ -150,7 +151,8 @@ class SimAllReduce:
         """Exchange each chunk, once `backward` has produced it. Return `Reduced`, `Failed` or `Interrupted`."""
         sums = self.replica.sums
         if self.replica.microbatches.is_in_place:
-            sums.basis, sums.is_speculative = counters.basis, not counters.is_complete
+            sums.basis = counters.basis
+            sums.is_speculative = not counters.is_complete
         means = list[PartialSum]()
         for chunk in range(sums.num_chunks):
             if backward and (error := (yield from backward(chunk))):
@@ -170,7 +172,8 @@ class SimAllReduce:
 
     def gather_counters(self, is_complete: bool, risk: float = 1.0) -> SimCoroutine:
         """All-reduce the counters, and check that each microbatch is counted once. Return them, or `Failed`."""
-        r, w = self.replica, self.world
+        r = self.replica
+        w = self.world
         request = r.protocol.all_reduce()  # an early opening precedes this effect
         gathered = yield from r.collect(r.sums.counters(request.seal, is_complete), r.arrival_s(), risk)
         if isinstance(gathered, Failed):
@@ -184,7 +187,9 @@ class SimAllReduce:
 
     def exchange_chunk(self, chunk: int, plan: ChunkPlan, counters: StepCounters) -> SimCoroutine:
         """Sum one chunk over the groups, or take it from its source. Return its mean, or `Failed`."""
-        r, w, limit = self.replica, self.world, min(counters.limits)
+        r = self.replica
+        w = self.world
+        limit = min(counters.limits)
         risk = (0.5 if counters.terms else 1) / r.sums.num_chunks
         parts = yield from r.collect(r.sums.chunks[chunk], self.chunk_timeout_s(counters), risk)
         if isinstance(parts, Failed):
@@ -211,14 +216,16 @@ class SimAllReduce:
 
     def prepare_to_reopen(self, decision: Reopen, rank: int) -> SimCoroutine:
         """Recompute this group's microbatches if `decision` requires that. Return `Failed` after an exception."""
-        r, w = self.replica, self.world
+        r = self.replica
+        w = self.world
         if decision.limit is not None and decision.limit != r.sums.limit:
             r.sums.limit = decision.limit
         elif rank not in decision.groups:
             return None
         w.log(r, f"recomputes {r.sums.held}: {decision.cause}")
         w.event_counts[f"recompute: {decision.cause}"] += 1
-        truth, c = r.microbatches.truth, w.scenario
+        truth = r.microbatches.truth
+        c = w.scenario
         all_fold = not (c.classic_groups or c.unfolded_p or c.late_change_p)
         if all_fold and not truth.limit and not r.protocol.rollbacks:
             w.fail("kept", f"{r.name} discards the microbatches {r.sums.held} without a reason")
@@ -231,7 +238,8 @@ class SimAllReduce:
 
     def check_result(self, result: Reduced) -> None:
         """Check that the means to be committed have the right range or order, and nothing of a quarantined machine."""
-        r, plan = self.replica, self.replica.protocol.plan
+        r = self.replica
+        plan = self.replica.protocol.plan
         assert plan is not None
         if not result.means or not self.is_sealed(result.counters):
             return

@@ -29,7 +29,9 @@ class SimCheckpoints:
         if not self._is_valid(snapshot):
             return
         self.by_step[snapshot.step] = snapshot
-        steps, trusted, retained = [*self.by_step], snapshot.history.trusted, snapshot.history.retained_ranges
+        steps = [*self.by_step]
+        trusted = snapshot.history.trusted
+        retained = snapshot.history.retained_ranges
         for step in superseded(steps, steps, snapshot.step, 1, trusted=trusted, retained=retained):
             del self.by_step[step]
 

@@ -33,7 +33,8 @@ class CustomLoopReplica(SimReplica):
 
     def update(self, effect: effects.ApplyUpdate) -> SimCoroutine:
         """Apply a step's update to the simulated weights, and add the result's hash to the commit history."""
-        update, hidden_state = self.reduced, self.hidden_state()
+        update = self.reduced
+        hidden_state = self.hidden_state()
         is_replay = not effect.assignment
         if is_replay:  # the protocol compares the hash with that of the peer which has sent the update
             update_hash = yield from self._run_script_update(update, hidden_state)

@@ -19,7 +19,8 @@ class SimEarlyPieces:
     """
 
     def __init__(self, replica: SimGroup, transfers: Sequence[Transfer] = ()) -> None:
-        self.replica, self.world = replica, replica.world
+        self.replica = replica
+        self.world = replica.world
         self.remaining = deque(transfers)
         self.started = deque[tuple[Transfer, Collective]]()
         self.received = dict[int, SimTerm]()
@@ -37,7 +38,8 @@ class SimEarlyPieces:
 
     def finish(self) -> SimCoroutine:
         """Wait for the transfers, and check that each has carried what this group expected. Return `Failed` or None."""
-        r, w = self.replica, self.world
+        r = self.replica
+        w = self.world
         if self.remaining:
             w.fail("early", f"{r.name} hasn't computed its piece of the transfer {self.remaining[0]}")
         while self.started:

@@ -123,8 +123,11 @@ class EndingWorld:
     """
 
     def __init__(self, scenario: EndingScenario, faults: tuple[EndingFault, ...] = ()) -> None:
-        self.scenario, self._faults = scenario, faults
-        self.now, self.num_effects, self._outage_until = 0.0, 0, 0.0
+        self.scenario = scenario
+        self._faults = faults
+        self.now = 0.0
+        self.num_effects = 0
+        self._outage_until = 0.0
         self._has_checkpoint = self._has_model = self._is_published = False
         """What the store has."""
         self._claim: _Process | None = None
@@ -165,13 +168,15 @@ class EndingWorld:
 
     def _group(self, process: _Process, number: int) -> Stage[int]:
         """Do what a rank does after its loop. The first live group of a host writes, and the first of all leads."""
-        scenario, host = self.scenario, process.host
+        scenario = self.scenario
+        host = process.host
         while scenario.is_finished and not host.is_done and self._first_live([host]) is not process:
             if host.stop_deadline < math.inf:
                 break
             yield effects.Sleep(TICK_S)
         if scenario.is_finished:
-            is_leader, writes = self._first_live(self.hosts) is process, not host.is_done
+            is_leader = self._first_live(self.hosts) is process
+            writes = not host.is_done
         else:  # the groups leave at once, so a leader that is lost now isn't replaced
             is_leader = writes = number == 0 and not scenario.has_training_peer
         store = "store" if scenario.has_store else ""
@@ -206,7 +211,8 @@ class EndingWorld:
                 elif group.code is None and self.now > host.stop_deadline + AFTER_GRACE_S:
                     self._kill(group)
             yield effects.Sleep(TICK_S)
-        codes, is_stopping = {group.code for group in host.groups}, host.stop_deadline < math.inf
+        codes = {group.code for group in host.groups}
+        is_stopping = host.stop_deadline < math.inf
         code = next((each for each in (EXIT_OK, EXIT_UNSAVED) if each in codes), EXIT_STOPPED)
         exits = ending.LaunchResult(code, "the groups have exited")
         has_leader = any(group.number == host.final_leader or group is self._claim for group in host.groups)
@@ -287,7 +293,8 @@ class EndingWorld:
     def _complete_transfers(self) -> None:
         for process in (each for each in self._processes if each.code is None):
             if process.written_at is not None and self.now >= process.written_at:
-                process.written_at, process.host.has_checkpoint = None, True
+                process.written_at = None
+                process.host.has_checkpoint = True
             if process.uploaded_at is not None and not self._is_store_up:
                 process.uploaded_at = self._outage_until + UPLOAD_S
             elif process.uploaded_at is not None and self.now >= process.uploaded_at:
@@ -311,9 +318,11 @@ class EndingWorld:
             case effects.AwaitWrite():
                 return self._await_write(process)
             case effects.StartWrite():
-                process.has_claimed_write, process.written_at = False, self.now + WRITE_S
+                process.has_claimed_write = False
+                process.written_at = self.now + WRITE_S
             case effects.StartUpload(has_checkpoint):
-                process.upload_began_at, process.uploaded_at = self.now, self.now + UPLOAD_S
+                process.upload_began_at = self.now
+                process.uploaded_at = self.now + UPLOAD_S
                 process.sends_checkpoint = has_checkpoint
             case effects.PollUpload():
                 return self._upload_status(process)
@@ -339,7 +348,8 @@ class EndingWorld:
         return LAST_COMMIT
 
     def _upload_status(self, process: _Process) -> effects.UploadStatus:
-        is_pending, error = process.uploaded_at is not None, "" if self._is_store_up else "the store is down"
+        is_pending = process.uploaded_at is not None
+        error = "" if self._is_store_up else "the store is down"
         has_given_up = bool(error) and not self._is_pool and self.now > process.upload_began_at + RETRIES_S
         stored = (self._newest(self._has_checkpoint),)
         return effects.UploadStatus(is_pending, is_pending and not error, error, has_given_up, False, stored)

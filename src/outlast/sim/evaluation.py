@@ -37,14 +37,16 @@ class EvaluatingReplica(QueueReplica):
         return self.replica.is_leader and self.step % 3 == 0
 
     def _evaluate(self, name: str, weights: int) -> SimCoroutine:
-        count, results = self.world.scenario.items, list[bytes]()
+        count = self.world.scenario.items
+        results = list[bytes]()
         windows = self.windows_type(count, len(self.protocol.peers))
         while len(results) < count:
             stop = count
             if blocks := windows.blocks():
                 window = windows.merge((yield from self._divide(name, weights, blocks)))
                 windows.advance(window)
-                results, stop = [*results, *window.records], windows.start
+                results = [*results, *window.records]
+                stop = windows.start
             for index in range(len(results), stop):
                 results.append((yield from self._compute_batch(weights, index, num_done=index)))
         expected = [self._result(weights, index, num_done=index) for index in range(count)]

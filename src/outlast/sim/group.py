@@ -32,7 +32,8 @@ class SimGroup(ReplicaIO):
 
         Return the amount by which the gradient was corrupted, or 0 if it is correct.
         """
-        w, c = self.world, self.world.scenario
+        w = self.world
+        c = self.world.scenario
         error = w.rng.randrange(1, 2**30) if self.group == c.faulty_group and w.rng.random() < c.corruption_p else 0
         self.gradient_hashes[microbatch] = (gradient(self.inputs, self.step + 1, microbatch) + error) % 2**40
         return error

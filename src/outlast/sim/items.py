@@ -55,7 +55,9 @@ class QueueReplica(CustomLoopReplica):
 
     def _exchange(self, key: Key, client: ItemClient, claims: bool) -> SimCoroutine:
         """Send one request to the host. The request or the reply may be lost."""
-        w, name, request = self.world, client.host, client.request(claims)
+        w = self.world
+        name = client.host
+        request = client.request(claims)
         host = self if name == self.name else w.by_address(self.protocol.peers[name])
         assert isinstance(host, QueueReplica)
         if host is self:
@@ -135,7 +137,8 @@ class ItemReplica(QueueReplica):
         """Get the results of the step's items, unless this group has them."""
         if self.results:
             return
-        w, c = self.world, self.world.scenario
+        w = self.world
+        c = self.world.scenario
 
         def compute_item(item: int) -> SimCoroutine:
             yield self.microbatch_s * w.between(0.2, 3.0)

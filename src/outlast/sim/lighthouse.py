@@ -36,7 +36,10 @@ class SimLighthouse:
     """
 
     def __init__(self, min_replicas: int, join_s: float, unique: bool = True, is_outlast: bool = False) -> None:
-        self.min_replicas, self.join_s, self.unique, self.is_outlast = min_replicas, join_s, unique, is_outlast
+        self.min_replicas = min_replicas
+        self.join_s = join_s
+        self.unique = unique
+        self.is_outlast = is_outlast
         self.up = True
         self.incarnation = 0
         self.quorums = 0
@@ -56,7 +59,8 @@ class SimLighthouse:
         self.waiters: list[Waiter] = []
         self.holders = []
         if not self.is_outlast:
-            self.previous, self.quorum_id = None, 0
+            self.previous = None
+            self.quorum_id = 0
         self.last_seen: dict[str, float] = dict.fromkeys(self.previous or (), now)
         """The last heartbeat of each member that is currently silent."""
 
@@ -94,7 +98,8 @@ class SimLighthouse:
         self.previous = members
         newest = max(self.requests[name].step for name in members)
         self.holders = [name for name in members if self.is_outlast and self.requests[name].step == newest]
-        self.requests, self.joined = {}, {}
+        self.requests = {}
+        self.joined = {}
         waiters, self.waiters = self.waiters, []
         for w in waiters:
             if w.until <= now:

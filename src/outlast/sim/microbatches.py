@@ -54,7 +54,8 @@ class MicrobatchRunner:
     """
 
     def __init__(self, replica: SimGroup) -> None:
-        self.replica, self.world = replica, replica.world
+        self.replica = replica
+        self.world = replica.world
         self.can_fold = replica.group not in self.world.scenario.classic_groups
         self.is_in_place = self.can_fold and self.world.scenario.exact
         self.num_rollbacks = 0
@@ -64,7 +65,8 @@ class MicrobatchRunner:
     @property
     def truth(self) -> StepGradients:
         """The correct gradients of the current step."""
-        r, c = self.replica, self.world.scenario
+        r = self.replica
+        c = self.world.scenario
         rates = (c.overflow_p, c.late_change_p) if c.exact else (0.0, 0.0)
         return step_gradients(r.inputs, r.step + 1, c.num_microbatches, c.chunks, *rates)
 
@@ -72,12 +74,14 @@ class MicrobatchRunner:
         """Compute the microbatches of a `Compute` effect. Return `Failed` after an exception."""
         r = self.replica
         self.notice_quarantine()
-        self.busy_until, r.reducer.started = self.world.now, None
+        self.busy_until = self.world.now
+        r.reducer.started = None
         r.reducer.early_pieces = SimEarlyPieces(r, effect.transfers)
         r.reducer.early_pieces.send()
         last = next((index for index in reversed(effect.microbatches) if index < r.sums.num_microbatches), None)
         for microbatch in effect.microbatches:
-            could_fold, folds = self.can_fold, self.draw_folds()
+            could_fold = self.can_fold
+            folds = self.draw_folds()
             if effect.overlaps and folds and microbatch == last and not (r.sums.is_retry or r.sums.is_invalid):
                 error = yield from self.run_overlapped(microbatch)
             else:
@@ -94,7 +98,9 @@ class MicrobatchRunner:
 
     def count(self, microbatch: int) -> None:
         """Count a microbatch. With float accumulation, add it to the running term, or begin a term or a piece."""
-        r, sums, size = self.replica, self.replica.sums, self.replica.term_size
+        r = self.replica
+        sums = self.replica.sums
+        size = self.replica.term_size
         sums.counts[microbatch] += 1
         if microbatch >= sums.num_microbatches or self.world.scenario.exact:
             return
@@ -109,7 +115,8 @@ class MicrobatchRunner:
 
     def notice_quarantine(self) -> None:
         """Invalidate the final chunks if a machine, which may have contributed to them, was quarantined since."""
-        sums, before = self.replica.sums, self.num_rollbacks
+        sums = self.replica.sums
+        before = self.num_rollbacks
         self.num_rollbacks = len(self.replica.protocol.rollbacks)
         if sums.basis and self.num_rollbacks > before:
             self.world.event_counts["recompute: quarantine"] += 1
@@ -117,7 +124,9 @@ class MicrobatchRunner:
 
     def recompute(self) -> SimCoroutine:
         """Clear the accumulator and compute its microbatches again, without overlap. Return `Failed` or None."""
-        r, held, error = self.replica, self.replica.sums.held, None
+        r = self.replica
+        held = self.replica.sums.held
+        error = None
         r.sums.clear()
         self.busy_until = self.world.now
         for microbatch in held:
@@ -144,9 +153,13 @@ class MicrobatchRunner:
 
     def run_overlapped(self, microbatch: int) -> SimCoroutine:
         """Compute a microbatch, and start the all-reduce during its backward pass. Return `Failed` or None."""
-        r, w, chunks = self.replica, self.world, self.replica.sums.num_chunks
-        microbatch_s, grad = r.draw_microbatch_s(r.batch_size(microbatch)), self.gradient(microbatch, folds=True)
-        raises_at, produced = w.rng.randrange(chunks), 0
+        r = self.replica
+        w = self.world
+        chunks = self.replica.sums.num_chunks
+        microbatch_s = r.draw_microbatch_s(r.batch_size(microbatch))
+        grad = self.gradient(microbatch, folds=True)
+        raises_at = w.rng.randrange(chunks)
+        produced = 0
 
         def produce(chunk: int) -> SimCoroutine:
             nonlocal produced
@@ -177,7 +190,8 @@ class MicrobatchRunner:
         r = self.replica
         r.sums.has_unfolded |= not folds  # classic groups too: they may replace a group that folded wrongly
         if folds and self.truth.microbatches[microbatch].changes_late:
-            r.sums.is_invalid, self.can_fold = True, False
+            r.sums.is_invalid = True
+            self.can_fold = False
             r.gradient_hashes.pop(microbatch, None)
         self.check_chunks()
 
@@ -192,7 +206,9 @@ class MicrobatchRunner:
 
         A mean may be wrong if a microbatch overflows, isn't finite or changes late, since every attempt finds that.
         """
-        r, sums, truth = self.replica, self.replica.sums, self.truth
+        r = self.replica
+        sums = self.replica.sums
+        truth = self.truth
         is_predictable = truth.is_ordinary and not truth.limit and not self.world.scenario.may_commit_corruption
         for chunk, held in enumerate(sums.chunks):
             if chunk not in sums.final and held.total != sums.own_totals[chunk]:

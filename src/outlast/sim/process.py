@@ -46,7 +46,9 @@ class SimProcess:
     shares: Shares | None
 
     def __init__(self, group: int, uid: int, name: str) -> None:
-        self.group, self.uid, self.name = group, uid, name
+        self.group = group
+        self.uid = uid
+        self.name = name
         self.ticket = 0
         """The number of the current wait. Messages for earlier waits are dropped."""
         self.background_replies: dict[int, Any] = {}

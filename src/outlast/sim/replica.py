@@ -41,10 +41,12 @@ class SimReplica(SimGroup):
 
     def run(self) -> SimCoroutine:
         """Start the simulated group, then run the protocol and simulate each I/O request until the group exits."""
-        w, c = self.world, self.world.scenario
+        w = self.world
+        c = self.world.scenario
         floor = w.committed if c.shared_run_dir else 0
         yield w.between(0.02, 0.5)
-        saved, logged = w.saved or replace(FRESH, shares=c.initial_shares(self.group)), dict(w.checkpoints.rollbacks)
+        saved = w.saved or replace(FRESH, shares=c.initial_shares(self.group))
+        logged = dict(w.checkpoints.rollbacks)
         self.saving = False
         self.install(saved)
         self.microbatch_s = c.microbatch_s * c.speed[self.group]
@@ -89,7 +91,8 @@ class SimReplica(SimGroup):
         self.reducer = SimAllReduce(self)
         self.ready = True
         w.log(self, f"starts at step {self.step}, floor {floor}")
-        generator, result = self.replica.run(), None
+        generator = self.replica.run()
+        result = None
         try:
             while True:
                 effect = generator.send(result)
@@ -203,7 +206,8 @@ class SimReplica(SimGroup):
 
     def finish(self) -> SimCoroutine:
         """Write the final checkpoint and mark the run as done, if this replica is the leader."""
-        w, is_leader = self.world, self.replica.is_leader
+        w = self.world
+        is_leader = self.replica.is_leader
         if w.scenario.save_every and is_leader and self.step and (w.saved is None or w.saved.step < self.step):
             yield from self.save()
         if self.at_end and is_leader:
@@ -213,7 +217,8 @@ class SimReplica(SimGroup):
 
     def exchange_summaries(self, effect: effects.ExchangeSummaries) -> SimCoroutine:
         """Simulate the exchange of the batches' sizes, and check that one group has read each batch of this step."""
-        w, microbatches = self.world, range(self.world.scenario.num_microbatches)
+        w = self.world
+        microbatches = range(self.world.scenario.num_microbatches)
         batches = [(self.step, index) for index in effect.microbatches if index in microbatches]
         parts = yield from self.collect(batches, self.arrival_s())
         if isinstance(parts, Failed):
@@ -225,7 +230,9 @@ class SimReplica(SimGroup):
 
     def compute_with_rechecks(self, effect: effects.Compute) -> SimCoroutine:
         """Simulate an attempt's rechecks and then its microbatches, and report the hashes that peers compare."""
-        w, hashed, rechecks = self.world, effect.hashed, effect.rechecks
+        w = self.world
+        hashed = effect.hashed
+        rechecks = effect.rechecks
         w.training(self)
         if self.shares and w.scenario.recheck < 1 and any(microbatch % self.shares.size for microbatch in hashed):
             w.fail("recheck", f"{self.name} must hash {sorted(hashed)}, but only a share's first is alone")
@@ -240,7 +247,8 @@ class SimReplica(SimGroup):
 
     def compute(self, effect: effects.Compute) -> SimCoroutine:
         """Simulate computing the given microbatches, and accumulate their gradients."""
-        split, plan = self.protocol.split, self.protocol.plan
+        split = self.protocol.split
+        plan = self.protocol.plan
         if plan and plan.only_checks:
             effect = replace(effect, microbatches=effect.microbatches[:2])
         error = yield from self.microbatches.compute(effect)
@@ -252,7 +260,8 @@ class SimReplica(SimGroup):
 
     def all_reduce(self, effect: effects.AllReduce) -> SimCoroutine:
         """Simulate the all-reduce of a step's gradient, and check that each microbatch is counted exactly once."""
-        w, plan = self.world, self.protocol.plan
+        w = self.world
+        plan = self.protocol.plan
         assert plan is not None
         assigned = sorted(plan.assignment[self.name])
         if self.sums.held != assigned:
@@ -266,16 +275,19 @@ class SimReplica(SimGroup):
         if isinstance(result, effects.CannotSplit):
             self.protocol.split = self.protocol.split and replace(self.protocol.split, obstacle="it adds twice")
             return result
-        counters, skipped = result.counters, any(result.counters.flags)
+        counters = result.counters
+        skipped = any(result.counters.flags)
         total, bits = (0, mix(*counters.flags)) if skipped else add_partial_sums(result.means)
         if w.scenario.is_reproducible and not w.scenario.recheck and counters.seal != effect.seal * len(effect.active):
             w.fail("attempts", f"{self.name}: members of different attempts joined one all-reduce")
-        self.total, self.reduced = total, CachedUpdate(bits, skipped, FRESH)
+        self.reduced = CachedUpdate(bits, skipped, FRESH)
+        self.total = total
         return effects.AllReduced(counters.seal, f"{bits:x}")
 
     def update(self, effect: effects.ApplyUpdate) -> SimCoroutine:
         """Apply a step's update to the simulated weights, and have the simulator check it unless it is a replay."""
-        w, update = self.world, self.reduced
+        w = self.world
+        update = self.reduced
         if effect.assignment:
             w.committing(self, effect, self.total, update.skipped)
         yield w.between(0.0, 0.01)
@@ -311,7 +323,8 @@ class SimReplica(SimGroup):
 
     def save(self) -> SimCoroutine:
         """Write a checkpoint atomically."""
-        self.saving, taken = True, self.make_snapshot()
+        taken = self.make_snapshot()
+        self.saving = True
         yield self.world.scenario.save_s * self.world.between(0.5, 2.0)
         self.saving = False
         self.world.on_checkpoint(self, taken)
@@ -324,7 +337,9 @@ class SimReplica(SimGroup):
 
     def install(self, snapshot: Snapshot) -> None:
         """Replace the simulated training state with a snapshot, and drop the accumulated gradients."""
-        self.step, self.state, self.corrupt = snapshot.step, snapshot.state, snapshot.corrupt
+        self.step = snapshot.step
+        self.state = snapshot.state
+        self.corrupt = snapshot.corrupt
         self.shares = snapshot.shares
         self.drop_gradients()
 
@@ -345,7 +360,8 @@ class SimReplica(SimGroup):
 
     def heal(self, effect: effects.FetchState) -> SimCoroutine:
         """Fetch and load the training state of up-to-date peers. A failure leaves this group's state unchanged."""
-        w, began = self.world, self.world.now
+        w = self.world
+        began = self.world.now
         w.event_counts["heal"] += 1
         w.event_counts["heal same step"] += effect.step == self.step
         result = yield from self.fetch(effect)
@@ -360,11 +376,13 @@ class SimReplica(SimGroup):
 
     def receive_update(self, effect: effects.FetchUpdate) -> SimCoroutine:
         """Fetch from peers an update that this group missed, and keep it for `update` to apply."""
-        w, began = self.world, self.world.now
+        w = self.world
+        began = self.world.now
         w.event_counts["replay"] += 1
         result = yield from self.fetch_update(effect)
         if isinstance(result, Failed):
             return result
-        self.cached_from, self.reduced = None, result
+        self.cached_from = None
+        self.reduced = result
         self.protocol.load_history(result.after.history)
         return effects.FetchResult(result.after.history.window, f"{result.bits:x}", w.now - began)

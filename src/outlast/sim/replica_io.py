@@ -81,7 +81,8 @@ class ReplicaIO(SimProcess):
     def _wait_for_heartbeats(self) -> SimCoroutine:
         """Wait until the lighthouse has received a few heartbeats. Return False if that takes too long."""
         world = self.world
-        beats, since = 0, world.now
+        beats = 0
+        since = world.now
         while beats < _HEARTBEATS_BEFORE_RETRY:
             if world.now - since > world.times.lighthouse:
                 return False
@@ -92,7 +93,8 @@ class ReplicaIO(SimProcess):
 
     def local_quorum(self, effect: effects.RequestQuorum) -> effects.QuorumResult:
         """Return a quorum of only this group, and check that this neither drops a peer nor keeps a joiner waiting."""
-        world, (_, members) = self.world, self.last_membership
+        world = self.world
+        (_, members) = self.last_membership
         if members != [self.name]:
             world.fail("alone", f"{self.name} forms a quorum by itself, although its last one had {members}")
         if world.now - self.requested_at > MAX_UNASKED_S:
@@ -104,7 +106,8 @@ class ReplicaIO(SimProcess):
 
     def connect(self, effect: effects.Connect) -> SimCoroutine:
         """Form a simulated process group with the other groups in this step. Return `Failed` if that fails."""
-        world, size = self.world, len(effect.active)
+        world = self.world
+        size = len(effect.active)
         self.disconnect()
         if size == 1:
             return None

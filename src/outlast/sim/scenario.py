@@ -189,7 +189,9 @@ class Scenario:
         the run's state), one wait for all members to arrive, and the slowest group making every step alone.
         """
         microbatch_s = self.microbatch_s * max(self.speed)
-        num_microbatches, steps, max_microbatches = self.num_microbatches, self.steps, self.num_microbatches
+        num_microbatches = self.num_microbatches
+        steps = self.steps
+        max_microbatches = self.num_microbatches
         if self.leases:  # a round may have as little as one step of one group
             num_microbatches = self.leases.microbatches_per_step
             steps = self.leases.total // self.leases.microbatches_per_step + self.leases.closing
@@ -208,8 +210,10 @@ def draw(rng: random.Random, exact: bool) -> Scenario:
     """Draw random parameters for a simulated synchronous run."""
     base = _draw_common(rng, exact)
     if not exact:
-        terms, per_term = base.groups + rng.choice((-1, 0, 0, 2)), rng.choice((1, 1, 2))
-        shares, other = terms * per_term * (rng.random() < 0.8), rng.choice((*[None] * 6, 0, per_term))
+        terms = base.groups + rng.choice((-1, 0, 0, 2))
+        per_term = rng.choice((1, 1, 2))
+        shares = terms * per_term * (rng.random() < 0.8)
+        other = rng.choice((*[None] * 6, 0, per_term))
         base = replace(
             base, num_microbatches=terms * per_term * rng.randint(1, 2), recheck=rng.choice((0.0, 0.0, 0.0, 0.3, 1.0))
         )

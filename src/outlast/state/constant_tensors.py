@@ -28,9 +28,12 @@ def content_hash(t: Tensor, on_gpu: bool | None = None) -> str:
 
 def content_hashes(tensors: Mapping[str, Tensor], on_gpu: bool | None = None) -> dict[str, str]:
     """Return `content_hash` of each tensor, with one wait for each GPU."""
-    hashes, owners, all_parts = dict[str, xxhash.xxh3_128](), list[str](), list[Tensor]()
+    hashes = dict[str, xxhash.xxh3_128]()
+    owners = list[str]()
+    all_parts = list[Tensor]()
     for name, t in tensors.items():
-        parts, hashes[name] = dict[str, Tensor](), xxhash.xxh3_128(f"{t.dtype} {tuple(t.shape)}".encode())
+        parts = dict[str, Tensor]()
+        hashes[name] = xxhash.xxh3_128(f"{t.dtype} {tuple(t.shape)}".encode())
         try:
             flatten(t, "", parts)
         except Exception:  # a quantized or meta tensor can't be saved, which matters only if it changes

@@ -22,7 +22,8 @@ class EarlierFormat:
     compared = followed = False
 
     def __init__(self, owners: Mapping[str, Any]) -> None:
-        self.owners, self.values = owners, dict[str, Any]()
+        self.owners = owners
+        self.values = dict[str, Any]()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the loaded values, until a step is committed."""
@@ -62,7 +63,8 @@ class ScriptAttributes(EarlierFormat):
     _outlast_label = "ScriptAttributes"
 
     def _assign(self, path: str, value: Any) -> None:
-        present, stored = resolve(self.owners, path.split(".")), value["value"]
+        present = resolve(self.owners, path.split("."))
+        stored = value["value"]
         if value["in_place"] and isinstance(present, Tensor):
             fill(present, stored)
         else:

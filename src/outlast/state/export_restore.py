@@ -99,7 +99,9 @@ def restore_flags(objects: StatefulObjects, frozen: Collection[str], in_eval_mod
 
 class _Restore:
     def __init__(self, objects: StatefulObjects, stored: StoredState, skipped: Collection[str]) -> None:
-        self._objects, self._stored, self._skipped = objects, stored, skipped
+        self._objects = objects
+        self._stored = stored
+        self._skipped = skipped
         self._layout = layout = stored.facts["layout"]
         self._plain = {key: node for key, node in stored.facts["plain"].items() if key in objects.named}
         self._is_migrated = bool(layout.get("migrated"))
@@ -115,7 +117,8 @@ class _Restore:
         }
 
     def run(self) -> CapturedState:
-        objects, layout = self._objects, self._layout
+        objects = self._objects
+        layout = self._layout
         with self._on_all_ranks():
             set_modes(self._modules, layout["in_eval_mode"])  # first, because an override of `train` may edit weights
             if not self._is_migrated:
@@ -182,11 +185,15 @@ class _Restore:
 
     def _targets(self) -> dict[str, Tensor]:
         """Return a destination for each stored tensor: the live tensor where that is safe, otherwise a new one."""
-        capture, parameters = self._objects.completed(self._objects.capture()), self._objects.parameters()
+        capture = self._objects.completed(self._objects.capture())
+        parameters = self._objects.parameters()
         live = live_tensors(capture, self._registered.keys())
-        allocator, targets, used = Allocator(parameters.values()), dict[str, Tensor](), set[Any]()
+        allocator = Allocator(parameters.values())
+        targets = dict[str, Tensor]()
+        used = set[Any]()
         for spec in self._layout["tensors"]:
-            name, t = spec["name"], live.get(spec["name"])
+            name = spec["name"]
+            t = live.get(spec["name"])
             owner = self._owner(name)
             if t is not None and memory_of(t) not in used and self._may_reuse(t, spec, is_optimizer_state=bool(owner)):
                 used.add(memory_of(t))
@@ -255,9 +262,11 @@ class _Restore:
 
     def _set_registered(self, tensors: Mapping[str, Tensor]) -> None:
         """Make the modules' parameters and buffers match the stored state, by adding, replacing and removing them."""
-        objects, parameters = self._objects, self._objects.parameters()
+        objects = self._objects
+        parameters = self._objects.parameters()
         for name, node in self._registered.items():
-            value, (prefix, _, attribute) = unflatten(node, tensors), name.rpartition(".")
+            value = unflatten(node, tensors)
+            (prefix, _, attribute) = name.rpartition(".")
             module = self._modules.get(prefix)
             if name in parameters:
                 if not is_same_memory(value, parameters[name]):
@@ -280,7 +289,8 @@ class _Restore:
         objects.references.set_parameters(objects.parameters())
 
     def _load_objects(self, tensors: Mapping[str, Tensor]) -> None:
-        objects, parameters = self._objects, self._objects.parameters()
+        objects = self._objects
+        parameters = self._objects.parameters()
         state = objects.model.state_dict()
         if not self._is_migrated:
             for key in extra_state(state, parameters | buffers(self._modules)[0]).keys() - self._unchanged.keys():
@@ -308,8 +318,10 @@ class _Restore:
 
     def _verified(self) -> CapturedState:
         """Capture the objects' state after a load, check that it equals the stored state, and return it."""
-        objects, ranks = self._objects, self._objects.ranks
-        capture, unequal = objects.capture(), dict[str, str]()
+        objects = self._objects
+        ranks = self._objects.ranks
+        capture = objects.capture()
+        unequal = dict[str, str]()
         found = self._differences(capture, unequal)
         if not ranks.any(bool(found)):
             return capture
@@ -323,7 +335,8 @@ class _Restore:
                 if loaded in live and matches(live[loaded], self._specs[name])
             }
         )
-        capture, again = objects.capture(), objects.capture()
+        capture = objects.capture()
+        again = objects.capture()
         found = self._differences(capture, {})
         errors = []
         for key, paths in found.items():
@@ -346,12 +359,14 @@ class _Restore:
         Each differing tensor is also recorded in `unequal`, as stored name -> loaded name.
         """
         capture = self._objects.completed(capture)
-        live, hashes = dict(capture.tensors), dict[Any, str]()
+        live = dict(capture.tensors)
+        hashes = dict[Any, str]()
         constants = {name: flatten(t, name, live) for name, t in capture.constants.items() if name in self._registered}
         registered = capture.structure["registered"] | constants
 
         def same_tensor(stored: str, loaded: str) -> bool:
-            stored, memory = self._specs[stored]["name"], memory_of(live[loaded])
+            stored = self._specs[stored]["name"]
+            memory = memory_of(live[loaded])
             if stored not in self._hashes:
                 return True
             if memory not in hashes:

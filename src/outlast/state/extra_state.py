@@ -32,7 +32,9 @@ class ExtraState:
     """
 
     def __init__(self, model: nn.Module, registered: Mapping[str, Tensor]) -> None:
-        self._model, self._has_changed, self.may_differ = model, False, False
+        self._model = model
+        self._has_changed = False
+        self.may_differ = False
         names = {id(t): name for name, t in registered.items()}
         self._layers = {
             _prefix(path): [names.get(id(p), "") for p in own]
@@ -70,7 +72,8 @@ class ExtraState:
             omitted = self.of_frozen(entries, constant)
             return {key: value for key, value in entries.items() if key not in omitted}, entries
         adding = {kind for kind in kinds if _overrides(kind, "_save_to_state_dict", "get_extra_state")}
-        frozen, state = set(self.frozen(constant)), dict[str, Any]()
+        frozen = set(self.frozen(constant))
+        state = dict[str, Any]()
         if adding and any(type(m) in adding and _prefix(path) not in frozen for path, m in modules.items()):
             for path, module in self._model.named_modules(prefix="model", remove_duplicate=False):
                 if type(module) in adding and _prefix(path) not in frozen:

@@ -18,7 +18,9 @@ def object_label(obj: object) -> str:
 
 def unique_labels(class_names: Sequence[str]) -> list[str]:
     """Make class names unique by numbering all but the last occurrence of each: `SGD#1`, `SGD#2`, `SGD`."""
-    total, seen, out = Counter(class_names), Counter[str](), list[str]()
+    total = Counter(class_names)
+    seen = Counter[str]()
+    out = list[str]()
     for name in class_names:
         seen[name] += 1
         out.append(name if seen[name] == total[name] else f"{name}#{seen[name]}")

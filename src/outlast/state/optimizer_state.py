@@ -47,7 +47,9 @@ class _ExactLoad:
 
     def withhold_state(self, optimizer: Optimizer, state_dict: dict[str, Any]) -> dict[str, Any]:
         """Remember the state dict and the optimizer's own containers, and give PyTorch no per-parameter state."""
-        self._loaded, self._groups, self._state = state_dict, optimizer.param_groups, optimizer.state
+        self._groups = optimizer.param_groups
+        self._state = optimizer.state
+        self._loaded = state_dict
         self._default_keys = set(optimizer.defaults)
         return {**state_dict, "state": {}}
 
@@ -65,7 +67,8 @@ class _ExactLoad:
         self._state.clear()
         # An optimizer may also keep state under keys that aren't parameters.
         self._state.update({parameters_by_id.get(key, key): value for key, value in self._loaded["state"].items()})
-        optimizer.param_groups, optimizer.state = self._groups, self._state
+        optimizer.param_groups = self._groups
+        optimizer.state = self._state
 
 
 def _refill_group(group: dict[str, Any], rebuilt: Mapping[str, Any], saved: Mapping[str, Any]) -> None:

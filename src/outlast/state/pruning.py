@@ -23,7 +23,8 @@ def match_parameters(modules: Mapping[str, nn.Module], parameters: Sequence[str]
     position = {name: i for i, name in enumerate(parameters)}
     for prefix, module in modules.items():
         for name in [*module._parameters]:
-            path, base = f"{prefix}.{name}", name.removesuffix("_orig")
+            path = f"{prefix}.{name}"
+            base = name.removesuffix("_orig")
             if path in position:
                 continue
             if f"{path}_orig" in position and f"{path}_mask" in buffers:

@@ -20,7 +20,8 @@ def differences(stored: Any, loaded: Any, path: str, same_tensor: Callable[[str,
         path: The prefix of the yielded paths.
         same_tensor: Given the names of a stored and a loaded tensor, returns whether they are equal.
     """
-    stored, loaded = _content(stored), _content(loaded)
+    stored = _content(stored)
+    loaded = _content(loaded)
     match stored, loaded:
         case {"tensor": one}, {"tensor": other}:
             if not same_tensor(one, other):

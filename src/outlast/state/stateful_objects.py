@@ -101,7 +101,9 @@ class StatefulObjects:
     """
 
     def __init__(self, model: nn.Module, others: Sequence[Any], front_end: FrontEnd = CUSTOM_LOOP) -> None:
-        self.model, self.others, self.front_end = _without_ddp(model), list(others), front_end
+        self.model = _without_ddp(model)
+        self.others = list(others)
+        self.front_end = front_end
         self.wrapped_model = model
         """The model as it was passed, with its `DistributedDataParallel` wrapper if it has one."""
         self.ranks = Ranks()
@@ -235,7 +237,8 @@ class StatefulObjects:
 
     def unrestorable_change(self, capture: CapturedState) -> str | None:
         """Describe an added or removed parameter or buffer that a restart couldn't reproduce, or return None."""
-        now, initial = set(capture.parameter_names), self._initial_parameters
+        now = set(capture.parameter_names)
+        initial = self._initial_parameters
         for name in initial:
             if name not in now and not is_renamed(name, now):
                 return f"{name} was removed"
@@ -253,11 +256,14 @@ class StatefulObjects:
             UserError: A part of the state can't be serialized.
         """
         inventory = self._resharded_inventory()
-        parameters, trained, modules = inventory.parameters, self._trained(inventory), inventory.modules
+        parameters = inventory.parameters
+        trained = self._trained(inventory)
+        modules = inventory.modules
         persistent, non_persistent = buffers(self.tree.buffer_owners())
         self.references.set_parameters(parameters)
         constant = {name: p for name, p in parameters.items() if name in self.initially_frozen and name not in trained}
-        registered, tensors = parameters | persistent, dict[str, Tensor]()
+        registered = parameters | persistent
+        tensors = dict[str, Tensor]()
         extra, all_extra = self.extra.read(modules, registered, constant)
         context = self.references, self._encodings
         structure = {
@@ -287,7 +293,8 @@ class StatefulObjects:
         entries = (capture.all_extra or self.extra.read_all(self._registered())) if self.extra.frozen(constant) else {}
         if not self.extra.of_frozen(entries, constant):
             return capture
-        captured, tensors = dict(capture.structure["extra"]["dict"]), dict[str, Tensor]()
+        captured = dict(capture.structure["extra"]["dict"])
+        tensors = dict[str, Tensor]()
         added = flatten({k: v for k, v in entries.items() if k not in captured}, "model", tensors, self.references)
         nodes = dict.fromkeys(entries) | captured | dict(added["dict"])  # in the order of `state_dict()`
         structure = capture.structure | {"extra": {"dict": [*map(list, nodes.items())]}}
@@ -314,10 +321,12 @@ class StatefulObjects:
         the extra entries of the frozen layers, such as quantization scales, which another GPU may round differently.
         """
         capture = capture if omits_frozen_entries else self.completed(capture)
-        h, tensors = xxhash.xxh3_128(), dict(capture.shared)
+        h = xxhash.xxh3_128()
+        tensors = dict(capture.shared)
         for name, p in self.constants.changed_parameters(capture.constant_parameters, self.ranks).items():
             flatten(p, name, tensors)
-        names, ranks = sorted(tensors), None if self.ranks.layout else self.ranks
+        names = sorted(tensors)
+        ranks = None if self.ranks.layout else self.ranks
         for name, content in zip(names, state_inputs([tensors[name] for name in names], ranks), strict=True):
             h.update(name.encode())
             h.update(content)

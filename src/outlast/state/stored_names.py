@@ -19,7 +19,9 @@ class Renamer:
     """Renames a state that was saved with other wrappers of `torch.compile` or activation checkpointing."""
 
     def __init__(self, objects: StatefulObjects, stored: StoredState, outer: Mapping[str, Tensor]) -> None:
-        self._stored, self._layout, self._live = stored, stored.facts["layout"], objects.completed(objects.capture())
+        self._stored = stored
+        self._layout = stored.facts["layout"]
+        self._live = objects.completed(objects.capture())
         self._modules = submodules(objects.named_modules)
         by_position = {key.partition(".")[0]: key for key in objects.named_modules}
         wrapped = {*self._layout["wrappers"], *wrappers(objects.named_modules)}
@@ -33,7 +35,9 @@ class Renamer:
         )
 
     def renamed(self) -> StoredState:
-        stored, layout, live = self._stored, dict(self._layout), self._live
+        stored = self._stored
+        layout = dict(self._layout)
+        live = self._live
         for field in ("trained", "frozen", "parameters"):
             layout[field] = [*map(self._name, layout[field])]
         for field in ("registered", "constants"):
@@ -124,7 +128,8 @@ def infer_layout(objects: StatefulObjects, stored: StoredState, outer: Mapping[s
 
     State that the checkpoint doesn't contain keeps its initial value.
     """
-    capture, in_files = objects.completed(objects.capture()), stored.layout()
+    capture = objects.completed(objects.capture())
+    in_files = stored.layout()
     live = live_tensors(capture, in_files.keys())
     specs = {
         name: {"name": name, "dtype": str(dtype), "shape": [*shape], "in_place": True}

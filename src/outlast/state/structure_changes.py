@@ -36,12 +36,15 @@ class _WatchedHook:
     """
 
     def __init__(self, hook: Callable[..., Any]) -> None:
-        self.__wrapped__, self._has_run, self._has_returned = hook, False, False
+        self.__wrapped__ = hook
+        self._has_run = False
+        self._has_returned = False
         self._is_from_library = isinstance(hook, FunctionType) and not is_user_module(hook.__module__)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         result = self.__wrapped__(*args, **kwargs)
-        self._has_run, self._has_returned = True, self._has_returned or result is not None
+        self._has_run = True
+        self._has_returned = self._has_returned or result is not None
         return result
 
     @property
@@ -72,7 +75,8 @@ class StructureChanges:
     def __init__(self, objects: Sequence[Any], is_allowed: bool) -> None:
         roots = named_objects(objects[0], objects[1:])
         self._modules = ModuleTree({name: o for name, o in roots.items() if isinstance(o, nn.Module)}).submodules
-        self._objects, self._is_allowed = objects, is_allowed
+        self._objects = objects
+        self._is_allowed = is_allowed
         self.log: Callable[[str], None] = logger.warning
         initial = self._modules()
         self._layers = {name: (module, _describe(module)) for name, module in initial.items()}
@@ -91,14 +95,16 @@ class StructureChanges:
         self._hook_ids = {key for _, key, _ in self._hooks.values()}
         self._schedulers = WeakKeyDictionary[LRScheduler, int]()
         """The schedulers created during the run, each with the number of steps that this process had begun by then."""
-        self._num_steps, self._steps_with_scheduler = 0, set[int]()
+        self._num_steps = 0
+        self._steps_with_scheduler = set[int]()
         self._loaded: list[str] | None = None
         self._stale: list[str] = []
         """Changes that this process had made before the load, and that the loaded state doesn't have."""
         self._left_to_tracker = set[str]()
         """The changes to layers without tensors of their own. The tracker repeats and undoes those, or warns."""
         self._has_warned = False
-        self._previous, self._in_microbatches = list[str](), set[str]()
+        self._previous = list[str]()
+        self._in_microbatches = set[str]()
 
     @contextmanager
     def watch(self) -> Iterator[None]:
@@ -147,7 +153,8 @@ class StructureChanges:
         Raises:
             UserError: A change is missing, or this process has one that the state lacks.
         """
-        changes, loaded, self._loaded = self._changes(), self._loaded or [], None
+        changes = self._changes()
+        loaded, self._loaded = self._loaded or [], None
         if not self._is_allowed and (missing := [change for change in loaded if change not in changes]):
             raise UserError(
                 f"the state being loaded was saved after {missing[0]}, a change that no checkpoint can hold and this "

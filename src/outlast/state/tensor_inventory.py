@@ -23,9 +23,11 @@ class ModuleTree:
     """
 
     def __init__(self, roots: Mapping[str, nn.Module]) -> None:
-        self.roots, self._modules = roots, dict[str, nn.Module]()
+        self.roots = roots
+        self._modules = dict[str, nn.Module]()
         self._names: list[str] = []
-        self._children, self._order = list[dict[str, nn.Module | None]](), list[nn.Module | None]()
+        self._children = list[dict[str, nn.Module | None]]()
+        self._order = list[nn.Module | None]()
         self._live_children: list[dict[str, nn.Module | None]] = []
         self._live_buffers: list[dict[str, Tensor | None]] = []
         """With `_live_children`, each module's own dictionaries, as the last call of `submodules` found them."""
@@ -54,7 +56,8 @@ class ModuleTree:
         return {name: self._modules[name] for name in names}
 
     def _find_dictionaries(self) -> None:
-        self._live_children, self._live_buffers = [], []
+        self._live_children = []
+        self._live_buffers = []
         for module in self._modules.values():
             self._live_children.append(module._modules)
             self._live_buffers.append(module._buffers)
@@ -87,20 +90,24 @@ class ParameterInventory:
         `standalone` holds known parameters that are in no module. They keep their names even if their position in an
         optimizer has changed.
         """
-        parameters, names, modules = dict[str, Tensor](), dict[int, str](), tree.submodules()
+        parameters = dict[str, Tensor]()
+        names = dict[int, str]()
+        modules = tree.submodules()
 
         def add(name: str, p: Tensor) -> str:
             if id(p) not in names:
                 while name in parameters:
                     name += "'"
-                parameters[name], names[id(p)] = p, name
+                parameters[name] = p
+                names[id(p)] = name
             return names[id(p)]
 
         for name, p in chain(_named_parameters(tree.roots, modules), standalone.items()):
             add(name, p)
         groups = {}
         for key, optimizer in optimizers.items():
-            groups[key], position = [], 0
+            groups[key] = []
+            position = 0
             for group in optimizer.param_groups:
                 numbered = enumerate(group["params"], position)
                 groups[key].append([names.get(id(p)) or add(f"{key}.params.{i}", p) for i, p in numbered])
@@ -117,7 +124,9 @@ class InventoryCache:
     def __init__(
         self, tree: ModuleTree, optimizers: Mapping[str, torch.optim.Optimizer], standalone: Mapping[str, Tensor]
     ) -> None:
-        self._tree, self._optimizers, self._standalone = tree, optimizers, standalone
+        self._tree = tree
+        self._optimizers = optimizers
+        self._standalone = standalone
         self._inventory = ParameterInventory({}, {}, {})
         self._registered = DictContents([])
         self._optimized_ids: list[list[list[int]]] = []
@@ -131,7 +140,8 @@ class InventoryCache:
         is_current = modules is self._inventory.modules and ids == self._optimized_ids
         if not (is_current and self._registered.matches(registered)) or _overrides_parameters(self._tree.roots):
             self._inventory = ParameterInventory.of(self._tree, self._optimizers, self._standalone)
-            self._registered, self._optimized_ids = DictContents(registered), ids
+            self._registered = DictContents(registered)
+            self._optimized_ids = ids
         return self._inventory
 
 
@@ -160,7 +170,8 @@ def wrappers(modules: Mapping[str, nn.Module]) -> list[str]:
 
 def buffers(modules: Mapping[str, nn.Module]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
     """Return the persistent and the non-persistent buffers by name. `modules` must include all their owners."""
-    persistent, others = dict[str, Tensor](), dict[str, Tensor]()
+    persistent = dict[str, Tensor]()
+    others = dict[str, Tensor]()
     for prefix, module in modules.items():
         for name, buffer in module._buffers.items():
             if buffer is not None:

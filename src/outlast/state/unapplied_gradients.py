@@ -73,7 +73,8 @@ class UnappliedGradients:
         A gradient that was applied but not cleared gets a placeholder of zeros.
         """
         self.assign_kept(objects)
-        params, self._placeholders = objects.parameters() if self._applied else {}, []
+        params = objects.parameters() if self._applied else {}
+        self._placeholders = []
         for name, p in ((name, params[name]) for name in self._applied if name in params):
             p.grad = zeros_like(p).fill_(-0.0)
             self._placeholders.append((name, p, p.grad, p.grad._version))
@@ -110,7 +111,9 @@ class UnappliedGradients:
         It gives a dictionary that receives the names of those parameters, with True for zeros and False for None.
         """
         names = [n for n in (*self._grads, *self._uncleared) if n in params and not isinstance(params[n], DTensor)]
-        cleared, placeholders, seen = dict[str, bool](), dict[str, Tensor](), dict[str, tuple[Tensor | None, bool]]()
+        cleared = dict[str, bool]()
+        placeholders = dict[str, Tensor]()
+        seen = dict[str, tuple[Tensor | None, bool]]()
 
         def remember(name: str, p: Tensor) -> None:
             seen[name] = p.grad, _is_zeroed(p.grad)

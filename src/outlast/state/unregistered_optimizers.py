@@ -17,7 +17,8 @@ class UnregisteredOptimizerCheck:
 
     def __init__(self, objects: StatefulObjects) -> None:
         self._objects = objects
-        self._known, self._suspects = WeakSet[Optimizer](objects.optimizers), WeakSet[Optimizer]()
+        self._known = WeakSet[Optimizer](objects.optimizers)
+        self._suspects = WeakSet[Optimizer]()
 
     def check(self, stepped: Iterable[Optimizer]) -> None:
         """Check that the optimizers that have just stepped were passed to `outlast.run`.

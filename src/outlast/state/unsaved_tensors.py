@@ -48,7 +48,8 @@ def rounded_differently(ours: Summaries, theirs: Summaries) -> list[str]:
     """
     names = list[str]()
     for name in sorted(ours.keys() & theirs.keys()):
-        (our_hash, norm, our_projection), (their_hash, _, their_projection) = ours[name], theirs[name]
+        (our_hash, norm, our_projection) = ours[name]
+        (their_hash, _, their_projection) = theirs[name]
         if our_hash != their_hash and abs(our_projection - their_projection) < _TOLERANCE * norm:
             names.append(name)
     return names

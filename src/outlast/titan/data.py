@@ -72,8 +72,11 @@ class TrainingData:
                 "dataloader.balancer is a GlobalBalancer, which sends batches between ranks: expected loaders that "
                 "each rank can restart by itself; use LocalBalancer"
             )
-        self._trainer, self._microbatches, self._restore_shard = trainer, microbatches, restore_shard
-        self._is_semi_sync, self._loaders = is_semi_sync, TrainerLoaders(trainer)
+        self._trainer = trainer
+        self._microbatches = microbatches
+        self._restore_shard = restore_shard
+        self._is_semi_sync = is_semi_sync
+        self._loaders = TrainerLoaders(trainer)
         self._hashed, self._settings = fingerprint_data(trainer, self._loaders.check_rebuilt())
         self._run: IntegrationRun | None = None
         self._origins: list[torch.Tensor | None] = [None] * self._shards
@@ -210,8 +213,10 @@ class TrainingData:
         layout = RoundLayout(*state["layout"]) if state.get("layout") else self._layout
         if (hash_batch(list(state["origins"])), layout) != (hash_batch(self._origins), self._layout):
             self.close()
-            self._origins, self._layout = [None if t is None else t.clone() for t in state["origins"]], layout
-        self._records, self._has_synchronous_state = None, "steps" in state
+            self._origins = [None if t is None else t.clone() for t in state["origins"]]
+            self._layout = layout
+        self._records = None
+        self._has_synchronous_state = "steps" in state
         if not self._is_semi_sync:
             self._step_feed().load_state_dict(state["steps"])
 

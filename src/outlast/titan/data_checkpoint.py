@@ -80,12 +80,15 @@ class _SavedPosition:
     """Stands in for a loader while a checkpoint is saved. It reads only if the checkpoint has more than the model."""
 
     def __init__(self, stream: LoaderStream, at: StreamPosition | None) -> None:
-        self._stream, self._at, self.close = stream, at, stream.close
+        self._stream = stream
+        self._at = at
+        self.close = stream.close
 
     def state_dict(self) -> dict[str, Any]:
         if self._at is None:
             return {}
-        loader_pass, index = iter(self._stream), 0
+        loader_pass = iter(self._stream)
+        index = 0
         snapshot = self._at.snapshot()
         if snapshot and (encoded := snapshot.workers[0].encoded):
             loader_pass.load_state_dict(decode_state(encoded)["iterator"])

@@ -27,7 +27,8 @@ class StepFeed:
     """
 
     def __init__(self, readers: Sequence[StreamReader], microbatches: int, is_endless: bool) -> None:
-        self._microbatches, self._shards = microbatches, len(readers)
+        self._microbatches = microbatches
+        self._shards = len(readers)
         self._source: StreamedSource | ShardedSource
         if len(readers) == 1:
             self._source = StreamedSource(readers[0], lambda: None, identity, identity)
@@ -83,7 +84,8 @@ class RoundFeed:
     """
 
     def __init__(self, readers: Sequence[StreamReader], layout: RoundLayout, microbatches: int, folder: Path) -> None:
-        self._layout, max_skip = layout, max(layout.lease, 2 * STATE_INTERVAL)
+        self._layout = layout
+        max_skip = max(layout.lease, 2 * STATE_INTERVAL)
         self._open = list[int]()  # the least recently read first
         self._streams = [
             SeekableStream(reader, SavedPositions(folder / f"shard-{shard}"), microbatches, max_skip)

@@ -68,16 +68,23 @@ class ReadingShare:
     would save at least `MIN_SHARE` of the time.
     """
 
-    SKIPPED_STEPS, MEASURED_STEPS, MIN_SHARE = 3, 20, 0.1
+    SKIPPED_STEPS = 3
+    MEASURED_STEPS = 20
+    MIN_SHARE = 0.1
 
     def __init__(self) -> None:
-        self._steps, self._started_at, self._elapsed_s, self._reading_s = 0, 0.0, 0.0, 0.0
+        self._steps = 0
+        self._started_at = 0.0
+        self._elapsed_s = 0.0
+        self._reading_s = 0.0
 
     def begin_step(self, now: float) -> None:
         """Count a step that begins at the time `now`, in seconds."""
         if self._steps == self.SKIPPED_STEPS:
-            self._started_at, self._reading_s = now, 0.0
-        self._steps, self._elapsed_s = self._steps + 1, now - self._started_at
+            self._started_at = now
+            self._reading_s = 0.0
+        self._steps += 1
+        self._elapsed_s = now - self._started_at
 
     def add(self, reading_s: float) -> None:
         """Count time that was spent waiting for batches."""

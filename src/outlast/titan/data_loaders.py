@@ -27,7 +27,8 @@ class TrainerLoaders:
     """
 
     def __init__(self, trainer: Any) -> None:
-        self._trainer, config = trainer, trainer.config.dataloader
+        self._trainer = trainer
+        config = trainer.config.dataloader
         self.name = type(trainer.dataloader).__name__
         self.rank, self._degree = internals.data_parallel(trainer)
         self.size: int = internals.pipeline_microbatches(trainer)

@@ -73,7 +73,9 @@ class LoaderStream:
     __slots__ = ("_pass", "build", "origin", "size")  # hides the loader from the search for state outside state_dict
 
     def __init__(self, build: Callable[[], Any], size: int, origin: Any = None) -> None:
-        self.build, self.size, self.origin = build, size, origin
+        self.build = build
+        self.size = size
+        self.origin = origin
         self._pass: LoaderPass | None = None
 
     def __iter__(self) -> "LoaderPass":
@@ -92,7 +94,8 @@ class LoaderReader(StreamReader):
 
     def __init__(self, stream: LoaderStream, seed: int, name: str) -> None:
         super().__init__(Stream(stream), seed, {})
-        self.name, self._close_loader = name, stream.close
+        self.name = name
+        self._close_loader = stream.close
 
     def close(self) -> None:
         """Stop the loader's threads and processes."""
@@ -103,7 +106,9 @@ class LoaderPass:
     """One pass over a `LoaderStream`. The loader is built when the first microbatch is requested."""
 
     def __init__(self, build: Callable[[], Any], size: int, start: Any) -> None:
-        self._build, self._size, self._start = build, size, start
+        self._build = build
+        self._size = size
+        self._start = start
         self._loader: Any = None
         self._batches: Iterator[Any] | None = None
 
@@ -138,7 +143,8 @@ class LoaderPass:
 
     def close(self) -> None:
         """Stop the loader's threads and processes."""
-        loader, batches, self._loader, self._batches = self._loader, self._batches, None, None
+        loader, self._loader = self._loader, None
+        batches, self._batches = self._batches, None
         if hasattr(batches, "_shutdown_workers"):
             batches._shutdown_workers()  # pyright: ignore  # DataLoader has no public way to do so
         if hasattr(loader, "close"):

@@ -81,7 +81,8 @@ def pipeline_microbatches(trainer: Any) -> int:
 
 def tokens_per_microbatch(trainer: Any) -> int:
     """Return the number by which one forward and backward call raises this rank's `ntokens_seen`."""
-    training, cp = trainer.config.training, parallel_dims(trainer).cp
+    training = trainer.config.training
+    cp = parallel_dims(trainer).cp
     if IS_03:
         return training.local_batch_size * training.seq_len // cp
     return training.num_tokens_per_microbatch_per_dp_rank // cp * trainer.num_pp_microbatches
@@ -220,7 +221,8 @@ def unwrap_cuda_graphs(trainer: Any) -> None:
     if IS_03:
         trainer.fwd_bwd_fn = trainer._forward_backward_body
         return
-    engine, defers = trainer.engine, trainer.config.parallelism.fsdp_defer_gradient_reduction
+    engine = trainer.engine
+    defers = trainer.config.parallelism.fsdp_defer_gradient_reduction
     engine._run_forward_backward = functools.partial(
         engine._forward_backward_body, defer_fsdp_gradient_reduction=defers
     )

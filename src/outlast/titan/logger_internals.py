@@ -28,7 +28,9 @@ class ConfiguredLogger(NamedTuple):
 
 def configured_loggers(config: Any) -> list[ConfiguredLogger]:
     """Return the loggers that a trainer's config asks for."""
-    metrics, module, loggers = config.metrics, metrics_module(), list[ConfiguredLogger]()
+    metrics = config.metrics
+    module = metrics_module()
+    loggers = list[ConfiguredLogger]()
     if SINCE_05:
         for each in metrics.loggers:
             build = functools.partial(each.build, config_dict=config.to_dict(), tag=None)
@@ -55,7 +57,8 @@ def without_loggers(config: Any) -> Iterator[None]:
 
 def close_configured_loggers(trainer: Any) -> list[Any]:
     """Close and remove the loggers that a trainer has built from its config. Return those that a script has added."""
-    processor, classes = trainer.metrics_processor, {each.cls for each in configured_loggers(trainer.config)}
+    processor = trainer.metrics_processor
+    classes = {each.cls for each in configured_loggers(trainer.config)}
     if SINCE_05:
         loggers = processor.loggers
     elif type(processor.logger) is metrics_module().LoggerContainer:

@@ -29,7 +29,10 @@ class LeaderLogger:
     """
 
     def __init__(self, trainer: Any, start: StartingPoint, store: str, is_leader: Callable[[], bool]) -> None:
-        self._trainer, self._start, self._store, self._is_leader = trainer, start, store, is_leader
+        self._trainer = trainer
+        self._start = start
+        self._store = store
+        self._is_leader = is_leader
         self._custom = logger_internals.close_configured_loggers(trainer)
         self._writers: list[Any] | None = None
         self._retry_at_s: float | None = None
@@ -58,8 +61,10 @@ class LeaderLogger:
     def _open(self, is_retry: bool = False) -> list[Any]:
         """Return the configured writers, or with `is_retry` only that of Weights & Biases."""
         self._retry_at_s = None
-        config, writers = self._trainer.config, list[Any]()
-        metrics, rank = config.metrics, dist.get_rank()
+        config = self._trainer.config
+        writers = list[Any]()
+        metrics = config.metrics
+        rank = dist.get_rank()
         is_metrics_rank = rank == internals.metrics_rank(self._trainer)
         directory = Path(config.dump_folder, metrics.save_tb_folder, self._start.tensorboard)
         directory /= f"rank_{rank}" if metrics.save_for_all_ranks else ""

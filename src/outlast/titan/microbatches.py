@@ -34,8 +34,11 @@ class MicrobatchLoop:
     """
 
     def __init__(self, trainer: Any, model: nn.Module, data: TrainingData, is_semi_sync: bool) -> None:
-        self._trainer, self._data, self._is_semi_sync = trainer, data, is_semi_sync
-        self._core, self._dims = internals.core(trainer), internals.parallel_dims(trainer)
+        self._trainer = trainer
+        self._data = data
+        self._is_semi_sync = is_semi_sync
+        self._core = internals.core(trainer)
+        self._dims = internals.parallel_dims(trainer)
         self._forward_backward: Callable[..., Any] = getattr(self._core, internals.FORWARD_BACKWARD)
         self._has_loss = not self._dims.pp_enabled or self._core.pp_has_last_stage
         self._has_aux_loss = internals.auxiliary_losses(trainer.config)[0]
@@ -45,7 +48,8 @@ class MicrobatchLoop:
 
     def run(self, step: Step, run: IntegrationRun) -> internals.PassResult | None:
         """Compute a step's gradient. Return what this rank logs about it, or None if the step has no update."""
-        self._step_ratios, self._num_flops = None, 0
+        self._step_ratios = None
+        self._num_flops = 0
         self._data.begin_step(step)
         with internals.once_per_step(self._trainer):
             for microbatch in step:
@@ -85,7 +89,8 @@ class MicrobatchLoop:
 
     def _read(self, microbatch: Microbatch) -> list[Any] | None:
         """Return a microbatch's batches, and add them to torchtitan's throughput and loading time."""
-        processor, started_at = self._trainer.metrics_processor, time.perf_counter()
+        processor = self._trainer.metrics_processor
+        started_at = time.perf_counter()
         if (batches := self._data.read(microbatch.number)) is None:
             return None
         processor.data_loading_times.append(time.perf_counter() - started_at)

@@ -19,7 +19,8 @@ class RouterStatistics:
     """
 
     def __init__(self, model: nn.Module) -> None:
-        names, modules = (*internals.COUNTERS, internals.AUX_LOSS_SUM), [*model.modules()]
+        names = (*internals.COUNTERS, internals.AUX_LOSS_SUM)
+        modules = [*model.modules()]
         self._counters = [(module, name) for name in names for module in modules if name in module._buffers]
         self._maxima = [module for module in modules if internals.MAX_LOGITS in vars(module)]
         self._model = model

@@ -49,7 +49,8 @@ class _Averages:
     _outlast_label = "EMA"
 
     def __init__(self, ema: Any) -> None:
-        self.state_dict, self.load_state_dict = ema.state_dict, ema.load_state_dict
+        self.state_dict = ema.state_dict
+        self.load_state_dict = ema.load_state_dict
 
 
 class Session:
@@ -73,7 +74,9 @@ class Session:
     def __init__(
         self, trainer: Any, options: Mapping[str, Any], data_shards: int | None, restore_shard: RestoreShard | None
     ) -> None:
-        self._trainer, self._options, self._core = trainer, dict(options), internals.core(trainer)
+        self._trainer = trainer
+        self._options = dict(options)
+        self._core = internals.core(trainer)
         default = self._options.pop("run_dir", Path(trainer.config.dump_folder, "outlast"))
         launch_context.place_training(Path(default), is_custom_loop=False)
         self._context = context = launch_context.training_context(options)
@@ -100,7 +103,8 @@ class Session:
         """Run torchtitan's `train` inside the run, and then let the leader write torchtitan's last checkpoint."""
         with closing(self._data):
             self._data.load_checkpoint(self._start.load)
-            self._initial_step, self._initial_tokens = internals.completed_steps(self._trainer), self._core.ntokens_seen
+            self._initial_step = internals.completed_steps(self._trainer)
+            self._initial_tokens = self._core.ntokens_seen
             if self._initial_step >= self._trainer.config.training.steps:
                 logger.info(f"torchtitan's checkpoint is from step {self._initial_step}, so there is nothing to train")
                 return
@@ -119,7 +123,8 @@ class Session:
     # Start -------------------------------------------------------------------------------------------
 
     def _open_run(self) -> None:
-        t, optimization = self._trainer, internals.optimization(self._trainer)
+        t = self._trainer
+        optimization = internals.optimization(self._trainer)
         hashed, settings = self._data.fingerprint()
         objects = [*optimization.optimizers, *optimization.lr_schedulers, self._data]
         settings = config_settings(t.config, self._initial_step) | settings
@@ -176,7 +181,8 @@ class Session:
         return None if is_safe else False
 
     def _replace_methods(self) -> None:
-        t, processor = self._trainer, self._trainer.metrics_processor
+        t = self._trainer
+        processor = self._trainer.metrics_processor
         self._wrap(t, "should_continue_training", self._advance)
         self._wrap(t, "train_step", self._train_step)
         self._wrap(self._core, internals.FORWARD_BACKWARD, self._forward_backward)
@@ -225,7 +231,8 @@ class Session:
         return self._step is not None
 
     def _train_step(self, train_step: Callable[[Iterator[Any]], None], _: Any) -> None:
-        t, step = self._trainer, self._step
+        t = self._trainer
+        step = self._step
         assert step
         try:
             with replaced(t, "gradient_accumulation_steps", 1):
@@ -240,7 +247,8 @@ class Session:
         self._set_progress(step)
 
     def _forward_backward(self, *_: Any, **__: Any) -> Any:
-        t, step = self._trainer, self._step
+        t = self._trainer
+        step = self._step
         assert step
         if step.has_begun:
             raise UserError(
@@ -255,7 +263,8 @@ class Session:
 
     def _log(self, log: Callable[..., None], number: int, _: Any, *args: Any, **kwargs: Any) -> None:
         """Log the mean loss over all of the step's targets."""
-        step, processor = self._step, self._trainer.metrics_processor
+        step = self._step
+        processor = self._trainer.metrics_processor
         assert step
 
         def log_step() -> None:

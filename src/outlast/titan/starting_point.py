@@ -29,12 +29,15 @@ class StartingPoint:
     """
 
     def __init__(self, trainer: Any, run_dir: Path, context: TrainingContext, ranks: Ranks) -> None:
-        self._trainer, self._manager, self._ranks = trainer, internals.checkpointer(trainer), ranks
+        self._trainer = trainer
+        self._manager = internals.checkpointer(trainer)
+        self._ranks = ranks
         self._file = run_dir / "torchtitan" / "start.json"
         self._requested: int = internals.checkpoint_config(trainer.config).load_step if self._manager else -1
         self._newest: int = ranks.first(internals.newest_checkpoint(self._manager) if self._manager else -1)
         self._step = self._newest if self._requested < 0 else self._requested
-        self.tensorboard, self.wandb = time.strftime("%Y%m%d-%H%M"), new_id(run_dir)
+        self.tensorboard = time.strftime("%Y%m%d-%H%M")
+        self.wandb = new_id(run_dir)
         self._synchronize(writes=False)
         self._path = self._folder(self._step) if self._manager and self._step >= 0 else None
         store = context.starting_store

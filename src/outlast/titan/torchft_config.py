@@ -67,8 +67,10 @@ def plain_config(config: Any, groups: int, ranks: int) -> Any:
 
 def _with_global_batch(config: Any, groups: int, data_degree: int) -> Any:
     """Return the `training` section with an explicit global batch, which by default is one microbatch per group."""
-    training, (key, local) = config.training, internals.batch_sizes(config)
-    least, given = local * data_degree * groups, getattr(training, key)
+    training = config.training
+    (key, local) = internals.batch_sizes(config)
+    least = local * data_degree * groups
+    given = getattr(training, key)
     if given > 0 and given % least:
         raise ConfigError(
             f"training.{key} = {given}: expected a multiple of {least} ({local} per rank x {data_degree} data-parallel "
@@ -79,7 +81,8 @@ def _with_global_batch(config: Any, groups: int, data_degree: int) -> Any:
 
 def _without_torchft(config: Any, **changes: Any) -> Any:
     """Return a config in which those of torchft's trainer, optimizers and checkpointer are replaced, at any depth."""
-    kind, modules = type(config), [f"{TORCHFT_EXPERIMENT}.{name}" for name in ("trainer", "optimizer", "checkpoint")]
+    kind = type(config)
+    modules = [f"{TORCHFT_EXPERIMENT}.{name}" for name in ("trainer", "optimizer", "checkpoint")]
     if not dataclasses.is_dataclass(kind):
         return config
     if kind.__module__ not in modules and any(base.__module__ in modules for base in kind.__mro__):

@@ -77,7 +77,8 @@ def resolve(args: Sequence[str], options: Sequence[str], announces: bool) -> Res
         config = internals.load_config(split.torchtitan)
     except (ValueError, ImportError) as e:
         raise ConfigError(f"torchtitan can't load its config: {e}") from None
-    sources, notices = Sources(flags=split_flags([*split.outlast, *options])), list[str]()
+    sources = Sources(flags=split_flags([*split.outlast, *options]))
+    notices = list[str]()
     settings = translate(config, split.fault_tolerance, sources, notices)
     if unused := [name for name in _UNUSED_VARIABLES if name in os.environ]:
         notices.append(f"ignoring {', '.join(unused)}, which only torchft's own classes read")
@@ -157,7 +158,8 @@ def _process_group(name: str, notices: list[str]) -> dict[str, str]:
 
 def _longer_timeouts(values: Mapping[str, str], method: str) -> dict[str, str]:
     """Return the timeouts that torchft's environment variables raise. They never lower one."""
-    defaults, raised = Timeouts.from_config(FaultToleranceSettings(semi_sync_method=method)), dict[str, str]()
+    defaults = Timeouts.from_config(FaultToleranceSettings(semi_sync_method=method))
+    raised = dict[str, str]()
     for variable, key, default_s in (
         ("TORCHFT_TIMEOUT_SEC", "process_group_timeout_ms", defaults.exchange),
         ("TORCHFT_QUORUM_TIMEOUT_SEC", "join_timeout_ms", defaults.busy_member),
@@ -183,7 +185,8 @@ def reachable_host(given: Decision) -> list[Candidate]:
 
 
 def _write_resolved(args: list[str]) -> int:
-    file, request = Path(args[0]), json.loads(args[1])
+    file = Path(args[0])
+    request = json.loads(args[1])
     sys.path.insert(0, request["module_root"])
     file.write_text(json.dumps(dataclasses.asdict(resolve(request["args"], request["options"], announces=True))))
     return 0

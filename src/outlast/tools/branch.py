@@ -115,7 +115,8 @@ def _write_checkpoint(
         handle_stop_signals(signal.default_int_handler)  # unwinding stops the replay and removes its files
         save_checkpoint(run_dir, plan.step, scratch, options)
     directory = checkpoint_files.checkpoint_path(scratch, plan.step)
-    metadata, files = checkpoint_files.read_metadata_in(directory), checkpoint_files.read_manifest(directory)["files"]
+    metadata = checkpoint_files.read_metadata_in(directory)
+    files = checkpoint_files.read_manifest(directory)["files"]
     # The skipped batches count as set from the start, which tells the branch from its parent to a checkpoint store.
     changed = differences(metadata["trajectory"], plan.fingerprint)
     metadata["changes"] += [[plan.step, key, *values] for key, values in changed.items() if key != SKIP_BATCHES]
@@ -148,7 +149,8 @@ def _copy_checkpoint(run_dir: Path, step: int, destination: Path) -> bool:
 
 def _write_events(run_dir: Path, staged: Path, plan: BranchPlan) -> None:
     """Copy the events of the shared steps, and add the `branch` event."""
-    directory, parent = staged / "events", str(run_dir.resolve())
+    directory = staged / "events"
+    parent = str(run_dir.resolve())
     directory.mkdir()
     if plan.last_commit:
         cut = Cut(plan.step, plan.last_commit.t, f"branched from {parent} after step {plan.step}")

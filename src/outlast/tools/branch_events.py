@@ -46,7 +46,8 @@ def copy_events(files: Iterable[Path], directory: Path, cut: Cut, suspect: Itera
     """
     ends: dict[Path, Event] = {}
     for file in files:
-        copy, is_shared = directory / file.name, False
+        copy = directory / file.name
+        is_shared = False
         with copy.open("w", encoding="utf-8") as out:
             for event in _shared_events(iter_events(file), cut):
                 is_shared = is_shared or event["kind"] in ("unit", "commit", "launch", *_CHANGES)
@@ -70,7 +71,8 @@ def _shared_events(events: Iterable[Event], cut: Cut) -> Iterator[Event]:
     for event in events:
         if _is_left_out(event):
             continue
-        kind, step = event["kind"], event.get("step")
+        kind = event["kind"]
+        step = event.get("step")
         if type(step) is int:
             is_later = step >= cut.step if kind in _CHANGES else step > cut.step
             # A rollback resumes from a checkpoint before its step, so it may have superseded commits of shared steps.

@@ -73,7 +73,9 @@ def plan_branch(name: str, run: RecordedRun, skip: Sequence[range], step: int) -
         )
     # The parent's next step counts, because the parent may have been extended or changed exactly here.
     following = commit_of(min(step + 1, last))
-    shared, start, latest = start_of(commit_of(max(step, 1))), start_of(following), start_of(commit_of(last))
+    shared = start_of(commit_of(max(step, 1)))
+    start = start_of(following)
+    latest = start_of(commit_of(last))
     if not (shared and start and latest and following):
         raise UserError(f"{name} lacks events of step {step} or {step + 1}: `outlast audit` shows what is missing")
     if step >= start.steps:

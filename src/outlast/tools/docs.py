@@ -46,7 +46,8 @@ def docs_command(args: Sequence[str]) -> int:
     """
     parser = Parser(prog="outlast docs", description="Show a page of the manual. Without PAGE, list the pages.")
     parser.add_argument("page", metavar="PAGE", nargs="?", help="name or path of a page, such as getting-started")
-    page, pages = parser.parse_args(args).page, bundled_docs()
+    page = parser.parse_args(args).page
+    pages = bundled_docs()
     if page is None:
         print(_table_of_contents(pages))
         return 0

@@ -73,7 +73,9 @@ def download_command(args: Sequence[str]) -> int:
     """Run `outlast download`, and return the exit code."""
     parsed = _parse_args(args)
     check_store("STORE", parsed.store)
-    store, remote, directory = CheckpointStore(parsed.store), RemoteFS(parsed.store), parsed.directory
+    store = CheckpointStore(parsed.store)
+    remote = RemoteFS(parsed.store)
+    directory = parsed.directory
     if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
         raise UserError(f"{directory} already exists: expected a new or empty directory")
     listing = _list_store(store, remote)
@@ -98,7 +100,8 @@ def _list_store(store: CheckpointStore, remote: RemoteFS) -> _StoreListing:
     with explain_read_errors(store.address):
         sizes = {name.removeprefix("outputs/"): size for name, size in remote.files("outputs").items()}
         steps = store.valid_steps()
-        index, rollbacks = OutputIndex.read(store.address), store.rollbacks()
+        index = OutputIndex.read(store.address)
+        rollbacks = store.rollbacks()
         names = set(sizes)
         names -= index.discarded(names, pending_rollbacks(store.address, rollbacks), steps).keys()
     outputs = {name: sizes[name] for name in names}

@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 
 COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9")
 """The Okabe-Ito palette, which is colorblind-safe."""
-GREY, RED = "#8A8A8A", "#C1272D"
+GREY = "#8A8A8A"
+RED = "#C1272D"
 MARKS = {
     "kill": ("x", "killed"),
     "crash": ("x", "killed"),
@@ -162,7 +163,8 @@ def draw(runs: Sequence[PlotData]) -> "Figure":
 
 def _set_literal(text: "Text", value: str) -> None:
     """Show a user's text as it is, not as mathematics or TeX. The middle of a long text is left out."""
-    value, half = single_line(value), _MAX_NAME_CHARS // 2
+    value = single_line(value)
+    half = _MAX_NAME_CHARS // 2
     shown = value if len(value) <= _MAX_NAME_CHARS else f"{value[:half]}…{value[-half:]}"
     text.set(text=shown, parse_math=False, usetex=False)
 
@@ -170,14 +172,16 @@ def _set_literal(text: "Text", value: str) -> None:
 def _limits(points: Sequence[float]) -> tuple[float, float]:
     """Return the loss axis limits, ignoring the highest 1% of losses so that early steps don't flatten the curve."""
     ordered = sorted(points)
-    low, high = ordered[0], ordered[min(len(ordered) - 1, int(0.99 * len(ordered)))]
+    low = ordered[0]
+    high = ordered[min(len(ordered) - 1, int(0.99 * len(ordered)))]
     margin = 0.05 * (high - low) or 0.1
     return low - margin, high + margin
 
 
 def _draw_loss(axes: "Axes", run: PlotData, color: str, is_only_run: bool) -> "dict[Line2D, str]":
     """Draw a run's training and validation losses, and return the lines for the legend with their labels."""
-    steps, losses = list(run.loss), list(run.loss.values())
+    steps = list(run.loss)
+    losses = list(run.loss.values())
     width = max(1, len(losses) // 50)
     for incident in run.incidents if is_only_run else ():
         axes.axvline(incident.step, color=RED, alpha=0.35, linewidth=0.9, linestyle=":")

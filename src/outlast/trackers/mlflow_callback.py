@@ -85,8 +85,10 @@ def _is_available(url: str) -> bool:
 def defer_during_outages(module: Any) -> None:
     """Patch the `MLflowCallback` in transformers' module of integrations."""
     callback_class = module.MLflowCallback
-    setup, on_log = callback_class.setup, callback_class.on_log
-    on_save, on_train_end = callback_class.on_save, callback_class.on_train_end
+    setup = callback_class.setup
+    on_log = callback_class.on_log
+    on_save = callback_class.on_save
+    on_train_end = callback_class.on_train_end
     outage = _Outage()
 
     def catch_up(callback: Any, args: Any, state: Any, control: Any, model: Any) -> None:

@@ -27,17 +27,20 @@ def order_event_files() -> None:
 
 
 def _patch(writer_class: Any) -> None:
-    initialize, add_event = writer_class.__init__, writer_class.add_event
+    initialize = writer_class.__init__
+    add_event = writer_class.add_event
 
     @functools.wraps(initialize)
     def open_file(writer: Any, *args: Any, **kwargs: Any) -> None:
-        writer._outlast_arguments, writer._outlast_began_us = (args, kwargs), leadership.began_us
+        writer._outlast_arguments = (args, kwargs)
+        writer._outlast_began_us = leadership.began_us
         initialize(writer, *args, **kwargs)
 
     @functools.wraps(add_event)
     def add_to_current_file(writer: Any, event: Any) -> None:
         if getattr(writer, "_outlast_began_us", None) not in (None, leadership.began_us):
-            earlier, (args, kwargs) = copy.copy(writer), writer._outlast_arguments
+            earlier = copy.copy(writer)
+            (args, kwargs) = writer._outlast_arguments
             writer.__init__(*args, **kwargs)
             earlier.close()  # last, because another thread may flush the writer meanwhile
         add_event(writer, event)
@@ -45,7 +48,8 @@ def _patch(writer_class: Any) -> None:
     def set_file_name(writer: Any, name: str) -> None:
         vars(writer)["_file_name"] = _TIME_IN_NAME.sub(_next_timestamp(), name, count=1)
 
-    writer_class.__init__, writer_class.add_event = open_file, add_to_current_file
+    writer_class.__init__ = open_file
+    writer_class.add_event = add_to_current_file
     writer_class._file_name = property(lambda writer: vars(writer)["_file_name"], set_file_name)
 
 

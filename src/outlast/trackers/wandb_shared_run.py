@@ -51,7 +51,10 @@ class SharedRun:
     """
 
     def __init__(self, wandb: Any, init: Callable[..., Any], settings: Any, is_online: bool) -> None:
-        self._wandb, self._init, self._settings, self._is_online = wandb, init, settings, is_online
+        self._wandb = wandb
+        self._init = init
+        self._settings = settings
+        self._is_online = is_online
         self.handle: Any = object.__new__(wandb.sdk.wandb_run.Run)
         self._methods: dict[str, Callable[..., Any]] = {}
         """The original methods of the run behind `handle`."""
@@ -62,7 +65,8 @@ class SharedRun:
         self._failed_at_s: float | None = None
         """The monotonic time at which the current attempt to open the run was found to have failed."""
         self._has_warned = False
-        self._metrics, self._queued = list[Call](), deque[Call](maxlen=MAX_QUEUED_CALLS)
+        self._metrics = list[Call]()
+        self._queued = deque[Call](maxlen=MAX_QUEUED_CALLS)
         self._logged: dict[str, Any] = {}
         """The last queued value of each metric."""
         opened = self._open()
@@ -104,7 +108,8 @@ class SharedRun:
     def _open(self) -> Future[Any]:
         """Start to open the run, and wait for a short time."""
         self._opened = self._start_attempt()
-        self._is_opening, self._num_interruptions = True, leadership.num_interruptions
+        self._is_opening = True
+        self._num_interruptions = leadership.num_interruptions
         timeout_s = TRAINING_WAIT_S if self._is_online and _is_training() else SCRIPT_WAIT_S
         if not wait([self._opened], timeout_s).done:
             logger.info(
@@ -136,7 +141,8 @@ class SharedRun:
             self._retry_when_due(error, is_urgent=timeout_s > 0)
         if not wait([self._opened], timeout_s).done or self._opened.exception():
             return
-        self._is_opening, config = False, dict(self.handle.config)
+        config = dict(self.handle.config)
+        self._is_opening = False
         # A disabled run's summary also has the logged values, which the real run may aggregate.
         summary = {key: value for key, value in self.handle.summary.items() if value is not self._logged.get(key)}
         try:
@@ -162,7 +168,8 @@ class SharedRun:
                 "warning: Weights & Biases hasn't answered in time, so what this group has logged in "
                 f"{pluralize(len(self._queued), 'call')} is lost"
             )
-        self._opened, self._is_opening = None, False
+        self._opened = None
+        self._is_opening = False
         self._queued.clear()
 
         def close() -> None:
@@ -216,7 +223,8 @@ class SharedRun:
         if self.is_current:
             self._wandb.sdk.lib.module.unset_globals()
         if self._opened:
-            is_open, closed = not self._is_opening, self._close(is_complete, exit_code)
+            is_open = not self._is_opening
+            closed = self._close(is_complete, exit_code)
             if is_open and may_wait:
                 self._report_slow_upload(closed)
                 closed.result()  # the setting `finish_timeout` limits this

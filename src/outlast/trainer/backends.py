@@ -87,7 +87,8 @@ class WandB(Backend):
         protect_random_state()
         settings = background_settings(wandb.Settings(console="off", silent=True, disable_git=True))
         (run_dir / "wandb").mkdir(exist_ok=True)
-        id_file, given = run_dir / "wandb" / "id", os.environ.get("WANDB_RUN_ID")
+        id_file = run_dir / "wandb" / "id"
+        given = os.environ.get("WANDB_RUN_ID")
         create_exclusive(id_file, (given or new_id(run_dir)).encode())
         shared = first_id(store, "wandb-trainer", id_file.read_text())
         if lacks_api_key(wandb):
@@ -218,7 +219,8 @@ MAX_QUEUED_CALLS = 1000
 class _BackendThread(threading.Thread):
     def __init__(self, name: str, make: Callable[[], Backend]) -> None:
         super().__init__(name=f"metrics {name}", daemon=True)
-        self.backend, self._make = name, make
+        self.backend = name
+        self._make = make
         self._calls: queue.Queue[Callable[[Backend], None] | None] = queue.Queue(MAX_QUEUED_CALLS)
         self._has_dropped = False
         self.start()

@@ -52,7 +52,8 @@ class BackwardPass:
     @contextmanager
     def _using(self, use: Callable[[int], AbstractContextManager[None]], is_hashed: bool) -> Iterator[None]:
         previous = self._use, self._hashes
-        self._use, self._hashes = use, self._trainer.sums.folder.hooks.summarize(tensor_hash) if is_hashed else None
+        self._hashes = self._trainer.sums.folder.hooks.summarize(tensor_hash) if is_hashed else None
+        self._use = use
         if is_hashed:
             self._trainer.sums.start_summary()
         try:

@@ -89,7 +89,8 @@ class Trainer(ReleasedTrainerApi):
 
     def __init__(self, config: Config, events: EventLog, ranks: Ranks | None = None) -> None:
         self.ranks = ranks or Ranks(device=pick_device(config.training.device, RankEnv().local_rank))
-        self.device, self.run_dir = self.ranks.device, Path(config.job.run_dir)
+        self.device = self.ranks.device
+        self.run_dir = Path(config.job.run_dir)
         self._outlast_engine = TrainerEngine(self, config, events, self.ranks)
         self.units = config.own_units(self.ranks.size)
         self.unit_size = config.training.local_batch_size * self.ranks.size
@@ -163,7 +164,9 @@ class Trainer(ReleasedTrainerApi):
     def open_data(self) -> None:
         """Open the datasets that `batch` and `validation_batch` read."""
         data = open_data(self.config)
-        self.corpus, self.samples, self.validation_samples = data.corpus, data.samples, data.validation
+        self.corpus = data.corpus
+        self.samples = data.samples
+        self.validation_samples = data.validation
         self._data_facts = data.metadata
         for note in data.notes:
             self.say(note)
@@ -226,7 +229,8 @@ class Trainer(ReleasedTrainerApi):
         names = {id(p): name for name, p in self.model.named_parameters()}
         params = {names.get(id(p), str(i)): p for i, p in enumerate(self.params)}
         ranges = GradientRanges(params, units, "shared" if self._has_our_loss else "sticky")
-        tokens, in_place = self.unit_size * training.seq_len, may_fold(self, Trainer)
+        tokens = self.unit_size * training.seq_len
+        in_place = may_fold(self, Trainer)
         return make_accumulator(
             training.accumulation,
             self.params,
@@ -298,7 +302,8 @@ class Trainer(ReleasedTrainerApi):
 
     def begin(self) -> None:
         """Prepare to train: resume from the newest checkpoint, write the config, and emit the `start` event."""
-        engine, config = self._outlast_engine, self.config
+        engine = self._outlast_engine
+        config = self.config
         if config.checkpoint.enable:
             self.resume()
             engine.check_disk_space(self.state())

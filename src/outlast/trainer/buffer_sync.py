@@ -25,9 +25,11 @@ class BufferSync:
     """
 
     def __init__(self, context: RunContext, model: nn.Module, is_custom: bool) -> None:
-        self._context, roots = context, {"model": model}
+        self._context = context
+        roots = {"model": model}
         persistent, others = buffers(submodules(roots))
-        self._is_active, self._has_persistent = is_custom and bool(persistent or others), bool(persistent)
+        self._is_active = is_custom and bool(persistent or others)
+        self._has_persistent = bool(persistent)
         self._recorder = BufferRecorder(ModuleTree(roots), context.ranks.size, context.log)
         self._recorder.records_writes = context.sync.shares_steps
 
@@ -42,7 +44,9 @@ class BufferSync:
 
         By its exit, the dictionary that it yields holds the microbatch's side values.
         """
-        values, record, ranks = dict[str, Any](), dict[str, Any](), self._context.ranks
+        values = dict[str, Any]()
+        record = dict[str, Any]()
+        ranks = self._context.ranks
         if not self._is_active:
             yield values
             return

@@ -142,7 +142,9 @@ def _call_guarded(name: str, call: Callable[[], T]) -> T | None:
 def preserve_global_state() -> Iterator[None]:
     """Restore, on exit, the global state that affects numerics."""
     rng = RngState()
-    dtype, grad, threads = torch.get_default_dtype(), torch.is_grad_enabled(), torch.get_num_threads()
+    dtype = torch.get_default_dtype()
+    grad = torch.is_grad_enabled()
+    threads = torch.get_num_threads()
     device = torch.get_default_device()
     precision = torch.get_float32_matmul_precision()
     deterministic = torch.are_deterministic_algorithms_enabled(), torch.is_deterministic_algorithms_warn_only_enabled()

@@ -67,7 +67,8 @@ class CodeCheck:
         It may not if the code has changed, because the check needs the initial weights. Otherwise the check is
         disabled.
         """
-        trainer, run_dir = self._trainer, self._trainer.run_dir
+        trainer = self._trainer
+        run_dir = self._trainer.run_dir
         stored = checkpoint_files.read_metadata(run_dir, checkpoint_files.newest_unverified_step(run_dir))
         if trainer.ranks.first(self.is_in_doubt(stored or checkpoint_files.done_marker(run_dir) or {})):
             return False
@@ -81,7 +82,8 @@ class CodeCheck:
 
     def record(self, samples: range, counts: bool, loss: Tensor, squares: GradientSummary[float]) -> None:
         """Record the code hash and the first microbatch's loss and gradient norm, right after its backward pass."""
-        t, self.is_due = self._trainer, False
+        t = self._trainer
+        self.is_due = False
         total = sum(value or 0.0 for value in squares.results())
         per_rank = t.ranks.all([samples.start, samples.stop, counts, float(loss.detach()), total])
         fingerprint = {key: value for key, value in t.trajectory().items() if key not in _RECORDED_SEPARATELY}
@@ -105,7 +107,8 @@ class CodeCheck:
         Raises:
             UserError: The code has changed and computes different results.
         """
-        t, stored = self._trainer, metadata.get("origin", {})
+        t = self._trainer
+        stored = metadata.get("origin", {})
         if self.is_in_doubt(metadata):
             t.say(f"the code has changed: recomputing the first microbatch to compare it with {source}")
             start, stop, counts = stored["samples"][t.ranks.rank % len(stored["samples"])]
@@ -151,7 +154,8 @@ def _describe_difference(stored: Mapping[str, Any], current: Mapping[str, Any]) 
     Rounding errors, and differences that a changed setting explains, are ignored.
     """
     for name, (tight, loose) in _TOLERANCES.items() if stored["inputs"] == current["inputs"] else ():
-        old, new = float(stored[name]), float(current[name])
+        old = float(stored[name])
+        new = float(current[name])
         is_close = math.isclose(old, new, rel_tol=tight if stored["machine"] == current["machine"] else loose)
         if stored["samples"] == current["samples"] and stored[name] != current[name] and not is_close:
             return f"the {name} of the first microbatch at the initial weights was {old:.7g} and is now {new:.7g}"

@@ -40,8 +40,10 @@ class Evaluator:
     """
 
     def __init__(self, trainer: AnyTrainer, engine: Engine, has_custom_metrics: bool, fixed_shape: bool) -> None:
-        self._trainer, self._engine = trainer, engine
-        self._has_custom_metrics, self._fixed_shape = has_custom_metrics, fixed_shape
+        self._trainer = trainer
+        self._engine = engine
+        self._has_custom_metrics = has_custom_metrics
+        self._fixed_shape = fixed_shape
         self.losses: Sequence[tuple[int, float]] = ()
         """The step and validation loss of the checkpoints that `checkpoint.keep_best` chooses from."""
 
@@ -54,7 +56,8 @@ class Evaluator:
 
     def fingerprint(self) -> str:
         """Describe the validation data and schedule, on which all groups must agree."""
-        trainer, count = self._trainer, len(self._trainer.validation_samples)
+        trainer = self._trainer
+        count = len(self._trainer.validation_samples)
         if not count:
             return "none"
         data_hash = sum(hash_samples(trainer.validation_batch(range(i, i + 1)).numpy(), i) for i in range(count))
@@ -63,8 +66,10 @@ class Evaluator:
     @timed_as("evaluating")
     def microbatch_loss(self, index: int) -> tuple[Tensor, int]:
         """Return the summed loss and the target count of this rank's share of a validation microbatch."""
-        trainer, ranks = self._trainer, self._engine.ranks
-        per_rank, count = trainer.unit_size // ranks.size, len(trainer.validation_samples)
+        trainer = self._trainer
+        ranks = self._engine.ranks
+        per_rank = trainer.unit_size // ranks.size
+        count = len(trainer.validation_samples)
         first = index * trainer.unit_size + ranks.rank * per_rank
         samples = range(min(first, count), min(first + per_rank, count))
         batch = trainer.validation_batch(samples or range(1))  # every rank has to run the collectives
@@ -86,7 +91,9 @@ class Evaluator:
 
     def report_validation(self, loss: float) -> None:
         """Emit and log the validation loss of the current weights."""
-        trainer, engine, is_finite = self._trainer, self._engine, math.isfinite(loss)
+        trainer = self._trainer
+        engine = self._engine
+        is_finite = math.isfinite(loss)
         samples = len(trainer.validation_samples)
         engine.events.emit("validation", step=engine.step, loss=loss if is_finite else None, samples=samples)
         if is_finite and (engine.step == engine.total_steps or self._is_checkpoint_step()):
@@ -98,7 +105,8 @@ class Evaluator:
             trainer.metrics.validation(engine.step, loss)
 
     def _is_checkpoint_step(self) -> bool:
-        engine, interval = self._engine, self._engine.checkpoints.interval
+        engine = self._engine
+        interval = self._engine.checkpoints.interval
         if engine.sync.is_synchronous:
             return engine.step > 0 and engine.step % interval == 0
         return engine.reached_multiple(interval)
@@ -110,7 +118,8 @@ class Evaluator:
 
         Validation runs here only after the last step and in semi-synchronous mode; otherwise the next step includes it.
         """
-        engine, config = self._engine, self._trainer.config
+        engine = self._engine
+        config = self._trainer.config
         is_round_due = not engine.sync.is_synchronous and engine.reached_multiple(config.validation.interval)
         validates_here = self.num_microbatches > 0 and (is_last or is_round_due)
         if validates_here:
@@ -151,7 +160,9 @@ class Evaluator:
 
     @timed_as("evaluating")
     def _generate_samples(self) -> None:
-        trainer, engine, config = self._trainer, self._engine, self._trainer.config
+        trainer = self._trainer
+        engine = self._engine
+        config = self._trainer.config
         limits = config.validation.prompt_tokens, config.training.seq_len
         with self._leader_only(), self.evaluating():
             texts = {p: continue_text(trainer.model, trainer.corpus, p, *limits) for p in config.validation.prompts}
@@ -162,7 +173,9 @@ class Evaluator:
 
     @timed_as("evaluating")
     def _compute_custom_metrics(self) -> None:
-        trainer, engine, started_at = self._trainer, self._engine, time.perf_counter()
+        trainer = self._trainer
+        engine = self._engine
+        started_at = time.perf_counter()
         with self._leader_only(), preserve_global_state(), self.evaluating():
             values = {str(name): float(value) for name, value in trainer.evaluate().items()}
         values = engine.ranks.first(values)

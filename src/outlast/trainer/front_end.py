@@ -41,7 +41,9 @@ class TrainerFrontEnd(LauncherFrontEnd):
     """
 
     def __init__(self, spec: str, inspector: Inspector) -> None:
-        self.name, self.settings_class, self._inspector = spec, Config, inspector
+        self.name = spec
+        self.settings_class = Config
+        self._inspector = inspector
         self.shared_defaults = shared_defaults(Config(), _SHARED) | {"optimizer.lr": None}  # its default varies
         self.reads_corpus = True
         """Whether the trainer reads the corpus at `data.path`."""
@@ -49,7 +51,8 @@ class TrainerFrontEnd(LauncherFrontEnd):
         """The hash of a custom trainer's source."""
         if spec != DEFAULT_TRAINER:
             description = inspector.call(_describe_trainer, spec, f"job.trainer = {spec!r}")
-            self.reads_corpus, self.code_hash = description["reads_corpus"], description["code"]
+            self.reads_corpus = description["reads_corpus"]
+            self.code_hash = description["code"]
             self.settings_class = rebuild_config_class(description["config"])
 
     def candidates(self, sources: Sources, options: Types) -> list[Candidate]:

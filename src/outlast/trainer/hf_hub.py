@@ -23,7 +23,8 @@ _METADATA_FILES = ["*.json", "*.jinja", "*.model", "*.txt"]
 """Patterns for the config and tokenizer files."""
 _REQUIRED_METADATA = ["config.json", "tokenizer.json"]
 """Files of which a cached download of a model's config and tokenizer must have at least one."""
-_INDEX, _SINGLE = "model.safetensors.index.json", "model.safetensors"
+_INDEX = "model.safetensors.index.json"
+_SINGLE = "model.safetensors"
 _RETRIES = 3
 _TEMPORARY_STATUSES = (408, 429, *range(500, 600))
 
@@ -59,7 +60,8 @@ def with_downloads(config: C) -> C:
 
     Pinning ensures that all processes of a run, and later resumes, read the same files.
     """
-    m, d = config.model, config.data
+    m = config.model
+    d = config.data
     return dataclasses.replace(
         config,
         model=dataclasses.replace(m, path=_pin_revision(m.path), weights=_pin_revision(m.weights)),
@@ -108,7 +110,8 @@ def _wait_for_hub(name: str) -> bool:
     from huggingface_hub import constants
     from huggingface_hub.utils import build_hf_headers, http_backoff
 
-    url, headers = f"{constants.ENDPOINT}/api/models/{name}", build_hf_headers()
+    url = f"{constants.ENDPOINT}/api/models/{name}"
+    headers = build_hf_headers()
     try:
         http_backoff("GET", url, retry_on_status_codes=_TEMPORARY_STATUSES, headers=headers, timeout=10)
     except Exception:  # the types depend on huggingface_hub's HTTP client

@@ -45,7 +45,9 @@ class Metrics:
         self.backends = Backends(config.metrics, run_dir, config.checkpoint.store)
         self._gpu = device if device is not None and device.type == "cuda" else None
         self._peak_flops = 1e12 * (config.metrics.peak_tflops or gpu_tflops(self._gpu))
-        self._flops, self._ranks, self._is_cross_entropy = flops, ranks, is_cross_entropy
+        self._flops = flops
+        self._ranks = ranks
+        self._is_cross_entropy = is_cross_entropy
         self._has_own_console = not launch_context.is_launched and RankEnv.from_env().rank == 0
         """Whether this is rank 0 of a group that was started by hand, whose terminal shows no leader's lines."""
         self.restart_clock()
@@ -79,7 +81,8 @@ class Metrics:
         self._tokens += tokens
         self._computed_tokens += computed
         self._steps += len(steps)
-        last, every = self.config.training.steps, self.config.metrics.log_freq
+        last = self.config.training.steps
+        every = self.config.metrics.log_freq
         if not any(step % every == 0 or step in (1, last) for step in steps):
             return
         step = steps[-1]
@@ -110,7 +113,8 @@ class Metrics:
 
     def validation(self, step: int, loss: float) -> None:
         """Report the validation loss, and the perplexity if the loss is a cross-entropy."""
-        line, values = f"step {step}: validation loss {loss:.4f}", {"validation/loss": loss}
+        line = f"step {step}: validation loss {loss:.4f}"
+        values = {"validation/loss": loss}
         if self._is_cross_entropy:
             values["validation/perplexity"] = perplexity = math.exp(min(loss, 700.0))
             line += f"  perplexity {perplexity:,.2f}"

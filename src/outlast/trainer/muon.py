@@ -50,7 +50,8 @@ class MuonAdamW(torch.optim.AdamW):
         if "momentum_buffer" not in self.state[p]:
             self.state[p]["momentum_buffer"] = torch.zeros_like(p)
         assert p.grad is not None
-        grad, buffer = local(p.grad), local(self.state[p]["momentum_buffer"])
+        grad = local(p.grad)
+        buffer = local(self.state[p]["momentum_buffer"])
         return grad.lerp(buffer.lerp_(grad, 1 - momentum), momentum).bfloat16()
 
 
@@ -64,7 +65,9 @@ def _orthogonalize_sharded(parts: Sequence[Tensor], params: Sequence[Tensor]) ->
     if not isinstance(params[0], DTensor):
         return [orthogonalize(part) for part in parts]
     mesh = params[0].device_mesh
-    rank, size, group = mesh.get_local_rank(), mesh.size(), mesh.get_group()
+    rank = mesh.get_local_rank()
+    size = mesh.size()
+    group = mesh.get_group()
     owned_shape = params[rank].shape if rank < len(params) else torch.Size((0, 0))
     rows_per_rank = -(-owned_shape[0] // size)  # as FSDP2 shards them
     recv_sizes = [max(0, min(rows_per_rank, owned_shape[0] - r * rows_per_rank)) * owned_shape[1] for r in range(size)]

@@ -23,7 +23,9 @@ def build_optimizer(model: nn.Module, config: Optimizer) -> torch.optim.Optimize
     """
     embeddings = {id(m.weight) for m in model.modules() if isinstance(m, nn.Embedding)}
     hidden = {id(p) for block in blocks(model) for p in block.parameters() if p.dim() == 2} - embeddings
-    matrices, decayed, others = [], [], []
+    matrices = []
+    decayed = []
+    others = []
     for p in model.parameters():
         if not p.requires_grad:
             continue

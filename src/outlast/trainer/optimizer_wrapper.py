@@ -42,7 +42,8 @@ class TrainerOptimizer:
     """Steps the optimizer that `optimizer.name` selects, and exposes its state for checkpoints."""
 
     def __init__(self, optimizer: Optimizer, model: nn.Module) -> None:
-        self.optimizer, self._model = optimizer, model
+        self.optimizer = optimizer
+        self._model = model
         self._frozen = [p for p in model.parameters() if not p.requires_grad]
 
     def step(self, number: int) -> None:
@@ -101,7 +102,9 @@ class CustomOptimizer(TrainerOptimizer):
 
     def __init__(self, optimizer: Optimizer, model: nn.Module, ranks: Ranks, seed: int) -> None:
         super().__init__(optimizer, model)
-        self._label, self._ranks, self._seed = type(optimizer).__name__, ranks, seed
+        self._label = type(optimizer).__name__
+        self._ranks = ranks
+        self._seed = seed
         closure = inspect.signature(optimizer.step).parameters.get("closure")
         if closure is not None and closure.default is closure.empty:
             raise ConfigError(
@@ -143,7 +146,9 @@ class CustomOptimizer(TrainerOptimizer):
 
     def state(self) -> dict[str, Tensor]:
         """Return the model's tensors and the optimizer's tensors without aliases, sorted by name."""
-        model, optimizer_tensors, groups = named_state(self._model), self._flatten()[1], self._groups()
+        model = named_state(self._model)
+        optimizer_tensors = self._flatten()[1]
+        groups = self._groups()
         names = [spec["name"] for spec in describe(model | optimizer_tensors, {}) if spec["name"] in optimizer_tensors]
         return dict(sorted((model | {_stored_name(name, groups): optimizer_tensors[name] for name in names}).items()))
 
@@ -197,7 +202,9 @@ class CustomOptimizer(TrainerOptimizer):
 
     def _allocate(self, metadata: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return a destination for each stored tensor: the model's own tensors, and new ones for the optimizer."""
-        model, allocator, tensors = named_state(self._model), Allocator(self._parameters.values()), dict[str, Tensor]()
+        model = named_state(self._model)
+        allocator = Allocator(self._parameters.values())
+        tensors = dict[str, Tensor]()
         specs = {spec["name"]: spec for spec in metadata["tensors"]}
         for name, spec in specs.items():
             if name in model:
@@ -205,7 +212,8 @@ class CustomOptimizer(TrainerOptimizer):
             elif name.startswith("optimizer."):
                 owner = _owner(name, metadata["groups"])
                 device = self._device(spec, owner, metadata["device"])
-                p, p_spec = self._parameters.get(owner), specs.get(f"model.{owner}", {})
+                p = self._parameters.get(owner)
+                p_spec = specs.get(f"model.{owner}", {})
                 is_like_p = all(spec.get(key) == p_spec.get(key) for key in ("shape", "stride", "shards"))
                 if p is not None and is_like_p and "view" not in spec and device == p.device:
                     t = torch.empty_like(p.detach(), dtype=dtype_named(spec["dtype"]))
@@ -231,7 +239,9 @@ class CustomOptimizer(TrainerOptimizer):
 
     def _describe_tensors_only(self, stored: StoredState) -> dict[str, Any]:
         """Build the metadata for an older checkpoint, which has only tensors named `optimizer.PARAMETER.KEY`."""
-        groups, state, tensors = self._groups(), dict[int, dict[str, Tensor]](), dict[str, Tensor]()
+        groups = self._groups()
+        state = dict[int, dict[str, Tensor]]()
+        tensors = dict[str, Tensor]()
         indices = {name: i for i, name in enumerate(name for group in groups for name in group)}
         for name, (shape, dtype) in stored.layout().items():
             owner, _, key = name.removeprefix("optimizer.").rpartition(".")

@@ -24,7 +24,8 @@ class Profiler:
     def __init__(self, config: Profiling, run_dir: Path, group: int, rank: int) -> None:
         self._is_pending = config.enable and (group, rank) == (config.group, config.rank)
         self._config = config
-        self._directory, self._file_prefix = run_dir / "profile", f"g{group}.{rank}"
+        self._directory = run_dir / "profile"
+        self._file_prefix = f"g{group}.{rank}"
         self._profile: profile | None = None
         self._steps: list[int] = []
         """The traced steps. They are later than configured if the run resumed past `first_step`."""
@@ -57,4 +58,5 @@ class Profiler:
             logger.info(f"wrote the profile {file}; open it in https://ui.perfetto.dev")
         except (OSError, RuntimeError) as e:
             logger.warning(f"the profile {file} can't be written: {e}")
-        self._profile, self._is_pending = None, False
+        self._profile = None
+        self._is_pending = False

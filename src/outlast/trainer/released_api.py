@@ -64,7 +64,8 @@ class TrainerEngine(Engine):
     """Whether the default `data_facts` has been called."""
 
     def __init__(self, trainer: AnyTrainer, config: Config, events: EventLog, ranks: Ranks) -> None:
-        self._trainer, self.backward = trainer, BackwardPass(trainer)
+        self._trainer = trainer
+        self.backward = BackwardPass(trainer)
         super().__init__(config, events, ranks, make_coordinator)
 
     def running(self) -> AbstractContextManager[Any]:
@@ -291,7 +292,8 @@ class ReleasedTrainerApi:
 
     def read_ahead(self: AnyTrainer, units: Sequence[int]) -> None:
         """Prefetch the data of the given microbatches, and of the likely first microbatch of the following step."""
-        engine, indices = self._outlast_engine, [index for index in units if not self.is_validation(index)]
+        engine = self._outlast_engine
+        indices = [index for index in units if not self.is_validation(index)]
         if self.ahead and indices:
             following = [(engine.step + 2, indices[0])] if engine.sync.is_synchronous else []
             wanted = [*((engine.step + 1, index) for index in indices), *following]

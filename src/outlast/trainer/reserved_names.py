@@ -42,7 +42,8 @@ def reject_shadowed_methods(cls: Any) -> None:
 
     An assignment to one of `ATTRIBUTES` logs a warning.
     """
-    assign, unreported = cls.__setattr__, set(ATTRIBUTES)
+    assign = cls.__setattr__
+    unreported = set(ATTRIBUTES)
 
     def checked(self: object, name: str, value: object) -> None:
         caller = sys._getframe(1)

@@ -41,7 +41,8 @@ class TrainerStep:
 
     def update(self) -> None:
         """Apply the step's update, through `Trainer.commit` unless the step is an inner one or is only replayed."""
-        trainer, plan = self._trainer, self._plan
+        trainer = self._trainer
+        plan = self._plan
         if plan.totals is None:  # this group has left the step to its peers
             return
         if plan.is_inner:
@@ -61,7 +62,8 @@ def accumulate_microbatch(trainer: AnyTrainer, engine: TrainerEngine, unit: int,
     if task.kind is TaskKind.RECHECK:
         trainer.compare(unit)
         return
-    started_at, counts = time.perf_counter(), not task.is_padding
+    started_at = time.perf_counter()
+    counts = not task.is_padding
     samples, rank_samples = trainer.samples_of(engine.step + 1, task.index)
     is_hashed = engine.needs_gradient_hash(task)
     is_first_of_run = engine.code_check.is_due and engine.step == 0

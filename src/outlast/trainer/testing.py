@@ -66,7 +66,9 @@ class ThreadExchange(Exchange):
     """An `Exchange` between threads. Data is copied only when it is waited for, the latest that a network could."""
 
     def __init__(self, world: ThreadWorld, rank: int) -> None:
-        self._world, self.rank, self.size = world, rank, world.size
+        self._world = world
+        self.rank = rank
+        self.size = world.size
         self.sent_bytes = 0
         """The bytes sent by `swap`."""
         self._collectives = 0
@@ -97,14 +99,17 @@ class ThreadCoordinator(LocalCoordinator):
         super().__init__(trainer._outlast_engine)
         assert isinstance(self.engine.sync, SemiSync)
         common = trainer.events.common
-        self.trainer, self.sync, self.name = trainer, self.engine.sync, f"g{common['group']}:{common['life']}"
+        self.trainer = trainer
+        self.sync = self.engine.sync
+        self.name = f"g{common['group']}:{common['life']}"
         self.is_leader = common["group"] == 0
         self._exchange = ThreadExchange(ThreadWorld(1), 0)
         self.engine.coordinator = self
 
     def run_round(self, exchange: ThreadExchange, leases: Mapping[str, Collection[int]]) -> None:
         """Run one round together with the other groups in `leases`, which call this at the same time."""
-        self._exchange, self.num_groups = exchange, len(leases)
+        self.num_groups = len(leases)
+        self._exchange = exchange
         for plan in self.sync.inner_steps(sorted(leases[self.name])):
             self.engine.plan = plan
             self.trainer.train_step()
@@ -147,7 +152,8 @@ class InProcessGroups:
 
     def heal(self, joiner: int, donor: int) -> None:
         """Copy one group's state to another, as a heal does."""
-        target, source = self.coordinators[joiner].engine, self.coordinators[donor].engine
+        target = self.coordinators[joiner].engine
+        source = self.coordinators[donor].engine
         target.state.load(StoredState.in_memory(self.coordinators[donor].name, *source.export_state()))
         target.discard()
         target.step = source.step

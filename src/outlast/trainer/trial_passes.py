@@ -76,7 +76,8 @@ def use_probe_weights(model: nn.Module) -> Iterator[None]:
             if part.dim() < 2:
                 part.fill_(1.0)
                 continue
-            device_pattern, flat = pattern.to(part.device, part.dtype), torch.empty_like(part).reshape(-1)
+            device_pattern = pattern.to(part.device, part.dtype)
+            flat = torch.empty_like(part).reshape(-1)
             num_tiled = flat.numel() // _PERIOD * _PERIOD
             flat[:num_tiled].view(-1, _PERIOD).copy_(device_pattern)
             flat[num_tiled:].copy_(device_pattern[: flat.numel() - num_tiled])
@@ -90,7 +91,8 @@ def use_probe_weights(model: nn.Module) -> Iterator[None]:
 def recheck(trainer: AnyTrainer, engine: Engine, index: int) -> None:
     """Recompute another group's microbatch and record only its gradient hash, to detect silent data corruption."""
     assert engine.plan is not None
-    backward, buffers = trainer._outlast_engine.backward, trainer._outlast_engine.buffers
+    backward = trainer._outlast_engine.backward
+    buffers = trainer._outlast_engine.buffers
     is_wrong = True
     while is_wrong:  # at most twice, because `verify` disables the hooks that made it wrong
         with _preserving_buffers_and_rng(trainer.model), buffers.recording(is_discarded=True), backward.hashing():

@@ -60,7 +60,8 @@ def run_rank(config: Config, incarnation: str, may_have_threads: Callable[[], No
         done = ranks.by_first(partial(checkpoint_files.confirmed_end, run_dir, config.checkpoint), nullcontext)
         done = ranks.first(done)
         if done and not _should_continue(trainer, done):
-            code, reason = EXIT_OK, _report_finished(trainer, ranks, run_dir, done["step"])
+            reason = _report_finished(trainer, ranks, run_dir, done["step"])
+            code = EXIT_OK
         else:
             code, reason = _train(trainer, ranks, config)
         ranks.close()
@@ -72,11 +73,13 @@ def run_rank(config: Config, incarnation: str, may_have_threads: Callable[[], No
         if trainer is None or not trainer.stopping:
             raise
         hurried = HurriedError(trainer.step, checkpoint_files.newest_unverified_step(trainer.run_dir))
-        code, reason = hurried.exit_code, str(hurried)
+        code = hurried.exit_code
+        reason = str(hurried)
         report_exit(reason, code)
     except RuntimeError as e:
         if is_collective_error(e):
-            code, reason = EXIT_FAILED, f"{PEER_FAILED}: {first_line(e)}"
+            reason = f"{PEER_FAILED}: {first_line(e)}"
+            code = EXIT_FAILED
         elif reason := nondeterminism_message(e):
             code = EXIT_REFUSED
         else:

@@ -29,7 +29,9 @@ class TrainerState:
     """Exposes a `Trainer`'s weights, optimizer state and any extra tensors of its `state()` to the engine."""
 
     def __init__(self, trainer: AnyTrainer, engine: Engine, code_check: CodeCheck, has_builtin_optimizer: bool) -> None:
-        self._trainer, self._engine, self._code_check = trainer, engine, code_check
+        self._trainer = trainer
+        self._engine = engine
+        self._code_check = code_check
         if has_builtin_optimizer:
             init_optimizer_state(trainer.optimizer)
         self._wrapper = TrainerOptimizer(trainer.optimizer, trainer.model) if has_builtin_optimizer else self._wrap()
@@ -59,7 +61,8 @@ class TrainerState:
         self.optimizer.load(with_outer_state(stored, self._engine.sync.outer_tensors()), self._trainer.room())
 
     def metadata(self) -> dict[str, Any]:
-        losses, ranges = self._trainer.evaluator.losses, self._trainer.sums.ranges.state_dict()
+        losses = self._trainer.evaluator.losses
+        ranges = self._trainer.sums.ranges.state_dict()
         return {"losses": losses, "ranges": ranges, **self._code_check.metadata()}
 
     def replay_metadata(self) -> dict[str, Any]:
@@ -71,7 +74,8 @@ class TrainerState:
         self._code_check.adopt(metadata)
 
     def fingerprint(self) -> dict[str, Any]:
-        trainer, data = self._trainer, self._trainer.data_facts()
+        trainer = self._trainer
+        data = self._trainer.data_facts()
         if type(trainer).batch.__module__ == "outlast.trainer.base" and not trainer._outlast_engine.identifies_corpus:
             raise _missing_overrides(trainer, "data_facts", ["batch"])
         return {
@@ -85,7 +89,8 @@ class TrainerState:
 
     def digest(self) -> str:
         engine = self._engine
-        tensors, num_ranks = engine.replicated_tensors(), engine.coordinator.num_exchanging_ranks
+        tensors = engine.replicated_tensors()
+        num_ranks = engine.coordinator.num_exchanging_ranks
         return group_digest(tensors, engine.ranks, num_ranks, device_independent=not engine.sync.is_synchronous)
 
 
@@ -95,7 +100,8 @@ class TrainerWorkload(Workload):
     warms_up = True
 
     def __init__(self, trainer: AnyTrainer, engine: Engine) -> None:
-        self.trainer, self._engine = trainer, engine
+        self.trainer = trainer
+        self._engine = engine
         config: Config = trainer.config
         self.spec = WorkSpec(
             microbatches=trainer.units,

@@ -54,8 +54,12 @@ class DaemonThreadPool:
     """Runs calls in idle threads, or in new ones up to a limit. Unlike an executor's, they never delay an exit."""
 
     def __init__(self, name: str, max_workers: float = math.inf) -> None:
-        self._name, self._max_workers, self._idle, self._num_threads = name, max_workers, list[None](), 0
-        self._calls, self._lock = SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None](), threading.Lock()
+        self._name = name
+        self._max_workers = max_workers
+        self._idle = list[None]()
+        self._num_threads = 0
+        self._calls = SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None]()
+        self._lock = threading.Lock()
 
     def submit(self, call: Callable[..., T], *args: Any) -> Future[T]:
         """Start a call, or queue it if the most threads are busy. Thread-safe.

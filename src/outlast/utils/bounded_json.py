@@ -70,7 +70,8 @@ def read_bytes(file: Path, max_bytes: int = MAX_BYTES) -> bytes:
     with file.open("rb") as f:
         if file.stat().st_size > max_bytes:
             raise _too_large(max_bytes)
-        blocks, size = [], 0
+        blocks = []
+        size = 0
         while block := f.read(1 << 20):  # a device or a pipe reports no size
             blocks.append(block)
             if (size := size + len(block)) > max_bytes:
@@ -87,7 +88,8 @@ def read_user_text(file: Path, max_chars: int = MAX_TEXT_CHARS, newline: str | N
     """
     from outlast.utils.text_io import open_text  # most ranks read no such file
 
-    blocks, size = [], 0
+    blocks = []
+    size = 0
     with open_text(file, newline=newline) as f:
         while block := f.read(1 << 20):
             blocks.append(block)

@@ -10,7 +10,8 @@ class DictContents:
     """The keys and values of some dictionaries at one moment. They are compared by identity, without a Python loop."""
 
     def __init__(self, dicts: Sequence[Mapping[Any, Any]]) -> None:
-        self._lengths, self._members = [*map(len, dicts)], [*_members(dicts)]
+        self._lengths = [*map(len, dicts)]
+        self._members = [*_members(dicts)]
 
     def matches(self, dicts: Sequence[Mapping[Any, Any]]) -> bool:
         """Return whether some dictionaries hold these very objects, in the same order."""

@@ -61,7 +61,8 @@ class Heartbeat:
     """
 
     def __init__(self, file: Path, on_missing: Callable[[], None] = lambda: None) -> None:
-        self._file, self._on_missing = file.absolute(), on_missing
+        self._file = file.absolute()
+        self._on_missing = on_missing
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -151,7 +152,8 @@ def apparent_age_s(file: Path) -> float:
 
     The value is off by the difference between two hosts' clocks on some file systems, and can be negative.
     """
-    heartbeat, now = last_heartbeat(file), time.time()
+    heartbeat = last_heartbeat(file)
+    now = time.time()
     if heartbeat is None:
         return 0.0
     probe = file.with_name(f".clock-{secrets.token_hex(8)}")

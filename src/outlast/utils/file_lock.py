@@ -20,7 +20,8 @@ def file_lock(path: Path, timeout_s: float, is_shared: bool = False) -> Iterator
     """
     import fcntl  # not at the top: commands that run on Windows import this module
 
-    deadline, is_held = time.monotonic() + timeout_s, True
+    deadline = time.monotonic() + timeout_s
+    is_held = True
     with path.open("w") as file:
         while True:
             try:

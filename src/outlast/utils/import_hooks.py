@@ -33,7 +33,8 @@ class _Finder:
     """An import hook that runs a callback right after one named module has been imported."""
 
     def __init__(self, name: str, callback: Callable[[ModuleType], None]) -> None:
-        self._name, self._callback = name, callback
+        self._name = name
+        self._callback = callback
         self._searching = False
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:

@@ -32,7 +32,8 @@ def require_library(name: str, feature: str, oldest: str = "") -> None:
     Raises:
         ConfigError: The library is missing, too old or too new.
     """
-    oldest, unsupported = oldest or OLDEST_TESTED.get(name, ""), FIRST_UNSUPPORTED.get(name, "")
+    oldest = oldest or OLDEST_TESTED.get(name, "")
+    unsupported = FIRST_UNSUPPORTED.get(name, "")
     requirement = f"{name}>={oldest}" if oldest else name
     if unsupported:
         requirement += f",<{unsupported}"

@@ -10,7 +10,8 @@ from typing import Any
 def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
     """Context manager that overrides an attribute of a module, a class or a single object."""
     members = vars(owner)  # written directly if possible, since `nn.Module` and properties intercept `setattr`
-    is_class, originals = isinstance(owner, type), [members[name]] if name in members else []
+    is_class = isinstance(owner, type)
+    originals = [members[name]] if name in members else []
     assign = partial(setattr, owner) if is_class else members.__setitem__
     assign(name, value)
     try:

@@ -127,7 +127,9 @@ def _read_stat(pid: int) -> tuple[bool, str]:
     """Return whether all threads of a process have exited, and its start time. See proc_pid_stat(5)."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].decode().split()
-        state, num_threads, started = fields[0], int(fields[17]), fields[19]
+        state = fields[0]
+        num_threads = int(fields[17])
+        started = fields[19]
     except (OSError, IndexError, ValueError):
         return False, ""
     return state in ("Z", "X") and num_threads <= 1, started

@@ -127,7 +127,8 @@ class SchedulerTask:
         if "SLURM_JOB_ID" in os.environ and "SLURM_STEP_ID" not in os.environ:
             return None  # a batch script is a single process, although SLURM_NTASKS counts all tasks of its job
         for starter, size, rank, job in _SCHEDULERS:
-            count, number = os.environ.get(size, ""), os.environ.get(rank, "")
+            count = os.environ.get(size, "")
+            number = os.environ.get(rank, "")
             if count.isdigit() and number.isdigit() and int(count) > 1:
                 return cls(starter, size, int(count), int(number), " ".join(os.environ.get(n, "") for n in job))
         return None

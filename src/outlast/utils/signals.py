@@ -81,7 +81,8 @@ class SignalRelay:
     installed: ClassVar["SignalRelay | None"] = None
 
     def __init__(self, has_finished: Callable[[], bool] = lambda: False) -> None:
-        self._has_finished, self._pid = has_finished, os.getpid()
+        self._has_finished = has_finished
+        self._pid = os.getpid()
         self.thread: threading.Thread | None = None
         """The thread that last subscribed."""
         self._handler: Handler | None = None
@@ -107,7 +108,8 @@ class SignalRelay:
 
     def subscribe(self, handler: Handler) -> Callable[[], None]:
         """Relay stop signals to a handler of the calling thread, and return a function that unsubscribes it."""
-        self.thread, self._handler = threading.current_thread(), handler
+        self.thread = threading.current_thread()
+        self._handler = handler
 
         def unsubscribe() -> None:
             self._handler = None
@@ -224,7 +226,9 @@ def install_graceful_stop(token: StopToken) -> Callable[[], None]:
     Returns:
         A function that restores the previous handlers.
     """
-    key_presses, announced, pid = KeyPressTracker(), False, os.getpid()
+    key_presses = KeyPressTracker()
+    pid = os.getpid()
+    announced = False
 
     def stop(number: int, frame: FrameType | None) -> None:
         nonlocal announced

@@ -185,7 +185,8 @@ def address_of(interface: str) -> str:
     Raises:
         ConfigError: An interface doesn't exist or has no address.
     """
-    addresses_by_interface, names = interfaces(), interface.split(",")
+    addresses_by_interface = interfaces()
+    names = interface.split(",")
     if missing := [name for name in names if name not in addresses_by_interface]:
         available = ", ".join(f"{name} ({', '.join(addresses)})" for name, addresses in addresses_by_interface.items())
         raise ConfigError(
@@ -207,7 +208,8 @@ def candidate_addresses() -> dict[str, str]:
     found = {address: name for name, addresses in interfaces().items() for address in addresses}
 
     def order(address: str) -> tuple[bool, int, bool]:
-        name, is_link_local = found[address], ipaddress.ip_address(address).is_link_local
+        name = found[address]
+        is_link_local = ipaddress.ip_address(address).is_link_local
         return is_link_local, [*default, name].index(name), Path("/sys/class/net", name, "bridge").exists()
 
     return {address: found[address] for address in sorted(found, key=order) if not is_loopback(address)}

@@ -49,7 +49,8 @@ def find_class(name: str, base: type, is_allowed: Callable[[type], bool]) -> Any
 
 def defined_classes() -> set[int]:
     """Return the ids of all classes that exist now."""
-    ids, pending = set[int](), list[type]([object])
+    ids = set[int]()
+    pending = list[type]([object])
     while pending:
         new = [kind for kind in type.__subclasses__(pending.pop()) if id(kind) not in ids]
         ids.update(map(id, new))

@@ -58,7 +58,8 @@ class Program:
         Raises:
             ConfigError: There is no such file, or it isn't written in Python.
         """
-        name, expected = self.target, "expected a Python script or an installed Python command"
+        name = self.target
+        expected = "expected a Python script or an installed Python command"
         if not (file := Path(name)).is_file():
             file = Path(shutil.which(name, path=sysconfig.get_path("scripts")) or shutil.which(name) or "")
         if not file.is_file():
@@ -154,7 +155,9 @@ def running_program() -> tuple[Program | None, str]:
 
     The program is None in a notebook, in an interactive session and with `python -c`.
     """
-    main, args, directory = vars(sys.modules["__main__"]), _started["args"], _started["directory"]
+    main = vars(sys.modules["__main__"])
+    args = _started["args"]
+    directory = _started["directory"]
     if program := _started["program"]:
         if not program.module_root:
             program = replace(program, target=str(Path(directory, program.target)))
@@ -189,7 +192,8 @@ def split_program(
         ConfigError: `-m` has no value, or both a module and a script are named.
     """
     separator = args.index("--") if "--" in args else len(args)
-    options, program_args = list(args[:separator]), tuple(args[separator + 1 :])
+    options = list(args[:separator])
+    program_args = tuple(args[separator + 1 :])
     module = _pop_module(options)
     script = next((arg for arg in options if arg.endswith(".py") and not arg.startswith("-")), None)
     if is_first and options and not options[0].startswith("-"):

@@ -17,7 +17,8 @@ _LIBRARIES = {
 def imported_user_files() -> list[Path]:
     """Return the files of the main module and of the other imported modules that aren't installed."""
     modules = {"__main__": sys.modules.get("__main__"), **sys.modules}
-    found, search_path = list[Path](), tuple(sys.path[1:])
+    found = list[Path]()
+    search_path = tuple(sys.path[1:])
     for name, module in modules.items():
         if _is_library(name) or not (file := _file_of(module)):
             continue

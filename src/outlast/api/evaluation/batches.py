@@ -25,7 +25,8 @@ class EvaluationBatches:
     """
 
     def __init__(self, reader: PlannedReader, order: Sequence[Any], seed: int) -> None:
-        self._reader, is_batch = reader, reader.loader.batch_sampler is not None
+        self._reader = reader
+        is_batch = reader.loader.batch_sampler is not None
         self._requests = [BatchRequest(derive_seed(seed, i), indices, is_batch) for i, indices in enumerate(order)]
         self._checked_requests = [request._replace(checked_epoch=0) for request in self._requests]
 

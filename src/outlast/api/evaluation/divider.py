@@ -107,7 +107,9 @@ class EvaluationDivider:
     """
 
     def __init__(self, loop: CustomLoop, sequence: StepSequence, notify: Callable[[str], None]) -> None:
-        self._loop, self._sequence, self._notify = loop, sequence, notify
+        self._loop = loop
+        self._sequence = sequence
+        self._notify = notify
         self._outer_code = {frame.f_code for frame, _ in traceback.walk_stack(None)}
         engine = loop.engine
         has_failed = engine.ranks.any((engine.run_dir / UNDIVIDED_MARKER).exists())
@@ -131,7 +133,8 @@ class EvaluationDivider:
 
     def batches(self, work: EvaluationWork) -> tuple[int, Generator[ComputedBatch | PendingBatch]]:
         """Begin an evaluation. Return the number of its batches, and a generator of them that the caller closes."""
-        step, order = self._sequence.current, draw_order(work.loader, work.limit)
+        step = self._sequence.current
+        order = draw_order(work.loader, work.limit)
         assert step is not None
         # Unlike the RNG's state, its seed doesn't depend on what only the leader has drawn. A script may have set it.
         identity = hash_batch([torch.initial_seed(), work.label, order])
@@ -146,8 +149,10 @@ class EvaluationDivider:
     def _generate(
         self, work: EvaluationWork, order: Sequence[Any], seed: int, name: str
     ) -> Generator[ComputedBatch | PendingBatch]:
-        experience, reader = self._experience[work.label], self._reader(work)
-        batches, workers = EvaluationBatches(reader, order, seed), self._workers()
+        experience = self._experience[work.label]
+        reader = self._reader(work)
+        batches = EvaluationBatches(reader, order, seed)
+        workers = self._workers()
         windows = EvaluationWindows(len(batches), workers.count)
         windows.lasting_obstacle = work.obstacle or experience.lasting_obstacle
         try:
@@ -168,7 +173,8 @@ class EvaluationDivider:
         return experience.reader
 
     def _workers(self) -> Workers:
-        engine, step = self._loop.engine, self._sequence.current
+        engine = self._loop.engine
+        step = self._sequence.current
         assert step is not None
         if step.is_replaced or self._sequence.is_stopping or not self._is_enabled:
             return Workers()

@@ -50,8 +50,10 @@ class PlannedReader:
     """
 
     def __init__(self, loader: "DataLoader[Any]") -> None:
-        self.loader, self._batches = loader, _SeededBatches(loader)
-        self._plan, self._pending = list[BatchRequest](), deque[BatchRequest]()
+        self.loader = loader
+        self._batches = _SeededBatches(loader)
+        self._plan = list[BatchRequest]()
+        self._pending = deque[BatchRequest]()
         self._workers: Any = None
         self._iterator: Any = None
 
@@ -70,7 +72,8 @@ class PlannedReader:
     def _begin(self, plan: list[BatchRequest]) -> None:
         from outlast.data.loader_workers import process_options, start_workers  # only a loader with workers needs them
 
-        self._plan[:], self._pending = plan, deque(plan)
+        self._pending = deque(plan)
+        self._plan[:] = plan
         if self._workers is None:
             options: dict[str, Any] = {**worker_options(self.loader), "persistent_workers": True}
             options |= process_options(self.loader.multiprocessing_context, self.loader.worker_init_fn)
@@ -91,8 +94,10 @@ class _SeededBatches(Dataset[LoadedBatch]):
     """Returns the collated batch for a request, in this process or as a worker's dataset."""
 
     def __init__(self, loader: "DataLoader[Any]") -> None:
-        self.dataset, self._collate_fn = loader.dataset, loader.collate_fn
-        self._generators, self._check = PrivateGenerators(self.dataset, self._collate_fn), ReadCheck()
+        self.dataset = loader.dataset
+        self._collate_fn = loader.collate_fn
+        self._generators = PrivateGenerators(self.dataset, self._collate_fn)
+        self._check = ReadCheck()
 
     def __getitem__(self, request: BatchRequest) -> LoadedBatch:
         load = partial(load_batch, self.dataset, self._collate_fn, request)

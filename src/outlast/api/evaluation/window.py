@@ -52,8 +52,12 @@ class Window:
         blocks: Sequence[range],
         hidden_lists: set[str],
     ) -> None:
-        self._coordinator, self._work, self._batches = loop.engine.coordinator, work, batches
-        self._workers, self._blocks, self._hidden_lists = workers, blocks, hidden_lists
+        self._coordinator = loop.engine.coordinator
+        self._work = work
+        self._batches = batches
+        self._workers = workers
+        self._blocks = blocks
+        self._hidden_lists = hidden_lists
         self._ranks = Ranks() if workers.are_ranks else loop.engine.ranks
         """The ranks that run each batch together."""
         self._expected = [index for block in blocks[workers.position :: workers.count] for index in block]
@@ -63,7 +67,10 @@ class Window:
         self._guard = OutputGuard(self._watch.resources, is_sharded=self._ranks.size > 1)
         self._marker = loop.engine.run_dir / UNDIVIDED_MARKER
         self._first_record: bytes | None = None
-        self._num_computed, self._num_bytes, self._compute_s, self._check_s = 0, 0, 0.0, 0.0
+        self._num_computed = 0
+        self._num_bytes = 0
+        self._compute_s = 0.0
+        self._check_s = 0.0
 
     def try_first(self) -> BlockResult:
         """Compute the window's first batch, to find obstacles while it is harmless if they can't be undone.
@@ -84,7 +91,9 @@ class Window:
 
     def divide(self, name: str) -> list[BlockResult]:
         """Compute blocks until the results of all have arrived, and return those. `name` identifies the evaluation."""
-        blocks, encoded, results = self._blocks, dict[int, bytes](), dict[int, BlockResult]()
+        blocks = self._blocks
+        encoded = dict[int, bytes]()
+        results = dict[int, BlockResult]()
         name = f"{name} {blocks[0].start}:{blocks[-1].stop}"
         with closing(self._coordinator.divide(name, len(blocks), encoded, self._workers)) as claimed:
             for item in claimed:
@@ -121,13 +130,17 @@ class Window:
 
     def _compute_batches(self, block: range) -> BlockResult:
         """Compute a block's batches up to its first obstacle, or until it has used its part of the window's memory."""
-        records, free_bytes = list[bytes](), WINDOW_BYTES // len(self._blocks)
+        records = list[bytes]()
+        free_bytes = WINDOW_BYTES // len(self._blocks)
         for index in block:
-            record, obstacle, is_lasting = b"", "", False
+            record = b""
+            obstacle = ""
+            is_lasting = False
             try:
                 record = self._compute_batch(index, block)
             except Obstacle as e:
-                obstacle, is_lasting = str(e), isinstance(e, SequentialData)
+                obstacle = str(e)
+                is_lasting = isinstance(e, SequentialData)
             except Exception as e:  # a real error is raised again when it is the batch's turn
                 obstacle = f"a batch raises {type(e).__name__} if it is computed out of order"
             if obstacle := max(self._ranks.all(obstacle)):
@@ -157,7 +170,8 @@ class Window:
         if record.obstacle:
             raise Obstacle(f"{record.obstacle} can't be sent to other groups")
         encoded = encode_batch(record)
-        self._num_computed, self._num_bytes = self._num_computed + 1, self._num_bytes + len(encoded)
+        self._num_computed += 1
+        self._num_bytes = self._num_bytes + len(encoded)
         self._compute_s += time.perf_counter() - started_at
         return encoded
 

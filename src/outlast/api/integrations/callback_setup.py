@@ -38,7 +38,9 @@ class SetupHook:
     def __init__(self, handler: Any, event: str, record: Path) -> None:
         labels = unique_labels([type(callback).__name__ for callback in handler.callbacks])
         self.callbacks: dict[str, Any] = dict(zip(labels, handler.callbacks, strict=True))
-        self._event, self._record, self.effects = event, record, dict[str, dict[str, str]]()
+        self._event = event
+        self._record = record
+        self.effects = dict[str, dict[str, str]]()
 
     def first_effects(self, is_main: bool = False) -> dict[str, dict[str, str]]:
         """Return the `effects` of the first main process, if there has been one. With `is_main`, this may be it."""
@@ -78,7 +80,8 @@ def _visible_to(hook: Any, callback: Any) -> dict[str, Any]:
 
 def initialize_once(records: Path, module: Any) -> None:
     """Make later processes followers in each `on_init_end` that has left nothing in the first main process."""
-    original, count = module.CallbackHandler.on_init_end, itertools.count()
+    original = module.CallbackHandler.on_init_end
+    count = itertools.count()
 
     @functools.wraps(original)
     def on_init_end(handler: Any, args: Any, state: Any, *rest: Any, **kwargs: Any) -> Any:

@@ -38,7 +38,9 @@ class FoldingPolicy:
     ) -> None:
         if requested not in (True, False, None):
             raise ConfigError(f"survive(…, {OPTION}={requested!r}): expected True, False or None")
-        self.is_forced, self._model, self._find_obstacle = bool(requested), model, find_obstacle
+        self.is_forced = bool(requested)
+        self._model = model
+        self._find_obstacle = find_obstacle
         is_wanted = not _is_small(model, num_microbatches) if requested is None else bool(requested)
         # The ranks of a sharded model must agree, even if a script adds a callback on only one of them.
         self.is_enabled = is_wanted and (is_sharded(model) or self.is_safe())

@@ -52,7 +52,8 @@ def _mixin_attributes(mixed: type) -> set[str]:
 
 def _reduce_without_mixins(instance: Any) -> tuple[Any, ...]:
     """Tell `copy` and `pickle` how to rebuild an object with its original class and attributes."""
-    kind, state = type(instance), instance.__getstate__()
+    kind = type(instance)
+    state = instance.__getstate__()
     while vars(kind).get("__reduce__") is _reduce_without_mixins:
         added = _mixin_attributes(kind)
         if isinstance(state, dict):

@@ -30,7 +30,8 @@ def may_reopen(context: TrainingContext) -> bool:
     Raises:
         StorageError: The store can't be read.
     """
-    plan, run_dir = context.plan, context.run_dir
+    plan = context.plan
+    run_dir = context.run_dir
     if not run_dir or context.is_replay:
         return True
     if outputs := plan.outputs:

@@ -42,7 +42,8 @@ class Experiment:
         config = with_values(launch_context.config, decision.values)
         model = model.module if isinstance(model, DistributedDataParallel) else model
         make = partial(experiment_fingerprint, config, microbatches, seed, model, others, INTEGRATION)
-        self._fingerprint, self._rehashed = make(), cache(make)
+        self._fingerprint = make()
+        self._rehashed = cache(make)
         for on_gpu in (False, True) if is_sharded(model) else ():  # a single rank may call `differences`
             self._rehashed(on_gpu)
         self._random_init = None if UnseededResume.has_run else RandomInit.of(model, others, INTEGRATION.hashes_data)
@@ -78,13 +79,15 @@ def skip_finished_runs(first: Path, options: dict[str, Any], differences_in: Cal
         options: The arguments of `outlast.run`. Their `store` is changed to that of the returned run.
         differences_in: Returns how a directory's run differs from this one, as `Experiment.differences` does.
     """
-    number, run_dir = 1, first
+    number = 1
+    run_dir = first
     while not launch_context.is_launched and run_dir.resolve() in launch_context.finished_dirs:
         following = Path(training_location(first, number + 1))
         is_longer = checkpoint_files.newest_unverified_step(run_dir) > options["steps"] and "load_step" not in options
         if not (is_longer or differences_in(run_dir) or differences_in(following) == {}):
             break
-        number, run_dir = number + 1, following
+        number += 1
+        run_dir = following
     if number > 1:
         options["store"] = training_location(options.get("store", ""), number)
     return run_dir

@@ -64,7 +64,8 @@ def starting_checkpoint(run_dir: Path, store: str, requested: str | None, is_rep
 def _choose(run_dir: Path, store: str, requested: str | None, has_begun: bool) -> StartingCheckpoint:
     """Put the run's starting point into its directory, in place of one that a rejected launch has left."""
     directory = run_dir / LOCAL_DIR
-    local, stored = StartingCheckpoint.read(directory), None
+    local = StartingCheckpoint.read(directory)
+    stored = None
     if has_begun:
         if local:
             return local
@@ -115,7 +116,8 @@ def _fetch(stored: StartingCheckpoint, staged: Path, store: str, requested: str 
 def _wait_for_upload(stored: StartingCheckpoint, store: str) -> None:
     """Wait until a store has a run's starting point, which is uploaded before the run's first checkpoint."""
     has_checkpoints = bool(read_with_retries(store, CheckpointStore(store).steps))
-    deadline, has_waited = time.monotonic() + (0.0 if has_checkpoints else UPLOAD_WAIT_S), False
+    deadline = time.monotonic() + (0.0 if has_checkpoints else UPLOAD_WAIT_S)
+    has_waited = False
     while missing := read_with_retries(store, lambda: stored.missing_from(store)):
         if time.monotonic() >= deadline:
             raise StorageError(

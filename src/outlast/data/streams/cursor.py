@@ -51,11 +51,14 @@ class StreamCursor:
         self._reader = reader
         self.counters = StreamCounters()
         self._pass: Generator[Any, None, None] | None = None
-        self._epoch, self._marked_epoch = -1, -1
+        self._epoch = -1
+        self._marked_epoch = -1
         self._index, self._hash = 0, 0  # of the window's start
         self._window = deque[Entry]()
-        self._end_hash, self._has_ended = 0, False
-        self._first_hashes, self._check = dict[int, int](), None
+        self._end_hash = 0
+        self._has_ended = False
+        self._first_hashes = dict[int, int]()
+        self._check = None
 
     def look(self, at: StreamPosition, count: int) -> list[Entry]:
         """Return the `count` batches after a position, or fewer if the epoch ends.
@@ -205,7 +208,10 @@ class StreamCursor:
     def _open(self, start: Snapshot) -> None:
         self._close_pass()
         self._pass = self._reader.read(start.epoch, start.workers)
-        self._epoch, self._index, self._hash, self._end_hash = start.epoch, start.num_batches, start.hash, start.hash
+        self._epoch = start.epoch
+        self._index = start.num_batches
+        self._hash = start.hash
+        self._end_hash = start.hash
 
     def _pull(self, keeps: bool) -> bool:
         """Append the next batch to the window. Return False at the end of the epoch."""
@@ -226,15 +232,18 @@ class StreamCursor:
         return True
 
     def _drop(self) -> None:
-        self._index, self._hash = self._index + 1, extend_hash(self._hash, self._window.popleft().hash)
+        self._index += 1
+        self._hash = extend_hash(self._hash, self._window.popleft().hash)
 
     def _close_pass(self) -> None:
         if self._pass:
             self._pass.close()
-        self._pass, self._has_ended = None, False
+        self._pass = None
+        self._has_ended = False
         self._window.clear()
 
     def _reset(self) -> None:
         self._close_pass()
         self._reader.reset()
-        self._epoch, self._index = -1, 0
+        self._epoch = -1
+        self._index = 0

@@ -73,7 +73,8 @@ def hash_attributes(dataset: Any, stages: bool = False) -> int | None:
 
 def reachable(*roots: Any, children: Children | None = None) -> Iterator[tuple[str, Any]]:
     """Yield the nearest objects that the roots refer to through attributes, items and closures, with their paths."""
-    pending, seen = deque((str(i), root) for i, root in enumerate(roots)), {id(root) for root in roots}
+    pending = deque((str(i), root) for i, root in enumerate(roots))
+    seen = {id(root) for root in roots}
     for _ in range(MAX_OBJECTS):
         if not pending:
             return

@@ -81,7 +81,8 @@ class StreamPosition:
     @classmethod
     def from_state_dict(cls, state: Mapping[str, Any]) -> "StreamPosition":
         """Rebuild a position. Its tensors are copied, because they may be receive buffers."""
-        snapshots, carried = tuple(t.clone() for t in state["snapshots"]), tuple(map(tuple, state["carried"]))
+        snapshots = tuple(t.clone() for t in state["snapshots"])
+        carried = tuple(map(tuple, state["carried"]))
         counters = {name: state[name] for name in ("epoch", "index", "hash", "requests")}
         return cls(**counters, snapshots=snapshots, carried=carried, first_hash=state.get("first_hash", 0))
 

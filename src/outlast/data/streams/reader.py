@@ -47,7 +47,9 @@ class StreamReader:
     """Whether this process has started the check of a stream, which only its first one gets."""
 
     def __init__(self, stream: Stream, seed: int, options: Mapping[str, Any]) -> None:
-        self._stream, self._seed, dataset = stream, seed, stream.dataset
+        self._stream = stream
+        self._seed = seed
+        dataset = stream.dataset
         self.name = type(dataset).__name__
         self.num_workers: int = options.get("num_workers", 0)
         has_epochs = hasattr(dataset, "set_epoch")
@@ -83,11 +85,14 @@ class StreamReader:
             start: States that an earlier pass yielded. By default the pass starts at the beginning.
         """
         states = list(start or [WorkerState()] * max(1, self.num_workers))
-        counts, self._changed = [state.num_batches for state in states], {}
-        seed, read = derive_seed(self._seed, epoch), self._read_workers if self.num_workers else self._read_here
+        counts = [state.num_batches for state in states]
+        self._changed = {}
+        seed = derive_seed(self._seed, epoch)
+        read = self._read_workers if self.num_workers else self._read_here
         with closing(read(seed, list(states))) as outputs:
             for output in outputs:
-                i, self._changed[output.worker] = output.worker, output.has_changed
+                i = output.worker
+                self._changed[output.worker] = output.has_changed
                 if output.is_end:
                     states[i] = states[i]._replace(is_finished=True)
                     continue
@@ -97,7 +102,8 @@ class StreamReader:
                     for state, count in zip(states, counts, strict=True)
                 )
                 before = list(states) if is_aligned and counts[i] else None
-                counts[i], states[i] = counts[i] + 1, output.state or states[i]
+                counts[i] = counts[i] + 1
+                states[i] = output.state or states[i]
                 if output.problem:
                     self.warn_of_replay(f"can't be saved ({output.problem})")
                 yield output.batch, before
@@ -113,7 +119,8 @@ class StreamReader:
         """Remember the state of the dataset and of its generators, for `reset`."""
         if self.num_workers:
             return
-        dataset, states = self._stream.dataset, []
+        dataset = self._stream.dataset
+        states = []
         if is_stateful(dataset) and not is_hf_stream(dataset):
             with isolated_rng(), suppress(Exception):  # some have no state before their first pass
                 states = [deepcopy(dataset.state_dict())]
@@ -146,7 +153,8 @@ class StreamReader:
             outputs._shutdown_workers()  # DataLoader has no public way to do so
 
     def _read_here(self, seed: int, start: list[WorkerState]) -> Generator[WorkerOutput, None, None]:
-        states, output = None, None
+        states = None
+        output = None
         with closing(read_pass(self._stream, 0, start[0])) as outputs:
             while not (output and output.is_end):
                 with isolated_rng():
@@ -171,7 +179,8 @@ class StreamReader:
     def _new_loader(self, seed: int, start: list[WorkerState]) -> "DataLoader[Any]":
         dataset = _WorkerDataset(self._stream, start, self._is_persistent)
         shield_loader_workers(dataset)
-        context, init_fn = self._options["multiprocessing_context"], self._options["worker_init_fn"]
+        context = self._options["multiprocessing_context"]
+        init_fn = self._options["worker_init_fn"]
         options = self._options | process_options(context, init_fn)
         generator = torch.Generator().manual_seed(self._seed if self._is_persistent else seed)
         return DataLoader(dataset, batch_size=None, collate_fn=identity, generator=generator, **options)
@@ -181,7 +190,9 @@ class _WorkerDataset(IterableDataset[WorkerOutput]):
     """The dataset of a worker process: iterating over it makes one pass over the user's dataset."""
 
     def __init__(self, stream: Stream, start: list[WorkerState], is_persistent: bool) -> None:
-        self._stream, self._start, self._is_persistent = stream, start, is_persistent
+        self._stream = stream
+        self._start = start
+        self._is_persistent = is_persistent
         self.dataset = stream.dataset
         self.seed = torch.zeros(1, dtype=torch.int64, device=CPU).share_memory_()
 

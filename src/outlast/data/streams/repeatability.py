@@ -55,7 +55,8 @@ def _compare(stream: Stream, options: Mapping[str, Any], parent: int) -> NoRetur
     """Hash the first batch in a further fork and then in this one, so that only one shuffle buffer exists at a time."""
     try:
         _isolate(parent)
-        (reading, writing), parent = os.pipe(), os.getpid()
+        (reading, writing) = os.pipe()
+        parent = os.getpid()
         if not (child := forking.fork()):
             die_with_parent(parent)
             os.write(writing, _first_hash(stream, options))

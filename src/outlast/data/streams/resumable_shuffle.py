@@ -73,14 +73,18 @@ class ResumableShuffle(library.BufferShuffledExamplesIterable):
         if self._state_dict is None:
             self._init_state_dict()
         state: Any = self._state_dict
-        rng, to_skip, count = copy.deepcopy(self.generator), state["yielded"], 0
+        rng = copy.deepcopy(self.generator)
+        to_skip = state["yielded"]
+        count = 0
         if state["refill"] is not None:
             rng.bit_generator.state, input_state = decode_state(state["refill"])
             self.ex_iterable.load_state_dict(input_state)
             buffer.add_placeholders(self.buffer_size // 2)
         refills = {0: (state["refill"], 0)}  # by number: how to resume there, and the number of outputs before it
         read_by = np.full(buffer.length, -1)  # for each sample in the buffer, the number of the refill that read it
-        inputs, number, is_full = open_input(), 0, True
+        inputs = open_input()
+        number = 0
+        is_full = True
         while is_full:
             is_full = any(buffer.add(item) >= self.buffer_size for item in inputs)
             if not buffer.length:
@@ -95,7 +99,8 @@ class ResumableShuffle(library.BufferShuffledExamplesIterable):
                 if count > to_skip:
                     state.update(refill=oldest, yielded=count - count_before)
                     yield output
-            read_by, number = read_by[order[len(order) - kept :]], number + 1
+            read_by = read_by[order[len(order) - kept :]]
+            number += 1
             refills[number] = encode_state([rng.bit_generator.state, self.ex_iterable.state_dict()]), count
 
 
@@ -128,7 +133,9 @@ class _Tables:
     """A buffer of the rows of (key, Arrow table) pairs."""
 
     def __init__(self) -> None:
-        self._tables, self._key, self.length = list[pa.Table](), None, 0
+        self._tables = list[pa.Table]()
+        self._key = None
+        self.length = 0
 
     def add_placeholders(self, count: int) -> None:
         self.length = count  # the rows are made when the schema is known
@@ -145,7 +152,8 @@ class _Tables:
     def pop(self, order: np.ndarray, count: int) -> list[Any]:
         """Reorder the rows, and remove and return the first `count` as one table."""
         shuffled = pa.concat_tables(self._tables).take(order)
-        self._tables, self.length = [shuffled.slice(count)], self.length - count
+        self._tables = [shuffled.slice(count)]
+        self.length = self.length - count
         return [(self._key, shuffled.slice(0, count))]
 
 

@@ -67,7 +67,10 @@ class SeekableStream:
     """
 
     def __init__(self, reader: StreamReader, saved: SavedPositions, window: int, max_skip: int) -> None:
-        self._cursor, self._saved, self._window, self._max_skip = StreamCursor(reader), saved, window, max_skip
+        self._cursor = StreamCursor(reader)
+        self._saved = saved
+        self._window = window
+        self._max_skip = max_skip
         self._at = StreamPosition()
 
     def read(self, index: int) -> Any | None:

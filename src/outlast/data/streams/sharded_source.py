@@ -54,10 +54,13 @@ class ShardedSource:
         enter: Callable[[int], None],
         end: Literal["last", "first", "never"] = "last",
     ) -> None:
-        self._cursors, self._deliver, self._enter = [StreamCursor(reader) for reader in readers], deliver, enter
+        self._cursors = [StreamCursor(reader) for reader in readers]
+        self._deliver = deliver
+        self._enter = enter
         self._shards = [_Shard(StreamPosition())] * len(readers)
         self._committed = list(self._shards)
-        self._limit, self._end = 1, end
+        self._limit = 1
+        self._end = end
         self._read_at = dict[int, int]()
         """The index at which this process last read each shard that it has open."""
 
@@ -119,7 +122,8 @@ class ShardedSource:
 
     def _plan(self, count: int) -> list[tuple[int, int]]:
         """Return where the next `count` batches are: each one's shard, and its offset from that shard's position."""
-        plan, taken = list[tuple[int, int]](), Counter[int]()
+        plan = list[tuple[int, int]]()
+        taken = Counter[int]()
         for index in range(self._index, self._index + count):
             order = shard_order(index, len(self._shards)) if self._end == "last" else [index % len(self._shards)]
             shard = next((s for s in order if self._end == "never" or self._has(s, taken[s])), None)
@@ -144,7 +148,8 @@ class ShardedSource:
 
     def _read(self, number: int, offset: int) -> tuple[Any, dict[str, Any]]:
         """Return a shard's batch and its record."""
-        at, cursor = self._shards[number].at, self._cursors[number]
+        at = self._shards[number].at
+        cursor = self._cursors[number]
         # With "last", the next step may take all its batches from here, if other shards end.
         ahead = {"last": self._limit, "first": -(-self._limit // len(self._shards)), "never": 0}[self._end]
         count = offset + 1 + ahead

@@ -39,8 +39,11 @@ class StreamedSource:
         deliver: Callable[[Any], Any],
         enter: Callable[[int], None],
     ) -> None:
-        self._reader, self._cursor = reader, StreamCursor(reader)
-        self._length, self._deliver, self._enter = length, deliver, enter
+        self._reader = reader
+        self._cursor = StreamCursor(reader)
+        self._length = length
+        self._deliver = deliver
+        self._enter = enter
         self._committed = self._at = StreamPosition()
 
     @property

@@ -79,25 +79,31 @@ def is_stateful(value: Any) -> bool:
 
 def read_pass(stream: Stream, worker: int, start: WorkerState) -> Generator[WorkerOutput, None, None]:
     """Yield a worker's batches from a saved state on, and then the end. The caller seeds the global generators."""
-    dataset, before = stream.dataset, _fingerprint(stream)
+    dataset = stream.dataset
+    before = _fingerprint(stream)
     if is_hf_stream(dataset):
         from outlast.data.streams.resumable_shuffle import private_copy
 
         dataset = private_copy(dataset)
     try:
         samples = iter(dataset) if start.encoded is None else _resume(stream, dataset, decode_state(start.encoded))
-        saves, interval = is_stateful(dataset) or is_stateful(samples), STATE_INTERVAL
-        generators, has_changed = {}, True
+        saves = is_stateful(dataset) or is_stateful(samples)
+        interval = STATE_INTERVAL
+        generators = {}
+        has_changed = True
         for count, (batch, is_full) in enumerate(_batches(stream, samples), start.num_batches + 1):
             if count == start.num_batches + 1:  # some generators are created on first use
-                generators, has_changed = stream.generators(), _has_changed(stream, before)
-            state, problem = None, ""
+                generators = stream.generators()
+                has_changed = _has_changed(stream, before)
+            state = None
+            problem = ""
             if saves and is_full and count % interval == 0:
                 try:
                     state = WorkerState(count, encoded := _save(dataset, samples, generators))
                     interval = STATE_INTERVAL << (len(encoded) // BYTES_PER_INTERVAL).bit_length()
                 except Exception as e:  # the user's code; replay needs no state
-                    saves, problem = False, f"{type(e).__name__}: {e}"
+                    problem = f"{type(e).__name__}: {e}"
+                    saves = False
             if not start.is_finished:
                 yield WorkerOutput(worker, batch, state=state, has_changed=has_changed, problem=problem)
         yield WorkerOutput(worker, is_end=True, has_changed=_has_changed(stream, before))
@@ -115,9 +121,11 @@ def forget_loaded_states(dataset: Any) -> None:
 
 def _batches(stream: Stream, samples: Iterator[Any]) -> Iterator[tuple[Any, bool]]:
     """Yield each batch, and whether it is full. After a short one, the dataset may have reset its state."""
-    size, kind = stream.batch_size, _DatasetKind.Iterable
+    size = stream.batch_size
+    kind = _DatasetKind.Iterable
     fetcher: Any = _DatasetKind.create_fetcher(kind, (), bool(size), stream.collate_fn, stream.drop_last)
-    fetcher.dataset, fetcher.dataset_iter = stream.dataset, samples
+    fetcher.dataset = stream.dataset
+    fetcher.dataset_iter = samples
     with suppress(StopIteration):
         while True:
             yield fetcher.fetch([None] * size if size else None), not fetcher.ended

@@ -27,13 +27,15 @@ class BatchBuffers:
     """
 
     def __init__(self, recorder: BufferRecorder) -> None:
-        self._recorder, self._roots = recorder, recorder.roots
+        self._recorder = recorder
+        self._roots = recorder.roots
         self._recorder.watches_caches = False  # non-persistent buffers are tracked as attributes
         self.begin_step(has_several_records=False)
 
     def begin_step(self, has_several_records: bool) -> None:
         """Make the present buffers those from which batches are recorded."""
-        self._keeps_initial, self.written = has_several_records, ""
+        self._keeps_initial = has_several_records
+        self.written = ""
         self._initial: Slots = {}
 
     @contextmanager

@@ -37,8 +37,11 @@ class BufferRecorder:
     """For its use as a `MicrobatchHook`, like the `slot` of `recording`."""
 
     def __init__(self, tree: ModuleTree, num_ranks: int, log: Callable[[str], None]) -> None:
-        self.roots, self._tree, warn = tree.roots, tree, functools.cache(log)
-        self._statistics, self._writes = RunningStatistics(num_ranks, warn), BufferWrites(warn)
+        self.roots = tree.roots
+        self._tree = tree
+        warn = functools.cache(log)
+        self._statistics = RunningStatistics(num_ranks, warn)
+        self._writes = BufferWrites(warn)
         self._caches = ChangingCaches(warn)
         self.records_writes = self.watches_caches = True
 
@@ -80,14 +83,18 @@ class ChangingCaches:
     """
 
     def __init__(self, warn: Callable[[str], None]) -> None:
-        self._warn, self._num_microbatches = warn, 0
-        self._written, self._changes, self._reported = set[str](), Counter[str](), set[tuple[type, str]]()
+        self._warn = warn
+        self._num_microbatches = 0
+        self._written = set[str]()
+        self._changes = Counter[str]()
+        self._reported = set[tuple[type, str]]()
 
     @contextmanager
     def watching(self, modules: Mapping[str, nn.Module]) -> Iterator[None]:
         """Context manager for one microbatch. `modules` must list every submodule that has buffers."""
         owners = {prefix: module for prefix, module in modules.items() if module._non_persistent_buffers_set}
-        before, is_due = buffers(owners)[1], self._num_microbatches % CHECK_EVERY < 2
+        before = buffers(owners)[1]
+        is_due = self._num_microbatches % CHECK_EVERY < 2
         self._num_microbatches += 1
         versions = {name: (version_of(t), t.shape) for name, t in before.items() if self._changes[name] < 2}
         hashes = {

@@ -24,7 +24,8 @@ STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 
 _HOOK = "outlast.statistics"
 """The key of our forward pre-hook. A numbered one would make `torch.compile` retrace in every microbatch."""
-_BATCH_NORM, _INSTANCE_NORM = nn.BatchNorm1d.__mro__[1], nn.InstanceNorm1d.__mro__[1]
+_BATCH_NORM = nn.BatchNorm1d.__mro__[1]
+_INSTANCE_NORM = nn.InstanceNorm1d.__mro__[1]
 _CUMULATIVE, _UNKNOWN = -1.0, math.nan
 """Stand-ins for a decay: the layer has `momentum=None`, or its statistics changed without a call of the layer."""
 
@@ -48,13 +49,15 @@ class RunningStatistics:
     """
 
     def __init__(self, num_ranks: int, warn: Callable[[str], None]) -> None:
-        self._warn, self._scratch = warn, ScratchMemory()
+        self._warn = warn
+        self._scratch = ScratchMemory()
         self._calls: dict[int, list[float | None]] = {}
         """The momentum of each training-mode call in the open microbatch, by the layer's id."""
         self._evaluated = set[int]()
 
         def observe(layer: Any, _: object) -> None:  # not a method, which `deepcopy` of the model would follow
-            is_training, counter = layer.training and layer.track_running_stats, layer.num_batches_tracked
+            is_training = layer.training and layer.track_running_stats
+            counter = layer.num_batches_tracked
             if isinstance(layer, nn.SyncBatchNorm) and layer.training and num_ranks > 1:
                 raise UserError(
                     f"SyncBatchNorm ran in training mode on {num_ranks} ranks: expected BatchNorm, because each rank's "
@@ -76,7 +79,8 @@ class RunningStatistics:
     def recording(self, layers: Mapping[str, Any], record: dict[str, Any]) -> Iterator[None]:
         """Context manager for one microbatch, after which `record` holds its statistics, if it changed any."""
         tensors = _tensors(layers)
-        self._calls, self._evaluated = {}, set()
+        self._evaluated = set()
+        self._calls = {}
         with self._scratch.swapped_in(tensors) as committed:
             for layer in layers.values():
                 layer._forward_pre_hooks[_HOOK] = self._observe
@@ -97,7 +101,8 @@ class RunningStatistics:
                     "microbatch: expected running statistics of a fixed shape; change the layer between steps"
                 )
         (before, old_counts), (after, new_counts) = _to_host(committed), _to_host(written)
-        sizes, counts = [len(t) for t in committed[: len(layers)]], new_counts - old_counts
+        sizes = [len(t) for t in committed[: len(layers)]]
+        counts = new_counts - old_counts
         changed = _per_layer((before != after) & ~(np.isnan(before) & np.isnan(after)), sizes) > 0
         if not changed.any() and not counts.any():
             return
@@ -117,8 +122,10 @@ class RunningStatistics:
         Raises:
             UserError: A microbatch assigned statistics that an earlier one had changed.
         """
-        tensors, names = _tensors(layers), list(layers)
-        (current, counts), sizes = _to_host(tensors), [len(t) for t in tensors[: len(layers)]]
+        tensors = _tensors(layers)
+        names = list(layers)
+        (current, counts) = _to_host(tensors)
+        sizes = [len(t) for t in tensors[: len(layers)]]
         for record in records:
             decay, calls, is_changed, was_evaluated, checksums = record["layers"].numpy().T
             has_read = np.isnan(decay) | (was_evaluated > 0)
@@ -147,7 +154,8 @@ class RunningStatistics:
 def _coefficients(decay: Array, calls: Array, counts: Array, sizes: Sequence[int]) -> tuple[Array, Array]:
     """Return each channel's `weight` and `divisor` in the map `(weight * r + offset) / divisor`."""
     is_cumulative = decay == _CUMULATIVE
-    weight, divisor = np.where(is_cumulative, counts, np.nan_to_num(decay)), np.where(is_cumulative, counts + calls, 1)
+    weight = np.where(is_cumulative, counts, np.nan_to_num(decay))
+    divisor = np.where(is_cumulative, counts + calls, 1)
     return np.repeat(weight, sizes), np.repeat(divisor, sizes)
 
 
@@ -189,16 +197,19 @@ def _tensors(layers: Mapping[str, Any]) -> list[Tensor]:
 
 def _to_host(tensors: Sequence[Tensor]) -> tuple[Array, Array]:
     """Return the result of `_tensors` as float64 means and variances of shape [2, channels], and the counters."""
-    split, device = len(tensors) // 3 * 2, tensors[0].device
+    split = len(tensors) // 3 * 2
+    device = tensors[0].device
     if any(t.device != device for t in tensors):
         tensors = [t.to(device) for t in tensors]
     with torch.no_grad(), torch.autocast(device.type, enabled=False):
-        values, counts = torch.cat(list(tensors[:split])).cpu(), torch.stack(list(tensors[split:])).cpu()
+        values = torch.cat(list(tensors[:split])).cpu()
+        counts = torch.stack(list(tensors[split:])).cpu()
     return values.double().view(2, -1).numpy(), counts.long().numpy()
 
 
 def _from_host(tensors: Sequence[Tensor], values: Tensor, counts: Tensor, sizes: list[int]) -> None:
-    split, first = 2 * len(sizes), tensors[0]
+    split = 2 * len(sizes)
+    first = tensors[0]
     dtype = first.dtype if all(t.dtype == first.dtype for t in tensors[:split]) else values.dtype
     targets = [t.data for t in tensors]  # like `batch_norm`, keep the versions, which a pending backward pass checks
     torch._foreach_copy_(targets[:split], values.flatten().to(dtype).to(first.device).split(sizes * 2))  # pyright: ignore[reportPrivateImportUsage]

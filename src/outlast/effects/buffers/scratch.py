@@ -21,7 +21,8 @@ def is_swappable(t: Tensor) -> bool:
 
 def differing(old: Mapping[Key, Tensor | None], new: Mapping[Key, Tensor | None]) -> list[Key]:
     """Return the keys of `old` under which `new` has another shape, dtype or content. Small tensors share a sync."""
-    changed, batches = set[Key](), dict[object, list[tuple[Key, Tensor, Tensor]]]()
+    changed = set[Key]()
+    batches = dict[object, list[tuple[Key, Tensor, Tensor]]]()
     for key, a in old.items():
         b = new.get(key)
         if a is None or b is None or (a.shape, a.dtype, a.device) != (b.shape, b.dtype, b.device):
@@ -75,4 +76,6 @@ class ScratchMemory:
         kinds = dict[object, list[int]]()
         for i, t in enumerate(values):
             kinds.setdefault((t.dtype, t.device), []).append(i)
-        self._layout, self._copies, self._by_kind = layout, [t.clone() for t in values], list(kinds.values())
+        self._copies = [t.clone() for t in values]
+        self._by_kind = list(kinds.values())
+        self._layout = layout

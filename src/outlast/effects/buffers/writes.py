@@ -35,7 +35,9 @@ class BufferWrites:
     """
 
     def __init__(self, warn: Callable[[str], None]) -> None:
-        self._warn, self._scratch, self._has_warned = warn, ScratchMemory(), False
+        self._warn = warn
+        self._scratch = ScratchMemory()
+        self._has_warned = False
 
     @contextmanager
     def recording(
@@ -124,7 +126,8 @@ def _slots(modules: Mapping[str, nn.Module], excluded: Collection[str]) -> Slots
 
 def _split_by_size(slots: Slots) -> tuple[list[Tensor], dict[tuple[str, str], tuple[int, int]]]:
     """Return the distinct buffers that get scratch memory, smallest first, and the versions of the others."""
-    copied, num_bytes = dict[int, Tensor](), 0
+    copied = dict[int, Tensor]()
+    num_bytes = 0
     for t in sorted((t for t in slots.values() if t is not None and is_swappable(t)), key=lambda t: t.nbytes):
         if id(t) not in copied and (num_bytes := num_bytes + t.nbytes) <= MAX_SCRATCH_BYTES:
             copied[id(t)] = t
@@ -159,7 +162,8 @@ def _encode(old: Tensor | None, new: Tensor | None, is_in_place: bool) -> dict[s
 
 def _assign(module: nn.Module, name: str, write: Mapping[str, Any]) -> None:
     """Repeat a write in the microbatch's own manner, in place or by assignment, which matters to tied tensors."""
-    old, new = module._buffers[name], write["values"]
+    old = module._buffers[name]
+    new = write["values"]
     if new is not None:
         new = new.to(new.device if old is None else old.device, copy=True)
     if old is not None and new is not None and "indices" in write:

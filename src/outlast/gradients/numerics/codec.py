@@ -137,7 +137,8 @@ class _ScaledInt(Codec):
 
     def _decode(self, data: Tensor) -> Tensor:
         rows = _as_rows(data, self.num_bytes(self.block))
-        scale, codes = _aligned_copy(rows[:, :SCALE_BYTES]).view(torch.bfloat16), rows[:, SCALE_BYTES:]
+        scale = _aligned_copy(rows[:, :SCALE_BYTES]).view(torch.bfloat16)
+        codes = rows[:, SCALE_BYTES:]
         if self.bits == 4:
             pairs = codes.to(torch.int16)
             codes = (pairs | pairs << 4).bitwise_and_(0x0F0F).view(torch.int8) - 8

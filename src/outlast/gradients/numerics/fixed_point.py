@@ -83,7 +83,8 @@ def add_bucket(
         for i, (sums, part) in enumerate(zip(total.split([*sizes]), grad.split([*sizes]), strict=True)):
             add(sums, part, peaks[i : i + 1], factor, bits[i], first)
         return
-    grad, counts = grad.to(torch.promote_types(grad.dtype, torch.float32)), np.array(sizes)
+    grad = grad.to(torch.promote_types(grad.dtype, torch.float32))
+    counts = np.array(sizes)
     magnitudes = grad.abs().numpy()
     peaks.copy_(torch.from_numpy(np.maximum.reduceat(magnitudes, counts.cumsum() - counts)))
     scales = np.ldexp(float(factor), bits).astype(magnitudes.dtype).repeat(counts)

@@ -67,7 +67,8 @@ class GradientRanges:
     """
 
     def __init__(self, params: Mapping[str, Tensor], num_microbatches: int, policy: Policy) -> None:
-        self.names, self._policy = list(params), policy
+        self.names = list(params)
+        self._policy = policy
         self.precision = 62 - math.ceil(math.log2(num_microbatches))
         slack = max(self.precision - MIN_BITS, DOUBLE_SLACK)
         doubles = np.array([p.dtype in (torch.float64, torch.complex128) for p in params.values()], bool)

@@ -37,15 +37,19 @@ def flatten_gradient(grad: Tensor) -> Tensor:
 
 def buckets(params: Sequence[Tensor]) -> list[slice]:
     """Split parameters into consecutive buckets: small, real CPU parameters of one dtype together, all others alone."""
-    result, previous, num_elements = list[slice](), None, 0
+    result = list[slice]()
+    previous = None
+    num_elements = 0
     for i, p in enumerate(params):
         size = flat_size(p)
         kind = p.dtype if p.is_cpu and not p.is_complex() and 0 < size <= SMALL else None
         if kind and kind == previous and num_elements + size <= _BUCKET:
-            result[-1], num_elements = slice(result[-1].start, i + 1), num_elements + size
+            result[-1] = slice(result[-1].start, i + 1)
+            num_elements = num_elements + size
         else:
             result.append(slice(i, i + 1))
-            previous, num_elements = kind, size
+            previous = kind
+            num_elements = size
     return result
 
 

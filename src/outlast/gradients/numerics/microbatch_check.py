@@ -13,7 +13,8 @@ from outlast.gradients.numerics.tensor_hash import digest_input, digest_inputs
 
 def module_hashes(modules: Sequence[nn.Module]) -> dict[str, int]:
     """Return a hash of each parameter and persistent buffer, keyed by the name to show in messages."""
-    hashes, values = dict[str, int](), list[tuple[str, Tensor]]()
+    hashes = dict[str, int]()
+    values = list[tuple[str, Tensor]]()
     for i, module in enumerate(modules):
         prefix = f"{type(module).__name__}'s " if i else ""
         for name, value in module.state_dict().items():

@@ -18,8 +18,10 @@ _TF32_EPSILON = 2.0**-10
 def gradient_sums(grad: Tensor) -> Tensor:
     """Return a gradient's squared norm, followed by `NUM_SUMS` sums of its elements, on the CPU. Results add up."""
     flat = flatten_gradient(grad)
-    end, dtype = len(flat) // NUM_SUMS * NUM_SUMS, torch.promote_types(flat.dtype, torch.float32)
-    rows, rest = flat[:end].view(-1, NUM_SUMS), flat[end:]
+    end = len(flat) // NUM_SUMS * NUM_SUMS
+    dtype = torch.promote_types(flat.dtype, torch.float32)
+    rows = flat[:end].view(-1, NUM_SUMS)
+    rest = flat[end:]
     norms = torch.cat([torch.linalg.vector_norm(rows, dim=1, dtype=dtype), rest]).double()
     sums = rows.sum(0, dtype=dtype) + torch.nn.functional.pad(rest, (0, NUM_SUMS - len(rest)))
     return torch.cat([norms.square().sum(0, keepdim=True), sums]).cpu()
@@ -53,7 +55,9 @@ def observing_precision(report: Callable[[float], None]) -> AbstractContextManag
 def _graph_epsilon(outputs: Iterable[Any]) -> float:
     nodes: list[Any] = [getattr(output, "grad_fn", None) for output in outputs]
     backends: Any = torch.backends
-    seen, dtypes, has_tf32 = set[Any]([None]), set[object](), False
+    seen = set[Any]([None])
+    dtypes = set[object]()
+    has_tf32 = False
     for node in nodes:
         if node not in seen:
             seen.add(node)

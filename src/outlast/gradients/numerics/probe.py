@@ -12,7 +12,12 @@ from torch import Tensor
 
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
 
-_VOCAB, _SEQ_LEN, _DIM, _FFN_DIM, _HEAD_DIM, _KV_DIM = 512, 64, 64, 192, 16, 32
+_VOCAB = 512
+_SEQ_LEN = 64
+_DIM = 64
+_FFN_DIM = 192
+_HEAD_DIM = 16
+_KV_DIM = 32
 _ALL_REDUCE_ELEMENTS = 1 << 22
 """Large enough for NCCL to divide it among all of its channels, as it does a gradient."""
 
@@ -64,10 +69,14 @@ def numerics_probe(device: torch.device, bf16: bool) -> str:
         x = F.embedding(batch[:, :-1], matrix(_VOCAB, _DIM))
         for _ in range(2):
             h = norm(x)
-            q, k, v = linear(h, _DIM), linear(h, _KV_DIM), linear(h, _KV_DIM)
+            q = linear(h, _DIM)
+            k = linear(h, _KV_DIM)
+            v = linear(h, _KV_DIM)
             x = x + linear(_attend(q, k, v), _DIM)
             h = norm(x)
-            w1, w2, w3 = matrix(_FFN_DIM, _DIM), matrix(_DIM, _FFN_DIM), matrix(_FFN_DIM, _DIM)
+            w1 = matrix(_FFN_DIM, _DIM)
+            w2 = matrix(_DIM, _FFN_DIM)
+            w3 = matrix(_FFN_DIM, _DIM)
             x = x + F.linear(F.silu(F.linear(h, w1)) * F.linear(h, w3), w2)
         logits = linear(norm(x), _VOCAB)
     loss = F.cross_entropy(logits.flatten(0, 1).float(), batch[:, 1:].flatten(), reduction="sum")

@@ -26,7 +26,8 @@ def unequal_replicas(tensors: Mapping[str, Tensor], ranks: Ranks) -> list[str]:
 
 def _compare(tensors: Mapping[str, Tensor], ranks: Ranks, layout: MeshLayout) -> list[str]:
     """Compare one hash per kind of sharding, and only if any differs, one per tensor."""
-    by_tensor, kinds = dict[str, list[str]](), dict[Any, int]()
+    by_tensor = dict[str, list[str]]()
+    kinds = dict[Any, int]()
     by_kind = defaultdict(xxhash.xxh3_64, names=xxhash.xxh3_64(repr([*tensors]).encode()))
     contents = digest_inputs(t for t in tensors.values() if layout.has_replicas(t))
     for name, t in tensors.items():

@@ -44,7 +44,8 @@ def tensor_bytes(t: Tensor) -> memoryview:
 
 def host_bytes(tensors: Sequence[Tensor]) -> list[memoryview]:
     """Return `tensor_bytes` of each of some small tensors, with one copy from each GPU."""
-    result, by_gpu = dict[int, memoryview](), defaultdict[torch.device, dict[int, Tensor]](dict)
+    result = dict[int, memoryview]()
+    by_gpu = defaultdict[torch.device, dict[int, Tensor]](dict)
     for i, t in enumerate(tensors):
         if t.is_cpu:
             result[i] = tensor_bytes(t)
@@ -61,7 +62,8 @@ def _copy_together(tensors: Mapping[int, Tensor]) -> Iterator[tuple[int, memoryv
     floats = {i: t for i, t in tensors.items() if type(t) in (Tensor, nn.Parameter) and t.dtype is torch.float32}
     others = {i: flat_bytes(detached_shard(t)) for i, t in tensors.items() if i not in floats}
     float_bytes = [flat_bytes(torch.cat([t.flatten() for t in floats.values()]))] if floats else []
-    data, end = tensor_bytes(torch.cat([*float_bytes, *others.values()])), 0
+    data = tensor_bytes(torch.cat([*float_bytes, *others.values()]))
+    end = 0
     for i, t in (floats | others).items():
         start, end = end, end + t.nbytes
         yield i, data[start:end]
@@ -147,7 +149,8 @@ def _first_word(t: Tensor, num_ranks: int) -> int:
         return 0
     if t.placements != (Shard(0),) or t.device_mesh.size() != num_ranks or not t.numel():
         return -1
-    row_bytes, share = t.numel() // len(t) * t.itemsize, -(-len(t) // num_ranks)
+    row_bytes = t.numel() // len(t) * t.itemsize
+    share = -(-len(t) // num_ranks)
     return -1 if share * row_bytes % 8 or len(t) * row_bytes % 8 else local_row_range(t)[0] * row_bytes // 8
 
 
@@ -182,7 +185,8 @@ def _hash_rows(t: Tensor, num_rows: int, first: int = 0) -> Tensor:
     num_words, remainder = divmod(data.numel() // num_rows, 8)
     body, tail = data.view(num_rows, 8 * num_words + remainder).split([8 * num_words, remainder], dim=1)
     tail = torch.nn.functional.pad(tail, (0, 8 - remainder), value=remainder)
-    mix, words = torch.ops.outlast.mix_words.default, flat_bytes(body).view(torch.int64).view(num_rows, num_words)
+    mix = torch.ops.outlast.mix_words.default
+    words = flat_bytes(body).view(torch.int64).view(num_rows, num_words)
     if not (t.is_cpu and words.numel() > _HOST_WORDS and torch.cuda.is_initialized()):
         return mix(words, first) + 3 * mix(tail.view(torch.int64))
     # A CPU mixes ten times slower than it copies to a GPU. Managed memory, a CPU tensor to torch, may be there already.
@@ -197,7 +201,8 @@ def mix_eager(words: Tensor, first: int = 0) -> Tensor:
     a, b, c = MULTIPLIERS
     sums = words.new_zeros(*words.shape[:-1], 2)
     for start in range(0, words.shape[-1], _CHUNK):
-        x, number = words[..., start : start + _CHUNK], first + start + 1
+        x = words[..., start : start + _CHUNK]
+        number = first + start + 1
         x = x ^ torch.arange(number, number + x.shape[-1], device=x.device).mul_(c)
         x.bitwise_xor_(_shift_right(x, 30)).mul_(a)
         x.bitwise_xor_(_shift_right(x, 27)).mul_(b)

@@ -41,8 +41,10 @@ def _mean(total, grad, count, factor, BLOCK: tl.constexpr):
 
 @triton.jit(do_not_specialize=["first"])
 def _mix(words, sums, count, first, A: tl.constexpr, B: tl.constexpr, C: tl.constexpr, BLOCK: tl.constexpr):
-    program, row = tl.program_id(0).to(tl.int64), tl.program_id(1).to(tl.int64)
-    words, sums = words + row * count, sums + row * 2 * tl.num_programs(0)
+    program = tl.program_id(0).to(tl.int64)
+    row = tl.program_id(1).to(tl.int64)
+    words = words + row * count
+    sums = sums + row * 2 * tl.num_programs(0)
     offsets = program * BLOCK + tl.arange(0, BLOCK)
     mask = offsets < count
     x = (tl.load(words + offsets, mask, 0) ^ ((offsets + first + 1) * C)).to(tl.uint64, bitcast=True)

@@ -84,7 +84,8 @@ class Discovery:
         self._complainants: set[str] = set()
         self.warning = ""
         """The last warning that was reported."""
-        self._closed, self._lock = threading.Event(), threading.Lock()
+        self._closed = threading.Event()
+        self._lock = threading.Lock()
         self._log: Callable[[str], None] = logger.warning
         self._failing: set[Callable[[], object]] = set()
         """The repeated actions whose failure has been reported."""
@@ -186,7 +187,8 @@ class Discovery:
     def _observe(self, published: LighthouseRecord | None) -> None:
         """Probe the published lighthouse, and read its launcher's heartbeat if it doesn't respond."""
         if published != self._observed:
-            self._observed, self._seen = published, Observation(is_new=self._observed_at > -math.inf)
+            self._seen = Observation(is_new=self._observed_at > -math.inf)
+            self._observed = published
         silent_s, is_listening = self._probe(published) if published and published.host else (0.0, False)
         if published and silent_s:
             heartbeat = self.files.touched_at(f"lighthouse-{published.number}")
@@ -241,7 +243,8 @@ class Discovery:
         while not self.files.create(f"lighthouse-{number}", self.holder):
             if not self._claimant_failed(published):
                 return False
-            number, is_takeover = number + 1, True
+            number += 1
+            is_takeover = True
         if is_takeover:
             self._took_over_at = self._clock()
         self.serving = number
@@ -305,9 +308,11 @@ class Discovery:
 
     def _repeat(self, interval_s: float, action: Callable[[], object], delay_s: float) -> None:
         def repeat_until_closed() -> None:
-            failing_since, wait_s = math.inf, delay_s
+            failing_since = math.inf
+            wait_s = delay_s
             while not self._closed.wait(wait_s):
-                started, wait_s = time.monotonic(), interval_s
+                started = time.monotonic()
+                wait_s = interval_s
                 try:
                     action()
                 except (OSError, UserError) as e:
@@ -323,7 +328,8 @@ class Discovery:
     def _report(self, action: Callable[[], object], error: str) -> None:
         """Log when the first of the repeated actions fails, and when all work again."""
         with self._lock:
-            was_failing, location = bool(self._failing), self.files.location
+            was_failing = bool(self._failing)
+            location = self.files.location
             (self._failing.add if error else self._failing.discard)(action)
             if error and not was_failing:
                 self._warn(f"no host can join or replace the lighthouse through {location}: {error}")

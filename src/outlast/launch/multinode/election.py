@@ -167,8 +167,10 @@ def decide_action(
     if not seen.shows_partition:
         return ElectionDecision("wait", reason)
     if allows_partitions:
-        action, then = "keep" if has_older else "take", "the hosts on each side continue with their own lighthouse"
+        action = "keep" if has_older else "take"
+        then = "the hosts on each side continue with their own lighthouse"
     else:
-        action, then = "follow" if serving else "keep", "this host waits"
+        action = "follow" if serving else "keep"
+        then = "this host waits"
     reason = f"network partition: {reason}, but its launcher is alive; {then} until they reach each other"
     return ElectionDecision(action, reason, is_partition=True)

@@ -89,7 +89,8 @@ class LighthouseFailover:
     """
 
     def __init__(self, discovery: Discovery, port: int, monitor: LighthouseMonitor, ports: HostPorts) -> None:
-        self._discovery, self._monitor = discovery, monitor
+        self._discovery = discovery
+        self._monitor = monitor
         self._ports = ports
         self._relay = Relay(port)
         self._record: LighthouseRecord | None = None
@@ -107,7 +108,8 @@ class LighthouseFailover:
             StorageError: No lighthouse was found in time.
             UnavailableError: The lighthouse's host can't reach this one.
         """
-        discovery, deadline = self._discovery, time.monotonic() + FIND_TIMEOUT_S
+        discovery = self._discovery
+        deadline = time.monotonic() + FIND_TIMEOUT_S
         discovery.watch(on_change)
         while not discovery.lighthouse:
             if stopping():

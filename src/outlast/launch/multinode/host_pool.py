@@ -45,7 +45,8 @@ class HostPool(ReplicaPool):
 
     def __init__(self, loop: EventLoop, job: JobSpec, files: SharedFiles, key: JobKey) -> None:
         super().__init__(loop, job)
-        ft, self._id = self.options.config.fault_tolerance, loop.events.path.stem
+        ft = self.options.config.fault_tolerance
+        self._id = loop.events.path.stem
         layout = Layout(self.options.nodes, self.options.ranks, self.options.groups)
         self._lost_s = max(MIN_LOST_S, 2 * ft.detection_s)
         address = address_of(ft.interface) if ft.interface else ft.host
@@ -53,12 +54,14 @@ class HostPool(ReplicaPool):
             self._liveness = LivenessMonitor(files, key, self._id, address, ft.ports)
         except OSError as e:
             raise StorageError(f"cannot write {files.location}: {e.strerror or e}") from None
-        self._files, self._file = files, RosterFile(files)
+        self._files = files
+        self._file = RosterFile(files)
         self._me = Host(self._id, f"{socket.gethostname()} ({address})", address, self._liveness.port, layout)
         self._has_joined = self._is_dismissed = False
         self._store: socket.socket | None = None
         """While this host is ready, the socket for the rendezvous store, in case it gets rank 0."""
-        self._sync_at_s, self._idle_since_s = 0.0, time.monotonic()
+        self._sync_at_s = 0.0
+        self._idle_since_s = time.monotonic()
         self._placed_at_s = 0.0
         self._status = self._storage_error = ""
         self._handled: set[str] = set()
@@ -177,18 +180,23 @@ class HostPool(ReplicaPool):
             self._loop.log(reason + hint if needs_hint else reason)
         self._status = reason
         if not roster.groups and now_s > self._idle_since_s + FINISHED_WAIT_S:
-            done, steps = checkpoint_files.done_marker(self._run_dir.path), self.options.config.training.steps
+            done = checkpoint_files.done_marker(self._run_dir.path)
+            steps = self.options.config.training.steps
             if done and steps in (done.get("step"), None):  # a script sets its own
                 self._loop.log(f"the run has finished, and no group has formed within {FINISHED_WAIT_S:g} s")
                 self._dismiss(restart_policy.LaunchResult(EXIT_OK, "finished"))
 
     def _start_ranks(self, roster: Roster, placed: Group) -> None:
-        layout, index = self._me.layout, placed.hosts.index(self._id)
+        layout = self._me.layout
+        index = placed.hosts.index(self._id)
         ranks = layout.ranks_of(index)
         group = self._new_group(placed.number, ranks)
         for previous in self.groups:
-            group.failures, group.spawns = previous.failures, previous.spawns
-        self.groups, self._status, self._placed_at_s = [group], "", time.monotonic()
+            group.failures = previous.failures
+            group.spawns = previous.spawns
+        self.groups = [group]
+        self._placed_at_s = time.monotonic()
+        self._status = ""
         first = roster.host(placed.hosts[0])
         where = f"; rank 0 is on {first.name}" if first and index else ""
         which = f"ranks {ranks[0]}-{ranks[-1]}" if len(ranks) > 1 else f"rank {ranks[0]}"
@@ -229,7 +237,8 @@ class HostPool(ReplicaPool):
             self._file.update(partial(transitions.update_group, host=self._id, is_draining=True))
         if placed.hosts[0] == self._id and group.pid:
             self._file.update(partial(transitions.update_group, host=self._id, pid=group.pid))
-        roster, report = self._file.read(), None
+        roster = self._file.read()
+        report = None
         limit_s = 2 * self._lost_s  # so that a dead host is found lost first
         cut_off = [h.name for h in roster.hosts if h.id in placed.hosts and h.id in self._unreachable(limit_s)]
         if cut_off and time.monotonic() > self._placed_at_s + limit_s:  # an outage may have ended since the last probe
@@ -281,7 +290,8 @@ class HostPool(ReplicaPool):
         self._apply_decision(group, decision, reason)
         if group.state == "waiting":
             group.exits = []  # a later stop of this host loses none of that group's steps
-        self._idle_since_s, self._status = time.monotonic(), ""
+        self._idle_since_s = time.monotonic()
+        self._status = ""
 
     def _describe(self, group: Group, reason: str) -> str:
         cause = transitions.root_cause(group)
@@ -295,13 +305,15 @@ class HostPool(ReplicaPool):
 
     def _report_death(self, ending: Ending, wait_s: float | None, reason: str = "") -> None:
         """Write a dissolved group's `died` event, if that falls to this host and it hasn't yet."""
-        group, cause = ending.group, transitions.root_cause(ending.group)
+        group = ending.group
+        cause = transitions.root_cause(ending.group)
         # The leftovers of an earlier launch that was killed are no incident of this one.
         is_recent = self._id in group.hosts or group.incarnation in self._loop.progress.reached
         if ending.is_reporter and is_recent and group.incarnation not in self._handled:
             reason = reason or self._describe(group, restart_policy.describe_exit(cause.code))
             if ending.lacks_hosts and wait_s is not None:
-                wait_s, reason = None, f"{reason}; it needs another host"
+                wait_s = None
+                reason = f"{reason}; it needs another host"
             self._loop.emit(
                 "died",
                 group=group.number,

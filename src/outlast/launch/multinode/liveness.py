@@ -80,7 +80,8 @@ class LivenessMonitor:
         """The hosts to observe. The caller replaces it."""
         self.observed: Mapping[str, Liveness] = {}
         """The result of the last round of probes, by host id."""
-        self._id, self._files = host, files
+        self._id = host
+        self._files = files
         files.create(f"alive/{host}", "")
         self._key = key
         sock = listen(address, ports)

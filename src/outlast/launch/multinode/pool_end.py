@@ -81,7 +81,9 @@ class EndWatcher:
     """
 
     def __init__(self, files: StoreFiles, holder: str, journal: Journal) -> None:
-        self._files, self._journal, self._run_dir = files, journal, Path(journal.run_dir)
+        self._files = files
+        self._journal = journal
+        self._run_dir = Path(journal.run_dir)
         self._lock = threading.Lock()
         self.result: LaunchResult | None = None
         self.finished_step = 0
@@ -154,8 +156,11 @@ class StoreClaims:
     """
 
     def __init__(self, store: str, run_dir: Path, placement: SharedStore, group: int, leader: int | None) -> None:
-        self._store, self._run_dir, self._placement = store, run_dir, placement
-        self._group, self._leader = group, leader
+        self._store = store
+        self._run_dir = run_dir
+        self._placement = placement
+        self._group = group
+        self._leader = leader
         self._files = StoreFiles(store, run_dir)
         self._number = 1
         """The number of the claim that is in force, or else of the next one to make."""
@@ -168,7 +173,8 @@ class StoreClaims:
             UnsavedError: The store has been unavailable for too long.
         """
         try:
-            status, self._answered_at = self._read_status(), time.monotonic()
+            status = self._read_status()
+            self._answered_at = time.monotonic()
         except OSError as e:
             self._on_outage(e)
             return JobStatus(JobState.HELD, reason=f"{self._files.location} is unavailable: {e}")

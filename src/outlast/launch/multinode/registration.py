@@ -53,11 +53,16 @@ def register(url: str, run_dir: Path, timeout_s: float) -> Registration:
     """
     from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
 
-    name, previous_first, token = secrets.token_hex(8), -1, job_token()
+    name = secrets.token_hex(8)
+    previous_first = -1
+    token = job_token()
     with suppress(OSError, ValueError, KeyError, TypeError):
         stored = bounded_json.load(run_dir / NUMBERS_FILE)
-        name, previous_first = str(stored["launch"]), int(stored["first"])
-    client, deadline, logged = LighthouseClient(url, token), time.monotonic() + timeout_s, False
+        name = str(stored["launch"])
+        previous_first = int(stored["first"])
+    client = LighthouseClient(url, token)
+    deadline = time.monotonic() + timeout_s
+    logged = False
     while True:
         try:
             client.check(RESPONSE_TIMEOUT_S)

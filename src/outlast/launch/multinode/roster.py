@@ -168,7 +168,8 @@ class Roster:
             endings = tuple(replace(Ending(**e), group=group(e["group"])) for e in d["endings"])
             return replace(Host(**d), layout=Layout(**d["layout"]), endings=endings, result=result(d["result"]))
 
-        hosts, groups = tuple(map(host, fields["hosts"])), tuple(map(group, fields["groups"]))
+        hosts = tuple(map(host, fields["hosts"]))
+        groups = tuple(map(group, fields["groups"]))
         return cls(hosts, groups, result(fields["last_result"]))
 
 

@@ -31,7 +31,8 @@ class RosterFile:
     """
 
     def __init__(self, files: SharedFiles) -> None:
-        self._files, self._lock = files, threading.Lock()
+        self._files = files
+        self._lock = threading.Lock()
         self._known = 0, Roster()
         """The newest version that this host has seen."""
         self._is_polled = False
@@ -106,7 +107,8 @@ class RosterFile:
 
     def _find_newer(self, version: int) -> tuple[int, str] | None:
         """Find the newest later version in a logarithmic number of lookups. A directory listing may be stale."""
-        found, stride = None, 1
+        found = None
+        stride = 1
         while stride:
             try:
                 found = version + stride, self._files.read(f"roster/{version + stride}")

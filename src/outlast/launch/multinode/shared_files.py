@@ -87,7 +87,9 @@ class DirectoryFiles:
     close-to-open consistency.
     """
 
-    heartbeat_s, allows_partitions, is_remote = file_heartbeat.INTERVAL_S, True, False
+    heartbeat_s = file_heartbeat.INTERVAL_S
+    allows_partitions = True
+    is_remote = False
     run_id = ""
 
     def __init__(self, run_dir: Path) -> None:
@@ -132,11 +134,16 @@ class StoreFiles:
         run_dir: This host's run directory, which `open` gives the store's id.
     """
 
-    heartbeat_s, allows_partitions, is_remote = 10.0, False, True
+    heartbeat_s = 10.0
+    allows_partitions = False
+    is_remote = True
 
     def __init__(self, store: str, run_dir: Path) -> None:
-        self._store, self._run_dir, self._token = store.rstrip("/"), run_dir, job_token()
-        self.run_id, self.location = read_run_id(run_dir), f"{self._store}/machines"
+        self._store = store.rstrip("/")
+        self._run_dir = run_dir
+        self._token = job_token()
+        self.run_id = read_run_id(run_dir)
+        self.location = f"{self._store}/machines"
         self._remote = RemoteFS(f"{self.location}/{self.run_id}")
         self.answered_at = 0.0
         """The monotonic time of the last request that succeeded."""

@@ -20,7 +20,10 @@ class Standby:
     """
 
     def __init__(self, loop: EventLoop, pool: ReplicaPool, lease: StoreLease, outputs: OutputCopier | None) -> None:
-        self._loop, self._pool, self._lease, self._outputs = loop, pool, lease, outputs
+        self._loop = loop
+        self._pool = pool
+        self._lease = lease
+        self._outputs = outputs
         self._stopped: list[int] = []
         self._has_warned = False
 

@@ -24,7 +24,8 @@ from outlast.utils import bounded_json
 from outlast.utils.background import run_briefly, run_with_timeout
 from outlast.utils.owner_death import OwnerTimeout, Silence, is_dead
 
-HOLDER, WAITING = "holder.json", "waiting.json"
+HOLDER = "holder.json"
+WAITING = "waiting.json"
 INTERVAL_S = 5.0
 """Interval at which each launcher reads the lease, and the holder renews it."""
 HUB_INTERVAL_S = 20.0
@@ -121,7 +122,8 @@ class StoreLease:
     """
 
     def __init__(self, store: Callable[[], str], pool: str, log: Callable[[str], None]) -> None:
-        self._store, self._log = store, log
+        self._store = store
+        self._log = log
         self._me = LeaseRecord(secrets.token_hex(8), socket.gethostname(), pool)
         self._view = LeaseView()
         self.has_held = False
@@ -186,7 +188,8 @@ class StoreLease:
 
     def _report_waiting_launch(self) -> None:
         """Warn if another launcher has begun to wait since this one took the lease."""
-        holder, previous = self._view.holder, self._waiting
+        holder = self._view.holder
+        previous = self._waiting
         self._waiting = self._read(WAITING)
         if holder and holder.launcher == self._me.launcher and self._waiting and self._waiting != previous:
             self._log(f"warning: another launch of this run, on {self._waiting.host}, can't join this one: {_REMEDY}")

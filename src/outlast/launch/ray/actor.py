@@ -85,14 +85,17 @@ class GroupActor:
 
     def start(self, spec: ActorSpec, plan: RankPlan) -> list[Message]:
         """Prepare this node's directories, and start the fork server."""
-        config, program, ft = plan.config, plan.program, plan.config.fault_tolerance
+        config = plan.config
+        program = plan.program
+        ft = plan.config.fault_tolerance
         self._host = address_of(ft.interface) if ft.interface else address_towards(spec.gateway.endpoint.private[0])
         if spec.marker and not _has_text(*spec.marker):
             return [{"is": "unshared", "host": self._host}]
         root = Path(tempfile.mkdtemp(prefix="outlast-ray-"))
         quiet: dict[str, Any] = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL, "start_new_session": True}
         self._cleanup = subprocess.Popen(["sh", "-c", _CLEANUP, root], stdin=subprocess.PIPE, bufsize=0, **quiet)
-        work, self._run_dir = root / "work", root / "run"
+        work = root / "work"
+        self._run_dir = root / "run"
         for name in ("start", "logs"):
             (self._run_dir / name).mkdir(parents=True)
         os.environ.update({**spec.default_env, **os.environ, **spec.env})
@@ -112,18 +115,22 @@ class GroupActor:
         config = dataclasses.replace(config, fault_tolerance=ft)
         self._config = config if spec.shares_run_dir else with_run_dir(config, str(self._run_dir))
         self._plan = dataclasses.replace(plan, config=self._config, program=program, outputs=outputs)
-        self._fork_server, self._offsets, self._ranks = spec.fork_server, dict[Path, int](), dict[int, ProcessHandle]()
+        self._fork_server = spec.fork_server
+        self._offsets = dict[Path, int]()
+        self._ranks = dict[int, ProcessHandle]()
         self._pipes = {self._fork_server.start(): 0}
         self._logs: dict[int, ProcessOutput] = {}
         remember_arguments(program.args if program else ())
-        self._notices, node = list[str](), ray.get_runtime_context().get_node_id()
+        self._notices = list[str]()
+        node = ray.get_runtime_context().get_node_id()
         draining_nodes = cluster_state.get_draining_nodes  # Ray has no public call for this
         poll_for_notice(lambda: "draining" if node in draining_nodes() else "", self._notices.append, logger.info)
         return []
 
     def fork(self, incarnation: str, size: int) -> list[Message]:
         """Request the group's processes."""
-        plan, self._outputs.is_paused = dataclasses.replace(self._plan, incarnation=incarnation), False
+        plan = dataclasses.replace(self._plan, incarnation=incarnation)
+        self._outputs.is_paused = False
         with listen(LOOPBACK) as store:
             for rank in range(size):
                 read_end, write_end = os.pipe()
@@ -149,7 +156,8 @@ class GroupActor:
         """
         if self._notices:
             return [{"is": self._notices.pop()}]
-        messages, deadline = list[Message](), time.monotonic() + POLL_S
+        messages = list[Message]()
+        deadline = time.monotonic() + POLL_S
         sock = self._fork_server.sock
         assert sock
         while (wait_s := deadline - time.monotonic()) > 0:

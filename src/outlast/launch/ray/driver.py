@@ -40,7 +40,9 @@ def connect(
         ConfigError: Ray can't be reached or rejects the directory.
     """
     assert options.ray
-    settings, config, cwd = options.ray, options.config, Path.cwd()
+    settings = options.ray
+    config = options.config
+    cwd = Path.cwd()
     store = absolute_location(config.checkpoint.store)  # the ranks have another working directory
     folders = [run_dir, Path(store)] if store and is_folder(store) else [run_dir]
     excludes = ["/runs/", *(f"/{each.relative_to(cwd)}/" for each in folders if cwd in each.parents)]
@@ -55,7 +57,8 @@ def connect(
     except Exception as e:  # Ray raises a dozen types
         raise ConfigError(f"--ray {settings.address}: {' '.join(str(e).split())}") from None
     exit_on_stop_signal()  # Ray has replaced the handler
-    device, gpus = config.training.device, options.script_options.gpus_per_rank
+    device = config.training.device
+    gpus = options.script_options.gpus_per_rank
     uses_gpus = gpus or device == "cuda" or (device != "cpu" and ray.cluster_resources().get("GPU"))
     threads = config.training.threads or max(1, int(settings.resources.get("CPU", 0)) // options.ranks)
     resources = {"CPU": threads * options.ranks, "GPU": (gpus or 1) * options.ranks if uses_gpus else 0}
@@ -82,7 +85,8 @@ def actor_spec(
         UserError: That directory is temporary, or can't be written.
     """
     assert options.ray
-    root, marker = options.config.checkpoint.store.rstrip("/") if options.uses_store else str(run_dir), None
+    root = options.config.checkpoint.store.rstrip("/") if options.uses_store else str(run_dir)
+    marker = None
     directory = Path.cwd() if ray.get_runtime_context().runtime_env.get("working_dir") else None
     if is_folder(root):
         if directory and _IN_JOB in os.environ and Path(root).is_relative_to(directory):

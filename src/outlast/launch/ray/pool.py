@@ -31,7 +31,10 @@ class _Actor:
     """The driver's record of a group's actor, with the results that it awaits, in order."""
 
     def __init__(self, handle: Any) -> None:
-        self.handle, self.results, self.is_ready, self.is_draining = handle, deque[Any](), False, False
+        self.handle = handle
+        self.results = deque[Any]()
+        self.is_ready = False
+        self.is_draining = False
         self.notice_at_s: float | None = time.monotonic() + PENDING_NOTICE_S
 
     def call(self, method: str, *args: object) -> None:
@@ -42,7 +45,8 @@ class _RemoteProcess(ProcessHandle):
     """A rank on another node, which can only be signalled."""
 
     def __init__(self, pid: int, send: Callable[[int], None]) -> None:
-        self.pid, self._send = pid, send
+        self.pid = pid
+        self._send = send
 
     def send_signal(self, number: int) -> None:
         self._send(number)
@@ -129,7 +133,8 @@ class RayPool(ReplicaPool):
             ray.kill(actor.handle)
 
     def _on_message(self, group: ReplicaGroup, actor: _Actor, message: Message) -> None:
-        kind, member = message["is"], group.member(message.get("rank", 0))
+        kind = message["is"]
+        member = group.member(message.get("rank", 0))
         if kind == "output":
             member.output.feed(message["data"])
         elif kind == "events":
@@ -137,7 +142,8 @@ class RayPool(ReplicaPool):
             with contextlib.suppress(OSError), (self._loop.tail.folder / message["name"]).open("ab") as file:
                 file.write(message["data"])
         elif kind == "unshared":
-            group.state, group.outcome = "out", "refused"
+            group.state = "out"
+            group.outcome = "refused"
             self.fatal_error = LaunchResult(
                 EXIT_REFUSED,
                 f"the Ray node {message['host']} doesn't share {self._spec.store}, so its "
@@ -167,7 +173,8 @@ class RayPool(ReplicaPool):
         if isinstance(error, RayActorError) and not error.actor_init_failed:
             if group.state == "waiting":
                 return
-            detail, group.failures = "its Ray actor is lost", FailureStreak()  # never give up because of preemptions
+            detail = "its Ray actor is lost"
+            group.failures = FailureStreak()  # never give up because of preemptions
         else:  # such as a missing package or too little memory
             detail = f"its Ray actor failed: {str(error).strip().splitlines()[-1][:MAX_CAUSE_CHARS]}"
         if group.state == "waiting":

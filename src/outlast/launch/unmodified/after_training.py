@@ -52,8 +52,11 @@ class DirectoryClaim:
     """
 
     def __init__(self, run_dir: Path, step: int, has_weights: bool, launched_s: float) -> None:
-        self._run_dir, self._marker, self._step = run_dir, run_dir / SCRIPT_END, step
-        self._has_weights, self._launched_s = has_weights, launched_s
+        self._run_dir = run_dir
+        self._marker = run_dir / SCRIPT_END
+        self._step = step
+        self._has_weights = has_weights
+        self._launched_s = launched_s
         self._lock: RunLock | None = None
         self.is_held = False
         """Whether this group has the claim."""
@@ -95,7 +98,8 @@ class DirectoryClaim:
         """Give up the claim, if this group has it."""
         if self._lock:
             self._lock.close()
-        self._lock, self.is_held = None, False
+        self._lock = None
+        self.is_held = False
 
 
 class AfterTraining:
@@ -129,7 +133,8 @@ class AfterTraining:
         )
         if group.may_train_again:
             launch_context.training += 1
-            launch_context.is_between_trainings, self._is_stopping = True, context.ranks.any(bool(context.stop.signals))
+            self._is_stopping = context.ranks.any(bool(context.stop.signals))
+            launch_context.is_between_trainings = True
         self._claims.append(DirectoryClaim(context.run_dir, context.step, group.has_weights, self._launched_s))
         if self.is_exclusive:
             flush_files()  # now, so that this group's buffers don't overwrite what the chosen one writes
@@ -164,11 +169,13 @@ class AfterTraining:
 
     def begin_next(self) -> None:
         """Let the waiting groups follow this one into the program's next training."""
-        launch_context.has_finished, self.is_chosen = False, False
+        launch_context.has_finished = False
+        self.is_chosen = False
         if self._is_stopping:  # the signal came too late to stop the last training
             raise SystemExit(EXIT_STOPPED)
         self.finish("continued")
-        launch_context.is_between_trainings, self._leads = False, False
+        launch_context.is_between_trainings = False
+        self._leads = False
 
     def _agree_on_role(self, context: RunContext, group: FinishedGroup) -> Continuation:
         """Have rank 0 wait for the group's role, and return it on all ranks."""
@@ -186,7 +193,8 @@ class AfterTraining:
         return Continuation(Role[role], has_next_training)
 
     def _await_role(self, context: RunContext, group: FinishedGroup) -> Continuation:
-        in_directory, in_store = self._claims[-1], _store_claims(context, group)
+        in_directory = self._claims[-1]
+        in_store = _store_claims(context, group)
 
         def perform(effect: effects.Effect) -> Any:
             match effect:

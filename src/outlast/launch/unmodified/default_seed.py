@@ -26,7 +26,8 @@ def use_default_seed(seed: int, announces: bool) -> None:
     torch.manual_seed(seed)
     random.seed(seed)
     np.random.seed(seed)
-    is_pending, num_calls = announces, ScriptSeeds.num_calls
+    is_pending = announces
+    num_calls = ScriptSeeds.num_calls
 
     def on_parameter(*_: object) -> None:
         nonlocal is_pending
@@ -54,8 +55,11 @@ class RandomSeeds:
     """
 
     def __init__(self, seed: int, announces: bool) -> None:
-        self._seed, self._announces, self._pid = seed, announces, os.getpid()
-        self._num_calls, self._warn_once = Counter[str](), functools.cache(logger.warning)
+        self._seed = seed
+        self._announces = announces
+        self._pid = os.getpid()
+        self._num_calls = Counter[str]()
+        self._warn_once = functools.cache(logger.warning)
 
     def install(self) -> None:
         """Wrap the functions that give a global RNG a random seed."""
@@ -66,7 +70,8 @@ class RandomSeeds:
         self._wrap([np.random], "seed", lambda seed: np.random.seed(seed % 2**32))
 
     def _wrap(self, modules: list[ModuleType], name: str, set_seed: Callable[[int], Any]) -> None:
-        original, package = getattr(modules[0], name), modules[0].__name__
+        original = getattr(modules[0], name)
+        package = modules[0].__name__
 
         @functools.wraps(original)
         def seed(*args: Any, **kwargs: Any) -> Any:

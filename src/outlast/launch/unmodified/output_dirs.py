@@ -29,7 +29,8 @@ class OutputDirs:
     """Replaces this process's output directories with links to the first one's. Construct it before the script runs."""
 
     def __init__(self, run_dir: Path) -> None:
-        self._records, self._cwd = run_dir / "start", Path.cwd()
+        self._records = run_dir / "start"
+        self._cwd = Path.cwd()
         with suppress(OSError):
             (self._records / "output-dirs").mkdir()
         self._mkdir, os.mkdir = os.mkdir, self._recording_mkdir
@@ -41,7 +42,8 @@ class OutputDirs:
         command = xxhash.xxh3_64(json.dumps([sys.argv, str(self._cwd), [name for _, name in places]]).encode())
         with suppress(OSError):
             command.update((self._cwd / sys.argv[0]).read_bytes())
-        key, own = f"output-{command.hexdigest()}{training_suffix(launch_context.training)}", [*_directories(trainer)]
+        key = f"output-{command.hexdigest()}{training_suffix(launch_context.training)}"
+        own = [*_directories(trainer)]
         values = [str(getattr(owner, name)) for owner, name in places]
         callbacks = [each for each in getattr(trainer, "checkpoint_callbacks", ()) if getattr(each, "filename", None)]
         # One record, so that all names come from one process. Earlier versions stored only the values.
@@ -82,9 +84,12 @@ class OutputDirs:
 
     def _recording_mkdir(self, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
         """Call `os.mkdir`, but let the script create a directory that another process of the run has created."""
-        caller, directory, may_exist = sys._getframe(1), Path(os.fsdecode(path)), False
+        caller = sys._getframe(1)
+        directory = Path(os.fsdecode(path))
+        may_exist = False
         while caller.f_back and caller.f_globals.get("__name__", "").partition(".")[0] in ("os", "pathlib"):
-            caller, may_exist = caller.f_back, may_exist or caller.f_locals.get("exist_ok")
+            may_exist = may_exist or caller.f_locals.get("exist_ok")
+            caller = caller.f_back
         is_temporary = caller.f_globals.get("__name__") == "tempfile"  # which can't remove a link
         is_training = launch_context.has_begun and not launch_context.is_between_trainings
         if is_training or dir_fd is not None or is_temporary:

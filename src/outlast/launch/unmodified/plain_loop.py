@@ -53,7 +53,8 @@ Evidence = Literal["step", "framework", "run", "hang"]
 def supervise_training(may_warm_up: Callable[[], bool]) -> None:
     """Watch this rank and its descendants. `may_warm_up` tells whether a run may follow a framework's step."""
     global _rank_pid
-    _rank_pid, site = os.getpid(), str(Path(__file__).with_name("child_site"))
+    _rank_pid = os.getpid()
+    site = str(Path(__file__).with_name("child_site"))
     os.environ[RANK_SOCKET] = f"{_rank_pid}.outlast.{os.urandom(8).hex()}"
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (site, os.environ.get("PYTHONPATH"))))
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)

@@ -32,10 +32,13 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
     Returns:
         The object to notify when the program has ended.
     """
-    config, options, program = plan.config, plan.options, plan.program
+    config = plan.config
+    options = plan.options
+    program = plan.program
     assert program
     launch_context.script_end = after_training = AfterTraining(plan.launched_at or time.time())
-    is_first_rank, is_replicated = RankEnv.from_env().rank == 0, config.fault_tolerance.enable
+    is_first_rank = RankEnv.from_env().rank == 0
+    is_replicated = config.fault_tolerance.enable
     if options.default_seed is not None:
         use_default_seed(options.default_seed, announces=is_first_rank)
         RandomSeeds(options.default_seed, announces=is_first_rank).install()

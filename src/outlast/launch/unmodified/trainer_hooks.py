@@ -22,7 +22,9 @@ from outlast.utils.patching import replaced
 from outlast.utils.startup_notices import StartupNotice
 from outlast.utils.stored_types import all_subclasses
 
-_HF, _LIGHTNING, _TITAN = "outlast.hf", "outlast.lightning", "outlast.titan"
+_HF = "outlast.hf"
+_LIGHTNING = "outlast.lightning"
+_TITAN = "outlast.titan"
 _TRAINING_METHODS = {_HF: ("train", "hyperparameter_search"), _LIGHTNING: ("fit",), _TITAN: ("train",)}
 _LIBRARY_OPTIONS = (
     *(("sequential", _LIGHTNING, "Lightning"), ("data_shards", _TITAN, "torchtitan")),
@@ -49,7 +51,8 @@ class TrainerHooks:
         self, config: Settings, arguments: Mapping[str, Any], announces: bool, before_training: Callable[[Any], None]
     ) -> None:
         self._before_training = before_training
-        self._arguments, self._announces = arguments, announces
+        self._arguments = arguments
+        self._announces = announces
         self._wrappers: set[Callable[..., Any]] = set()
         self._patches = ExitStack()
         """Holds what stays replaced for the life of the process."""
@@ -115,7 +118,8 @@ class TrainerHooks:
                 raise exit_for_error(ConfigError(f"--survive {option}=… applies only to {library}: remove it"))
         if self._announces and self.trainer is None:
             logger.info(StartupNotice("survive_applied", f"outlast: making {label} fault-tolerant"))
-        self.trainer, launch_context.is_unmodified = trainer, True
+        self.trainer = trainer
+        launch_context.is_unmodified = True
         with exit_on_user_error():
             self._before_training(trainer)
         import_module(integration).survive(trainer, **arguments)

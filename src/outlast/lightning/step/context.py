@@ -108,7 +108,8 @@ class StepState:
 
     def recorded(self, i: int, rank: int = 0) -> Mapping[str, Any]:
         """Return the side values of the microbatch that has computed a rank's batch `i`."""
-        values, slot = self.step.values, self.plan.batches[i].slots[rank]
+        values = self.step.values
+        slot = self.plan.batches[i].slots[rank]
         assert slot is not None
         if self.span.leased:  # a group may have fewer microbatches than the loop has batches
             return values[slot % len(values)] or values[0]

@@ -23,7 +23,9 @@ class DependencyDetector:
     """
 
     def __init__(self, context: FitContext, span: Span, start: BatchWatch, has_zero_grad_hook: bool) -> None:
-        self._context, self._span, self._start = context, span, start
+        self._context = context
+        self._span = span
+        self._start = start
         self._is_watching = len(span.indices) > 1 and context.sharing.is_automatic and not span.leased
         self.found = ""
         if self._is_watching and context.sharing.writes_weights:

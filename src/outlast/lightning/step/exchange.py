@@ -23,8 +23,12 @@ class GroupExchange:
     """Computes the microbatches that the run assigns to this process, and keeps the all-reduced gradient."""
 
     def __init__(self, state: StepState, runner: OutOfTurnRunner, effects: RankEffects, staging: StagedWeights) -> None:
-        self._state, self._context, self._trainer = state, state.context, state.context.trainer
-        self._runner, self._effects, self._staging = runner, effects, staging
+        self._state = state
+        self._context = state.context
+        self._trainer = state.context.trainer
+        self._runner = runner
+        self._effects = effects
+        self._staging = staging
         self._microbatches = iter(() if state.span.is_local else state.step)
         self._gradients: Gradients = []
 
@@ -39,7 +43,8 @@ class GroupExchange:
 
     def finish(self) -> None:
         """Compute this process's microbatches and set the all-reduced gradient aside, unless that is already done."""
-        state, context = self._state, self._context
+        state = self._state
+        context = self._context
         if state.step.settled:
             return
         self._declare_batches()
@@ -56,7 +61,9 @@ class GroupExchange:
 
     def _declare_batches(self) -> None:
         """Let the run prefetch this group's batches, and balance the groups by their sizes."""
-        span, plan, reader = self._state.span, self._state.plan, self._context.reader
+        span = self._state.span
+        plan = self._state.plan
+        reader = self._context.reader
         has_one_source = self._context.data.num_ranks == plan.num_ranks
         if span.leased or not span.indices or not has_one_source:
             return

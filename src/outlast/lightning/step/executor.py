@@ -110,7 +110,9 @@ class StepExecutor:
             state.num_shares = 1
 
     def _follow_plan(self, i: int, closure: Any, run: Callable[[], Any]) -> Any:
-        state, microbatches, others = self.state, self._microbatches, self._others
+        state = self.state
+        microbatches = self._microbatches
+        others = self._others
         match state.plan.batches[i].action:
             case Action.COMPUTE_MICROBATCH:
                 assert isinstance(microbatches, LocalMicrobatches)
@@ -135,7 +137,8 @@ class StepExecutor:
 
     def _fall_back(self, i: int) -> None:
         """Switch to sequential batches in mid-step: discard the all-reduced gradient and recompute the first `i`."""
-        state, context = self.state, self.state.context
+        state = self.state
+        context = self.state.context
         self._microbatches.finish()
         take_gradients(context.trainer)
         context.run.discard_gradient()
@@ -148,7 +151,8 @@ class StepExecutor:
         context.buffers.begin_step(has_several_records=False)
 
     def _finish(self) -> None:
-        state, context = self.state, self.state.context
+        state = self.state
+        context = self.state.context
         if self._conditions.is_replicated:
             context.watcher.after_replays(state.start)
         state.is_closed = True

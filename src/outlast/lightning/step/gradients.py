@@ -20,7 +20,8 @@ class StepGradients:
     """Averages the shares of a multiplied batch, and handles a custom `optimizer_zero_grad` and a skipped step."""
 
     def __init__(self, state: StepState) -> None:
-        self._state, self._trainer = state, state.context.trainer
+        self._state = state
+        self._trainer = state.context.trainer
         self._residual: Gradients = []
         """What a custom `optimizer_zero_grad` has left of the previous step's gradient."""
         self._is_skipped = False
@@ -29,7 +30,8 @@ class StepGradients:
         """Make a custom `optimizer_zero_grad` act on the previous step's gradient, and set aside what it leaves."""
         if not (closure._zero_grad_fn and has_hook(self._trainer, "optimizer_zero_grad")):
             return
-        previous, zero_grad = take_gradients(self._trainer), closure._zero_grad_fn
+        previous = take_gradients(self._trainer)
+        zero_grad = closure._zero_grad_fn
 
         def zero_previous() -> None:
             closure._zero_grad_fn = zero_grad
@@ -47,7 +49,8 @@ class StepGradients:
     @contextmanager
     def adding_to_share(self, i: int) -> Iterator[None]:
         """Context manager for a batch that every process computes. Shares are added and rounded as by the run."""
-        batch, plugin = self._state.plan.batches[i], self._trainer.precision_plugin
+        batch = self._state.plan.batches[i]
+        plugin = self._trainer.precision_plugin
         if batch.begins_share:
             self._shares.end_share()
         post_backward = plugin.post_backward  # it calls `on_after_backward`

@@ -26,8 +26,11 @@ class OtherRanks:
     def __init__(
         self, state: StepState, runner: OutOfTurnRunner, effects: RankEffects, rank_loop: RankLoop | None
     ) -> None:
-        self._state, self._trainer = state, state.context.trainer
-        self._runner, self._effects, self._rank_loop = runner, effects, rank_loop
+        self._state = state
+        self._trainer = state.context.trainer
+        self._runner = runner
+        self._effects = effects
+        self._rank_loop = rank_loop
         self._ranks = range(1, state.plan.num_ranks)
         self._batch_gradients: Gradients = []
         """The sum of the other ranks' gradients for one batch, between rank 0's forward and backward pass."""

@@ -33,7 +33,9 @@ class OutOfTurnRunner:
     """
 
     def __init__(self, state: StepState) -> None:
-        self._state, self._context, self._trainer = state, state.context, state.context.trainer
+        self._state = state
+        self._context = state.context
+        self._trainer = state.context.trainer
         self.rank_batches: dict[int, Mapping[int, RankBatch]] = {}
 
     def compute(
@@ -99,7 +101,9 @@ class OutOfTurnRunner:
         self, i: int, batch: Any, backward: bool, watch: BatchWatch | None
     ) -> tuple[Tensor | None, Recordings]:
         """Run and record both passes. `watch` is one of the present state, unless a hook may have changed that."""
-        context, trainer, effects = self._context, self._trainer, self._context.effects
+        context = self._context
+        trainer = self._trainer
+        effects = self._context.effects
         written: dict[str, Any] = {}
         with ExitStack() as stack:
             if has_rank_loop(trainer):
@@ -132,7 +136,8 @@ class OutOfTurnRunner:
     def _progress_at(self, index: int) -> Iterator[None]:
         """Context manager that temporarily sets Lightning's batch progress counters to the batch at `index`."""
         progress = self._trainer.fit_loop.epoch_loop.batch_progress
-        saved, offset = progress.state_dict(), index + 1 - progress.current.ready
+        saved = progress.state_dict()
+        offset = index + 1 - progress.current.ready
         for counters in (progress.current, progress.total):
             counters.ready = counters.started = counters.ready + offset
             counters.processed = counters.completed = counters.ready - 1

@@ -108,7 +108,8 @@ def plan_step(conditions: StepConditions) -> StepPlan:
     slots = {(i, rank): _slot(conditions, i, rank) for i in range(num_shared) for rank in range(shared_ranks)}
 
     def plan_batch(i: int) -> BatchPlan:
-        is_shared, is_last = i < num_shared, i == conditions.num_batches - 1
+        is_shared = i < num_shared
+        is_last = i == conditions.num_batches - 1
         shared_action = Action.REPLAY if conditions.is_replicated else Action.COMPUTE_MICROBATCH
         is_recorded_in_step = conditions.is_replicated and not conditions.is_semi_sync
         return BatchPlan(

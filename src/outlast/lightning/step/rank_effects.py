@@ -37,7 +37,9 @@ class RankEffects:
     """Selects, sends and merges the side effects of the ranks' batches."""
 
     def __init__(self, state: StepState, rank_loop: RankLoop | None) -> None:
-        self._state, self._context, self._rank_loop = state, state.context, rank_loop
+        self._state = state
+        self._context = state.context
+        self._rank_loop = rank_loop
         self._strategy = state.context.trainer.strategy
         if rank_loop:
             self._strategy.has_batch_collective = False

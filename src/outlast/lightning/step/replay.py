@@ -29,7 +29,9 @@ class BatchReplayer:
     """Replays rank 0's batches in Lightning's loop, once the groups have exchanged their records."""
 
     def __init__(self, state: StepState, runner: OutOfTurnRunner) -> None:
-        self._state, self._context, self._runner = state, state.context, runner
+        self._state = state
+        self._context = state.context
+        self._runner = runner
 
     def check_independence(self, i: int) -> None:
         """Check now and then that batch `i` keeps its recorded loss after the earlier batches' effects."""
@@ -46,13 +48,16 @@ class BatchReplayer:
 
         `attempt` returns the context manager in which the closure runs.
         """
-        state, context, effects = self._state, self._context, self._context.effects
+        state = self._state
+        context = self._context
+        effects = self._context.effects
         recorded = state.recorded(i)
         if "forward" not in recorded:  # the loader has yielded None
             with attempt():
                 no_result = partial(context.optimization.output_result_cls, None)
                 return _run_with(closure, run, no_result, closure._backward_fn)
-        forward, backward = recorded["forward"], recorded["backward"]
+        forward = recorded["forward"]
+        backward = recorded["backward"]
         if forward["obstacle"] == WRITTEN_WEIGHTS:
             note_written_weights(state)
         backward_obstacle = effects.obstacle(backward, state.start)

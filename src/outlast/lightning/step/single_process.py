@@ -18,7 +18,9 @@ class LocalMicrobatches:
     """Goes through the microbatches of the run's step in time with Lightning's loop."""
 
     def __init__(self, state: StepState, runner: OutOfTurnRunner) -> None:
-        self._state, self._context, self._runner = state, state.context, runner
+        self._state = state
+        self._context = state.context
+        self._runner = runner
         self._remaining = iter(() if state.span.is_local else state.step)
         self._num_computed = 0
         self._has_hooks = state.context.has_batch_hooks or state.has_zero_grad_hook
@@ -29,7 +31,8 @@ class LocalMicrobatches:
 
     def compute(self, i: int, closure: Any, run: Callable[[], Any]) -> Any:
         """Run the closure of batch `i` as a microbatch, and return its result."""
-        state, context = self._state, self._context
+        state = self._state
+        context = self._context
         # The run checks that its first microbatch doesn't change the model, but this hook may.
         microbatch = None if i == 0 and state.has_zero_grad_hook else self._advance_to(i)
         state.reseed(i)

@@ -22,7 +22,8 @@ WATCHED_STEPS = 16
 
 def recording_weight_writes(state: StepState) -> AbstractContextManager[dict[Tensor, Tensor]]:
     """Return the context manager for a microbatch that undoes its writes to parameters, if it may make any."""
-    is_known, num_committed = state.context.sharing.writes_weights, state.context.run.step
+    is_known = state.context.sharing.writes_weights
+    num_committed = state.context.run.step
     if not is_known and num_committed >= WATCHED_STEPS:
         return nullcontext({})
     trained, others = _writable_parameters(state)

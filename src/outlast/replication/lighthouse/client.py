@@ -268,7 +268,8 @@ class LighthouseClient:
                 return method(request, timeout=timeout_s, metadata=self._metadata)
             except grpc.RpcError as e:
                 raise _error(e) from None
-        call, done = method.future(request, timeout=timeout_s, metadata=self._metadata), threading.Event()
+        call = method.future(request, timeout=timeout_s, metadata=self._metadata)
+        done = threading.Event()
         call.add_done_callback(lambda _: done.set())
         while not done.wait(POLL_S):
             if cancelled():
@@ -280,7 +281,8 @@ class LighthouseClient:
 
 
 def _error(error: Any) -> Exception:
-    code, details = error.code(), error.details() or ""
+    code = error.code()
+    details = error.details() or ""
     if code == grpc.StatusCode.UNIMPLEMENTED:
         return UnknownCallError(details or "the lighthouse doesn't implement this gRPC method")
     if code == grpc.StatusCode.OUT_OF_RANGE or "message larger than max" in details:

@@ -138,7 +138,8 @@ def _warn(text: str) -> None:
 async def _serve(
     server: LighthouseServer, store: StateStore | None, http: tuple[str, int] | Literal["none"] | None
 ) -> int:
-    loop, stop = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    stop = asyncio.Event()
 
     def request_stop(signum: int, frame: FrameType | None) -> None:
         if not loop.is_closed():

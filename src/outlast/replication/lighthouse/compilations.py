@@ -14,7 +14,8 @@ class CompilationTracker:
     """Reports the monotonic time until which this process has compiled: infinity while it does, and 0 if it hasn't."""
 
     def __init__(self, report: Callable[[float], None]) -> None:
-        self._report, self._active = report, set[str]()
+        self._report = report
+        self._active = set[str]()
         self._dynamo_callbacks = self._callback("Dynamo", True), self._callback("Dynamo", False)
         when_imported("triton.compiler", self._watch_kernels)
         when_imported("triton.testing", self._watch_autotuner)
@@ -23,7 +24,8 @@ class CompilationTracker:
         """Forget earlier compilations."""
         self._active.clear()
         self._report(0.0)
-        (on_start, on_end), dynamo = self._dynamo_callbacks, sys.modules.get("torch._dynamo.callback")
+        (on_start, on_end) = self._dynamo_callbacks
+        dynamo = sys.modules.get("torch._dynamo.callback")
         if dynamo and on_start not in dynamo.callback_handler.start_callbacks:  # torch.compiler.reset() removes it
             dynamo.on_compile_start(on_start)
             dynamo.on_compile_end(on_end)

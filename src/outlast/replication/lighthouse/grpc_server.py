@@ -105,7 +105,9 @@ class Call:
     """
 
     def __init__(self, connection: "Connection", stream: int, headers: dict[str, str]) -> None:
-        self.connection, self._stream, self.headers = connection, stream, headers
+        self.connection = connection
+        self._stream = stream
+        self.headers = headers
         self.since = time.monotonic()
         self.lost: Callable[[], None] | None = None
         self.unsent: deque[bytes] = deque()
@@ -121,17 +123,21 @@ class Call:
 
     def respond(self, message: bytes) -> None:
         """Send the result of `encode_message` and end the gRPC call."""
-        self.lost, self._trailers = None, [("grpc-status", "0")]
+        self.lost = None
+        self._trailers = [("grpc-status", "0")]
         self.send(message)
 
     def fail(self, code: str, reason: str) -> None:
         """End the call with an error status."""
-        self.lost, self._trailers = None, [("grpc-status", str(STATUS[code])), ("grpc-message", quote(reason, " '"))]
+        self._trailers = [("grpc-status", str(STATUS[code])), ("grpc-message", quote(reason, " '"))]
+        self.lost = None
         self.flush()
 
     def flush(self) -> None:
         """Send as much of the queued response as HTTP/2 flow control allows."""
-        connection, h2, stream = self.connection, self.connection.h2, self._stream
+        connection = self.connection
+        h2 = self.connection.h2
+        stream = self._stream
         if stream not in connection.calls:
             return
         with contextlib.suppress(ProtocolError):  # h2 has seen the caller cancel; the event is yet to be handled
@@ -192,7 +198,8 @@ class Connection(asyncio.Protocol):
         self.bodies: dict[int, bytearray] = {}
         self.open_bytes = self._unparsed = 0
         self.is_full = self._has_preface = False
-        self.received_at, self._pinged_at = time.monotonic(), 0.0
+        self.received_at = time.monotonic()
+        self._pinged_at = 0.0
         self._transport: Any = None
 
     @property
@@ -278,7 +285,8 @@ class Connection(asyncio.Protocol):
             case events.RequestReceived(stream_id=stream):
                 kept = self.server.header_names
                 headers = {kept[k]: v[:MAX_HEADER_CHARS].decode("latin-1") for k, v in event.headers if k in kept}
-                self.calls[stream], self.bodies[stream] = Call(self, stream, headers), bytearray()
+                self.calls[stream] = Call(self, stream, headers)
+                self.bodies[stream] = bytearray()
             case events.DataReceived(stream_id=stream):
                 with contextlib.suppress(ProtocolError):  # the client has ended the connection
                     self.h2.acknowledge_received_data(event.flow_controlled_length, stream)
@@ -293,7 +301,8 @@ class Connection(asyncio.Protocol):
             case events.WindowUpdated(stream_id=stream) if stream in self.calls and self.calls[stream].unsent:
                 self.calls[stream].flush()
             case events.RemoteSettingsChanged():
-                self._has_preface, encoder = True, self.h2.encoder
+                self._has_preface = True
+                encoder = self.h2.encoder
                 # h2 stores any number of settings, and as many sent headers as the client allows.
                 num_settings = len(self.h2.remote_settings) + len(encoder.table_size_changes)
                 if num_settings > 64 or encoder.header_table_size > 64 << 10:
@@ -369,7 +378,8 @@ class Connection(asyncio.Protocol):
 
     def check(self, now: float) -> None:
         """Close the connection if it is idle, stalled or dead."""
-        silent_s, is_pinged = now - self.received_at, self._pinged_at > self.received_at
+        silent_s = now - self.received_at
+        is_pinged = self._pinged_at > self.received_at
         late = any(now - self.calls[stream].since > HELLO_S for stream in self.bodies)
         if self._transport.is_closing() or (is_pinged and silent_s > 2 * SILENT_S):  # it won't read the rest
             self.abort()
@@ -391,7 +401,8 @@ class GrpcServer:
     def __init__(
         self, handler: Callable[[Call, bytes], None], max_connections: int, metadata: Collection[str] = ()
     ) -> None:
-        self.handler, self.max_connections = handler, max_connections
+        self.handler = handler
+        self.max_connections = max_connections
         self.header_names = {name.encode(): name for name in (":path", *metadata)}
         self.open_bytes = 0
         """Bytes that count towards `MAX_OPEN`."""

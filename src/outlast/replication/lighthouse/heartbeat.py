@@ -97,7 +97,8 @@ class Heartbeat:
     """This process's only `Heartbeat` instance."""
 
     def __init__(self, address: str, times: Timeouts, is_sender: bool) -> None:
-        self._times, self._is_sender = times, is_sender
+        self._times = times
+        self._is_sender = is_sender
         self._shared = _SharedState.from_buffer(mmap.mmap(-1, ctypes.sizeof(_SharedState)))
         self._shared.until = self._shared.stuck = math.inf
         self._wake = os.eventfd(0)
@@ -133,11 +134,13 @@ class Heartbeat:
 
         The watchdog then idles until the program's next training, because forking another would be unsafe by then.
         """
-        shared, until = self._shared, time.monotonic() + 2 * self._times.heartbeat
+        shared = self._shared
+        until = time.monotonic() + 2 * self._times.heartbeat
         if not (self._pid and shared.ready):
             return
         shared.away = reason.encode()[:199]
-        shared.ready, shared.over = False, True
+        shared.ready = False
+        shared.over = True
         os.eventfd_write(self._wake, 1)
         while shared.over and not self._has_exited() and time.monotonic() < until:
             time.sleep(0.002)
@@ -162,7 +165,8 @@ class Heartbeat:
 
     def set_kill_record(self, path: Path, killed_after_s: float) -> None:
         """Set the file in which the watchdog records killing a hung microbatch, and the longest such hang so far."""
-        self._shared.record, self._shared.killed_after = os.fsencode(path), killed_after_s
+        self._shared.record = os.fsencode(path)
+        self._shared.killed_after = killed_after_s
 
     @contextmanager
     def microbatch(self, expected_s: float, step: int | None = None) -> Iterator[None]:
@@ -178,7 +182,8 @@ class Heartbeat:
         shared = self._shared
         self._compilations.reset()
         with self.phase(min(expected_s, hang_limits.hang_timeout(self._times, shared.killed_after))):
-            shared.step, shared.in_microbatch = -1 if step is None else step, True
+            shared.step = -1 if step is None else step
+            shared.in_microbatch = True
             try:
                 yield
             finally:
@@ -190,7 +195,9 @@ class Heartbeat:
         if shared.in_microbatch:
             seconds = min(seconds, hang_limits.hang_timeout(self._times, shared.killed_after))
         shared.until = math.inf  # so that a mix of old and new limits never looks stuck
-        shared.expected, shared.stuck, shared.step = seconds, stuck, -1
+        shared.expected = seconds
+        shared.stuck = stuck
+        shared.step = -1
         shared.until = time.monotonic() + seconds
 
     @contextmanager
@@ -209,7 +216,8 @@ class Heartbeat:
 
     def wait_beats(self, count: int, seconds: float, enough: Callable[[], bool]) -> bool:
         """Wait for `count` more acknowledged heartbeats, or until `enough()` is true. Return False on timeout."""
-        until, goal = time.monotonic() + seconds, self.beats + count
+        until = time.monotonic() + seconds
+        goal = self.beats + count
         while self.beats < goal and not enough():
             if time.monotonic() > until:
                 return False
@@ -241,12 +249,20 @@ class _Watchdog:
     """The main loop of the watchdog process."""
 
     def __init__(self, trainer: int, shared: _SharedState, wake: int, times: Timeouts) -> None:
-        self._trainer, self._starved = trainer, CpuWaitTimer(trainer)
-        self._process, self._shared, self._wake, self._times = ProcessHandle(trainer), shared, wake, times
-        self._until, self._paused_s, self._tracking_starvation = 0.0, 0.0, False
+        self._trainer = trainer
+        self._starved = CpuWaitTimer(trainer)
+        self._process = ProcessHandle(trainer)
+        self._shared = shared
+        self._wake = wake
+        self._times = times
+        self._until = 0.0
+        self._paused_s = 0.0
+        self._tracking_starvation = False
         self._peers: hang_limits.PeerProgress | None = None
-        self._compiled_s, self._reported_until = 0.0, 0.0
-        """How far into the overdue microbatch any rank last compiled; until when this rank has reported its own."""
+        self._compiled_s = 0.0
+        """How far into the overdue microbatch any rank last compiled."""
+        self._reported_until = 0.0
+        """The time until which this rank has reported its own compilations."""
 
     def _is_late(self, paused_s: float) -> bool:
         """Return whether the trainer is past its deadline although it was able to run. Call it once per heartbeat.
@@ -256,9 +272,12 @@ class _Watchdog:
         Args:
             paused_s: How long this process overslept since the last call.
         """
-        now, until = time.monotonic(), self._shared.until
+        now = time.monotonic()
+        until = self._shared.until
         if until != self._until:
-            self._until, self._paused_s, self._tracking_starvation = until, paused_s, False
+            self._until = until
+            self._paused_s = paused_s
+            self._tracking_starvation = False
             return False
         self._paused_s += paused_s
         if not self._tracking_starvation:  # deferred, because most phases are short and inspecting every thread is slow
@@ -268,12 +287,17 @@ class _Watchdog:
 
     def _check_microbatch(self, client: LighthouseClient, late_s: float) -> None:
         """Kill the trainer if its overdue microbatch counts as hung."""
-        shared, until = self._shared, self._until
-        expected_s, step = shared.expected, shared.step
+        shared = self._shared
+        until = self._until
+        expected_s = shared.expected
+        step = shared.step
         elapsed_s = expected_s + late_s
         if step >= 0 and self._times.early_kill:
-            now, peer_step, is_compiling = time.monotonic(), None, shared.compiled_until > self._reported_until
-            self._reported_until, cause = now, COMPILING if is_compiling else LATE
+            now = time.monotonic()
+            peer_step = None
+            is_compiling = shared.compiled_until > self._reported_until
+            self._reported_until = now
+            cause = COMPILING if is_compiling else LATE
             with contextlib.suppress(LighthouseError):
                 peer_step, group_compiles = client.report_overdue(shared.name.decode(), cause, self._times.heartbeat)
                 is_compiling |= group_compiles  # this rank may be waiting for the one that does
@@ -306,7 +330,10 @@ class _Watchdog:
 
     def run(self, client: LighthouseClient, is_sender: bool) -> NoReturn:
         """Send heartbeats and watch the trainer while it takes part in a training."""
-        shared, beat, late_s, reported = self._shared, self._times.heartbeat_interval, 0.0, ""
+        shared = self._shared
+        beat = self._times.heartbeat_interval
+        late_s = 0.0
+        reported = ""
         checked_at = time.monotonic()
         supports_leave = True  # torchft's lighthouse has no leave call; there the watchdog just goes silent
         peer_has_state = False  # whether a live peer is known to have the state
@@ -332,7 +359,9 @@ class _Watchdog:
             if shared.over:
                 if is_sender:
                     leave(shared.away.decode(errors="replace"), gone=True)
-                shared.over, late_s, reported = False, 0.0, ""
+                shared.over = False
+                late_s = 0.0
+                reported = ""
             if not shared.ready:
                 checked_at = time.monotonic()
                 continue
@@ -340,7 +369,9 @@ class _Watchdog:
             trainer = state(self._trainer)
             previous, checked_at = checked_at, time.monotonic()
             if not self._is_late(paused_s):
-                late_s, self._peers, self._compiled_s = 0.0, None, 0.0
+                late_s = 0.0
+                self._peers = None
+                self._compiled_s = 0.0
             elif trainer not in ("T", "t"):
                 # Capped at one interval and two calls, so that a pause of the trainer or the host doesn't count as
                 # stuck.

@@ -138,7 +138,10 @@ class JobState:
         The last quorum's members count as alive, so that the first ones to reconnect don't form a quorum without the
         rest.
         """
-        self.quorum_id, self.previous, self.gone, self.numbers = quorum_id, previous, gone, numbers
+        self.quorum_id = quorum_id
+        self.previous = previous
+        self.gone = gone
+        self.numbers = numbers
         for name in previous or ():
             if name not in gone:
                 self.last_seen[name] = self.since[name] = now
@@ -289,14 +292,16 @@ class JobState:
             del self.last_seen[name]
             since = self.silent_since.get(name, at)
             if now - since < STARVATION_FACTOR * self.rules.heartbeat_s and is_alive(name):
-                self.silent_since[name], self.last_seen[name] = since, now
+                self.silent_since[name] = since
+                self.last_seen[name] = now
                 continue
             silent_s = round(now - since, 1) if name in self.silent_since else self.rules.heartbeat_s
             self._depart(name, f"silent for {silent_s:g} s", gone=False, at=since)
         changed = False
         while self._dirty or now >= self.until or self._may_have_quorum(now):
             decision = self.decide(now)
-            self._dirty, self.until = False, decision.until
+            self._dirty = False
+            self.until = decision.until
             if decision.members is None:
                 break
             changed |= self._form_quorum(decision.members, now, created_ns)
@@ -340,7 +345,8 @@ class JobState:
         if changed:
             # Derived from the clock, so that it doesn't repeat even if the persisted state is lost.
             self.quorum_id = max(self.quorum_id + 1, created_ns // 1_000_000)
-        self.previous, self.created_ns = names, created_ns
+        self.previous = names
+        self.created_ns = created_ns
         self.quorum_step = max(request.member.step for request in requests)
         self.most_advanced = [r.member.replica_id for r in requests if r.member.step == self.quorum_step]
         self.step = max(self.step, self.quorum_step)

@@ -32,7 +32,10 @@ class MembershipWatcher:
         sending: Callable[[float], Collection[str]] = lambda _: (),
     ) -> None:
         self._client = client
-        self._name, self._probe, self._pause_s, self._interrupt = name, probe, pause_s, interrupt
+        self._name = name
+        self._probe = probe
+        self._pause_s = pause_s
+        self._interrupt = interrupt
         self._changed = threading.Condition()
         self._departed: dict[str, tuple[str, int]] = {}
         self._created = 0
@@ -46,7 +49,8 @@ class MembershipWatcher:
     def reset(self) -> None:
         """Forget which peers have left. Call it before a quorum request, since the new quorum has only live groups."""
         with self._changed:
-            self._departed, self._watched = {}, ()
+            self._departed = {}
+            self._watched = ()
 
     def on_quorum(self, created_ns: int, peers: Collection[str]) -> None:
         """Record a new quorum and ignore departures that precede it, which a paused process may receive late.

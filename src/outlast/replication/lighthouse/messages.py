@@ -108,7 +108,8 @@ def _build_classes() -> dict[str, Any]:
                 kind = kind.removeprefix("repeated ")
                 descriptor = message.field.add(name=field, number=number, label=label)
                 if "." in kind:
-                    descriptor.type, descriptor.type_name = _TYPES.TYPE_MESSAGE, f".{kind}"
+                    descriptor.type = _TYPES.TYPE_MESSAGE
+                    descriptor.type_name = f".{kind}"
                 else:
                     descriptor.type = _TYPES.Type.Value(f"TYPE_{kind.upper()}")
         files.append(file)

@@ -42,7 +42,8 @@ class StateStore:
     """
 
     def __init__(self, path: Path, warn: Callable[[str], None]) -> None:
-        self._path, self._warn = path, warn
+        self._path = path
+        self._warn = warn
         self._rows: dict[str, JobRecord] = {}
         self._lock = threading.Lock()
         self._last_error = ""

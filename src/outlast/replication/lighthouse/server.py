@@ -69,7 +69,8 @@ class Clock:
 
     def __init__(self, step_s: float) -> None:
         self.step_s = step_s
-        self._now, self._last = 0.0, time.monotonic()
+        self._now = 0.0
+        self._last = time.monotonic()
 
     def __call__(self) -> float:
         """Return the current time in seconds."""
@@ -123,7 +124,8 @@ class LighthouseServer:
         self._opens_at = self.clock() + settings.rules.heartbeat_s
         self.jobs: dict[str, JobEntry] = {}
         self.refused = 0
-        self._store, self._log = store, log
+        self._store = store
+        self._log = log
         self._pending_bytes = self._attending = 0
         self._tasks: set[asyncio.Task[None]] = set()
         self._stopping = False
@@ -183,7 +185,8 @@ class LighthouseServer:
             call.fail("UNIMPLEMENTED", f"unknown lighthouse method {path[:100]}")
             return
         try:
-            key, only_key = call.headers.get(messages.JOB, ""), self.settings.only_key
+            key = call.headers.get(messages.JOB, "")
+            only_key = self.settings.only_key
             if self.settings.require_token and not key:
                 raise RejectedError("this lighthouse requires a token: set OUTLAST_TOKEN", "UNAUTHENTICATED")
             if only_key and not hmac.compare_digest(key.encode(errors="replace"), only_key.encode()):
@@ -235,7 +238,8 @@ class LighthouseServer:
 
     def _leave(self, call: Call, data: bytes) -> None:
         request = _parse(messages.LeaveRequest, data)
-        entry, name = self._job_entry(call, request.replica_id), request.replica_id
+        entry = self._job_entry(call, request.replica_id)
+        name = request.replica_id
         self._remove_member(entry, name, request.reason or "no reason given", request.gone)
         step = entry.job.peer_step(name)
         response = messages.LeaveResponse(
@@ -320,7 +324,8 @@ class LighthouseServer:
 
     def _ping_late_members(self, entry: JobEntry) -> None:
         """Ping the hosts of members with late heartbeats, before those members expire."""
-        now, heartbeat_s = self.clock(), self.settings.rules.heartbeat_s
+        now = self.clock()
+        heartbeat_s = self.settings.rules.heartbeat_s
         late = set[str]()
         for name, at in entry.job.last_seen.items():  # oldest first
             if now - at < heartbeat_s / 2:
@@ -405,7 +410,8 @@ class LighthouseServer:
             self._store.save(entry.key, JobRecord(job.quorum_id, job.previous, dict(job.gone), dict(job.numbers)))
 
     async def _tick(self) -> None:
-        checked, log_once = time.monotonic(), cache(self._log)
+        checked = time.monotonic()
+        log_once = cache(self._log)
         while True:
             self.clock()
             for entry in self.jobs.values():

@@ -64,7 +64,8 @@ def _time(ago_s: float) -> str:
 def metrics(server: LighthouseServer) -> str:
     """Return the metrics in Prometheus text format. Labels are hexadecimal, so nothing needs escaping."""
     jobs = {job_name(key): entry.job for key, entry in server.jobs.items()}
-    cpu, pages = resource.getrusage(resource.RUSAGE_SELF), Path("/proc/self/statm").read_text().split()[1]
+    cpu = resource.getrusage(resource.RUSAGE_SELF)
+    pages = Path("/proc/self/statm").read_text().split()[1]
     lines: list[str] = []
 
     def add(name: str, kind: str, help: str, values: Iterable[tuple[str, float]]) -> None:
@@ -122,18 +123,24 @@ async def serve(server: LighthouseServer, host: str, port: int) -> asyncio.Serve
 
 
 def _response(server: LighthouseServer, request_line: list[bytes]) -> bytes:
-    kind, body, code = "text/plain; charset=utf-8", "", "200 OK"
+    kind = "text/plain; charset=utf-8"
+    body = ""
+    code = "200 OK"
     path = request_line[1].partition(b"?")[0] if len(request_line) == 3 else b""
     if request_line[0] not in (b"GET", b"HEAD"):
-        body, code = "only GET and HEAD are supported\n", "405 Method Not Allowed"
+        body = "only GET and HEAD are supported\n"
+        code = "405 Method Not Allowed"
     elif path == b"/healthz":
         body = "ok\n"
     elif path == b"/metrics":
-        body, kind = metrics(server), "text/plain; version=0.0.4; charset=utf-8"
+        body = metrics(server)
+        kind = "text/plain; version=0.0.4; charset=utf-8"
     elif path == b"/":
-        body, kind = json.dumps(status(server), indent=2) + "\n", "application/json"
+        body = json.dumps(status(server), indent=2) + "\n"
+        kind = "application/json"
     else:
-        body, code = "not found; try /, /metrics or /healthz\n", "404 Not Found"
+        body = "not found; try /, /metrics or /healthz\n"
+        code = "404 Not Found"
     data = body.encode()
     head = f"HTTP/1.1 {code}\r\nContent-Type: {kind}\r\nContent-Length: {len(data)}\r\nConnection: close\r\n\r\n"
     return head.encode() + (b"" if request_line[0] == b"HEAD" else data)

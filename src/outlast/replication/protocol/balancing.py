@@ -114,7 +114,8 @@ class _Search:
         model: SizeModel,
         rules: ProtocolRules,
     ) -> None:
-        self._usual, self._rules = usual, rules
+        self._usual = usual
+        self._rules = rules
         self._paces = expected_paces({m.name: m.pace for m in active})
         self._read_us = {m.name: m.read_us for m in active}
         self._relative_times = {microbatch: model.relative_time(size) for microbatch, size in enumerate(sizes) if size}
@@ -135,7 +136,8 @@ class _Search:
 
     def improvements(self, splits: bool) -> Iterator[Division]:
         """Yield the division after each trade that relieves the slowest group. Unless it `splits`, terms stay whole."""
-        assignment, rules = self._usual, self._rules
+        assignment = self._usual
+        rules = self._rules
         for _ in range(rules.num_microbatches):
             if not (traded := self._relieve_slowest(assignment, splits)):
                 return
@@ -157,20 +159,23 @@ class _Search:
             in_return = self._offers(assignment[partner], partner, slowest, splits)
             if splits or not self._rules.has_shares:  # an additional term would cost memory and traffic
                 in_return.insert(0, _Offer())
-            best_us, traded = limit_us, frozenset[int]()
+            best_us = limit_us
+            traded = frozenset[int]()
             for given, taken in product(offered, in_return):
                 slowest_us = times_us[slowest] - given.saved_us + taken.added_us
                 partner_us = times_us[partner] - taken.saved_us + given.added_us
                 trade_us = max(slowest_us, partner_us) + max(given.pieces_us, taken.pieces_us)
                 if trade_us < best_us:
-                    best_us, traded = trade_us, given.microbatches | taken.microbatches
+                    best_us = trade_us
+                    traded = given.microbatches | taken.microbatches
             if traded:
                 return {name: assignment[name] ^ traded for name in (slowest, partner)}
         return {}
 
     def _offers(self, own: frozenset[int], giver: str, taker: str, splits: bool) -> list[_Offer]:
         """Return an offer for each microbatch in `own` if the search `splits`, and otherwise for each term."""
-        rules, offers = self._rules, list[_Offer]()
+        rules = self._rules
+        offers = list[_Offer]()
         length = 1 if splits else rules.term_size
         in_first_pieces = own - later_pieces(own, rules.num_microbatches, rules.term_size)
         for first in sorted(index for index in own if index < rules.num_microbatches and index % length == 0):

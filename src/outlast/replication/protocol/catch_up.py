@@ -54,7 +54,8 @@ class CatchUp:
     def add_state(self, step: int, result: FetchResult) -> None:
         """Record that a peer's state after `step` commits was loaded."""
         self._add(step, result)
-        self.has_copied, self._state_bytes = True, self.bytes_by_donor.total()
+        self._state_bytes = self.bytes_by_donor.total()
+        self.has_copied = True
 
     def add_update(self, result: FetchResult) -> None:
         """Record that one more missed update was fetched from a peer."""
@@ -62,6 +63,8 @@ class CatchUp:
         self.replayed += 1
 
     def _add(self, step: int, result: FetchResult) -> None:
-        self.step, self.window, self.work = step, dict(result.window), result.work
+        self.window = dict(result.window)
+        self.work = result.work
+        self.step = step
         self.took_s += result.took_s
         self.bytes_by_donor.update(result.bytes_by_donor)

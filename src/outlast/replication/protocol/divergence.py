@@ -40,7 +40,8 @@ def agreeing_members(members: Sequence[MemberInfo]) -> Sequence[MemberInfo]:
         return members
     established = {subject for m in members if not m.first_update for subject, _ in _claims(m)}
     claims = [claim for m in members for claim in _claims(m) if not (m.first_update and claim[0] in established)]
-    voters, votes = Counter(subject for subject, _ in claims), Counter(claims)
+    voters = Counter(subject for subject, _ in claims)
+    votes = Counter(claims)
     return [m for m in members if all(2 * votes[claim] > voters[claim[0]] for claim in _claims(m))]
 
 

@@ -55,9 +55,12 @@ class EvaluationWindows:
     """
 
     def __init__(self, num_batches: int, num_workers: int) -> None:
-        self._num_batches, self._num_workers = num_batches, num_workers
-        self._max_length, self._num_obstacles = num_batches, 0
-        self.start, self.lasting_obstacle = 0, ""
+        self._num_batches = num_batches
+        self._num_workers = num_workers
+        self._max_length = num_batches
+        self._num_obstacles = 0
+        self.start = 0
+        self.lasting_obstacle = ""
 
     def blocks(self) -> list[range]:
         """Return the blocks of the next window, or none if the remaining batches are to be run in order.
@@ -101,7 +104,8 @@ def find_excessive_cost(num_workers: int, compute_s: float, send_s: float, check
         send_s: The time in which the queue's host sends all results to one worker.
         check_s: The time of one check of the program for changes.
     """
-    sending_s, checking_s = num_workers * send_s, (BLOCKS_PER_WORKER + 1) * check_s
+    sending_s = num_workers * send_s
+    checking_s = (BLOCKS_PER_WORKER + 1) * check_s
     if compute_s / num_workers + sending_s + checking_s <= compute_s + TOLERATED_LOSS_S:
         return ""
     if sending_s > checking_s:

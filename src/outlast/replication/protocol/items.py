@@ -69,7 +69,8 @@ class ItemQueue:
 
         A hung group may still send requests. So if no item is free, a claim takes one from a group that `has_left`.
         """
-        member, claimants = request.member, self._claimants
+        member = request.member
+        claimants = self._claimants
         self._expires_at[member] = now + self._expiry_s
         for item, result in request.results.items():
             if claimants.pop(item, None) is not None:
@@ -86,11 +87,13 @@ class ItemQueue:
         return ItemReply(claimed)
 
     def _results_from(self, start: int) -> dict[int, bytes]:
-        results, num_bytes = dict[int, bytes](), 0
+        results = dict[int, bytes]()
+        num_bytes = 0
         for item, result in islice(self.results.items(), start, None):
             if num_bytes >= MAX_REPLY_BYTES:
                 break
-            results[item], num_bytes = result, num_bytes + len(result)
+            num_bytes = num_bytes + len(result)
+            results[item] = result
         return results
 
     def complete(self, results: Mapping[int, bytes]) -> None:
@@ -115,11 +118,15 @@ class ItemClient:
     """
 
     def __init__(self, member: str, peers: Sequence[str], count: int, preferred: Sequence[int] = ()) -> None:
-        self._member, self._hosts, self._count, self._preferred = member, [*peers, member], count, [*preferred]
+        self._member = member
+        self._hosts = [*peers, member]
+        self._count = count
+        self._preferred = [*preferred]
         self.results: dict[int, bytes] = {}
         self.current: int | None = None
         self.failed_hosts: list[str] = []
-        self._unsent, self._num_received = set[int](), 0
+        self._unsent = set[int]()
+        self._num_received = 0
 
     @property
     def host(self) -> str:
@@ -147,7 +154,8 @@ class ItemClient:
         """Continue with the next host, because `host` didn't answer."""
         if host == self.host and not self.is_complete:
             self.failed_hosts.append(host)
-            self._unsent, self._num_received = {*self.results}, 0
+            self._unsent = {*self.results}
+            self._num_received = 0
 
     def on_computed(self, result: bytes) -> None:
         """Record the result of the current item."""

@@ -144,7 +144,8 @@ class LeaseTable:
         """
         returned = tuple((int(first) * scale, int(end) * scale) for first, end in state["returned"])
         stopping, last_step = bool(state.get("parting", False)), int(state.get("last_step", 0))  # both are optional
-        fresh, closed = int(state["fresh"]) * scale, int(state["closed"])
+        fresh = int(state["fresh"]) * scale
+        closed = int(state["closed"])
         return replace(self, fresh=fresh, returned=returned, closed=closed, stopping=stopping, last_step=last_step)
 
 

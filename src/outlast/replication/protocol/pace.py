@@ -85,8 +85,10 @@ def _fit_overhead(timings: Collection[tuple[int, float]]) -> int | None:
     slopes = [(long_us - us) / (long - size) for (size, us), (long, long_us) in pairs if long > size]
     if not slopes:
         return None
-    slope, mean_size = median(slopes), fmean(size for size, _ in timings)
-    times_us, constants_us = [us for _, us in timings], [us - slope * size for size, us in timings]
+    slope = median(slopes)
+    mean_size = fmean(size for size, _ in timings)
+    times_us = [us for _, us in timings]
+    constants_us = [us - slope * size for size, us in timings]
     spread_us = slope * fmean(abs(size - mean_size) for size, _ in timings)
     if spread_us < max(MIN_SPREAD_US, MIN_RELATIVE_SPREAD * median(times_us)):
         return None

@@ -88,7 +88,8 @@ def plan_next_step(
 
 def _plan_catch_up(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules, work: "LeaseTable | None") -> Heal:
     """Return how a lagging group catches up: by replaying cached updates if it can, or else by copying the state."""
-    active, assignment = groups.active, _divide(groups, rules, work).assignment
+    active = groups.active
+    assignment = _divide(groups, rules, work).assignment
     replay_donors = _replay_donors(me, active, rules)
     max_catch_ups = 1 if work else MAX_CATCH_UPS  # one semi-synchronous pass follows the peers to the newest round
     can_catch_up = me.catch_ups < max_catch_ups and not rules.mixed_hardware
@@ -137,7 +138,8 @@ def _replay_donors(m: MemberInfo, active: Sequence[MemberInfo], rules: ProtocolR
 
 def _plan_attempt(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules, work: "LeaseTable | None") -> Attempt:
     """Return the next attempt at a step, as the active group `me` takes part in it."""
-    active, joiners = groups.active, groups.joiners
+    active = groups.active
+    joiners = groups.joiners
     division = _divide(groups, rules, work)
     recheck_fraction = 0.0 if groups.disputed else rules.recheck
     checks = _rechecks(active, division.assignment, division.accepted, groups.step, rules, recheck_fraction)
@@ -273,7 +275,8 @@ def _longest_work_s(paces: Mapping[str, int], assignment: Mapping[str, frozenset
 
 def _divide(groups: RemainingGroups, rules: ProtocolRules, work: "LeaseTable | None") -> Division:
     """Return which group computes which microbatches of the next step or round."""
-    active, term_size = groups.active, groups.active[0].term_size
+    active = groups.active
+    term_size = groups.active[0].term_size
     claims = {m.name: m.held for m in active if len(active) == 1 or _may_keep_held(m, rules)}
     if groups.are_done(rules, work):
         return Division(accept_held(claims), dict.fromkeys(groups.active_names, frozenset[int]()))

@@ -387,7 +387,8 @@ def _check_attendance(
 
     Joiners wait too, because a waiting group serves no state.
     """
-    is_done, num_present = groups.are_done(rules, work), len(groups.active) + len(groups.joiners)
+    is_done = groups.are_done(rules, work)
+    num_present = len(groups.active) + len(groups.joiners)
     if is_done and not groups.joiners:
         return None
     if not is_done and num_present < rules.min_groups:

@@ -66,7 +66,8 @@ def plan_rechecks(
     if len(candidates) < 2 or not fraction:
         return ()
     batch = min(len(candidates), num_microbatches)
-    before, after = int(step * num_microbatches * fraction), int((step + 1) * num_microbatches * fraction)
+    before = int(step * num_microbatches * fraction)
+    after = int((step + 1) * num_microbatches * fraction)
     # The schedule shifts with the number of groups, and a host may be absent when its turn comes.
     is_overdue = max(load.unverified_steps for load in loads.values()) * num_microbatches * fraction >= batch
     if after // batch == before // batch and not is_overdue:
@@ -193,7 +194,8 @@ def compare_summaries(
         reports: Each group's hashes, and a summary for each of them. A group sends none for a microbatch that it has
             computed only once, and omits all microbatches if it requires determinism.
     """
-    disputed, has_differences = set[int](), False
+    disputed = set[int]()
+    has_differences = False
     for microbatch in {microbatch for hashes, _ in reports for microbatch in hashes}:
         found = [
             (hashes[microbatch], summaries.get(microbatch)) for hashes, summaries in reports if microbatch in hashes
@@ -224,7 +226,8 @@ def compare_hashes(reports: Mapping[str, GradientHashes]) -> RecheckVerdict:
 
     A group that ever disagreed with the majority is faulty. After a tie, all groups recompute the microbatch.
     """
-    disputed, faulty = set[int](), set[str]()
+    disputed = set[int]()
+    faulty = set[str]()
     for microbatch in sorted({microbatch for report in reports.values() for microbatch in report}):
         hashes = {name: set(report.get(microbatch, ())) for name, report in reports.items()}
         support = Counter(value for values in hashes.values() for value in values).most_common(2)

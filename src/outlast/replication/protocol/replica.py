@@ -200,10 +200,8 @@ class Replica:
         self._has_finished |= finishes
         if self._lingers_since is None or finishes or isinstance(action, effects.Compute):  # a peer is alive
             self._lingers_since = status.now
-        state, is_named = (
-            JobState.DONE if status.done else JobState.OPEN,
-            isinstance(action, Finish) and action.is_leader,
-        )
+        state = JobState.DONE if status.done else JobState.OPEN
+        is_named = isinstance(action, Finish) and action.is_leader
         self.is_leader = may_claim(state, is_named, status.now - self._lingers_since, self._patience_s)
         if status.done or self.is_leader:
             raise ReplicaExit
@@ -232,7 +230,8 @@ class Replica:
 
         Other groups may have trained on without this one, or held the state that it was to heal from, and then left.
         """
-        p, status = self.protocol, self._status_before_quorum
+        p = self.protocol
+        status = self._status_before_quorum
         delay_s = status.now - self._alone_at - 2 * p.measured_step_us / 1e6
         self._alone_at = status.now if is_alone else -math.inf
         if is_alone:
@@ -260,7 +259,8 @@ class Replica:
 
     def _local_quorum_key(self) -> str:
         """Return a new key if this group may form its next quorum by itself (rule 20), or else ""."""
-        p, status_after_commit = self.protocol, self._status
+        p = self.protocol
+        status_after_commit = self._status
         expects_joiner = p.cached_from is not None  # which would fall further behind while it waits
         if not self._lone_quorum or not status_after_commit or expects_joiner or p.work:
             return ""
@@ -336,7 +336,8 @@ class Replica:
 
     def _compute(self, action: effects.Compute) -> EffectGenerator:
         """Offer the state to lagging peers, compute this group's microbatches, and return the next action."""
-        p, plan = self.protocol, self.protocol.plan
+        p = self.protocol
+        plan = self.protocol.plan
         if plan and not self.at_end:
             is_alone = len(plan.active) == 1
             if is_alone and not p.held and not self._should_continue((yield ROUTINE_POLL)):
@@ -373,7 +374,8 @@ class Replica:
         if computed.took_us:
             common = p.plan.size_model if p.plan else None
             self._meter.record(computed.took_us, computed.sizes)
-            p.pace, p.size_model = self._meter.pace(p.pace, common), self._meter.fit(common)
+            p.pace = self._meter.pace(p.pace, common)
+            p.size_model = self._meter.fit(common)
 
     def _all_reduce(self, action: effects.AllReduce) -> EffectGenerator:
         """All-reduce the step's gradient, check that all groups were in one attempt, and return the next action."""
@@ -406,7 +408,8 @@ class Replica:
         p = self.protocol
         p.on_committed(action.lineage)
         applied: effects.UpdateApplied = yield action
-        p.work, p.cached_from = applied.work, applied.cached_from
+        p.work = applied.work
+        p.cached_from = applied.cached_from
         self._has_committed = True
         self._must_announce_stop &= not (p.work and p.work.stopping)  # the request came during the all-reduce
         p.needs_snapshot, self._must_heal = self._must_heal, False
@@ -417,7 +420,8 @@ class Replica:
             lowered = pace_after_idle_step(p.pace, 1e6 * applied.took_s, p.rules.term_size, p.plan.pace)
             p.pace = pace_after_idle_round(p.pace) if p.work else lowered
         status = yield ROUTINE_POLL
-        p.checkpoint, p.digest = max(p.checkpoint, status.checkpoint), status.digest
+        p.checkpoint = max(p.checkpoint, status.checkpoint)
+        p.digest = status.digest
         self._had_peers = self.needs_verification
         if not self.at_end and not self._should_continue(status):
             if p.work and p.work.stopping:  # a group that sees a peer leave would repeat the last sync without it
@@ -469,7 +473,8 @@ class Replica:
         A group whose copy has failed heals, however many others it agrees with. If all have, the majority continues.
         """
         p = self.protocol
-        p.window[p.step], self._must_heal = next_lineage(p.lineage, state_hash), has_failed
+        p.window[p.step] = next_lineage(p.lineage, state_hash)
+        self._must_heal = has_failed
 
     def _retry(self, failed: Failed) -> EffectGenerator:
         """Leave the process group after a failure, and return the action that retries the step."""
@@ -484,7 +489,8 @@ class Replica:
     def _roll_back(self, action: RollBack) -> EffectGenerator:
         """Exit together with all other groups, to resume from a verified checkpoint."""
         yield effects.Disconnect()
-        step, keys = action.step, sorted(set(action.keys.values()))
+        step = action.step
+        keys = sorted(set(action.keys.values()))
         yield from self._log_rollbacks(step, action.keys)
         cause = " and ".join(map(cause_of, keys))
         yield effects.Emit("undo", kinds.Undo(step=step, machine=" and ".join(keys), cause=cause))
@@ -513,12 +519,14 @@ class Replica:
 
     def heal(self, action: Heal) -> EffectGenerator:
         """Catch up with the peers by fetching their state, replaying the updates that this group missed, or both."""
-        p, from_step = self.protocol, self.protocol.step
+        p = self.protocol
+        from_step = self.protocol.step
         self.is_leader = False  # a custom loop reads this in every step, and the peers led these steps
         yield effects.Disconnect()
         if action.away:
             yield effects.SetAway("healing")
-        progress, error = CatchUp(from_step, dict(p.window), p.work), ""
+        progress = CatchUp(from_step, dict(p.window), p.work)
+        error = ""
         if not isinstance(action, Replay):
             result = yield effects.FetchState(action.donors, action.step, action.lineage, action.unsharded)
             if isinstance(result, Failed):

@@ -167,8 +167,11 @@ class StepStateMachine:
             logged: The rollbacks in the run directory's log.
         """
         self._loaded_rollbacks |= {**history.rollbacks, **logged}
-        self.verified_steps, self.rollbacks = dict(history.verified_steps), dict(self._loaded_rollbacks)
-        self.unchecked, self.step_us, self.changed_at = dict(history.unchecked), history.step_us, changed_at
+        self.verified_steps = dict(history.verified_steps)
+        self.rollbacks = dict(self._loaded_rollbacks)
+        self.unchecked = dict(history.unchecked)
+        self.step_us = history.step_us
+        self.changed_at = changed_at
 
     def begin(self) -> Action:
         """Return the first action of the next step, which is a quorum request."""
@@ -252,9 +255,12 @@ class StepStateMachine:
         self.num_quorums += 1
         self.unresponsive, self.unreachable = {}, {}  # reported only once, because the next attempt may succeed
         self.exchange_us = 0
-        self.key, self.is_retry = quorum.key, any(m.failures for m in members)
+        self.key = quorum.key
+        self.is_retry = any(m.failures for m in members)
         if reason := max(m.nondeterminism for m in members if m.fingerprint == me.fingerprint):
-            self.rules, self.gradient_hashes, self.summaries = self.rules.with_nondeterminism(reason), {}, {}
+            self.rules = self.rules.with_nondeterminism(reason)
+            self.gradient_hashes = {}
+            self.summaries = {}
 
         decision = decide(me, members, self.rules, self.work, self.tensor_hashes)
         if isinstance(decision, Attempt | Heal | Finish):
@@ -266,7 +272,8 @@ class StepStateMachine:
             case Wait():
                 return self._wait(decision)
             case Heal():  # keep the held microbatches until the state arrives: the donors may be gone
-                self.process_group, self.heal = None, decision
+                self.process_group = None
+                self.heal = decision
                 return decision
             case Attempt():
                 by_name = {m.name: m for m in members}
@@ -290,7 +297,8 @@ class StepStateMachine:
     def _wait(self, decision: Wait) -> AwaitQuorum | Leave:
         """Return the next quorum request after a suitable pause, or give up if this group keeps being excluded."""
         if decision.reason == OTHER_ROUNDING:
-            self.rules, self.has_found_rounding = self.rules.with_nondeterminism(decision.reason), True
+            self.rules = self.rules.with_nondeterminism(decision.reason)
+            self.has_found_rounding = True
             return self._await_quorum(decision.reason, cancel=True)
         if not decision.excluded:
             pause_s = 0.1 if self.num_quorums <= START_WAIT_QUORUMS else LONG_PAUSE_S
@@ -307,12 +315,16 @@ class StepStateMachine:
 
     def _begin_attempt(self, plan: Attempt) -> effects.Connect | effects.Compute:
         """Adopt what the groups of an attempt have agreed on, and return its first action."""
-        self.plan, self.is_detailed = plan, self.rules.name in plan.active[:MAX_DETAILED]
-        self.ran, self.needs_snapshot = True, False
+        self.is_detailed = self.rules.name in plan.active[:MAX_DETAILED]
+        self.plan = plan
+        self.ran = True
+        self.needs_snapshot = False
         self.rollbacks |= {**plan.rollbacks, **dict.fromkeys(plan.faulty.values(), self.step)}
-        self.unchecked, self.step_us = merge(self.unchecked, plan.unchecked), plan.step_us
+        self.unchecked = merge(self.unchecked, plan.unchecked)
+        self.step_us = plan.step_us
         if plan.verified:
-            self.verified, self.state_hash = self.step, ""
+            self.verified = self.step
+            self.state_hash = ""
         for machine in plan.machines.values():
             self.verified_steps.setdefault(machine, self.step)  # it hasn't contributed to the current state
         if plan.connect and plan.exchange:
@@ -342,7 +354,8 @@ class StepStateMachine:
             self.held.clear()
         if self.plan.summarizes and not self.plan.exchange:  # the leader's checkpoint would delay the step anyway
             return effects.Compute(())
-        me, checks = self.rules.name, self.plan.checks
+        me = self.rules.name
+        checks = self.plan.checks
         microbatches = computing_order(self.plan.assignment[me] - self.held, self.plan.moved, self.rules)
         owned = {check.microbatch for check in checks if check.owner == me}
         hashed = set(filter(self.rules.is_hashable, owned))
@@ -384,7 +397,8 @@ class StepStateMachine:
 
     def record_update_outcome(self, lineage: str, values: Mapping[str, str]) -> None:
         """Replace the last commit's history hash with `lineage`, which also covers a user loop's update."""
-        self.window[self.step], self.values = lineage, values
+        self.window[self.step] = lineage
+        self.values = values
         self.first_update, self.has_updated = not self.has_updated, True
 
     def await_checkpoint(self) -> None:
@@ -446,7 +460,8 @@ class StepStateMachine:
         The two groups use opposite signs, so matching hashes cancel in the all-reduce.
         """
         assert self.plan is not None
-        me, hashes = self.rules.name, self.gradient_hashes
+        me = self.rules.name
+        hashes = self.gradient_hashes
         checks = [check for check in self.plan.checks if check.microbatch in hashes]
         as_owner = sum(hashes[check.microbatch][-1] for check in checks if check.owner == me)
         as_checker = sum(hashes[check.microbatch][-1] for check in checks if check.checker == me)
@@ -469,12 +484,15 @@ class StepStateMachine:
     def on_committed(self, lineage: str) -> None:
         """Advance to the next step after a commit."""
         self.step += 1
-        self.state_hash, self.digest, self.items_hash = "", "", None
+        self.state_hash = ""
+        self.digest = ""
+        self.items_hash = None
         self.window[self.step] = lineage
         for old in [s for s in self.window if s <= self.step - LINEAGE_WINDOW]:
             del self.window[old]
         self.held.clear()
-        self.gradient_hashes, self.summaries = {}, {}
+        self.gradient_hashes = {}
+        self.summaries = {}
         self.failures = self.heals = self.catch_ups = self.exclusions = 0
 
     def on_healed(
@@ -496,12 +514,15 @@ class StepStateMachine:
         self.first_update = self.needs_snapshot = False
         self.work = work
         self.step = step
-        self.state_hash, self.digest, self.items_hash = "", "", None
+        self.state_hash = ""
+        self.digest = ""
+        self.items_hash = None
         if full_state:
             self.verified = step
         self.window = dict(window)
         self.held.clear()
-        self.gradient_hashes, self.summaries = {}, {}
+        self.gradient_hashes = {}
+        self.summaries = {}
         if self.heal and self.heal.microbatches and step == self.heal.step and took_s < self.heal.worthwhile_s:
             hashed = self.heal.microbatches if self.rules.recheck >= 1 else frozenset[int]()
             return effects.Compute(tuple(sorted(self.heal.microbatches)), hashed)

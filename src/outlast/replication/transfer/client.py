@@ -65,7 +65,8 @@ class FetchedPayload:
 
 def tensors_in(body: memoryview, entries: Sequence[Mapping[str, Any]]) -> dict[str, Tensor]:
     """Return the tensors of a payload's body, given its layout. They share its memory where alignment allows."""
-    tensors, offset = dict[str, Tensor](), 0
+    tensors = dict[str, Tensor]()
+    offset = 0
     for t in entries:
         dtype = dtype_named(t["dtype"])
         if t["bytes"]:
@@ -110,7 +111,9 @@ class ChunkScheduler:
 
         That is a chunk that no donor is sending, or else one that has been in flight for twice this donor's pace.
         """
-        offered, overdue_before, takeover = self.offers.get(donor, ()), now - 2 * self.pace.get(donor, _PACE_S), None
+        offered = self.offers.get(donor, ())
+        overdue_before = now - 2 * self.pace.get(donor, _PACE_S)
+        takeover = None
         for chunk, (expected, actual) in enumerate(zip(self.wanted, offered, strict=False)):
             if self.received.get(chunk) == expected or actual != expected:
                 continue
@@ -213,8 +216,12 @@ class _Download:
         progress: Callable[[], None],
         allocate_body: Callable[[int], memoryview] = allocate_buffer,
     ) -> None:
-        self._missing_s, self._allocate_body = missing_s, allocate_body
-        self._name, self._io_s, self._stall_s, self._progress = name, io_s, stall_s, progress
+        self._missing_s = missing_s
+        self._allocate_body = allocate_body
+        self._name = name
+        self._io_s = io_s
+        self._stall_s = stall_s
+        self._progress = progress
         self._changed = threading.Condition()
         self._scheduler = ChunkScheduler()
         self._manifests: dict[str, dict[str, Any]] = {}
@@ -270,7 +277,8 @@ class _Download:
             for chunk, part in self._duplicates.items():
                 self._chunk_view(chunk)[:] = part
         entries = self._manifest["tensors"]
-        tensors, num_bytes = tensors_in(self._body, entries), sum(t["bytes"] for t in entries)
+        tensors = tensors_in(self._body, entries)
+        num_bytes = sum(t["bytes"] for t in entries)
         return FetchedPayload(self._manifest.get("facts") or {}, tensors, num_bytes, self._bytes_by_donor)
 
     def _report_progress(self) -> None:
@@ -360,7 +368,8 @@ class _Download:
             raise TransferError(
                 f"the peer sent the state {manifest['name']!r:.80} instead of the requested {self._name!r}"
             )
-        tensors, hashes = manifest["tensors"], [str(h) for h in manifest["hashes"]]
+        tensors = manifest["tensors"]
+        hashes = [str(h) for h in manifest["hashes"]]
         size = _checked_size(tensors)
         if not (
             isinstance(manifest["metadata"], str) if "metadata" in manifest else isinstance(manifest["facts"], dict)
@@ -433,7 +442,8 @@ def _checked_size(tensors: Sequence[Mapping[str, Any]]) -> int:
         size = math.prod(t["shape"]) * dtype_named(str(t["dtype"])).itemsize if is_shape else None
         if not isinstance(t["name"], str) or type(t["bytes"]) is not int or t["bytes"] != size:
             raise TransferError("the peer's state manifest lists a tensor whose shape, dtype and size don't agree")
-    size, memory = sum(t["bytes"] for t in tensors), physical_memory()
+    size = sum(t["bytes"] for t in tensors)
+    memory = physical_memory()
     if size > memory:
         raise TransferError(
             f"the peer's state takes {size / 1e9:.3g} GB, but this machine has only {memory / 1e9:.3g} GB of memory"

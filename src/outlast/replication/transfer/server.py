@@ -78,7 +78,8 @@ class Payload:
         if len(text) <= CHUNK:
             return None
         entry = {"name": "json", "dtype": "torch.uint8", "shape": [len(text)], "bytes": len(text)}
-        name, body = f"{self.name}{_METADATA}{xxhash.xxh3_128_hexdigest(text)}", memoryview(text)
+        name = f"{self.name}{_METADATA}{xxhash.xxh3_128_hexdigest(text)}"
+        body = memoryview(text)
         return Payload(name, [entry], body, {})
 
 

@@ -55,7 +55,10 @@ class SnapshotCache:
         last_update: HostBuffer | None = None,
         slow_link: bool = False,
     ) -> None:
-        self._server, self._buffer, self._idle_s, self._slow_link = server, buffer, idle_s, slow_link
+        self._server = server
+        self._buffer = buffer
+        self._idle_s = idle_s
+        self._slow_link = slow_link
         self._keeps_last = last_update is not None
         self._allocate_update = last_update.borrow if last_update else allocate_buffer
         self._behind: set[str] = set()  # lagging groups
@@ -133,11 +136,13 @@ class SnapshotCache:
         self._first_step = step + 1 if self._first_step is None else self._first_step
         shards = {key: local(t.detach()) for key, t in state.items()}
         self._state_bytes = shard_bytes(shards)
-        self._server.preparing, self._server.announced = name, ""
+        self._server.preparing = name
+        self._server.announced = ""
         stream = next((side_stream(t.device, "snapshot") for t in shards.values() if t.is_cuda), None)
 
         def copy() -> None:
-            started, failed = time.perf_counter(), {}
+            started = time.perf_counter()
+            failed = {}
             try:
                 with on_stream(stream):
                     payload = pack(
@@ -193,7 +198,8 @@ class SnapshotCache:
 
     def prune(self, active: Collection[str], replaying: Collection[str] = ()) -> None:
         """Drop what isn't needed now that the `active` members are up to date, unless others are replaying updates."""
-        active_groups, replaying_groups = groups_of(active), groups_of(replaying)
+        active_groups = groups_of(active)
+        replaying_groups = groups_of(replaying)
         if replaying:
             self._server.last_request_at = time.monotonic()
             if self._behind:  # they may rely on updates cached for a member that has caught up

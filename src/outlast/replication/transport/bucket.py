@@ -87,10 +87,14 @@ class BucketTransport:
     def __init__(
         self, store: BucketStore, timeouts: Timeouts, step: Callable[[], int], is_out_of_time: Callable[[], bool]
     ) -> None:
-        self.store, self.step, self.is_out_of_time = store, step, is_out_of_time
-        self._timeouts, self.traffic = timeouts, store.traffic
+        self.store = store
+        self.step = step
+        self.is_out_of_time = is_out_of_time
+        self._timeouts = timeouts
+        self.traffic = store.traffic
         self.session: _Session | None = None
-        self.rank, self.size = 0, 1
+        self.rank = 0
+        self.size = 1
 
     def connect(
         self, attempt: str, rank: int, members: Mapping[str, str], store: str = "", missing: Callable[[], str] = str
@@ -99,7 +103,8 @@ class BucketTransport:
         if self.session:
             self.session.is_cancelled = True
         self.session = _Session(attempt, rank, len(members), missing)
-        self.rank, self.size = rank, len(members)
+        self.size = len(members)
+        self.rank = rank
 
     def cancel(self) -> None:
         """Abandon the session. Pending operations fail here, and those of the peers soon after."""
@@ -139,8 +144,12 @@ class BucketExchange(Exchange):
     def __init__(
         self, transport: BucketTransport, heartbeat: Heartbeat | None, timeouts: Timeouts, arrival_s: float
     ) -> None:
-        self._transport, self.heartbeat, self._timeouts, self._arrival_s = transport, heartbeat, timeouts, arrival_s
-        self._store, self._session = transport.store, transport.session or _Session("", 0, 1, str, is_cancelled=True)
+        self._transport = transport
+        self.heartbeat = heartbeat
+        self._timeouts = timeouts
+        self._arrival_s = arrival_s
+        self._store = transport.store
+        self._session = transport.session or _Session("", 0, 1, str, is_cancelled=True)
         self._directory = directory_of(transport.step(), self._session.prefix)
         self.size = self._session.size
         self.rank = self._session.rank if self.size > 1 else 0  # a rank is alone if rank 0 exchanges on its behalf
@@ -181,17 +190,21 @@ class BucketExchange(Exchange):
 
     def _wait_for(self, names: Sequence[str]) -> None:
         """Wait until some messages exist. A peer that leaves after uploading its own is no reason to fail."""
-        began_at, seen = time.monotonic(), set[str]()
+        began_at = time.monotonic()
+        seen = set[str]()
         deadline = began_at + self._arrival_s
         while True:
-            departure, is_late = self._session.missing(), time.monotonic() > deadline  # first: the listing is newer
+            # Both are read before the listing, so that it is newer than they are.
+            departure = self._session.missing()
+            is_late = time.monotonic() > deadline
             found = self._store.names(self._directory, self._check)
             if not (absent := [name for name in names if name not in found]):
                 return
             if departure or any(name.startswith(f"{self._directory}/left.") for name in found):
                 raise TransportError(departure or "another group has abandoned the exchange")
             news_at = time.monotonic() if seen and found - seen else self._store.failed_at
-            deadline, seen = max(deadline, news_at + self._timeouts.exchange), found
+            deadline = max(deadline, news_at + self._timeouts.exchange)
+            seen = found
             if is_late and time.monotonic() > deadline:
                 waited_s = time.monotonic() - began_at
                 raise TransportError(f"{len(absent)} of {self.size} groups uploaded nothing within {waited_s:.0f} s")

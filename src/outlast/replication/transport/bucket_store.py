@@ -25,9 +25,11 @@ ROOT = "rounds"
 PART_BYTES = 4 << 20
 """The size of a part, which is small enough that a slow link shows progress."""
 MAX_MESSAGE_BYTES = 64 << 20
-MIN_PAUSE_S, MAX_PAUSE_S = 0.02, 1.0
-SILENCE_S, MIN_BYTES_PER_S = 30.0, 20_000
-"""A request that takes this long, plus the time of its bytes at this rate, is reported as an outage."""
+MIN_PAUSE_S = 0.02
+MAX_PAUSE_S = 1.0
+SILENCE_S = 30.0
+"""A request that takes this long, plus the time of its bytes at `MIN_BYTES_PER_S`, is reported as an outage."""
+MIN_BYTES_PER_S = 20_000
 _RENEW = "; renew them in their file, or restart this site if they are in its environment"
 
 Check = Callable[[], None]
@@ -74,7 +76,10 @@ class BucketStore:
     """
 
     def __init__(self, address: str, token: str, outage_s: float, on_outage: Callable[[str], None]) -> None:
-        self._fs, self._token, self._outage_s, self._on_outage = RemoteFS(address), token, outage_s, on_outage
+        self._fs = RemoteFS(address)
+        self._token = token
+        self._outage_s = outage_s
+        self._on_outage = on_outage
         self._lock = threading.Lock()
         self._sent = self._received = 0
         self._is_down = False
@@ -180,7 +185,8 @@ class BucketStore:
 
     def _count(self, sent: int, received: int) -> None:
         with self._lock:
-            self._sent, self._received = self._sent + sent, self._received + received
+            self._sent = self._sent + sent
+            self._received = self._received + received
 
     def _retrying(self, request: Callable[[], T], check: Check, num_bytes: int = 0) -> T:
         """Make a request that transfers about `num_bytes` until it succeeds.
@@ -188,7 +194,8 @@ class BucketStore:
         Raises:
             TransportError: It hasn't succeeded within `outage_s`, or `check` has raised that.
         """
-        began_at, problem = time.monotonic(), "no answer"
+        began_at = time.monotonic()
+        problem = "no answer"
 
         def check_all() -> None:
             check()
@@ -202,7 +209,8 @@ class BucketStore:
             nonlocal problem
             if isinstance(error, TransportError):
                 raise error
-            problem, self.failed_at = describe_error(error) + _RENEW * rejects_credentials(error), time.monotonic()
+            problem = describe_error(error) + _RENEW * rejects_credentials(error)
+            self.failed_at = time.monotonic()
             self._report(request, problem)
 
         try:

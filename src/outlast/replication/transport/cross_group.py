@@ -77,7 +77,8 @@ class CrossGroupTransport:
     ) -> None:
         _protect_forked_children()
         self.uses_nccl = kind == "nccl"
-        self.rank, self.size = 0, 1
+        self.rank = 0
+        self.size = 1
         self._network = network
         self._times = times
         self._device = device or torch.device("cpu")
@@ -113,7 +114,8 @@ class CrossGroupTransport:
             TransportError: Not all members joined in time.
         """
         self.cancel()
-        self.rank, self.size = rank, len(members)
+        self.size = len(members)
+        self.rank = rank
         self._names = dict(enumerate(members))
         if self.size == 1:
             return
@@ -159,7 +161,8 @@ class CrossGroupTransport:
         self._group = self._nccl = None
         self._earlier_traffic = traffic
         self._nccl_buffers = {}
-        self.rank, self.size = 0, 1
+        self.rank = 0
+        self.size = 1
 
     def close(self) -> None:
         """Leave the process group for good."""
@@ -277,7 +280,8 @@ class CrossGroupTransport:
     def _connect_nccl(self, group: TcpGroup, store: str, attempt: str) -> None:
         """Form the NCCL process group, while the TCP connections of `group` reveal any peer that dies meanwhile."""
         self._nccl = nccl = Nccl(timedelta(seconds=self._times.phase), self._device)
-        rank, size = self.rank, self.size
+        rank = self.rank
+        size = self.size
 
         def connect() -> None:
             address = host_and_port(f"http://{store}")
@@ -407,9 +411,13 @@ class TimedExchange:
         arrival_s: float,
         overlaps: bool = False,
     ) -> None:
-        self._transport, self.heartbeat, self._timeouts, self._arrival_s = transport, heartbeat, timeouts, arrival_s
+        self._transport = transport
+        self.heartbeat = heartbeat
+        self._timeouts = timeouts
+        self._arrival_s = arrival_s
         self._swap_s = arrival_s if overlaps else timeouts.exchange
-        self.rank, self.size = transport.rank, transport.size
+        self.rank = transport.rank
+        self.size = transport.size
 
     def add(self, tensor: Tensor) -> None:
         self._check_size()

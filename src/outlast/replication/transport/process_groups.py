@@ -32,7 +32,8 @@ class Nccl:
     """
 
     def __init__(self, timeout: timedelta, device: torch.device) -> None:
-        self.timeout, self._device = timeout, device
+        self.timeout = timeout
+        self._device = device
         self.backend: Any = None
         """torch's process group, once `connect` has created it."""
         self._connected = False

@@ -35,13 +35,18 @@ def local_copy(ranks: Ranks, run_dir: Path, step: int, cleanup: ExitStack) -> tu
     Returns:
         The run directory from which this rank reads the checkpoint, and this rank's error or "". `cleanup` deletes it.
     """
-    env, path, manifest, files = RankEnv.from_env(), checkpoint_path(run_dir, step), "", list[tuple[str, int]]()
+    env = RankEnv.from_env()
+    path = checkpoint_path(run_dir, step)
+    manifest = ""
+    files = list[tuple[str, int]]()
     if not 0 < env.local_size < ranks.size:
         return run_dir, ""
     with suppress(OSError, ValueError):  # verifying the checkpoint reports it
-        manifest, files = (path / MANIFEST).read_text(), [(str(file), file.stat().st_size) for file in path.iterdir()]
+        manifest = (path / MANIFEST).read_text()
+        files = [(str(file), file.stat().st_size) for file in path.iterdir()]
     expected, files = ranks.first((manifest, files))
-    copy, errors = "", list[str]()
+    copy = ""
+    errors = list[str]()
     if expected and manifest != expected and not ranks.rank % env.local_size:
         try:
             copy = str(cleanup.enter_context(staging_dir(run_dir / "received")))
@@ -56,7 +61,8 @@ def local_copy(ranks: Ranks, run_dir: Path, step: int, cleanup: ExitStack) -> tu
 
 def _copy(ranks: Ranks, source: int, targets: Collection[int], path: Path, size: int, directory: Path) -> str:
     """Copy one rank's file to a directory of others. Return this rank's error, or "", once all ranks are done."""
-    is_source, error = ranks.rank == source, ""
+    is_source = ranks.rank == source
+    error = ""
     path = path if is_source else directory / path.name
     for start in range(0, size, CHUNK_BYTES) if is_source or ranks.rank in targets else ():
         chunk = torch.empty(min(CHUNK_BYTES, size - start), dtype=torch.uint8, device="cpu")

@@ -43,7 +43,8 @@ def download_checkpoint(address: str, step: int | None) -> tuple[Path, int]:
         if "plain" in metadata:
             raise UserError(f"{address}: {SCRIPT_RUN_MESSAGE}")
 
-    store, run_dir = CheckpointStore(address), cached_run_dir(address)
+    store = CheckpointStore(address)
+    run_dir = cached_run_dir(address)
     with explain_read_errors(address):
         stored = store.valid_steps()
         for found in stored if step is None else {step}.intersection(stored):

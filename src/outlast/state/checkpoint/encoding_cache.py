@@ -85,7 +85,8 @@ class EncodingCache:
     """The encoded blocks of the long collections in a state, by their path."""
 
     def __init__(self) -> None:
-        self._previous, self._current = dict[str, list[_Entry]](), dict[str, list[_Entry]]()
+        self._previous = dict[str, list[_Entry]]()
+        self._current = dict[str, list[_Entry]]()
 
     def end_capture(self) -> None:
         """Forget the collections that the capture didn't contain."""
@@ -109,9 +110,11 @@ class EncodingCache:
             tensors: The dictionary to which `encode` adds tensors.
         """
         cached_entries = iter(self._previous.get(path, ()))
-        entries, result = list[_Entry](), _EncodedList()
+        entries = list[_Entry]()
+        result = _EncodedList()
         for block in _split(values):
-            entry, contents = next(cached_entries, None), _read_contents(block, special_keys)
+            entry = next(cached_entries, None)
+            contents = _read_contents(block, special_keys)
             if entry and entry.matches(contents) and tensors.keys().isdisjoint(entry.tensors):
                 tensors |= entry.tensors
             else:

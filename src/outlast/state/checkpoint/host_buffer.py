@@ -28,7 +28,8 @@ class HostBuffer:
     """
 
     def __init__(self, device: torch.device) -> None:
-        self._device, self._pid = device, os.getpid()
+        self._device = device
+        self._pid = os.getpid()
         self._memory: NDArray[np.uint8] = np.empty(0, np.uint8)
         self._loan: Callable[[], object] = lambda: None
         self._lock = threading.Lock()
@@ -110,7 +111,9 @@ def copy_to_host(
         memory: At least `shard_bytes(tensors)` bytes.
         in_background: Whether training continues meanwhile, and so needs torch's CPU threads.
     """
-    parts, offset, uses_threads = dict[str, memoryview](), 0, not in_background and torch.get_num_threads() > 1
+    parts = dict[str, memoryview]()
+    offset = 0
+    uses_threads = not in_background and torch.get_num_threads() > 1
     for name, t in tensors.items():
         shard = local(t)
         part = parts[name] = memory[offset : offset + shard.nbytes]

@@ -95,8 +95,10 @@ class EvaluationForecast:
     """
 
     def __init__(self, limit_s: float) -> None:
-        self._limit_s, self.fastest_s = limit_s, math.inf
-        self._announced_step, self._is_announced_long = 0, True
+        self._limit_s = limit_s
+        self.fastest_s = math.inf
+        self._announced_step = 0
+        self._is_announced_long = True
         self._long_step = self._recurring_step = 0
 
     def announce(self, step: int) -> None:
@@ -110,7 +112,8 @@ class EvaluationForecast:
         if step == self._announced_step and seconds > self.fastest_s:
             self._is_announced_long = is_long
         elif is_long:
-            self._long_step, self._recurring_step = step, 2 * step - self._long_step
+            self._recurring_step = 2 * step - self._long_step
+            self._long_step = step
 
     def is_long(self, step: int) -> bool:
         """Return whether a coming step is expected to be long."""
@@ -132,8 +135,13 @@ class InterimSchedule:
     """
 
     def __init__(self, run_dir: Path, settings: CheckpointSettings, interval: int, log: Callable[[str], None]) -> None:
-        self._run_dir, self._settings, self._interval, self._log = run_dir, settings, interval, log
-        self.interval_s, self._requested_step, self._step_s = settings.interval_s, 0, 0.0
+        self._run_dir = run_dir
+        self._settings = settings
+        self._interval = interval
+        self._log = log
+        self.interval_s = settings.interval_s
+        self._requested_step = 0
+        self._step_s = 0.0
         self._evaluations = EvaluationForecast(settings.stop_grace_s / 4)
         self._next_evaluation: Callable[[int], int] = lambda _: 0
         self._has_described = self._lacked_space = False
@@ -160,7 +168,9 @@ class InterimSchedule:
             return False
         now = time.monotonic()
         self._first_step = min(self._first_step or step, step)
-        self._step, self._stepped_at, self._step_s = step, now, (now - self._stepped_at) / abs(step - self._step)
+        self._step_s = (now - self._stepped_at) / abs(step - self._step)
+        self._step = step
+        self._stepped_at = now
         self._evaluations.observe(step, self._step_s)
         self._evaluations.announce(self._next_evaluation(step))
         return True
@@ -178,7 +188,8 @@ class InterimSchedule:
             awaits_verification: Whether peers must hash their states first, which delays a checkpoint by one step.
         """
         self._describe_once(cost)
-        age_s, steps_left = self._age_s(saved_step), next_step - self._step
+        age_s = self._age_s(saved_step)
+        steps_left = next_step - self._step
         is_late = not is_uploading and is_due_by_time(self.interval_s, cost, age_s, self._step_s, steps_left)
         is_requested = saved_step < self._requested_step <= self._step
         coming_steps = range(self._step + 1, self._step + (3 if awaits_verification else 2))
@@ -196,7 +207,8 @@ class InterimSchedule:
         return time.monotonic() - self.started_at + num_earlier_steps * self._step_s
 
     def _describe_once(self, cost: CheckpointCost) -> None:
-        has_store, grace_s = bool(self._settings.store), self._settings.stop_grace_s
+        has_store = bool(self._settings.store)
+        grace_s = self._settings.stop_grace_s
         is_measured = cost.write_s and (cost.upload_s or not has_store)
         is_long_run = self.started_at + self._step_s > self._began_at + self.interval_s
         if is_measured and is_long_run and not self._has_described:
@@ -206,7 +218,8 @@ class InterimSchedule:
     def _has_space(self, cost: CheckpointCost, saved_step: int) -> bool:
         """Return whether an interim checkpoint leaves disk space for the next checkpoint, and say so once if not."""
         replaces = (checkpoint_files.read_metadata(self._run_dir, saved_step) or {}).get(checkpoint_files.INTERIM)
-        needed, free = cost.num_bytes * (1 if replaces else 2), free_bytes(self._run_dir)
+        needed = cost.num_bytes * (1 if replaces else 2)
+        free = free_bytes(self._run_dir)
         if free < needed and not self._lacked_space:
             self._lacked_space = True
             self._log(

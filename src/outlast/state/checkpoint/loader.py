@@ -52,8 +52,12 @@ class CheckpointLoader:
         emit_event: Callable[..., None],
         log: Callable[[str], None],
     ) -> None:
-        self._run_dir, self._ranks, self._store, self.damaged = run_dir, ranks, store, damaged
-        self._emit_event, self._log = emit_event, log
+        self._run_dir = run_dir
+        self._ranks = ranks
+        self._store = store
+        self.damaged = damaged
+        self._emit_event = emit_event
+        self._log = log
         self.rollbacks: dict[str, int] = {}
         self._received = ExitStack()
         """Holds this host's copy of a checkpoint that it lacks, until that is loaded."""
@@ -110,10 +114,12 @@ class CheckpointLoader:
         return saved
 
     def _load_newest(self, request: ResumeRequest, load: Callable[[StoredState], None]) -> SavedCheckpoint | None:
-        started, saved = time.perf_counter(), self.newest()
+        started = time.perf_counter()
+        saved = self.newest()
         if saved is None:
             return None
-        step, steps = saved.step, request.config.total_steps
+        step = saved.step
+        steps = request.config.total_steps
         if step > steps:
             raise UserError(f"checkpoint {saved.path} is past training.steps = {steps}: set it to at least {step}")
         changed = request.changes(saved.meta, saved.path)
@@ -127,7 +133,8 @@ class CheckpointLoader:
                 "restart to train from the beginning"
             )
         self._emit_event("load", step, seconds=seconds_since(started))
-        text, saved_ranks = f"resumed from step {step}, {saved.path}", saved.meta["ranks"]
+        text = f"resumed from step {step}, {saved.path}"
+        saved_ranks = saved.meta["ranks"]
         if request.uses_flags and saved_ranks != self._ranks.size:  # scripts use one rank per microbatch
             text += (
                 f"; groups had {saved_ranks} ranks when it was saved, so training continues with the same samples but "
@@ -143,7 +150,8 @@ class CheckpointLoader:
         """Load a checkpoint on all ranks. Return False if another replica group deleted it during the load."""
 
         def on_all_ranks(read: Callable[..., Any], *args: Any) -> Any:
-            result, error = None, ""
+            result = None
+            error = ""
             try:
                 result = read(*args)
             except (OSError, CheckpointException) as e:
@@ -156,7 +164,8 @@ class CheckpointLoader:
                 raise _UnreadableError(error)
             return result
 
-        layout, read_into = partial(on_all_ranks, saved.layout), partial(on_all_ranks, saved.read_into)
+        layout = partial(on_all_ranks, saved.layout)
+        read_into = partial(on_all_ranks, saved.read_into)
         try:
             load(StoredState(str(saved.path), saved.meta, layout, read_into))
         except _UnreadableError as e:
@@ -174,7 +183,8 @@ class CheckpointLoader:
         """
         for step in self._ranks.first(checkpoint_files.checkpoint_steps(self._run_dir)):
             self._received.close()
-            source, error = self._run_dir, ""
+            source = self._run_dir
+            error = ""
             if self._ranks.size > 1:
                 from outlast.state.checkpoint.between_hosts import local_copy
 

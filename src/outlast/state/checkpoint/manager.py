@@ -78,10 +78,16 @@ class CheckpointManager:
         peers: Callable[[], CheckpointPeers],
         on_saved: Callable[[], None],
     ) -> None:
-        self._config, self._on_saved, self.peers = config, on_saved, peers
-        self.settings, self.run_dir = config().checkpoint, Path(config().job.run_dir)
-        self.events, self.ranks, self.log = events, ranks, log
-        damaged, self.store = set[int](), None
+        self._config = config
+        self._on_saved = on_saved
+        self.peers = peers
+        self.settings = config().checkpoint
+        self.run_dir = Path(config().job.run_dir)
+        self.events = events
+        self.ranks = ranks
+        self.log = log
+        damaged = set[int]()
+        self.store = None
         if self.settings.store and ranks.rank == 0:
             from outlast.state.checkpoint.store_sync import StoreSync  # only a run with a store loads its code
 
@@ -108,13 +114,15 @@ class CheckpointManager:
     @property
     def cost(self) -> CheckpointCost:
         """What this group's last checkpoint took. Only rank 0 knows of the upload."""
-        writer, upload_s = self.writer, self.store.upload_s if self.store else 0.0
+        writer = self.writer
+        upload_s = self.store.upload_s if self.store else 0.0
         pause_s = writer.pause_s and writer.pause_s + self.peers().hash_s
         return CheckpointCost(writer.num_bytes, pause_s, writer.write_s, upload_s)
 
     def use_only_interval(self, interval: int) -> None:
         """Write checkpoints at another interval than the program has chosen, and no interim ones."""
-        self.schedule, self.interim.interval_s = replace(self.schedule, interval=interval), 0.0
+        self.schedule = replace(self.schedule, interval=interval)
+        self.interim.interval_s = 0.0
 
     def resume(
         self,
@@ -249,7 +257,8 @@ class CheckpointManager:
         """
         if self.settings.async_mode != "async":
             return False
-        is_serving, now = not self.writer.buffer.is_small and self.peers().is_serving_state(), time.monotonic()
+        is_serving = not self.writer.buffer.is_small and self.peers().is_serving_state()
+        now = time.monotonic()
         if self._postponed_at is None:
             self._postponed_at = now
         return not self.settings.keep_best and self.ranks.any(is_serving and now - self._postponed_at < MAX_POSTPONED_S)
@@ -271,7 +280,8 @@ class CheckpointManager:
         if is_leader and not self.schedule.is_leader:
             steps = checkpoint_files.checkpoint_steps(self.run_dir)
             saved_step = next((s for s in steps if s <= step and self.loader.is_on_disk(s)), 0)
-            self.schedule, self._postponed_at = self.schedule.taken_over(self.ranks.first(saved_step)), None
+            self.schedule = self.schedule.taken_over(self.ranks.first(saved_step))
+            self._postponed_at = None
             if self.store:
                 self.store.schedule_upload()
         elif self.schedule.is_leader and not is_leader:
@@ -292,7 +302,8 @@ class CheckpointManager:
             return state, metadata
 
         self.interim.started_at = time.monotonic()
-        self.schedule, self._postponed_at = self.schedule.started(step), None
+        self.schedule = self.schedule.started(step)
+        self._postponed_at = None
         if self.store:
             self.store.on_capture(step)
         self.writer.start(self._config(), step, get_checkpoint, is_last)

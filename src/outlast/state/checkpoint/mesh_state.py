@@ -36,7 +36,8 @@ def pack(
     assert ranks.layout is not None
     stages = ranks.by_stage([name for name in tensors if name.startswith("model.")])
     counts = Counter(name for names in stages for name in names)
-    unequal, stored = set(unequal_replicas(tensors, ranks)), dict[str, Tensor]()
+    unequal = set(unequal_replicas(tensors, ranks))
+    stored = dict[str, Tensor]()
     for name, t in tensors.items():
         if name in unequal:
             stored[f"rank{ranks.rank}/{name}"] = local(t.detach())
@@ -65,7 +66,8 @@ def unpack(stored: StoredState, ranks: Ranks) -> StoredState:
             f"({stored.facts['mesh']}), but this run's is ({ranks.layout or 'none'}): resume with the same mesh, or "
             "start a new run from the checkpoint's weights"
         )
-    in_files, own = stored.layout(), hashes[ranks.rank]
+    in_files = stored.layout()
+    own = hashes[ranks.rank]
     names = {name: name for name in in_files if not name.startswith("metadata/")}
     for prefix in (f"stage{ranks.layout.stage}/", f"rank{ranks.rank}/"):
         names |= {name.removeprefix(prefix): name for name in in_files if name.startswith(prefix)}

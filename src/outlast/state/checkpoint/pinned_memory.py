@@ -24,7 +24,8 @@ def allocate_pinned(num_bytes: int, device: torch.device) -> NDArray[np.uint8]:
     torch's pinned allocator would round the size up to a power of two, and never free it.
     """
     memory = np.frombuffer(mapping := _map_unforked(num_bytes), np.uint8)
-    address, pid = memory.ctypes.data, os.getpid()
+    address = memory.ctypes.data
+    pid = os.getpid()
 
     def unpin(runtime: Any, _mapping: mmap.mmap) -> None:
         if os.getpid() == pid:

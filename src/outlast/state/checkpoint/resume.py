@@ -62,7 +62,9 @@ class ResumeRequest:
         changed = self._check(metadata, where)
         is_older = numerics_version(metadata["trajectory"]) < numerics_version(self.fingerprint)
         if is_older and metadata["step"] < self.config.total_steps:
-            step, old, new = metadata["step"], metadata["trajectory"].get(NUMERICS_KEY), self.fingerprint[NUMERICS_KEY]
+            step = metadata["step"]
+            old = metadata["trajectory"].get(NUMERICS_KEY)
+            new = self.fingerprint[NUMERICS_KEY]
             self.events.emit("numerics", step=step, old=old, new=new)
             self.log(
                 f"notice: this run was trained with outlast's numerics {old} up to step {step}, and this version of "
@@ -94,9 +96,12 @@ class ResumeRequest:
         """Reject a script whose steps would consume the data at another rate, from a position that assumes the old."""
         found = differences(metadata["trajectory"], self.fingerprint)
         if self.keeps_position:
-            fixed, position, settings = BATCH_SIZE_ENTRIES, "counts batches", "batch size"
+            fixed = BATCH_SIZE_ENTRIES
+            position = "counts batches"
+            settings = "batch size"
         else:
-            fixed, position = (*BATCH_SIZE_ENTRIES, "microbatches"), "follows from the step"
+            fixed = (*BATCH_SIZE_ENTRIES, "microbatches")
+            position = "follows from the step"
             settings = "batch size, accumulation and --data-parallel"
         if changed := {key: values for key, values in found.items() if display_name(key) in fixed}:
             raise UserError(
@@ -119,7 +124,8 @@ class ResumeRequest:
             UserError: The store belongs to another run, or `checkpoint.load_step` names no usable checkpoint.
             StorageError: The store can't be read, and there is no other source for the state.
         """
-        began, load_step = time.time(), self.config.checkpoint.load_step
+        began = time.time()
+        load_step = self.config.checkpoint.load_step
         for directory, name in checkpoint_files.misnamed_dirs(self._run_dir):
             self.log(
                 f"ignoring {directory}: a checkpoint of that step must be named {name}; rename the directory to use it"
@@ -181,7 +187,8 @@ class ResumeRequest:
             )
 
     def _roll_back(self, request: rollback_log.Rollback, store: "StoreSync | None") -> None:
-        run_dir, step = self._run_dir, request.step
+        run_dir = self._run_dir
+        step = request.step
         steps = checkpoint_files.checkpoint_steps(run_dir)
         metadata = checkpoint_files.read_metadata(run_dir, step)
         if not metadata or not checkpoint_files.is_valid(run_dir, step):

@@ -106,7 +106,8 @@ class References:
         if self._is_open and id(value) not in self._names:
             while path in self._objects:
                 path += "'"
-            self._objects[path], self._names[id(value)] = value, path
+            self._objects[path] = value
+            self._names[id(value)] = path
         return self._names.get(id(value))
 
     def has_equivalent(self, value: Any, path: str) -> bool:
@@ -179,7 +180,9 @@ def memory_of(t: Tensor) -> tuple[Any, ...]:
 
 class _Encoder:
     def __init__(self, tensors: dict[str, Tensor], references: References, cache: EncodingCache | None) -> None:
-        self._tensors, self._references, self._cache = tensors, references, cache
+        self._tensors = tensors
+        self._references = references
+        self._cache = cache
 
     def encode(self, value: Any, name: str) -> Any:
         kind = type(value)
@@ -383,7 +386,8 @@ def _resolved(t: Tensor) -> Tensor:
 
 class _Decoder:
     def __init__(self, tensors: Mapping[str, Tensor], references: References) -> None:
-        self._tensors, self._references = tensors, references
+        self._tensors = tensors
+        self._references = references
 
     def decode(self, node: Any) -> Any:
         if isinstance(node, list):
@@ -444,7 +448,8 @@ class _Decoder:
                     indices, values, shape, device=values.device, is_coalesced=coalesced, check_invariants=True
                 )
             case {"sparse": parts, "layout": name, "shape": shape}:
-                (compressed, plain, values), layout = self.decode(parts), vars(torch)[name.removeprefix("torch.")]
+                (compressed, plain, values) = self.decode(parts)
+                layout = vars(torch)[name.removeprefix("torch.")]
                 return torch.sparse_compressed_tensor(
                     compressed, plain, values, shape, layout=layout, check_invariants=True
                 )

@@ -115,11 +115,14 @@ def slice_digest(
             ranks must then call this together.
         by_tensor: Receives a short hash of each tensor's part of the slice.
     """
-    h, parts = xxhash.xxh3_128(), dict[str, Tensor]()
+    h = xxhash.xxh3_128()
+    parts = dict[str, Tensor]()
     sizes = {name: t.nbytes if unsharded or type(t) is Tensor else local(t).nbytes for name, t in state.items()}
-    lo, offset = step % max(1, -(-sum(sizes.values()) // _SLICE)) * _SLICE, 0
+    lo = step % max(1, -(-sum(sizes.values()) // _SLICE)) * _SLICE
+    offset = 0
     for name in sorted(state):
-        t, size = state[name], sizes[name]
+        t = state[name]
+        size = sizes[name]
         if offset >= lo + _SLICE:
             break
         if offset + size > lo:

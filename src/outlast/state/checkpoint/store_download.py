@@ -117,7 +117,8 @@ class StoreDownloader:
         is_last: bool,
     ) -> None:
         """Make one attempt at `download`. The driver's error propagates unless the group can do without the store."""
-        local, steps = checkpoint_files.newest_step(self._run_dir, None), None
+        local = checkpoint_files.newest_step(self._run_dir, None)
+        steps = None
         try:
             steps = self._store.steps()
             candidates = self._candidates(steps, validate, load_step)
@@ -148,14 +149,16 @@ class StoreDownloader:
         """
         check_run_id(self._store.address, self._run_dir)
         rollbacks = self._store.rollbacks()
-        stored, identity = valid_checkpoints(steps, rollbacks), self._identity(valid_checkpoints(steps))
+        stored = valid_checkpoints(steps, rollbacks)
+        identity = self._identity(valid_checkpoints(steps))
         if stored and not identity["step"]:  # an empty directory continues the stored run, if its settings allow
             step = self._requested_step if self._requested_step in stored else max(stored)
             identity = stored[step]
             validate(identity, self._store.checkpoint_url(step))
         self._claim.check(identity, valid_checkpoints(steps))
         rollback_log.append_new(self._run_dir, rollbacks)
-        stored, local = valid_checkpoints(steps, rollback_log.read_all(self._run_dir)), self._local()
+        stored = valid_checkpoints(steps, rollback_log.read_all(self._run_dir))
+        local = self._local()
         if (step := load_step()) is not None:
             return [step] if step in stored and not checkpoint_files.is_valid(self._run_dir, step) else []
         if local:
@@ -182,7 +185,8 @@ class StoreDownloader:
 
     def _download_first(self, steps: Sequence[int], validate: Validator) -> None:
         for step in steps:
-            url, started = self._store.checkpoint_url(step), time.perf_counter()
+            url = self._store.checkpoint_url(step)
+            started = time.perf_counter()
             found = self._store.fetch(self._run_dir, step, lambda metadata, url=url: validate(metadata, url))
             if not found:
                 with suppress(FileNotFoundError):

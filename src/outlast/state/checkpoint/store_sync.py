@@ -66,7 +66,8 @@ class StoreSync:
         log: Callable[[str], None],
         has_ended: Callable[[], bool] = lambda: False,
     ) -> None:
-        self.run_dir, self.settings = Path(config.job.run_dir), config.checkpoint
+        self.run_dir = Path(config.job.run_dir)
+        self.settings = config.checkpoint
         self.store = CheckpointStore(self.settings.store)
         self.fingerprint: Mapping[str, Any] = {}
         """The run fingerprint (the settings that affect the weights), which identifies a run without checkpoints."""
@@ -161,9 +162,11 @@ class StoreSync:
                 while has_checkpoints and self._upload_one():
                     upload_events(self.run_dir, self.store.address)  # so that a reader learns of the checkpoint
                 self._upload_losses()
-            self.error, self.is_foreign = "", False
+            self.error = ""
+            self.is_foreign = False
         except Exception as e:  # each storage backend has its own exception types
-            self.error, self.is_foreign = describe_error(e), isinstance(e, ForeignStoreError)
+            self.error = describe_error(e)
+            self.is_foreign = isinstance(e, ForeignStoreError)
 
     def _upload_startup(self, has_checkpoints: bool) -> None:
         """Upload what a new host needs before it can load any of the run's checkpoints."""
@@ -181,7 +184,8 @@ class StoreSync:
 
     def _upload_one(self) -> bool:
         """Prune the remote store, and upload the newest checkpoint that it lacks. Return False if there was none."""
-        local, steps = self._local(), self.store.steps()
+        local = self._local()
+        steps = self.store.steps()
         rollbacks = self._acquire(steps)
         stored = valid_checkpoints(steps, rollbacks)
         if not local:
@@ -200,12 +204,14 @@ class StoreSync:
         if step is None:
             return False
         commit = CommitId.of(local[step])
-        directory, started = checkpoint_files.checkpoint_path(self.run_dir, step), time.perf_counter()
+        directory = checkpoint_files.checkpoint_path(self.run_dir, step)
+        started = time.perf_counter()
         self.in_use.add(step)
         try:
             is_newest = step >= max(stored, default=0)  # otherwise another host has stored later logs
             with hooks.checkpoint_upload(is_urgent=self._queue.is_expedited) if is_newest else nullcontext():
-                size, self.upload_s = self.store.send(directory, step), seconds_since(started)
+                size = self.store.send(directory, step)
+                self.upload_s = seconds_since(started)
             self.stored |= {commit}
             fields = transfer_fields(self.store, commit, bytes=size, seconds=self.upload_s)
             self._emit_event("store", commit.step, **fields)
@@ -223,10 +229,13 @@ class StoreSync:
         """
         if not valid:
             return set()
-        settings, newest = self.settings, max(valid)
+        settings = self.settings
+        newest = max(valid)
         best = checkpoint_files.best_step(valid) if settings.keep_best else None
-        trusted, retained = valid[newest].get("trusted"), valid[newest].get("retained", ())
-        keep, every = settings.keep_latest_k, settings.keep_every
+        trusted = valid[newest].get("trusted")
+        retained = valid[newest].get("retained", ())
+        keep = settings.keep_latest_k
+        every = settings.keep_every
         interim = [step for step, metadata in valid.items() if metadata.get(checkpoint_files.INTERIM)]
         return set(checkpoint_files.superseded(steps, valid, newest, keep, every, best, trusted, retained, interim))
 
@@ -264,7 +273,8 @@ class StoreSync:
         self._claim.acquire(identity, stored)
         rollbacks = self.store.log_rollbacks(rollback_log.read_all(self.run_dir))
         valid = valid_checkpoints(steps, rollbacks)
-        self.stored, self._listed_at = frozenset(map(CommitId.of, valid.values())), time.monotonic()
+        self.stored = frozenset(map(CommitId.of, valid.values()))
+        self._listed_at = time.monotonic()
         newest = max(valid, default=0)
         is_usable = newest > self._downloader.unusable_step and not fork_between(valid[newest], identity)
         self.newest_step = newest if is_usable else 0

@@ -25,7 +25,9 @@ class SuspectLog:
     """
 
     def __init__(self, run_dir: Path, events: EventLog, log: Callable[[str], None]) -> None:
-        self._run_dir, self._events, self._log = run_dir, events, log
+        self._run_dir = run_dir
+        self._events = events
+        self._log = log
         self._reported: dict[str, StepRange | None] = {}
         self._loaded: tuple[dict[str, StepRange], int] | None = None
         """The loaded checkpoint's record of unchecked work and its step, if it has such a record."""

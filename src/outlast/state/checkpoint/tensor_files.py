@@ -52,7 +52,8 @@ class CheckpointTensors:
 
         One rank writes each replicated tensor.
         """
-        numbers, size = dict[str, int](), 0
+        numbers = dict[str, int]()
+        size = 0
         for name, num_bytes in self.sizes.items():
             numbers[name] = size // _FILE_BYTES + 1
             size += num_bytes // ranks.size
@@ -84,7 +85,10 @@ class _StreamingWriter(HuggingFaceStorageWriter):
         self, directory: Path, numbers: dict[str, int], rank: int, shards: dict[str, Tensor | memoryview]
     ) -> None:
         super().__init__(str(directory), numbers, save_distributed=True)
-        self._directory, self._numbers, self._rank, self._shards = directory, numbers, rank, shards
+        self._directory = directory
+        self._numbers = numbers
+        self._rank = rank
+        self._shards = shards
         self.paths = list[Path]()
 
     def write_data(self, plan: SavePlan, planner: SavePlanner) -> Future[list[WriteResult]]:
@@ -116,9 +120,11 @@ def _header(tensors: Mapping[str, TensorWriteData]) -> bytes:
     """Return the beginning of a safetensors file with these shards, including where each is in its full tensor."""
     sharding = {name: {"saved_offsets": list(t.chunk.offsets)} for name, t in tensors.items()}
     metadata = {"DCP_SHARDING_INFO": json.dumps(sharding), "DCP_VERSION": "1.0", "format": "pt"}
-    entries, end = dict[str, object](__metadata__=metadata), 0
+    entries = dict[str, object](__metadata__=metadata)
+    end = 0
     for name, t in tensors.items():
-        dtype, shape = t.properties.dtype, t.chunk.sizes
+        dtype = t.properties.dtype
+        shape = t.chunk.sizes
         start, end = end, end + shape.numel() * dtype.itemsize
         entries[name] = {"dtype": _dtype_code(dtype), "shape": list(shape), "data_offsets": [start, end]}
     text = json.dumps(entries, separators=(",", ":"), ensure_ascii=False).encode()

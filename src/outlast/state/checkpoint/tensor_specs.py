@@ -42,7 +42,8 @@ def describe(tensors: Mapping[str, Tensor], initial_storages: Mapping[str, int])
         if isinstance(t, DTensor):
             specs[memory]["shards"] = _shards(t)
             specs[memory]["mesh"] = _mesh_names(t)
-    users, first = Counter(memory[0] for memory in specs), dict[int, str]()
+    users = Counter(memory[0] for memory in specs)
+    first = dict[int, str]()
     for (storage, offset, *_), spec in specs.items():
         if users[storage] > 1 and "shards" not in spec:
             num_bytes = tensors[spec["name"]].untyped_storage().nbytes()
@@ -97,7 +98,8 @@ class Allocator:
         A DTensor goes on the mesh of the parameter `owner`, if given. With `replicated` and a sharded model, the
         result is a DTensor even if the described tensor wasn't one.
         """
-        dtype, shape = dtype_named(spec["dtype"]), spec["shape"]
+        dtype = dtype_named(spec["dtype"])
+        shape = spec["shape"]
         if self._layouts and ("shards" in spec or replicated):
             like = owner if isinstance(owner, DTensor) else max(self._layouts, key=lambda p: _similarity(p, spec))
             shards = ([None] * like.device_mesh.ndim + spec.get("shards", []))[-like.device_mesh.ndim :]

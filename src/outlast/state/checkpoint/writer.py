@@ -49,12 +49,17 @@ class CheckpointWriter:
     def __init__(
         self, ranks: Ranks, damaged: set[int], in_use: set[int], on_written: Callable[["WriterThread"], None]
     ) -> None:
-        self._ranks, self._damaged, self._in_use, self._on_written = ranks, damaged, in_use, on_written
+        self._ranks = ranks
+        self._damaged = damaged
+        self._in_use = in_use
+        self._on_written = on_written
         # Created now: this needs torchrun's store, which may be gone by the first checkpoint.
         self._writer_ranks = ranks.apart()
         self.buffer = HostBuffer(ranks.device)
         self.running: WriterThread | None = None
-        self.num_bytes, self.pause_s, self.write_s = 0, 0.0, 0.0
+        self.num_bytes = 0
+        self.pause_s = 0.0
+        self.write_s = 0.0
 
     def estimate_size(self, state: Mapping[str, Tensor]) -> int:
         """Return the bytes of a checkpoint of some tensors, and use that as `num_bytes` until one has been written."""
@@ -73,7 +78,8 @@ class CheckpointWriter:
         The last state no longer changes, so it needs no copy. It is always written in the background, so that the
         caller can enforce its deadline.
         """
-        started, growth_s = time.perf_counter(), self.buffer.growth_s
+        started = time.perf_counter()
+        growth_s = self.buffer.growth_s
         state, metadata = get_state()
         is_async = config.checkpoint.async_mode == "async"
         tensors = CheckpointTensors(state, self.buffer if is_async and not is_last else None)
@@ -94,7 +100,8 @@ class CheckpointWriter:
         if error := self._ranks.error(write.error):
             self._writer_ranks = self._ranks.apart()  # a collective that has failed leaves its process group broken
         else:
-            self.num_bytes, self.write_s = write.num_bytes, write.duration_s
+            self.num_bytes = write.num_bytes
+            self.write_s = write.duration_s
         return CommitId(write.step, write.metadata.get("round", 0)), error
 
 
@@ -116,14 +123,22 @@ class WriterThread(Thread):
         on_written: Callable[["WriterThread"], None] = lambda _: None,
     ) -> None:
         super().__init__(name=f"checkpoint of step {step}", daemon=True)
-        self.config, self.ranks, self.step, self._on_written = config, ranks, step, on_written
-        self.state, self.metadata, self.damaged, self.in_use = state, metadata, damaged, in_use
+        self.config = config
+        self.ranks = ranks
+        self.step = step
+        self._on_written = on_written
+        self.state = state
+        self.metadata = metadata
+        self.damaged = damaged
+        self.in_use = in_use
         self.blocked_s = self.duration_s = 0.0
         """Seconds for which the checkpoint write blocked training, and seconds that it took in total."""
         self.num_bytes = 0
         self.error = ""
         """The error message if the write failed, or ""."""
-        self._progress, self._progressed_at, self._looked_at = 0, time.monotonic(), time.monotonic()
+        self._progress = 0
+        self._progressed_at = time.monotonic()
+        self._looked_at = time.monotonic()
 
     def has_stalled(self) -> bool:
         """Return whether repeated calls have seen no growth of the checkpoint's files for `STALLED_S`."""
@@ -132,7 +147,8 @@ class WriterThread(Thread):
             self._looked_at = now
             progress = writer_progress(checkpoint_files.checkpoints_dir(self.config.job.run_dir))
             if progress != self._progress:
-                self._progress, self._progressed_at = progress, now
+                self._progress = progress
+                self._progressed_at = now
         return now - self._progressed_at > STALLED_S
 
     def wait_while_progressing(self) -> None:
@@ -142,7 +158,8 @@ class WriterThread(Thread):
 
     def run(self) -> None:
         """Write this rank's part of the checkpoint, then delete the older checkpoints that are no longer kept."""
-        started, run_dir = time.perf_counter(), self.config.job.run_dir
+        started = time.perf_counter()
+        run_dir = self.config.job.run_dir
         try:
             set_thread_device(self.ranks.device)  # the final state isn't staged, so it may be on the GPU
             texts = {
@@ -165,7 +182,8 @@ class WriterThread(Thread):
 
     def _prune(self, newest: int, keep: int, retained: Sequence[Sequence[int]] = ()) -> None:
         """Remove the checkpoints that the retention policy drops. See `checkpoint_files.superseded`."""
-        settings, run_dir = self.config.checkpoint, self.config.job.run_dir
+        settings = self.config.checkpoint
+        run_dir = self.config.job.run_dir
         best = None
         if settings.keep_best:
             steps = checkpoint_files.complete_steps(run_dir, self.damaged)
@@ -178,7 +196,8 @@ class WriterThread(Thread):
 
     def _free_disk_space(self) -> bool:
         """If the disk is full, prune checkpoints as if `keep_latest_k` were 1. Return whether any was removed."""
-        run_dir, size = self.config.job.run_dir, sum(self.state.sizes.values())
+        run_dir = self.config.job.run_dir
+        size = sum(self.state.sizes.values())
         if not self.config.checkpoint.keep_latest_k or free_bytes(run_dir) > 1.05 * size + _METADATA_BYTES:
             return False
         steps = checkpoint_files.checkpoint_steps(run_dir)
@@ -220,7 +239,9 @@ def write_checkpoint_files(
     Raises:
         StorageError: The checkpoint can't be written. Existing checkpoints are untouched.
     """
-    final, directory, error = checkpoint_files.checkpoint_path(run_dir, step), "", ""
+    final = checkpoint_files.checkpoint_path(run_dir, step)
+    directory = ""
+    error = ""
     files: dict[str, dict[str, Any]] = {}
     with ExitStack() as cleanup:  # on exit, removes an unfinished staging directory
         if ranks.rank == 0:

@@ -46,7 +46,8 @@ def _apply(saved: Any, initial: Any, name: str, changes: Changes) -> Any:
 
 def _apply_to_items(items: list[Any], initial_items: list[Any], name: str, changes: Changes) -> list[Any]:
     """Apply hyperparameter changes to a saved dict's items, adding or removing changed keys such as milestones."""
-    start, present = {repr(key): value for key, value in initial_items}, {repr(key) for key, _ in items}
+    start = {repr(key): value for key, value in initial_items}
+    present = {repr(key) for key, _ in items}
     new = [
         [key, _apply(value, start[repr(key)], f"{name}.{key}", changes) if repr(key) in start else value]
         for key, value in items

@@ -29,8 +29,13 @@ from outlast.state.fingerprint.hyperparameters import is_path
 
 MAX_COST = 1 << 30
 """The largest dataset that is hashed whole, in bytes. The time spent on each object counts as further bytes."""
-_NUMBER_COST, _VALUE_COST, _ARROW_ROW_COST, _TENSOR_COST = 32, 1024, 2048, 3072
-_PROBED_ROWS, _SAMPLED_ROWS, _BATCH_ROWS = 64, 1024, 256
+_NUMBER_COST = 32
+_VALUE_COST = 1024
+_ARROW_ROW_COST = 2048
+_TENSOR_COST = 3072
+_PROBED_ROWS = 64
+_SAMPLED_ROWS = 1024
+_BATCH_ROWS = 256
 _MAX_COLUMNS = 32
 _ABSOLUTE_PATH = re.compile(r"/\S*/(\S*)")
 """Only the last component of such a string is hashed, because a cache may be elsewhere on the next host."""
@@ -77,7 +82,10 @@ def digest_datasets(loaders: Sequence[Any]) -> DatasetDigest:
 
 def _digest(loaders: Sequence[Any], probed_texts: list[str], omits_directories: bool) -> DatasetDigest:
     """Return the digest of some loaders. See `_Hasher` for the other arguments."""
-    digests, attributes, length, reasons = list[bytes](), list[bytes](), 0, list[str]()
+    digests = list[bytes]()
+    attributes = list[bytes]()
+    length = 0
+    reasons = list[str]()
     for loader in (PreparedLoader(each).plain for each in loaders):
         dataset: Any = loader.dataset if isinstance(loader, DataLoader) else loader
         try:
@@ -129,8 +137,10 @@ class _Hasher:
     """
 
     def __init__(self, omits_directories: bool, texts: list[str] | None = None) -> None:
-        self._omits_directories, self._texts = omits_directories, texts
-        self.hash, self.cost = xxhash.xxh3_64(), 0
+        self._omits_directories = omits_directories
+        self._texts = texts
+        self.hash = xxhash.xxh3_64()
+        self.cost = 0
         self.why_partial = ""
         self._tables: dict[int, Any] = {}
         """The id of a Hugging Face dataset -> a view of it without formats and transforms."""
@@ -146,7 +156,8 @@ class _Hasher:
             selected = np.array([int(dataset.indices[i]) for i in indices.tolist()], dtype=np.int64)
             self.add_rows(dataset.dataset, selected % len(dataset.dataset) if len(selected) else selected)
         elif _reads_like(dataset, ConcatDataset):
-            parts, starts = np.searchsorted(dataset.cumulative_sizes, indices, "right"), [0, *dataset.cumulative_sizes]
+            parts = np.searchsorted(dataset.cumulative_sizes, indices, "right")
+            starts = [0, *dataset.cumulative_sizes]
             self._add_value(parts)
             for part in np.unique(parts).tolist():
                 self.add_rows(dataset.datasets[part], indices[parts == part] - starts[part])
@@ -203,7 +214,8 @@ class _Hasher:
 
     def _add_text(self, text: str) -> None:
         if path := _ABSOLUTE_PATH.fullmatch(text):
-            text, self.why_partial = path[1], HAS_ABSOLUTE_PATHS
+            text = path[1]
+            self.why_partial = HAS_ABSOLUTE_PATHS
         elif self._omits_directories and is_path(text):
             text = text.rpartition("/")[2]
         elif self._texts is not None and "/" in text:
@@ -236,7 +248,8 @@ class _Hasher:
 
     def _add_column(self, column: Any) -> None:
         """Add the values of an Arrow array. Its buffers may hold more, such as other rows or what a null hides."""
-        pa, compute = import_module("pyarrow"), import_module("pyarrow.compute")
+        pa = import_module("pyarrow")
+        compute = import_module("pyarrow.compute")
         if isinstance(column, pa.ExtensionArray):
             column = column.storage
         if isinstance(column, pa.DictionaryArray):

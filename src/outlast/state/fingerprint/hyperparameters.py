@@ -176,7 +176,8 @@ def settings_entries(
 def default_settings(name: str, value: Any, depth: int = 0) -> set[str]:
     """Return the names of the fields in a possibly nested hyperparameter that have the default of their class."""
     children = None if depth > MAX_DEPTH or describe(value) is not None else _children(value)
-    names, defaults = set[str](), defaults_for(value)
+    names = set[str]()
+    defaults = defaults_for(value)
     for key, child in children or ():
         if key in defaults and _is_equal(child, defaults[key]):
             names.add(f"{name}.{key}")

@@ -72,7 +72,9 @@ def _hashes(
     model: nn.Module, others: Mapping[int, Any], prefix: str, rename: Callable[[str], str] = str, on_gpu: bool = False
 ) -> tuple[str | None, Any]:
     """Return the digest of the frozen parameters, if any, and the running hash of those and all other tensors."""
-    h, frozen, tensors = xxhash.xxh3_128(), None, dict[str, Tensor]()
+    h = xxhash.xxh3_128()
+    frozen = None
+    tensors = dict[str, Tensor]()
     for path, p in model.named_parameters():
         name = rename(path)
         if p.requires_grad:

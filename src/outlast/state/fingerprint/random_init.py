@@ -45,7 +45,8 @@ def is_redraw(old: Tensor, new: Tensor) -> bool:
     That is not so for two versions of a pretrained model, which are correlated, or for a changed initialization.
     """
     differs = old != new
-    old, new = old[differs].double(), new[differs].double()
+    old = old[differs].double()
+    new = new[differs].double()
     if len(old) < MIN_SAMPLES:
         return True
     low, high = sorted((float(old.std()), float(new.std())))
@@ -75,7 +76,8 @@ class RandomInit:
         self.is_seeded = is_managed or (seed is not None and seed < MIN_RANDOM_SEED)
         seeds = [each for each in (seed, ScriptSeeds.last_replaced) if each is not None and each < MIN_RANDOM_SEED]
         self._start = short_hash([ascii([script_text(), sys.argv[1:], seeds])]) if self.is_seeded else ""
-        self._may_be_seeded, self._seed = self.is_seeded or seed is None, seed or torch.initial_seed()
+        self._may_be_seeded = self.is_seeded or seed is None
+        self._seed = seed or torch.initial_seed()
         self._is_sampled = hashes_data or self.is_seeded
         self._record: tuple[dict[str, Tensor], dict[str, str]] | None = None
         self._tensors: dict[str, Tensor] = {}
@@ -110,7 +112,8 @@ class RandomInit:
 
     def record(self, run_dir: Path) -> None:
         """Store the weights that `prepare_record` has copied, if any, as those with which the run began."""
-        (record, self._record), staged = (self._record, None), run_dir / f".{FILE}.{uuid.uuid4().hex}"
+        record, self._record = self._record, None
+        staged = run_dir / f".{FILE}.{uuid.uuid4().hex}"
         with suppress(OSError, SafetensorError, KeyError, ValueError):  # a restart then needs equal weights
             if record:
                 save_file(record[0], staged, record[1])
@@ -119,7 +122,9 @@ class RandomInit:
 
     def matches(self, run_dir: Path, stored: Mapping[str, Any]) -> bool:
         """Return whether the run with the fingerprint `stored` began with another draw of these weights."""
-        done, recorded, tensors = done_marker(run_dir), read_record(run_dir), self._dense()
+        done = done_marker(run_dir)
+        recorded = read_record(run_dir)
+        tensors = self._dense()
         if self._may_be_seeded and done and not launch_context.plan.is_during_launch(done.get("time_s", 0)):
             return False  # no further step would verify the data
         expected = [stored.get(INITIAL_STATE), self._unsaved, self._start]

@@ -62,7 +62,8 @@ class OutputIndex:
     @classmethod
     def read(cls, store: str) -> "OutputIndex":
         """Read and merge the hosts' files. The driver's errors propagate."""
-        remote, index = RemoteFS(store), cls()
+        remote = RemoteFS(store)
+        index = cls()
         for name in (each for each in remote.files(INDEX) if each.endswith(".json")):
             with suppress(FileNotFoundError, ValueError, KeyError, TypeError, AttributeError):
                 index._add(bounded_json.loads(remote.read(name, _MAX_INDEX_BYTES), max_bytes=_MAX_INDEX_BYTES))
@@ -152,7 +153,8 @@ class OutputIndex:
         """
         found = dict[str, Rollback]()
         for name in names:
-            version, step = self.stored(name), name.removeprefix(FINISHED)
+            version = self.stored(name)
+            step = name.removeprefix(FINISHED)
             if not version and name.startswith(FINISHED) and step.isdecimal() and int(step) not in valid_steps:
                 version = OutputVersion(0.0, int(step) - 1)
             if version and (rollback := version.discarded_by(rollbacks)):
@@ -218,7 +220,8 @@ def withdraw(store: str, rollbacks: Collection[Rollback]) -> list[str]:
     if not (pending := pending_rollbacks(store, rollbacks)):
         return []
     remote = RemoteFS(store)
-    names, valid_steps = RemoteFS(f"{store}/outputs").files(), CheckpointStore(store).valid_steps()
+    names = RemoteFS(f"{store}/outputs").files()
+    valid_steps = CheckpointStore(store).valid_steps()
     discarded = OutputIndex.read(store).discarded(names, pending, valid_steps)
     for name, rollback in discarded.items():
         with suppress(FileNotFoundError):  # another host is doing the same

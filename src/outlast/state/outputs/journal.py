@@ -192,7 +192,8 @@ class _Reader:
     def _add(self, data: bytes) -> int:
         """Apply the complete lines of some data, and return their size."""
         data = data[: data.rfind(b"\n") + 1]
-        records, legacy_lines = [], []
+        records = []
+        legacy_lines = []
         for line in filter(None, data.splitlines()):
             with suppress(ValueError, TypeError, KeyError, AttributeError):  # cut off, or from a later release
                 if isinstance(values := json.loads(line), list):

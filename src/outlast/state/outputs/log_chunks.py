@@ -33,7 +33,8 @@ def stored_outputs(objects: Mapping[str, int]) -> dict[str, list[Chunk]]:
 
     Any file but a large log has one chunk. Chunks that add nothing or that follow a gap are omitted.
     """
-    outputs, continuations = dict[str, list[Chunk]](), defaultdict[str, list[Chunk]](list)
+    outputs = dict[str, list[Chunk]]()
+    continuations = defaultdict[str, list[Chunk]](list)
     for key, size in objects.items():
         name, _, start = key.removeprefix(CHUNKS).rpartition("/")
         if key.startswith(CHUNKS) and start.isdecimal():

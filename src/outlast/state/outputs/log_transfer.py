@@ -38,7 +38,8 @@ def copy_logs(
         Whether nothing is left.
     """
     with journal.lock("logs"):
-        history, remote = journal.read(), RemoteFS(f"{journal.store}/outputs", is_cancelled)
+        history = journal.read()
+        remote = RemoteFS(f"{journal.store}/outputs", is_cancelled)
         found = find_logs(journal, history)
         logs = {name: Path(file.path) for name, file in found.items() if is_last or file.version != history.sent(name)}
         objects = _objects_of(remote, logs)
@@ -49,7 +50,8 @@ def copy_logs(
             return (version_of(logs[name]) or [0])[0] - (stored[name][-1].end if is_own else 0)
 
         for name in sorted(logs, key=new_bytes):
-            path, chunks = logs[name], stored.get(name, [])
+            path = logs[name]
+            chunks = stored.get(name, [])
             version = version_of(path)
             if is_cancelled() or new_bytes(name) > max_new_bytes:
                 return False
@@ -102,7 +104,8 @@ def _first_offset(
     if _is_own(history, name, chunks):
         return continuation if hash_of(path, last.end) == history.log_transfers[name].hash else 0
     with tempfile.TemporaryDirectory(dir=journal.file.parent) as staging:
-        theirs, size = _download(remote, name, chunks, Path(staging)), path.stat().st_size
+        theirs = _download(remote, name, chunks, Path(staging))
+        size = path.stat().st_size
         if hash_of(theirs, min(size, last.end)) == hash_of(path, min(size, last.end)):
             if size >= last.end:
                 journal.note(LogTransfer(name, last.end, hash_of(theirs, last.end)))
@@ -133,7 +136,8 @@ def join_chunks(journal: Journal) -> None:
     The leader's host does this for all logs, and any other host for those that it has uploaded.
     """
     with journal.lock("logs"):
-        history, remote = journal.read(), RemoteFS(f"{journal.store}/outputs")
+        history = journal.read()
+        remote = RemoteFS(f"{journal.store}/outputs")
         objects = remote.files()
         stored = stored_outputs(objects)
         for name in {key.removeprefix(CHUNKS).rpartition("/")[0] for key in objects if key.startswith(CHUNKS)}:

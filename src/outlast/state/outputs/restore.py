@@ -45,7 +45,10 @@ class FileRestorer:
     """
 
     def __init__(self, journal: Journal, index: OutputIndex, step: int, is_cancelled: Callable[[], bool]) -> None:
-        self._journal, self._index, self._step, self._is_cancelled = journal, index, step, is_cancelled
+        self._journal = journal
+        self._index = index
+        self._step = step
+        self._is_cancelled = is_cancelled
         self._history = journal.read()
         _, self._places = _known_paths(journal, self._history)
         namer = Namer(journal)
@@ -152,7 +155,8 @@ class FileRestorer:
 
 def _within_limit(outputs: Mapping[str, Sequence[Chunk]], needed: Collection[str], max_bytes: float) -> list[str]:
     """Return the first outputs that fit into a total size, and log which of the needed ones don't."""
-    chosen, skipped = list[str](), list[str]()
+    chosen = list[str]()
+    skipped = list[str]()
     for name, chunks in outputs.items():
         if chunks[-1].end <= max_bytes:
             max_bytes -= chunks[-1].end
@@ -174,7 +178,8 @@ def _download(
     """Pass each output to `receive` as soon as it has arrived, so that an interruption loses only the others."""
     if not outputs:
         return
-    remote, parent = RemoteFS(f"{journal.store}/outputs", is_cancelled), checkpoints_dir(journal.run_dir)
+    remote = RemoteFS(f"{journal.store}/outputs", is_cancelled)
+    parent = checkpoints_dir(journal.run_dir)
     parent.mkdir(exist_ok=True)  # whose files don't count as the program's
     with tempfile.TemporaryDirectory(prefix=".outputs-", dir=parent, ignore_cleanup_errors=True) as staging:
         progress = RestoreProgress([chunks[-1].end for chunks in outputs.values()], Path(staging))
@@ -252,7 +257,8 @@ def restore_logs(journal: Journal, is_cancelled: Callable[[], bool] = bool, max_
 
     def receive(name: str, file: Path) -> None:
         with suppress(OSError), journal.lock("logs"):
-            path, size = path_of(journal, name), file.stat().st_size
+            path = path_of(journal, name)
+            size = file.stat().st_size
             _create_parent(journal, path)
             _prepend(file, path)
             journal.note(LogTransfer(name, size, hash_of(file, size)))

@@ -19,7 +19,9 @@ class RestoreProgress:
     """
 
     def __init__(self, sizes: Collection[int], staging: Path) -> None:
-        self._num_files, self._total_bytes, self._staging = len(sizes), sum(sizes), staging
+        self._num_files = len(sizes)
+        self._total_bytes = sum(sizes)
+        self._staging = staging
         self._started_at = self._reported_at = time.monotonic()
         self.moved_bytes = 0
 

@@ -428,7 +428,8 @@ def check_changes(
                 "have the script load the same checkpoint as at the run's first start, or none if it had none, or use "
                 f"another {location_setting or 'run directory'}"
             )
-        remedy, change = location_setting or "--job.run_dir", f"--allow-change {shlex.quote(','.join(rejected))}"
+        remedy = location_setting or "--job.run_dir"
+        change = f"--allow-change {shlex.quote(','.join(rejected))}"
         if not flags:
             remedy = location_setting or "run directory"
             change = remedies.allow_change(map(display_name, primary_changes(out)))

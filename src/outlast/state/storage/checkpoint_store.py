@@ -158,9 +158,11 @@ class CheckpointStore:
             FileNotFoundError: The local checkpoint was deleted or replaced meanwhile, among other causes.
         """
         manifest = checkpoint_files.read_manifest(directory)
-        files, replaced = manifest["files"], self._listed_files(step)
+        files = manifest["files"]
+        replaced = self._listed_files(step)
         shutil.rmtree(directory.with_name(_DOWNLOADED), ignore_errors=True)  # the run has gone on without them
-        prefix, sizes = _prefix(step), {_stored_name(name, entry): entry["bytes"] for name, entry in files.items()}
+        prefix = _prefix(step)
+        sizes = {_stored_name(name, entry): entry["bytes"] for name, entry in files.items()}
         uploaded = {} if step in self.damaged else self._files().get(step, {})  # skip files that were already uploaded
         self._remote.put_files(
             {

@@ -36,7 +36,9 @@ def upload_events(run_dir: Path, address: str, min_interval_s: float = 0.0, only
     Returns:
         False if the upload was skipped.
     """
-    files, marker, remote = [only] if only else event_files(run_dir), run_dir / "events" / _SENT, RemoteFS(address)
+    files = [only] if only else event_files(run_dir)
+    marker = run_dir / "events" / _SENT
+    remote = RemoteFS(address)
     if not files or (marker.exists() and abs(time.time() - marker.stat().st_mtime) < min_interval_s):
         return False
     missing = _missing_chunks(files, stored_chunks(remote))
@@ -95,7 +97,8 @@ def download_events(address: str, run_dir: Path) -> None:
     Raises:
         StorageError: The store can't be read.
     """
-    directory, remote = run_dir / "events", RemoteFS(address)
+    directory = run_dir / "events"
+    remote = RemoteFS(address)
     directory.mkdir(parents=True, exist_ok=True)
     with explain_read_errors(address):
         stored = {Path(name).name: size for name, size in stored_chunks(remote).items()}

@@ -40,7 +40,8 @@ def adopted(stored: Mapping[str, Any], current: Mapping[str, Any], keys: Collect
 
 
 def _is_harmless(key: str, stored: Mapping[str, Any], current: Mapping[str, Any]) -> bool:
-    old, new = EntryNotes.of(stored), EntryNotes.of(current)
+    old = EntryNotes.of(stored)
+    new = EntryNotes.of(current)
     if (key in old.secret) != (key in new.secret):  # as when a host has no token, and needs none
         return NOTES in stored and repr(HIDDEN) in (stored.get(key), current.get(key))
     if old.loose.get(key, stored.get(key)) == new.loose.get(key, current.get(key)):

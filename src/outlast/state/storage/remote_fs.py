@@ -47,7 +47,8 @@ class _Progress:
     """A watchdog that detects a stalled remote file operation, and cancels the operation if it later resumes."""
 
     def __init__(self, is_cancelled: Callable[[], bool]) -> None:
-        self._moved_at, self._is_cancelled = time.monotonic(), is_cancelled
+        self._moved_at = time.monotonic()
+        self._is_cancelled = is_cancelled
         self._error: TimeoutError | None = None
         self.extra_s = 0.0
         """Seconds that the current file may take in addition to `STALLED_S`."""
@@ -82,7 +83,8 @@ class RemoteFS:
     """
 
     def __init__(self, address: str, is_cancelled: Callable[[], bool] = bool) -> None:
-        self.address, self._is_cancelled = address.rstrip("/"), is_cancelled
+        self.address = address.rstrip("/")
+        self._is_cancelled = is_cancelled
 
     def files(self, directory: str | PurePath = "") -> dict[str, int]:
         """Return the size in bytes of every file below a directory, by path relative to the root.
@@ -248,7 +250,8 @@ class RemoteFS:
         """Copy a file within the store, without downloading it."""
 
         def copy(fs: Any, root: str, progress: _Progress) -> None:
-            source, destination = f"{root}/{name}", f"{root}/{to}"
+            source = f"{root}/{name}"
+            destination = f"{root}/{to}"
             num_bytes = fs.size(source)
             fs.cp_file(source, destination)
             while fs.size(destination) < num_bytes:  # adlfs only starts the copy, which needs its source
@@ -328,7 +331,9 @@ def _transfer_with_driver(fs: Any, path: str, file: Path, is_upload: bool, progr
     """Upload or download one file, in pieces small enough that a slow link shows progress."""
     from fsspec.implementations.local import LocalFileSystem
 
-    num_bytes, driver, options = file.stat().st_size if is_upload else 0, fs, {}
+    num_bytes = file.stat().st_size if is_upload else 0
+    driver = fs
+    options = {}
     if _is_local(fs) and (not is_upload or num_bytes > CHUNK_BYTES):  # its own copy reports no progress
         driver = super(LocalFileSystem, fs)
     elif "s3" in fs.protocol:

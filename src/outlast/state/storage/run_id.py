@@ -43,7 +43,8 @@ def stored_run_id(store: str) -> str:
 
 def check_run_id(store: str, run_dir: Path) -> str:
     """Return `stored_run_id`, or raise `ForeignStoreError` if a run directory has the progress of another run."""
-    stored, own = stored_run_id(store), read_run_id(run_dir)
+    stored = stored_run_id(store)
+    own = read_run_id(run_dir)
     if stored and own not in ("", stored) and _has_progress(run_dir):
         raise ForeignStoreError(
             store,

@@ -135,7 +135,8 @@ class ScriptVersion(str):
     ) -> "ScriptVersion":
         """Create the version string, and attach the fingerprint values that are accepted from older versions."""
         self = super().__new__(cls, version)
-        self.released, self.previous = released or {}, previous or {}
+        self.released = released or {}
+        self.previous = previous or {}
         self.with_secrets = {}
         return self
 
@@ -316,7 +317,8 @@ def primary_changes(changes: Mapping[str, Sequence[Any]]) -> dict[str, Sequence[
     old_method, new_method = changes.get(SEMI_SYNC_METHOD, ("", ""))
     if old_method or not new_method:
         return dict(changes)
-    settings, dropped = ("fault_tolerance.", "outer_optimizer."), (*HARDWARE_ENTRIES, "torch", "parameter groups")
+    settings = ("fault_tolerance.", "outer_optimizer.")
+    dropped = (*HARDWARE_ENTRIES, "torch", "parameter groups")
     return {
         key: values
         for key, values in changes.items()

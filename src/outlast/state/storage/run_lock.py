@@ -129,7 +129,8 @@ class RunLock:
     """
 
     def __init__(self, run_dir: str | Path, me: LockHolder) -> None:
-        run_dir, self._me = Path(run_dir), me
+        run_dir = Path(run_dir)
+        self._me = me
         self._fd = -1
         directory = run_dir / "users"
         try:

@@ -27,7 +27,8 @@ _OPTION = re.compile(r"(--[a-z][\w.-]*|-[a-zA-Z])(?:=|$)")
 
 def hash_arguments(args: Sequence[str], salt: str) -> dict[str, str]:
     """Return each option's name -> a hash of the words up to the next option. `--name=value` ends at its value."""
-    words, name = dict[str, list[str]](), _POSITIONAL
+    words = dict[str, list[str]]()
+    name = _POSITIONAL
     for arg in args:
         if option := _OPTION.match(arg):
             name = option[1]

@@ -107,7 +107,8 @@ def write_settings(bucket: str, settings: SharedSettings, should_replace: Callab
     Raises:
         UserError: See `read_settings`.
     """
-    remote, data = RemoteFS(bucket), sign(job_token(), NAME, dataclasses.asdict(settings))
+    remote = RemoteFS(bucket)
+    data = sign(job_token(), NAME, dataclasses.asdict(settings))
     if _retrying(bucket, lambda: remote.create(NAME, data)):
         return
     if (stored := read_settings(bucket)) and stored != settings and should_replace(stored):

@@ -72,7 +72,8 @@ class StartingCheckpoint:
         from fsspec.core import url_to_fs
 
         (copy := directory / _COPY).mkdir()
-        (fs, path), destination = url_to_fs(source), copy / Path(os.path.normpath(Path(source).absolute())).name
+        (fs, path) = url_to_fs(source)
+        destination = copy / Path(os.path.normpath(Path(source).absolute())).name
         if Path(source).is_dir():
             shutil.copytree(source, destination, copy_function=_link_or_copy)
         elif fs.isfile(path):  # no link, because Lightning may overwrite the file in place

@@ -13,8 +13,11 @@ from outlast.state.storage.remote_fs import RemoteFS
 from outlast.state.storage.store_ownership import StoreClaim
 
 DIRECTORY = "startup"
-OPTIONS, HASH_SEED, RANDOM_INIT = "start/values.json", "hash_seed/values.json", "random_init.safetensors"
-STARTING_POINT, ABANDONED_STEPS = "starting_point/record.json", "trainer/abandoned-*"
+OPTIONS = "start/values.json"
+HASH_SEED = "hash_seed/values.json"
+RANDOM_INIT = "random_init.safetensors"
+STARTING_POINT = "starting_point/record.json"
+ABANDONED_STEPS = "trainer/abandoned-*"
 _MAX_BYTES = 64 << 20
 
 
@@ -22,7 +25,9 @@ class StartupUploader:
     """Uploads a run directory's files as they appear."""
 
     def __init__(self, run_dir: Path, store: str) -> None:
-        self._run_dir, self._remote, self._uploaded = run_dir, RemoteFS(store), set[Path]()
+        self._run_dir = run_dir
+        self._remote = RemoteFS(store)
+        self._uploaded = set[Path]()
 
     def upload(self, *, replaces: bool) -> None:
         """Upload the files that this process hasn't yet. The driver's errors propagate.

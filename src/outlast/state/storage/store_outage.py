@@ -39,7 +39,8 @@ class StoreOutage:
         match event["kind"]:
             case "checkpoint" if is_store_failure(event):
                 self.began = self.began or event["t"]
-                self._failing[group], self._worked_at = event["t"], None
+                self._failing[group] = event["t"]
+                self._worked_at = None
             case "checkpoint" if event["action"] in ("store", "store_recovered") and self.began:
                 self._worked_at = self._worked_at or event["t"]
                 if event["action"] == "store_recovered":  # one upload isn't enough: deletes may still fail
@@ -55,5 +56,7 @@ class StoreOutage:
             return False
         if any(now < failed_at + SILENT_S for failed_at in self._failing.values()):
             return False
-        self.began, self._worked_at, self._failing = None, None, {}
+        self.began = None
+        self._worked_at = None
+        self._failing = {}
         return True

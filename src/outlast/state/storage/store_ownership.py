@@ -72,7 +72,8 @@ class StoreClaim:
     """
 
     def __init__(self, address: str, run_dir: Path) -> None:
-        self._remote, self._run_dir = RemoteFS(address), run_dir
+        self._remote = RemoteFS(address)
+        self._run_dir = run_dir
         self._location = f"{socket.gethostname()}:{run_dir.resolve()}"
 
     def check(self, current: Metadata, stored: Mapping[int, Metadata]) -> bool:

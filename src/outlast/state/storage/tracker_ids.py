@@ -20,7 +20,8 @@ def first_id(store: str, name: str, own: str) -> str:
     """Return the id that the first host stored under a name, or `own` if this is the first or no store answers."""
 
     def exchange() -> str:
-        remote, path = RemoteFS(store), f"tracker_ids/{name}"
+        remote = RemoteFS(store)
+        path = f"tracker_ids/{name}"
         return own if remote.create(path, own.encode()) else remote.read(path, 256).decode()
 
     return (store and run_briefly(exchange)) or own

@@ -119,7 +119,8 @@ class ChangeProbe:
 
     def changes_of(self, names: Collection[str]) -> dict[str, list[Change]]:
         """Return how each of some variables and attributes differs from the beginning of the loop."""
-        part, found = Snapshot({}, self._program.scope), {name: list[Change]() for name in names}
+        part = Snapshot({}, self._program.scope)
+        found = {name: list[Change]() for name in names}
         part.entries = {key: e for key, e in self._entries.items() if any(name.startswith(e.name) for name in names)}
         for change in self._program.changes(part) if names else ():
             if (name := holder_name(change.entry, change.key)) in found:
@@ -131,7 +132,8 @@ def _watched_entries(program: TrackedProgram) -> Iterator[Entry]:
     """Yield the entries of the initial snapshot that can be reached through the user's objects alone."""
     reached = set[Entry]()
     for entry in program.initial.entries.values():
-        value, parent = entry.value, entry.parent
+        value = entry.value
+        parent = entry.parent
         if parent is None:
             is_reached = entry.key not in program.optimizer_states and not _is_data_or_optimizer(type(value))
         else:

@@ -76,7 +76,8 @@ class EarlyChanges:
         with ExitStack() as stack:
             for change in self.changes:
                 key = id(change.entry.value)
-                entry, contents = initial.entries.get(key), self._contents_after[key]
+                entry = initial.entries.get(key)
+                contents = self._contents_after[key]
                 if entry and entry.kind in WITH_NAMED_MEMBERS:
                     is_tracked = change.key in initial.view(entry.value, kind=entry.kind).contents
                     contents = entry.contents | ({change.key: change.value} if is_tracked else {})

@@ -17,7 +17,8 @@ def user_frames(scope: Scope) -> list[FrameType]:
 
     The frames that have started the program aren't the user's, although their module is named `__main__` too.
     """
-    found, frame = list[FrameType](), sys._getframe(1)
+    found = list[FrameType]()
+    frame = sys._getframe(1)
     while frame and frame.f_code is not Program.run.__code__:
         if scope.is_users(frame.f_globals.get("__name__", "")):
             found.append(frame)
@@ -35,7 +36,8 @@ class Frames:
     """
 
     def __init__(self, scope: Scope) -> None:
-        self._scope, self._imported = scope, set[str]()
+        self._scope = scope
+        self._imported = set[str]()
         self.mirrors: dict[str, dict[str, Any]] = {}
         self.frames: dict[str, FrameType] = {}
         self.globals: dict[str, dict[str, Any]] = {}
@@ -60,7 +62,8 @@ class Frames:
             name = f"{frame.f_code.co_name}()"
             while name in self.frames:
                 name = f"'{name}"
-            self.frames[name], mirror = frame, self.mirrors.setdefault(name, {"__name__": name, "__builtins__": None})
+            mirror = self.mirrors.setdefault(name, {"__name__": name, "__builtins__": None})
+            self.frames[name] = frame
             if previous.get(name) is not frame:
                 keys = inspect.getargs(frame.f_code).args if is_in_loop else ()
                 self._arguments[name] = {k: v for k in keys if issubclass(type(v := variables.get(k)), str | PurePath)}
@@ -75,7 +78,9 @@ class Frames:
     def write(self) -> None:
         """Assign the values in the mirrors to the frames' variables."""
         for name, frame in self.frames.items():
-            variables, code, mirror = frame.f_locals, frame.f_code, self.mirrors[name]
+            variables = frame.f_locals
+            code = frame.f_code
+            mirror = self.mirrors[name]
             for key in mirror.keys() & {*code.co_varnames, *code.co_cellvars, *code.co_freevars}:
                 if variables.get(key, MISSING) is not mirror[key]:
                     variables[key] = mirror[key]

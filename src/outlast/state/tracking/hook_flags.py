@@ -42,7 +42,8 @@ class HookFlags:
     """
 
     def __init__(self, program: TrackedProgram) -> None:
-        self._program, self._first_new_id = program, 0
+        self._program = program
+        self._first_new_id = 0
         self._repeated_ids = range(0)
 
     @contextmanager
@@ -54,7 +55,8 @@ class HookFlags:
 
     def examine(self, changes: Sequence[Change]) -> list[str]:
         """Stop tracking the flags of new hooks among some new changes. Return the names of the uncertain ones."""
-        program, flags = self._program, [*filter(_is_flag, changes)]
+        program = self._program
+        flags = [*filter(_is_flag, changes)]
         first_id = max(self._first_new_id, program.initial.next_hook_id)
         hooks = _find_hooks(program.initial, first_id) if flags else []
         has_users_hook = any(program.scope.is_users(h.module) and h.id not in self._repeated_ids for h in hooks)

@@ -86,7 +86,9 @@ class MainValues:
     def __init__(
         self, program: TrackedProgram, warn: Callable[[Iterable[str], str], None], is_recreated: Callable[[str], bool]
     ) -> None:
-        self._program, self._warn, self._is_recreated = program, warn, is_recreated
+        self._program = program
+        self._warn = warn
+        self._is_recreated = is_recreated
         self.is_asked = False
         self.lacks_trial: Collection[str] = ()
         self.follows_within_step = True
@@ -121,7 +123,8 @@ class MainValues:
 
     def close(self) -> None:
         """Release the program's objects."""
-        self._probe, self._values = None, {}
+        self._probe = None
+        self._values = {}
 
     def is_followed(self, name: str) -> bool:
         """Return whether a difference in a name needs no other warning, because it is a value of the main process."""
@@ -370,7 +373,9 @@ class MainValues:
         """Note that this process has loaded a state, which has the main process's values and their known `names`."""
         self._owners |= dict.fromkeys(names, Owner.MAIN)
         self.lacks_trial = ()
-        self._values, self._is_equal, self._pending = {}, {}, set()
+        self._pending = set()
+        self._values = {}
+        self._is_equal = {}
         self._report = None
         self._is_main = False
         self._is_loaded = self._is_current = True

@@ -145,7 +145,8 @@ class Scope:
 
     def kind_in_library(self, value: Any) -> Kind:
         """Inspect whatever is written in Python, except for progress bars, clients, queues and context managers."""
-        cls, module = type(value), str(type(value).__module__)
+        cls = type(value)
+        module = str(type(value).__module__)
         if issubclass(cls, Iterator):
             return Kind.ITERATOR
         is_standard = module.partition(".")[0] in sys.stdlib_module_names
@@ -361,7 +362,8 @@ def fill(target: Any, value: Any) -> None:
         with torch.inference_mode(target.is_inference()), torch.no_grad():
             if (target.shape, target.dtype) == (value.shape, value.dtype):
                 for dim in (d for d, stride in enumerate(target.stride()) if not stride and target.numel()):  # expanded
-                    target, value = target.narrow(dim, 0, 1), value.narrow(dim, 0, 1)
+                    target = target.narrow(dim, 0, 1)
+                    value = value.narrow(dim, 0, 1)
                 target.copy_(value)
             else:
                 target.data = value.to(target.device, copy=True)

@@ -48,7 +48,8 @@ class ClockReadings:
     """
 
     def __init__(self) -> None:
-        self._began, self.names = {name: read() for name, read in CLOCKS.items()}, set[str]()
+        self._began = {name: read() for name, read in CLOCKS.items()}
+        self.names = set[str]()
         self.is_starting = True
         """Whether the process is in its first steps. Later, a growing sum could pass for a monotonic reading."""
 
@@ -57,7 +58,8 @@ class ClockReadings:
         value = value.timestamp() if type(value) is datetime and 2000 < value.year < 3000 else value
         if type(value) is not float:
             return None
-        began, now = self._began["wall"], time.time()
+        began = self._began["wall"]
+        now = time.time()
         if began - _MAX_SETUP_S <= value <= now + _MAX_DEADLINE_S and (name in self.names or not value.is_integer()):
             self.names.add(name)
             return ["wall", round(value - began) if value > now else 0]

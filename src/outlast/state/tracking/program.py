@@ -49,7 +49,8 @@ class TrackedProgram:
     """
 
     def __init__(self, objects: StatefulObjects, tensors: Callable[[], Mapping[str, Tensor]]) -> None:
-        self.objects, self._tensors = objects, tensors
+        self.objects = objects
+        self._tensors = tensors
         wrapped = (inner for o in objects.optimizers for inner in optimizers_in(o, set()))
         self._optimizers = [*{id(o): o for o in (*objects.optimizers, *wrapped)}.values()]
         labels = unique_labels([type(o).__name__ for o in self._optimizers])
@@ -62,16 +63,21 @@ class TrackedProgram:
                 self.roots[key if (name := object_label(unwrap(o))) in self.roots else name] = unwrap(o)
             else:
                 self.scope.skip([o])
-        self._passed, self.clocks, self._verified = dict(self.roots), ClockReadings(), dict[Any, str]()
+        self._passed = dict(self.roots)
+        self.clocks = ClockReadings()
+        self._verified = dict[Any, str]()
         self.roots |= {name: mirror for name, (_, mirror) in self.optimizer_states.items()}
         self.untracked: Collection[str] = ()
         self.per_group = set[str]()
-        self.ignored, self._listed, self._unstored = dict[str, str](), set[str](), dict[object, Record]()
+        self.ignored = dict[str, str]()
+        self._listed = set[str]()
+        self._unstored = dict[object, Record]()
         self.release()
 
     def release(self) -> None:
         """Drop the references to the program's frames and earlier values."""
-        self.frames, self.initial = Frames(self.scope), Snapshot({}, self.scope)
+        self.frames = Frames(self.scope)
+        self.initial = Snapshot({}, self.scope)
         self._before_load: dict[int, Entry] = {}
         self._loaded_members = set[tuple[int, Any]]()
         """What `load_state_dict` has changed, as the id of each object and the key of its member."""
@@ -177,7 +183,8 @@ class TrackedProgram:
     def skip_variables(self, function: Any) -> None:
         """Leave the variables that a lambda names to `variables=`, which saves them."""
         if code := getattr(function, "__code__", None):
-            owner, module = function.__qualname__.split(".")[-3:][0], str(function.__module__).removeprefix("__main__")
+            owner = function.__qualname__.split(".")[-3:][0]
+            module = str(function.__module__).removeprefix("__main__")
             self._listed |= {f"{owner}().{name}" for name in code.co_freevars}
             self._listed |= {f"{module}.{name}".lstrip(".") for name in code.co_names}
 
@@ -227,7 +234,8 @@ class TrackedProgram:
 
     def _write(self, changes: Sequence[Change], saved: Mapping[str, Any], at: Snapshot | None) -> list[Record]:
         writer = RecordWriter(self.initial, saved, self.clocks, at, self._verified)
-        written, sizes = iter(writer.write_all([c for c in changes if c.subject not in self._unstored])), Counter[str]()
+        written = iter(writer.write_all([c for c in changes if c.subject not in self._unstored]))
+        sizes = Counter[str]()
         pairs = [(change, self._unstored.get(change.subject) or next(written)) for change in changes]
         too_large = set[str]()
         for change, record in pairs:
@@ -277,7 +285,8 @@ class TrackedProgram:
         return failed + [Record.unstored(change) for change in others if change.action == "replace"]
 
     def _saved(self) -> dict[str, Any]:
-        objects, modules = self.objects, submodules(self.objects.named_modules)
+        objects = self.objects
+        modules = submodules(self.objects.named_modules)
         saved = {**self._tensors(), **objects.parameters(), **buffers(modules)[0], **objects.named, **modules}
         for key, optimizer in objects.named_optimizers.items():
             saved |= {f"{key}.param_groups.{i}": group for i, group in enumerate(optimizer.param_groups)}

@@ -166,7 +166,8 @@ def encode_leaf(tensor: Tensor, data: Any) -> list[Any]:
 
 @_decodes("leaf")
 def _decode_leaf(reader: Reader, place: Place, is_parameter: bool, requires_grad: bool, data: Any) -> Tensor:
-    value, present = reader.decode(data), place.present
+    value = reader.decode(data)
+    present = place.present
     if place.is_free and isinstance(present, Tensor) and present.is_leaf and present.requires_grad:
         fill(present, value)
         return present.requires_grad_(requires_grad)

@@ -120,7 +120,8 @@ class _References:
     """The objects that every process has: those of a snapshot, and those in `saved`, by name."""
 
     def __init__(self, snapshot: Snapshot, saved: Mapping[str, Any]) -> None:
-        self.snapshot, self._saved = snapshot, saved
+        self.snapshot = snapshot
+        self._saved = saved
         self._saved_names = {id(value): name for name, value in saved.items()}
 
     @cached_property
@@ -160,7 +161,9 @@ class RecordWriter(_References, Encoder):
         verified: dict[Any, str],
     ) -> None:
         super().__init__(snapshot, saved)
-        self._at, self._clocks, self._verified = at, clocks, verified
+        self._at = at
+        self._clocks = clocks
+        self._verified = verified
         credentials.remember_process()
         self._earlier: dict[int, tuple[Any, list[Any], dict[Kind, str]]] = {}
         self._originals: dict[tuple[str, int], Any] = {}
@@ -173,12 +176,16 @@ class RecordWriter(_References, Encoder):
         records = [*map(self.write, changes)]
         if "_memory" not in vars(self) or not self._memory.owners:
             return records
-        self._earlier, self._num_mentioned = {}, Counter[str]()
+        self._num_mentioned = Counter[str]()
+        self._earlier = {}
         return [*map(self.write, changes)]
 
     def write(self, change: Change) -> Record:
         """Return the record of a change."""
-        entry, action, value, text = change.entry, change.action, change.value, ""
+        entry = change.entry
+        action = change.action
+        value = change.value
+        text = ""
         self._begin_record(change.name, is_history=entry.kind is Kind.SEQUENCE)
         try:
             path = self.encode(change.path)
@@ -191,14 +198,16 @@ class RecordWriter(_References, Encoder):
             elif entry.kind is Kind.SEQUENCE:
                 action, plain = "reorder", self.encode(_reordered(entry.contents if action == "fill" else (), value))
             elif entry.kind is Kind.DICT and change.key is MISSING:
-                action, plain = "fill", self.encode(dict(value))
+                plain = self.encode(dict(value))
+                action = "fill"
             else:
                 plain = self._member(self._name, value, change.old)
             action = "buffer" if change.key in attributes(entry.value).get("_buffers", ()) else action
             text = "" if value is MISSING else json.dumps([path, action, plain])
             self._earlier |= self._seen
         except (TooLarge, RecursionError):
-            self.tensors, self._problems = [], {Kind.VALUE: f"has more than {MAX_VALUES:,} values"}
+            self._problems = {Kind.VALUE: f"has more than {MAX_VALUES:,} values"}
+            self.tensors = []
         problem = self._problems.get(Kind.ITERATOR) or next(iter(self._problems.values()), "")
         if text and not problem and self._seen and (problem := self._round_trip(change, text)):
             self._problems[Kind.OPAQUE] = problem
@@ -208,7 +217,10 @@ class RecordWriter(_References, Encoder):
         return Record(self._name, text, self.tensors, problem, is_optional, change.key is MISSING)
 
     def _begin_record(self, name: str, is_history: bool) -> None:
-        self.tensors, self._name, self._problems, self._count = [], name, dict[Kind, str](), 0
+        self._problems = dict[Kind, str]()
+        self.tensors = []
+        self._name = name
+        self._count = 0
         self._seen: dict[int, tuple[Any, list[Any], dict[Kind, str]]] = {}
         self._is_history = is_history
 
@@ -401,7 +413,8 @@ class RecordReader(_References):
 
     def __init__(self, snapshot: Snapshot, saved: Mapping[str, Any]) -> None:
         super().__init__(snapshot, saved)
-        self._decoded, self._used = dict[tuple[str, int], Any](), set[int]()
+        self._decoded = dict[tuple[str, int], Any]()
+        self._used = set[int]()
         self.factories: list[Any] = []
         """The factories of the default dictionaries that enclose the value which is being decoded."""
 
@@ -411,7 +424,8 @@ class RecordReader(_References):
 
     def apply(self, record: Record) -> bool:
         """Make a recorded change. Return False if this process lacks the object, or a part that isn't stored."""
-        self._name, self._decoder = record.name, Decoder(record.tensors)
+        self._name = record.name
+        self._decoder = Decoder(record.tensors)
         path, action, plain = json.loads(record.text)
         try:
             *path, key = (*self.decode(path), *([] if action in ("set", "buffer", "delete") else [MISSING]))
@@ -423,7 +437,8 @@ class RecordReader(_References):
         return True
 
     def _apply(self, entry: Entry, action: str, key: Any, plain: Any) -> None:
-        target, initial = entry.value, entry.contents
+        target = entry.value
+        initial = entry.contents
         self.factories = [entry.value.default_factory] if isinstance(entry.value, defaultdict) else []
         if action == "append":
             length, items = self.decode(plain, (None, [*target][len(initial) :]))
@@ -501,8 +516,12 @@ class TrialReader(RecordReader):
 
     def first_lost(self, change: Change, plain: Any, tensors: Sequence[Tensor]) -> Any:
         """Return a part of a change's value that can't be rebuilt or comes back as another type, or `MISSING`."""
-        self._name, self._decoder, self._tensors, target = change.name, Decoder(()), iter(tensors), change.entry.value
-        self.factories, self._lost = [target.default_factory] if isinstance(target, defaultdict) else [], MISSING
+        self._name = change.name
+        self._decoder = Decoder(())
+        self._tensors = iter(tensors)
+        target = change.entry.value
+        self.factories = [target.default_factory] if isinstance(target, defaultdict) else []
+        self._lost = MISSING
         try:
             self.decode(plain, change.entry.contents if change.action == "fill" else change.old)
         except Exception:  # also from the user's `__hash__`

@@ -29,7 +29,8 @@ class SideEffects:
     """
 
     def __init__(self, tracker: StateTracker) -> None:
-        self._tracker, self._program = tracker, tracker.program
+        self._tracker = tracker
+        self._program = tracker.program
         self.cleanup = ExitStack()
         self._reads = 0
 
@@ -68,7 +69,8 @@ class SideEffects:
     ) -> Any:
         if not self._program.initial.roots or (is_indexed and self._reads >= NUM_FIRST_READS):
             return read(epoch, index, *args)
-        self._reads, is_thorough = self._reads + 1, self._reads < NUM_FIRST_READS or not index
+        is_thorough = self._reads < NUM_FIRST_READS or not index
+        self._reads += 1
         scope = dataclasses.replace(self._program.scope, follows_code=False)
         before = Snapshot(roots, scope, Limits(length=1_000_000) if is_thorough else PER_STEP._replace(objects=32))
         result = read(epoch, index, *args)

@@ -48,7 +48,8 @@ MAX_HASHED_BYTES = 16 << 20
 """The size of the largest array or CPU tensor that is always compared completely. Of others, a sample is."""
 MAX_LARGE_BYTES = 2 << 30
 """The total size of the larger ones that `Snapshot.compare_large_arrays` reads."""
-_SAMPLED_ELEMENTS, _SAMPLED_ITEMS = 4096, 256
+_SAMPLED_ELEMENTS = 4096
+_SAMPLED_ITEMS = 256
 _COLLECTIONS = (Kind.SEQUENCE, Kind.SET, Kind.DICT)
 _EXTENSIBLE = (*_COLLECTIONS, Kind.GENERATOR)
 KEYED = (Kind.DICT, Kind.VARIABLES, Kind.OBJECT)
@@ -170,7 +171,8 @@ class Change(NamedTuple):
     @property
     def is_activation(self) -> bool:
         """Whether a layer has kept a tensor with an autograd graph, or a variable has kept a large one."""
-        owners, parts = self.entry.owners, self.value[:8] if type(self.value) in (list, tuple) else [self.value]
+        owners = self.entry.owners
+        parts = self.value[:8] if type(self.value) in (list, tuple) else [self.value]
         if not (sizes := [t.numel() for t in parts if issubclass(type(t), Tensor) and t.grad_fn]):
             return False
         in_layer = any(isinstance(owner.value, nn.Module) for owner in owners[1:])
@@ -217,7 +219,10 @@ class Snapshot:
         reuse: Callable[[Any], Entry | None] = lambda _: None,
         skipped: Collection[int] = (),
     ) -> None:
-        self.roots, self.scope, self.limits, self.entries = dict(roots), scope, limits, dict[int, Entry]()
+        self.roots = dict(roots)
+        self.scope = scope
+        self.limits = limits
+        self.entries = dict[int, Entry]()
         self.next_hook_id = RemovableHandle.next_id
         """The number that PyTorch gives to the first hook that is registered after this snapshot."""
         self._fields: dict[Entry, list[Any]] = {}
@@ -253,7 +258,8 @@ class Snapshot:
         """Return the members of an object to inspect, and whether they are only a sample."""
         if entry.contents is None or entry.kind not in (*KEYED, Kind.SEQUENCE):
             return (), False
-        contents, count = entry.contents, 8 if entry.sample_of else self.limits.items
+        contents = entry.contents
+        count = 8 if entry.sample_of else self.limits.items
         count = {Kind.SEQUENCE: count, Kind.DICT: max(count, _SAMPLED_ITEMS)}.get(entry.kind, len(contents))
         stride = 1 if len(contents) <= count else -(-len(contents) // min(count, _SAMPLED_ITEMS))
         if entry.kind is Kind.SEQUENCE:
@@ -299,7 +305,8 @@ class Snapshot:
 
     def _read_collection(self, entry: Entry, copies: bool) -> None:
         """Fill in the items of a collection, or only its length if it is too long to copy."""
-        value, kind = entry.value, entry.kind
+        value = entry.value
+        kind = entry.kind
         base: Any = next(base for base in (list, tuple, dict, set, deque) if issubclass(type(value), base))
         length = base.__len__(value)
         max_length = self.limits.length if kind is Kind.SEQUENCE else self.limits.length // 50
@@ -316,7 +323,8 @@ class Snapshot:
 
     def _reserve_copy(self, value: Any) -> bool:
         """Return whether the limits allow a copy of a tensor or array, and count it."""
-        size, is_trained = math.prod(value.shape), getattr(value, "requires_grad", False)
+        size = math.prod(value.shape)
+        is_trained = getattr(value, "requires_grad", False)
         if size <= (_SAMPLED_ELEMENTS if is_trained else self.limits.elements):
             return True
         if isinstance(value, nn.Parameter) or value.nbytes > min(self._spare_bytes, self.limits.hashed_bytes or 0):
@@ -483,7 +491,8 @@ def _fields_of_items(entry: Entry) -> list[Any]:
 
 
 def _compare(old: Entry, new: Entry) -> list[Change]:
-    before, after = old.contents, new.contents
+    before = old.contents
+    after = new.contents
     filled = [Change(old, "fill", MISSING, MISSING if after is None else after)]
     if old.signature is not None or after is None:
         return [] if old.signature == new.signature else filled

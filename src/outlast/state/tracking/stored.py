@@ -68,7 +68,8 @@ class TrackedState:
         """
         if KEY not in stored.facts["plain"]:
             return cls()
-        specs, allocator = stored.facts["plain"][KEY]["tensors"], Allocator(parameters)
+        specs = stored.facts["plain"][KEY]["tensors"]
+        allocator = Allocator(parameters)
         stored.read_into(tensors := {spec["name"]: allocator.allocate(spec, torch.device("cpu")) for spec in specs})
         tensors |= {alias: tensors[spec["name"]] for spec in specs for alias in spec.get("aliases", ())}
         fields = json.loads(tensors[KEY].numpy().tobytes())

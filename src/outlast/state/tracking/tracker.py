@@ -33,8 +33,10 @@ from outlast.utils.startup_notices import SEE_STATE, NoticeCode, StartupNotice
 
 PER_STEP = Limits(objects=200, items=4, length=10_000, elements=256, hashed_bytes=None)
 """The limits of the snapshots that are taken in every step."""
-_EPOCH_START_BYTES, _EPOCH_START_ITEMS = 64 << 20, 200
-_MAX_COMPARED, _MAX_CHANGING = 500, 2000
+_EPOCH_START_BYTES = 64 << 20
+_EPOCH_START_ITEMS = 200
+_MAX_COMPARED = 500
+_MAX_CHANGING = 2000
 _DERIVED = (
     "warning: {} was computed from the training state inside `with outlast.run` and isn't saved, so a restart computes "
     "it from trained weights. If training depends on it, compute it above `outlast.run`"
@@ -76,24 +78,31 @@ class StateTracker:
 
     loaded: TrackedState | None = None
     summary: dict[str, Any] | None = None
-    restores_itself, hint, num_commits = True, "", 0
+    restores_itself = True
+    hint = ""
+    num_commits = 0
 
     def __init__(
         self, objects: StatefulObjects, tensors: Callable[[], Mapping[str, Tensor]], log: Callable[[str], None]
     ) -> None:
-        self._objects, self._log, self.program = objects, log, TrackedProgram(objects, tensors)
+        self._objects = objects
+        self._log = log
+        self.program = TrackedProgram(objects, tensors)
         self.derived = DerivedTensors()
-        self.recreated, self._recreated_in_epoch = set[str](), set[str]()
+        self.recreated = set[str]()
+        self._recreated_in_epoch = set[str]()
         self._earlier = [o for o in objects.others if isinstance(o, EarlierFormat)]
         self.early = EarlyChanges()
         self.main = MainValues(self.program, self.report, lambda name: name in self.recreated)
         self._comparisons = {"groups": Comparison(), "ranks": Comparison(first_is_main=True)}
         self._digests = dict[str, str]()
         self._differing: dict[str, list[str]] = {}
-        self._epoch_starts, self._guards = dict[str, Sequence[Record]](), dict[str, str]()
+        self._epoch_starts = dict[str, Sequence[Record]]()
+        self._guards = dict[str, str]()
         self._hook_flags = HookFlags(self.program)
         self._library_internals = set[str]()
-        self._unrestored, self._reported = list[Record](), set[tuple[str, str]]()
+        self._unrestored = list[Record]()
+        self._reported = set[tuple[str, str]]()
         self._changing: dict[int, Any] = {}
         """The RNGs and the objects that were seen to change, by id."""
         self._committed: Snapshot | None = None
@@ -129,7 +138,10 @@ class StateTracker:
         self.early = EarlyChanges()
         self._committed = self.loaded = None
         self._reassigned = {}
-        self._records, self._changing, self._epoch_starts, self._optional = [], {}, {}, {}
+        self._records = []
+        self._changing = {}
+        self._epoch_starts = {}
+        self._optional = {}
 
     def report(self, names: Iterable[str], text: str, code: NoticeCode = "tracking_problem") -> None:
         """Log a line about those of the names that it hasn't been logged for. `{}` stands for them."""
@@ -145,7 +157,9 @@ class StateTracker:
 
     def open_step(self, may_export: bool) -> None:
         """Copy the values that are known to change, if a peer or a stop may need them after the step has begun."""
-        program, frames, self._records = self.program, self.program.frames, None
+        program = self.program
+        frames = self.program.frames
+        self._records = None
         self._report_differences("ranks")
         program.read_frames()
         if may_export and not self.loaded:
@@ -165,7 +179,9 @@ class StateTracker:
             remade = {change.name for change in self.program.changes()}
             lost = [record.name for record in self._unrestored if record.name not in remade or not record.problem]
             self.report(lost, "warning: {} had changed before the restart, and could not be restored")
-        self._committed, self._records, self._unrestored = None, None, []
+        self._committed = None
+        self._records = None
+        self._unrestored = []
         for each in self._earlier:
             each.values = {}
 
@@ -179,7 +195,8 @@ class StateTracker:
         self.num_commits += 1
         is_required = self._has_kept_iterator() or is_checkpoint or self.num_commits <= 2
         if is_due := is_required or step.bit_count() == 1:
-            is_complete, ranks = self._compare_large_arrays(is_required), self._objects.ranks
+            is_complete = self._compare_large_arrays(is_required)
+            ranks = self._objects.ranks
             records, self.summary = self._examine()
             self._records = records if is_complete else None
             self._hook_flags.mark_examined()
@@ -261,7 +278,8 @@ class StateTracker:
             self._compare_large_arrays(is_required=True)
             self._records, _ = self._examine()
         records = [record for record in self._records if program.is_tracked(record.name)]
-        roots, has_early_changes = [*program.initial.roots], self.early.was_observed
+        roots = [*program.initial.roots]
+        has_early_changes = self.early.was_observed
         return TrackedState(
             records, self._epoch_starts, roots, program.ignored, self._guards, has_early_changes, self.main.names()
         )
@@ -283,7 +301,8 @@ class StateTracker:
 
     def _examine(self) -> tuple[list[Record], dict[str, Any]]:
         """Return the records of the changes and a summary for `Comparison`, and name what can't be restored."""
-        program, earlier = self.program, self._digests
+        program = self.program
+        earlier = self._digests
         program.include_unsaved_optimizers()
         changes, of_leader = self.main.replace_own(program.changes(at=self._committed), self._committed)
         records = program.write(changes, self._committed)
@@ -340,11 +359,13 @@ class StateTracker:
                 self._guards |= {other.name: change.name for other in others if handle in other.entry.owners}
 
     def _summarize(self, recorded: Recorded, earlier: Mapping[str, str]) -> dict[str, Any]:
-        program, summary = self.program, dict[str, Any]()
+        program = self.program
+        summary = dict[str, Any]()
         for change, record in recorded:
             is_compared = not (record.problem or change.entry.kind is Kind.ARRAY or change.key == "training")
             if is_compared and len(summary) < _MAX_COMPARED:
-                name, digest = record.name, self._digests[record.name]
+                name = record.name
+                digest = self._digests[record.name]
                 is_log = change.action == "append" and program.library_owner(change)  # such as episodes' durations
                 may_differ = is_log or name in program.clocks.names or program.is_per_group(name)
                 # The groups compare a `state_dict()` itself. Only one that has loaded it may see new objects there.
@@ -356,7 +377,8 @@ class StateTracker:
     def _report_unrestorable(self, recorded: Recorded, earlier: Mapping[str, str]) -> None:
         optional, self._optional = self._optional, {}
         for change, record in recorded:
-            name, is_edited = record.name, False
+            name = record.name
+            is_edited = False
             if change.entry.kind in (Kind.ARRAY, Kind.GENERATOR):
                 self._report_native_state(change)
             if record.problem and record.is_optional and change.action == "set":
@@ -420,14 +442,17 @@ class StateTracker:
             self._hook_flags.examine(self.program.changes())
         functions = [frame.f_code.co_name for frame in user_frames(self.program.scope)]
         self.loaded = state = TrackedState.read(stored, self._objects.parameters().values(), functions)
-        self._epoch_starts, self._guards = dict(state.epoch_starts), dict(state.guards)
-        self._digests, self.summary = {record.name: record.digest() for record in state.records}, None
+        self._epoch_starts = dict(state.epoch_starts)
+        self._guards = dict(state.guards)
+        self._digests = {record.name: record.digest() for record in state.records}
+        self.summary = None
         self.program.ignored |= state.ignored
         self.main.on_load(state.main_names)
 
     def restored_library_names(self) -> list[str]:
         """Return the names of the loaded values that belong to objects of installed packages, until the next commit."""
-        program, records = self.program, self.loaded.records if self.loaded else ()
+        program = self.program
+        records = self.loaded.records if self.loaded else ()
         restored = {record.name for record in records if not record.problem}
         changes = [change for change in program.changes() if change.name in restored and change.key != "training"]
         return [c.name for c in changes if program.library_owner(c) or program.is_library_internal(c)]
@@ -484,7 +509,8 @@ def _parts(change: Change) -> tuple[Any, ...]:
 
 def _within_budget(changes: Sequence[Change], records: Sequence[Record]) -> list[Change]:
     """Return the changes whose records are small enough to be kept from the start of an epoch."""
-    kept, budget = list[Change](), _EPOCH_START_BYTES
+    kept = list[Change]()
+    budget = _EPOCH_START_BYTES
     for change, record in zip(changes, records, strict=True):
         is_dense = all(type(t) is Tensor and t.layout is torch.strided for t in record.tensors)
         if is_dense and (size := sum(t.nbytes for t in record.tensors)) <= budget:

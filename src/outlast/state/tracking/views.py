@@ -26,7 +26,9 @@ class SharedMemory:
     """
 
     def __init__(self, known: Iterable[Any]) -> None:
-        self._known, self._copied, self.owners = defaultdict[Any, list[Any]](list), defaultdict(list), dict[Any, Any]()
+        self._known = defaultdict[Any, list[Any]](list)
+        self._copied = defaultdict(list)
+        self.owners = dict[Any, Any]()
         for value in known:
             if issubclass(type(value), Tensor | np.ndarray) and (allocation := _allocation(value)):
                 self._known[allocation].append(value)
@@ -40,7 +42,8 @@ class SharedMemory:
             return None
         if owner is not None:
             return owner, _layout(value, owner, is_copied=True)
-        (low, high), copied = _extent(value), self._copied[allocation]
+        (low, high) = _extent(value)
+        copied = self._copied[allocation]
         known = [base for base in self._known[allocation] if _overlaps(base, low, high)]
         if known:
             return max(((base, _layout(value, base)) for base in known), key=lambda pair: pair[1] is not None)
@@ -60,7 +63,8 @@ def make_view(base: Any, *layout: Any) -> Any:
     """Return a tensor or array in the memory of `base`. The layout's offset and strides are in bytes."""
     if not layout:
         return base.detach()
-    (is_tensor, dtype_name, offset, shape, strides), (low, high) = layout, _extent(base)
+    (low, high) = _extent(base)
+    (is_tensor, dtype_name, offset, shape, strides) = layout
     tensor = base.detach() if isinstance(base, Tensor) else torch.from_numpy(base)
     flat = tensor.as_strided([(high - low) // base.itemsize], [1]).view(torch.uint8)
     if not is_tensor:
@@ -72,8 +76,10 @@ def make_view(base: Any, *layout: Any) -> Any:
 
 def _layout(value: Any, base: Any, is_copied: bool = False) -> list[Any] | None:
     """Return the arguments for `make_view`, if any. A copy of `base` keeps its layout only if it is contiguous."""
-    (start, strides), (low, high) = _address_and_strides(value), _extent(base)
-    is_tensor, is_alias = isinstance(value, Tensor), (start, strides) == _address_and_strides(base)
+    (start, strides) = _address_and_strides(value)
+    (low, high) = _extent(base)
+    is_tensor = isinstance(value, Tensor)
+    is_alias = (start, strides) == _address_and_strides(base)
     if is_tensor and is_alias and (value.dtype, value.shape) == (base.dtype, base.shape):
         return []
     if is_copied and not (base.is_contiguous() if isinstance(base, Tensor) else base.flags.c_contiguous):

@@ -45,7 +45,8 @@ def _break_markup(text: str) -> str:
 
 def _code_block(text: str) -> str:
     """Wrap text in a Markdown code block, defusing its backticks and truncating it to fit one Discord message."""
-    text, fence = re.sub(r"`(?=`)", f"`{_ZERO_WIDTH_SPACE}", text), "```\n{}\n```"
+    text = re.sub(r"`(?=`)", f"`{_ZERO_WIDTH_SPACE}", text)
+    fence = "```\n{}\n```"
     return fence.format(text[: DISCORD_MAX_CHARS - len(fence)])
 
 

@@ -47,7 +47,8 @@ class LaunchTail:
     """
 
     def __init__(self, run_dir: Path, began: float) -> None:
-        self._run_dir, self._began = run_dir, began
+        self._run_dir = run_dir
+        self._began = began
         self._tails = [self._open(run_dir)]
 
     def stream(self) -> Iterator[kinds.Event]:
@@ -72,14 +73,19 @@ def main() -> None:
     """Follow the run's events and send alerts until the launcher exits."""
     stdin = io.FileIO(0)  # unbuffered, so that `select` sees the input after the first line
     settings = json.loads(stdin.readline())
-    run_dir, began, outbox = Path(settings["run_dir"]), settings["began"], Outbox(settings["to"])
+    run_dir = Path(settings["run_dir"])
+    began = settings["began"]
+    outbox = Outbox(settings["to"])
     rules = AlertRules(settings["no_step_s"], settings["save_every"], began, str(run_dir))
-    tail, markers = LaunchTail(run_dir, began), AlertMarkers(run_dir)
-    shutdown_message, ended = b"", False
+    tail = LaunchTail(run_dir, began)
+    markers = AlertMarkers(run_dir)
+    shutdown_message = b""
+    ended = False
     while not ended:
         if select.select([stdin], [], [], POLL_INTERVAL_S)[0]:
             data = stdin.read(64)
-            ended, shutdown_message = not data, shutdown_message + data
+            ended = not data
+            shutdown_message = shutdown_message + data
         if ended:
             signal.alarm(SHUTDOWN_TIMEOUT_S if shutdown_message else ORPHAN_TIMEOUT_S)
         messages: list[Alert] = []

@@ -58,7 +58,9 @@ class AlertRules:
     """
 
     def __init__(self, no_step_s: float, save_every: int, now: float, run_dir: str = "RUN") -> None:
-        self._no_step_s, self._save_every, self._run_dir = no_step_s, save_every, run_dir
+        self._no_step_s = no_step_s
+        self._save_every = save_every
+        self._run_dir = run_dir
         self._suspect_steps: dict[str, SuspectTracker] = {}
         """By the directory of each training."""
         self._committed_at = now
@@ -72,10 +74,15 @@ class AlertRules:
 
     def _begin_training(self, number: int) -> None:
         """Forget the steps and the problems of the program's previous training."""
-        self._training, self._training_dir = number, training_location(self._run_dir, number)
-        self._suspect_steps[self._training_dir], self._suspect_hosts = SuspectTracker(), set[str]()
-        self._step, self._steps, self._checkpoint_step = 0, 0, 0
-        self._num_nonfinite, self._last_nonfinite_step = 0, 0
+        self._training_dir = training_location(self._run_dir, number)
+        self._training = number
+        self._suspect_steps[self._training_dir] = SuspectTracker()
+        self._suspect_hosts = set[str]()
+        self._step = 0
+        self._steps = 0
+        self._checkpoint_step = 0
+        self._num_nonfinite = 0
+        self._last_nonfinite_step = 0
         self._skipped_updates = SkippedUpdates()
         self._first_step = 0
         self._excluded_in: dict[str, int] = {}
@@ -187,7 +194,8 @@ class AlertRules:
         self._suspect_hosts = set(suspects)
 
     def _on_commit(self, event: kinds.Commit | kinds.Round) -> Iterator[Alert]:
-        self._committed_at, self._retry_suffix = max(self._committed_at, event["t"]), ""
+        self._committed_at = max(self._committed_at, event["t"])
+        self._retry_suffix = ""
         yield from self._resolve_problem("stalled", f"training continues: step {event['step']} was committed")
         if not self._bucket_problems.get(event.get("life")):
             yield from self._resolve_problem("bucket", f"the bucket works again: step {event['step']} was committed")
@@ -232,5 +240,6 @@ class AlertRules:
     def _message(self, cause: str, text: str, needs_you: bool, marker: float, subject: str = "") -> Alert:
         key = " ".join(filter(None, (cause, subject, f"{marker:.3f}".rstrip("0").rstrip("."))))
         if self._training > 1 and cause in _CAUSES_WITHIN_TRAINING:
-            text, key = f"training {self._training}: {text}", f"training {self._training} {key}"
+            text = f"training {self._training}: {text}"
+            key = f"training {self._training} {key}"
         return Alert(cause, text, needs_you, key)

@@ -62,11 +62,13 @@ class RunView:
             out = {"name": self.run.run_dir.name, "version": self.run.version, "read": self.run.fraction_read}
             out |= build_charts(state, step_range, now) | {"now": self._status(now)}
             edges = out["lanes"]["edges"] or [0.0]
-            disruptions, steps = [d for d in state.disruptions if edges[0] <= d.t <= edges[-1]], state.steps
+            disruptions = [d for d in state.disruptions if edges[0] <= d.t <= edges[-1]]
+            steps = state.steps
             newest = [(d, steps.time_before(d.t, 3), _recovered_at(state, d)) for d in disruptions[-MAX_INCIDENTS:]]
             stalls = [stall for stall in _unexplained_stalls(state) if edges[0] <= stall["t"] <= edges[-1]]
             if self._num_incarnations != len(state.timeline.incarnations):  # another site's events may have arrived
-                self._num_incarnations, self._settled = len(state.timeline.incarnations), {}
+                self._num_incarnations = len(state.timeline.incarnations)
+                self._settled = {}
         incidents = sorted([*self._incidents(state, newest, now), *stalls], key=lambda incident: incident["t"])
         return out | {"troubles": len(disruptions) + len(stalls), "incidents": incidents[-MAX_INCIDENTS:]}
 
@@ -131,7 +133,8 @@ def _unexplained_stalls(state: RunState) -> Iterator[dict[str, Any]]:
 
 def build_curves(state: RunState, steps: Column, max_points: int = MAX_POINTS) -> dict[str, Any]:
     """Return the loss, validation loss, learning rate, throughput and gradient norm at the given steps."""
-    tokens, seconds = state.steps.column("tokens", steps), state.steps.column("seconds", steps)
+    tokens = state.steps.column("tokens", steps)
+    seconds = state.steps.column("seconds", steps)
     loss = downsample(steps, state.steps.column("loss", steps), max_points, tokens)
     num_steps = np.diff(steps, prepend=steps[:1] - 1)  # a semi-synchronous round has several
     amounts, _ = state.summary.shape.measure(tokens, num_steps)

@@ -27,13 +27,15 @@ class StatusLine:
     """A run's status as one line for the terminal."""
 
     def __init__(self, run: RunFollower) -> None:
-        self._run, self._condition = run, ()
+        self._run = run
+        self._condition = ()
 
     def line(self, now: float) -> str:
         """Return the status line as of the Unix time `now`."""
         with self._run.lock:
             status = run_status(self._run.state, now, self._run.run_dir)
-        members, has_groups = status["members"], status["state"] in ("training", "waiting")
+        members = status["members"]
+        has_groups = status["state"] in ("training", "waiting")
         lost_time = format_lost_time(status["lost_s"] or 0.0)
         self._condition = status["state"], status["damaged"], status["at_risk"]["steps"]
         age_s = status["step_age_s"]

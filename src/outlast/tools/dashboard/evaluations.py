@@ -24,7 +24,8 @@ class Evaluations:
 
     def add(self, event: kinds.Validation | kinds.Evaluation) -> None:
         """Record an event."""
-        step, t = event["step"], event["t"]
+        step = event["step"]
+        t = event["t"]
         self.times.append(t)
         self._newest = max(event, self._newest, key=lambda e: e["t"])
         values = {VALIDATION_LOSS: event["loss"]} if event["kind"] == "validation" else event["values"]

@@ -39,7 +39,8 @@ class EventChunkReader:
     """Reads the lines appended to a run's event files since the previous call."""
 
     def __init__(self, run_dir: Path, training: int = 1) -> None:
-        self._run_dir, self._training = run_dir, training
+        self._run_dir = run_dir
+        self._training = training
         self._offsets: dict[Path, int] = {}
 
     def read(self) -> Iterator[tuple[str, list[bytes], float]]:

@@ -61,7 +61,8 @@ class EventSummary:
         """The names in each file's newest commit, or None if something has happened since."""
         self._found: dict[bool, list[Disruption]] = {}
         """The result of the last search, under the value of `is_silent` with which it was made."""
-        self._is_stale, self._reuse_until_s = False, 0.0
+        self._is_stale = False
+        self._reuse_until_s = 0.0
 
     def add(self, source: str, kind: bytes, line: bytes) -> None:
         """Add the next line of a process's event file."""
@@ -74,7 +75,8 @@ class EventSummary:
         elif kind == b"retry":
             self._members[source] = None
         elif kind in _RARE_KINDS or (kind == b"checkpoint" and _concerns_store(line)):
-            self._members[source], self._is_stale = None, True
+            self._members[source] = None
+            self._is_stale = True
             recent.append(line)
 
     def _add_commit(self, source: str, line: bytes) -> None:
@@ -85,7 +87,9 @@ class EventSummary:
             recent[:] = [line]
             return
         self._kept.setdefault(source, []).extend([*recent, line])
-        self._members[source], self._is_stale, recent[:] = members, True, []
+        self._members[source] = members
+        self._is_stale = True
+        recent[:] = []
 
     def disruptions(self, is_silent: bool, is_uploaded: bool) -> list[Disruption]:
         """Return the run's disruptions in time order.
@@ -104,7 +108,8 @@ class EventSummary:
         began_s = time.thread_time()
         run = read_run(parse_events(self._all_lines()))
         run = replace(run, is_silent=is_silent, is_uploaded=is_uploaded)
-        self._found, self._is_stale = {is_silent: find_disruptions(run)}, False
+        self._found = {is_silent: find_disruptions(run)}
+        self._is_stale = False
         took_s = time.thread_time() - began_s
         reuse_s = 10 * took_s if took_s > _SLOW_SEARCH_S else 0.0  # which limits searching to a tenth of the time
         self._reuse_until_s = time.monotonic() + reuse_s
@@ -145,7 +150,8 @@ def incidents_between(
     if known and known.incarnation:  # it refers to the summary's record of the process, which lacks most steps
         known = replace(known, incarnation=run.by_name.get(known.incarnation.name, known.incarnation))
     disruptions = [known] if known else find_disruptions(run)
-    began, incidents = run.first_t, find_incidents(run, disruptions, round_history(run))
+    began = run.first_t
+    incidents = find_incidents(run, disruptions, round_history(run))
     return [TimedIncident(began + incident.at_s, incident) for incident in incidents]
 
 

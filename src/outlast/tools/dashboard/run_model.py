@@ -70,7 +70,8 @@ class RunState:
     """
 
     def __init__(self, store: str = "", training: int = 1) -> None:
-        self.store, self.training = store, training
+        self.store = store
+        self.training = training
         self.num_trainings = training
         """The number of trainings that the program has begun."""
         self.stored_checkpoint: Event | None = None
@@ -176,7 +177,8 @@ class RunState:
         """Return the incarnation that writes a file, or None for a launcher. A new one begins with `line`."""
         if known := self.timeline.incarnations.get(source):
             return known
-        group, began = peek_int(line, b"group"), peek_time(line)
+        group = peek_int(line, b"group")
+        began = peek_time(line)
         if group < 0 or not peek_string(line, b"life") or began != began:
             return None
         return self.timeline.incarnations.setdefault(source, IncarnationSpan(group, began, began))
@@ -184,7 +186,8 @@ class RunState:
     def _add_commit(self, source: str, line: bytes) -> None:
         """Record a `commit` event line. Most duplicate another group's, and are skipped without parsing their JSON."""
         incarnation = self._incarnation(source, line)
-        step, t = peek_int(line, b"step"), peek_time(line)
+        step = peek_int(line, b"step")
+        t = peek_time(line)
         attempt = hash(peek_string(line, b"key") or source)
         known = self.steps.is_known(step, attempt, t)
         is_ordinary = b'"round"' not in line and SKIPPED_MARKER not in line
@@ -315,7 +318,8 @@ class RunFollower:
     """
 
     def __init__(self, run_dir: Path, store: str = "", training: int = 0) -> None:
-        self.run_dir, self._training = run_dir, training
+        self.run_dir = run_dir
+        self._training = training
         self.state = RunState(store, training or count_trainings(run_dir))
         self.lock = threading.Lock()
         """Held while `state` is read or updated."""
@@ -347,7 +351,8 @@ class RunFollower:
         with self.lock:
             latest = count_trainings(self.run_dir)
             if not self._training and latest > self.state.training:
-                self.state, self.fraction_read = RunState(self.state.store, latest), 0.0
+                self.state = RunState(self.state.store, latest)
+                self.fraction_read = 0.0
             self.state.num_trainings = latest
             return self.state
 

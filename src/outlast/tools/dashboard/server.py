@@ -53,7 +53,8 @@ class DashboardApp:
     """
 
     def __init__(self, run_dir: Path, token: str = "", store: str = "") -> None:
-        self.run_dir, self._token = run_dir, token
+        self.run_dir = run_dir
+        self._token = token
         self.run = RunFollower(run_dir, store)
         self._views = {run_dir.name: RunView(self.run)}
         self._training_views: dict[int, RunView] = {}

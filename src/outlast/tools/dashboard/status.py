@@ -56,11 +56,14 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
     judged_at = min(now, max(run.last_event_at, now - SILENCE_S)) if run.store else now
     state, reason = _state(run, judged_at, step, step_at, step_s, all_lost)
     if run.store and state in (*RUNNING_STATES, "silent") and now > run.downloaded_at + SILENCE_S:
-        state, reason = "unknown", f"waiting for an answer from {run.store}"
+        state = "unknown"
+        reason = f"waiting for an answer from {run.store}"
     if run.stop_request and state in RUNNING_STATES:
-        state, reason = "stopping", "the hosts haven't reported their exit yet"
+        state = "stopping"
+        reason = "the hosts haven't reported their exit yet"
     elif run.stop_request and state == "preempted":
-        state, reason = "stopped", "no host is training"
+        state = "stopped"
+        reason = "no host is training"
     elif run.stop_request and state == "silent":
         state = "stopped"
     running = state in RUNNING_STATES

@@ -61,7 +61,8 @@ class StepSeries:
                 for name, column in self._columns.items()
             }
             self._counts = {group: np.pad(column, (0, extra)) for group, column in self._counts.items()}
-        self._columns["t"][step], self._columns["attempt"][step] = t, attempt
+        self._columns["t"][step] = t
+        self._columns["attempt"][step] = attempt
         members = frozenset(metrics.get("by") or ())
         self._columns["members"][step] = self._member_sets.setdefault(members, len(self._member_sets))
         for name in _METRICS:
@@ -117,7 +118,8 @@ class StepSeries:
     def commits_around_changes(self, retried_steps: Collection[int]) -> list[StepCommit]:
         """Return the first and the last commit, and those on both sides of each retry and each change of members."""
         steps = self.between(1, self.last)
-        members, times = self.column("members", steps), self.times(steps)
+        members = self.column("members", steps)
+        times = self.times(steps)
         follows_change = (members[1:] != members[:-1]) | np.isin(steps[1:], list(retried_steps))
         is_needed = np.ones(len(steps), bool)
         is_needed[1:-1] = follows_change[:-1] | follows_change[1:]
@@ -161,12 +163,14 @@ def downsample(steps: Column, values: Column, max_points: int, weights: Column |
         Four lists: the buckets' middle steps, means, minima and maxima.
     """
     finite = np.isfinite(values)
-    steps, values = steps[finite], values[finite].astype(np.float64)
+    steps = steps[finite]
+    values = values[finite].astype(np.float64)
     if not len(steps):
         return [[], [], [], []]
     edges = np.unique(np.linspace(0, len(steps), min(max_points, len(steps)), endpoint=False).astype(np.int64))
     weights = np.ones(len(steps)) if weights is None else np.maximum(np.nan_to_num(weights[finite]), 1e-9)
     means = np.add.reduceat(values * weights, edges) / np.add.reduceat(weights, edges)
     middles = (edges + np.append(edges[1:], len(steps)) - 1) // 2
-    low, high = np.minimum.reduceat(values, edges), np.maximum.reduceat(values, edges)
+    low = np.minimum.reduceat(values, edges)
+    high = np.maximum.reduceat(values, edges)
     return [steps[middles].tolist(), *([float(f"{v:.6g}") for v in x] for x in (means, low, high))]

@@ -75,7 +75,8 @@ class GroupTimeline:
         """Yield (state, start, end) intervals in which a group was training, healing, paused or gone until `now`."""
         sources = sorted((name for name, x in self.incarnations.items() if x.group == group), key=self._began)
         incarnations = [self.incarnations[source] for source in sources]
-        spawns, gone_since = sorted(self.spawns.get(group, ())), math.inf
+        spawns = sorted(self.spawns.get(group, ()))
+        gone_since = math.inf
         for i, incarnation in enumerate(incarnations):
             before = incarnations[i - 1].last_event_at if i else -math.inf
             begin = max((t for t in spawns if before < t <= incarnation.began), default=incarnation.began)

@@ -72,7 +72,8 @@ def check_memory(device: torch.device, num_bytes: int, seconds: float) -> Memory
     generator = torch.Generator().manual_seed(2)
     pattern = torch.randint(-(2**63), 2**63 - 1, (size // 8,), generator=generator).to(device)
     expected = torch.empty_like(pattern)
-    rows, corrupt_rows = list[Tensor](), set[int]()
+    rows = list[Tensor]()
+    corrupt_rows = set[int]()
     while len(rows) * size + BLOCK <= num_bytes and (not rows or time.monotonic() < began + 0.6 * seconds):
         try:
             block = torch.empty(BLOCK // size, size // 8, dtype=torch.int64, device=device)

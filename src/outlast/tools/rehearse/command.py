@@ -174,7 +174,8 @@ def _rehearse(
         suffix = f" ({hints})" if select(plain, "died") else ""
         raise UserError(f"can't rehearse: {failure}{suffix}")
     last = max(select(plain, STATE), key=lambda event: event["step"], default={})
-    steps, observed = last.get("step", 0), read_events(request.scratch)
+    steps = last.get("step", 0)
+    observed = read_events(request.scratch)
     if last.get("epoch_batches") and (failure or steps < MIN_STEPS):
         _log(f"with shortened epochs, {failure or f'the program ends after step {steps}'}")
         return _rehearse(replace(request, epoch_batches=0), args, plain, verbose)
@@ -211,8 +212,11 @@ class _Scripts:
 def _compare(request: RehearsalRequest, scripts: _Scripts) -> Verdict:
     """Compare the original's first optimizer steps with the port's: under DDP if possible, or else in one process."""
     given = Sources.from_args(scripts.options).preview(dict.fromkeys(_SIZES, int))
-    num_ranks, caveats = given.get("data_parallel", 1), list[str]()
-    original, failure, sizes = [], "", list[str]()
+    num_ranks = given.get("data_parallel", 1)
+    caveats = list[str]()
+    original = []
+    failure = ""
+    sizes = list[str]()
     if num_ranks > 1:
         on_ranks = replace(
             request, recorded_ranks=num_ranks, recorded_samples=(request.recorded_samples or 0) * num_ranks

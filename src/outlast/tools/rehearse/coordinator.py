@@ -37,8 +37,12 @@ class RehearsalCoordinator(ReplicatedCoordinator):
 
     def __init__(self, engine: Engine, request: RehearsalRequest, observer: Observer) -> None:
         super().__init__(engine)
-        self._request, self._reported, self._exchange_s = request, -1, 0.0
-        self._observer, self._epochs, self._late_passes = observer, EpochShortener(engine, request), 0
+        self._request = request
+        self._reported = -1
+        self._exchange_s = 0.0
+        self._observer = observer
+        self._epochs = EpochShortener(engine, request)
+        self._late_passes = 0
         is_alone = engine.config.fault_tolerance.groups == 1
         self._saved_step = request.kill_after + 1 if request.kill_after and is_alone else 0
         # A script's own store and load_step must not take effect.
@@ -47,7 +51,8 @@ class RehearsalCoordinator(ReplicatedCoordinator):
         engine.override_settings(replace(engine.config, checkpoint=checkpoint))
 
     def __enter__(self) -> ReplicatedCoordinator:
-        engine, backward = self.engine, torch.autograd.backward
+        engine = self.engine
+        backward = torch.autograd.backward
         interval = 0 if self._request.kill_marker.exists() else self._saved_step
         engine.checkpoints.use_only_interval(interval or _NEVER)
 
@@ -66,7 +71,8 @@ class RehearsalCoordinator(ReplicatedCoordinator):
             os._exit(EXIT_STOPPED)
 
     def perform(self, effect: effects.Effect) -> Any:
-        protocol, request = self.connection.protocol, self._request
+        protocol = self.connection.protocol
+        request = self._request
         if isinstance(effect, effects.PollStatus) and protocol.step != self._reported:
             if self._reported >= 0:  # the first poll precedes any step
                 self._after_step(protocol.step)
@@ -90,7 +96,9 @@ class RehearsalCoordinator(ReplicatedCoordinator):
             os.kill(os.getpid(), signal.SIGKILL)
 
     def _after_step(self, step: int) -> None:
-        engine, request, began_at = self.engine, self._request, time.perf_counter()
+        engine = self.engine
+        request = self._request
+        began_at = time.perf_counter()
         if 0 < self._saved_step < step:
             self._kill_once()
         is_last = not request.stop_after and (step >= request.last_step or self.connection.replica.at_end)
@@ -106,15 +114,22 @@ class RehearsalCoordinator(ReplicatedCoordinator):
 
     def _describe_state(self) -> dict[str, Any]:
         """Return a hash of the group's tensors, a short one of each, and the same for the program's other values."""
-        engine, state, tensors = self.engine, self.engine.state, dict[str, str]()
+        engine = self.engine
+        state = self.engine.state
+        tensors = dict[str, str]()
         digest = fast_digest(engine.replicated_tensors(), self.ranks, tensors)
-        by_rank, plan = self.ranks.all(tensors), engine.plan
+        by_rank = self.ranks.all(tensors)
+        plan = engine.plan
         tensors = {name: "".join(each.get(name, "") for each in by_rank) for ranks in by_rank for name in ranks}
-        variables, weights, saved = dict[str, str](), list[str](), ["model", "optimizer", "position in the data"]
+        variables = dict[str, str]()
+        weights = list[str]()
+        saved = ["model", "optimizer", "position in the data"]
         if isinstance(state, CustomLoopState):
-            program, named = state.tracker.program, state.objects.named
+            program = state.tracker.program
+            named = state.objects.named
             changes = [] if state.tracker.loaded else program.changes()
-            records, shapes = program.write(changes), {p.shape for p in state.objects.parameters().values() if p.ndim}
+            records = program.write(changes)
+            shapes = {p.shape for p in state.objects.parameters().values() if p.ndim}
             weights = [c.name for c in changes if _holds_weights(c, shapes) and not program.is_per_group(c.name)]
             records = [r for r in records if not (r.problem or r.is_optional or r.name in program.clocks.names)]
             variables = {record.name: record.digest() for record in records}
@@ -129,8 +144,11 @@ class RehearsalCoordinator(ReplicatedCoordinator):
 
     def _describe_costs(self) -> dict[str, Any]:
         """Return the measurements since the last step that other events lack."""
-        engine, device, groups = self.engine, self.ranks.device, self.connection.protocol.rules.num_groups
-        exchange_s, self._exchange_s, count = self._exchange_s, 0.0, engine.workload.spec.microbatches
+        engine = self.engine
+        device = self.ranks.device
+        groups = self.connection.protocol.rules.num_groups
+        exchange_s, self._exchange_s = self._exchange_s, 0.0
+        count = engine.workload.spec.microbatches
         is_shared = engine.sync.is_synchronous  # otherwise each group computes steps of its own
         parts = engine.shares.max_groups if is_shared else count
         shares = [math.ceil(parts / max(n, 1)) * count // parts if is_shared else count for n in (groups, groups - 1)]

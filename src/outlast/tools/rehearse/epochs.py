@@ -31,9 +31,12 @@ class EpochShortener:
     """
 
     def __init__(self, context: RunContext, request: RehearsalRequest) -> None:
-        self._context, self._steps, self.batches = context, request.last_step, request.epoch_batches
+        self._context = context
+        self._steps = request.last_step
+        self.batches = request.epoch_batches
         self.epoch: int | None = None
-        self.samples, available = 0, IndexedSource.available
+        self.samples = 0
+        available = IndexedSource.available
 
         def available_early(source: IndexedSource, epoch: int, start: int, limit: int) -> int:
             microbatches = context.workload.spec.microbatches
@@ -59,7 +62,8 @@ class EpochShortener:
         enter = module.TrainingData.enter
 
         def enter_shortened(data: Any, epoch: int) -> None:
-            loop, trainer = data._loop, data._trainer
+            loop = data._loop
+            trainer = data._trainer
             ranks = data.num_ranks
             if batches := self._choose(loop.max_batches * ranks, trainer.accumulate_grad_batches * ranks) // ranks:
                 loop.max_batches = min(loop.max_batches, batches)

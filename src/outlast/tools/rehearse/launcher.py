@@ -28,8 +28,10 @@ from outlast.utils.entry_point import run_command
 from outlast.utils.formatting import format_duration
 from outlast.utils.parent_death import die_with_parent
 
-_ABORT, _ABORT_S = signal.SIGRTMIN, 30.0
-"""The signal that makes the launcher kill its processes and exit, and how long that may take."""
+_ABORT = signal.SIGRTMIN
+"""The signal that makes the launcher kill its processes and exit."""
+_ABORT_S = 30.0
+"""How long that may take."""
 _NO_TRACKERS = {"WANDB_MODE": "disabled", "DISABLE_MLFLOW_INTEGRATION": "TRUE", "PYTHONDONTWRITEBYTECODE": "1"}
 
 
@@ -42,7 +44,8 @@ def launch(request: RehearsalRequest, args: Sequence[str], events: list[dict[str
         events: The events of the run's earlier launches, to which this one's are appended.
         verbose: Whether the launcher's output goes to stderr.
     """
-    tail, log = EventTail(request.run_dir, past=False), Path(request.scratch, "launch.log")
+    tail = EventTail(request.run_dir, past=False)
+    log = Path(request.scratch, "launch.log")
 
     tree = MirrorTree(request.mirror_dir)
     view = tree.view_of(Path.cwd())
@@ -51,10 +54,13 @@ def launch(request: RehearsalRequest, args: Sequence[str], events: list[dict[str
     env |= _NO_TRACKERS | {REQUEST: json.dumps(asdict(request))}
     with log.open("wb") as file, ExitStack() as stack:
         command = module_command(__name__, os.getpid(), *args)
-        out, no_input = 2 if verbose else file, subprocess.DEVNULL
+        out = 2 if verbose else file
+        no_input = subprocess.DEVNULL
         process = subprocess.Popen(command, stdin=no_input, stdout=out, cwd=view, env=env, start_new_session=True)
         stack.callback(_abort, process)
-        deadline, groups, at_end = time.monotonic() + MIN_STALL_S, 0, set[int]()
+        deadline = time.monotonic() + MIN_STALL_S
+        groups = 0
+        at_end = set[int]()
         while time.monotonic() < deadline:
             time.sleep(POLL_S)
             code = process.poll()  # first, so that no event is missed

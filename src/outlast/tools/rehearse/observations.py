@@ -23,7 +23,8 @@ class Observer(logging.Handler):
 
     def __init__(self, directory: str) -> None:
         super().__init__()
-        self._emit, show = functools.cache(EventLog(directory, f"{os.getpid()}").emit), warnings.showwarning
+        self._emit = functools.cache(EventLog(directory, f"{os.getpid()}").emit)
+        show = warnings.showwarning
 
         def show_and_emit(message: Warning | str, category: type[Warning], *args: Any, **kwargs: Any) -> None:
             show(message, category, *args, **kwargs)

@@ -81,6 +81,7 @@ def _differing_tensors(old: Record, new: Record, earlier: dict[tuple[str, int], 
         initial, agree = earlier.setdefault((name, len(found)), (old[f"before/{i}"], np.ones(len(found), bool)))
         agree &= np.isclose(found, expected, rtol=1e-3, atol=0)
         weight = old[f"weight/{i}"][agree]
-        error, moved = norm(new[f"weight/{i}"][agree] - weight), norm(weight - initial[agree])
+        error = norm(new[f"weight/{i}"][agree] - weight)
+        moved = norm(weight - initial[agree])
         if error > TOLERANCE * moved + 4 * old["epsilon"] * norm(weight):
             yield name, f"The port's {name} is {error:.3g} from the original's, which has moved by {moved:.3g}"

@@ -47,7 +47,8 @@ def tie_randomness(epoch_samples: int) -> None:
         epoch_samples: The number of samples to which every loader is shortened, if it isn't 0.
     """
     fetcher_class = import_module("torch.utils.data._utils.fetch")._MapDatasetFetcher  # only `--original` depends on it
-    fetch, states = fetcher_class.fetch, dict[tuple[int, ...], RngState]()
+    fetch = fetcher_class.fetch
+    states = dict[tuple[int, ...], RngState]()
 
     def seeded(key: object, function: Callable[..., Any], *args: Any) -> Any:
         if _in_reader_thread():  # where seeding would race with the script
@@ -141,10 +142,14 @@ class StepRecorder:
     """Writes a sample of the gradients and weights at each optimizer step, and ends the process after the last."""
 
     def __init__(self, request: RehearsalRequest) -> None:
-        self._request, self._count, self._names = request, 0, dict[int, str]()
+        self._request = request
+        self._count = 0
+        self._names = dict[int, str]()
         self._first_layer: nn.Module | None = None
         self._ddp_ranks = 1
-        self._inputs, self._norms, self._before = set[int](), dict[str, float](), dict[str, Tensor]()
+        self._inputs = set[int]()
+        self._norms = dict[str, float]()
+        self._before = dict[str, Tensor]()
         for module, name in (nn.utils, "clip_grad_norm_"), (nn.utils, "get_total_norm"), (step, "norm_by_rows"):
             setattr(module, name, partial(self._note_norm, getattr(module, name)))
         torch.compiler.set_stance("force_eager")
@@ -173,7 +178,8 @@ class StepRecorder:
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         """Write the step's file. Only now has a closure, such as Lightning's, computed the gradient."""
-        tensors, parameters = dict(self._before), _trained(optimizer)
+        tensors = dict(self._before)
+        parameters = _trained(optimizer)
         for i, p in enumerate(parameters):
             tensors[f"weight/{i}"] = weight = _sample(p)
             tensors[f"gradient/{i}"] = torch.zeros_like(weight) if p.grad is None else _sample(p.grad)
@@ -194,7 +200,10 @@ class StepRecorder:
         names = [self._names.get(id(p), f"parameter {i}") for i, p in enumerate(parameters)]
         epsilon = max((torch.finfo(p.dtype).eps for p in parameters), default=0.0)
         values = {"settings": settings, "norms": self._norms, "ties": ties, "names": names, "epsilon": epsilon}
-        self._count, self._first_layer, self._inputs, self._norms = self._count + 1, None, set(), {}
+        self._count += 1
+        self._inputs = set()
+        self._first_layer = None
+        self._norms = {}
         if RankEnv.from_env().rank == 0:
             text = json.dumps(values | {"ddp_ranks": self._ddp_ranks})
             save_file(tensors, self._request.record_file(self._count), {"values": text})

@@ -18,7 +18,8 @@ from outlast.utils.formatting import pluralize
 from outlast.utils.log import split_label
 from outlast.utils.startup_notices import SEE_STATE, NoticeCode
 
-_WIDTH, _INDENT = 110, 11
+_WIDTH = 110
+_INDENT = 11
 _COVERED: tuple[NoticeCode, ...] = ("survive_applied", "default_seed", "idle_groups", "saved_values")
 """The lines that concern only the rehearsal, or that other rows of the report cover."""
 _HEADLINES = {
@@ -35,7 +36,8 @@ def to_json(verdict: Verdict, plain: Events, disturbed: Events, observed: Events
 
     `observed` has the events of the processes' `Observer`.
     """
-    states, start = select(plain, STATE), select(plain, "start")[0]
+    states = select(plain, STATE)
+    start = select(plain, "start")[0]
     rounds = [commit for commit in select(plain, "commit") if "round" in commit]
     warnings, notices = _sort_messages(observed)
     if skipped := next((event for event in select(plain, "commit") if event.get("skipped")), None):
@@ -64,7 +66,8 @@ def to_json(verdict: Verdict, plain: Events, disturbed: Events, observed: Events
 
 def _sort_messages(observed: Events) -> tuple[list[str], list[str]]:
     """Return the distinct warnings and notices. The remaining lines describe the run's progress and its faults."""
-    warnings, notices = dict[str, None](), dict[str, None]()
+    warnings = dict[str, None]()
+    notices = dict[str, None]()
     for event in select(observed, MESSAGE):
         label, text = split_label(event["text"])
         code = event.get("notice_code")
@@ -82,9 +85,12 @@ def epoch_ends(events: Events) -> list[int]:
 
 def _measure_costs(events: Events) -> dict[str, Any]:
     """Return the medians of the steps after the first. The times are those of the group with the most work."""
-    states, starts, by_group = select(events, STATE), select(events, "start"), list[tuple[float, ...]]()
+    states = select(events, STATE)
+    starts = select(events, "start")
+    by_group = list[tuple[float, ...]]()
     for life in (each["life"] for each in starts):
-        rows, microbatches = list[tuple[float, ...]](), select(events, "unit", life=life)
+        rows = list[tuple[float, ...]]()
+        microbatches = select(events, "unit", life=life)
         for before, after in pairwise(select(states, STATE, life=life)):
             microbatches_s = after["rank_share"] * sum(
                 event["seconds"] for event in microbatches if before["t"] < event["t"] <= after["t"]
@@ -134,7 +140,8 @@ def format_report(report: Mapping[str, Any]) -> str:
 
 
 def _rows(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    covered, original = report["coverage"], report["original"]
+    covered = report["coverage"]
+    original = report["original"]
     total = f" of {covered['total_steps']}" if covered["total_steps"] else ""
     ends = f"{pluralize(len(covered['epoch_ends']), 'end')} of an epoch"
     short = f", with epochs shortened to {covered['epoch_batches']} batches" if covered["epoch_batches"] else ""

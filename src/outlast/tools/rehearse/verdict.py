@@ -73,7 +73,8 @@ def differing_variables(plain: Events, disturbed: Events) -> dict[str, int]:
     """
     found = dict[str, int]()
     for event in select(disturbed, STATE):
-        others, weights = select(plain, STATE, step=event["step"]), {*event["weights"]}
+        others = select(plain, STATE, step=event["step"])
+        weights = {*event["weights"]}
         for name, value in event["variables"].items():
             peers = select(others, STATE, is_leader=True) if event["is_leader"] and name in weights else others
             if len(expected := {each["variables"].get(name) for each in peers}) == 1 and value not in expected:
@@ -109,7 +110,8 @@ def _judge_rounds(plain: Events, disturbed: Events, num_rounds: int) -> Verdict:
         reason = "No round has changed the weights: check that the optimizer steps, and see any warnings below"
         return Verdict("failed", num_rounds, reason=reason)
     resumed_at = select(disturbed, "launch")[-1]["t"]
-    stopped, resumed = audit(e for e in disturbed if e["t"] < resumed_at), audit(disturbed)
+    stopped = audit(e for e in disturbed if e["t"] < resumed_at)
+    resumed = audit(disturbed)
     assert stopped.rounds and resumed.rounds
     num_stopped = len(stopped.rounds.history)
     is_continued = resumed.rounds.history[:num_stopped] == stopped.rounds.history
@@ -126,7 +128,9 @@ def judge(plain: Events, disturbed: Events, failure: str) -> Verdict:
         disturbed: Those of the run with faults, if it was started.
         failure: Why the last of these runs ended early, or "".
     """
-    first, second, faults = audit(plain), audit(disturbed), find_faults(disturbed)
+    first = audit(plain)
+    second = audit(disturbed)
+    faults = find_faults(disturbed)
     steps = max((event["step"] for event in select(disturbed or plain, STATE)), default=0)
     cause = first.nondeterminism or second.nondeterminism
     if not cause and first.accumulation == "float" and not first.shares:

@@ -40,11 +40,15 @@ class SegmentChecker:
     def __init__(
         self, record: RunRecord, segment: Segment, request: ReplayRequest, outcome: Outcome, is_other_program: bool
     ) -> None:
-        self._record, self._segment, self._request, self._outcome = record, segment, request, outcome
+        self._record = record
+        self._segment = segment
+        self._request = request
+        self._outcome = outcome
         self._is_other_program = is_other_program
         self._replayed: dict[str, Any] = {"trajectory": request.trajectory}
         """The fields of the replay's `start` event, with its own fingerprint."""
-        self._is_first, self._only_digests_differ = True, False
+        self._is_first = True
+        self._only_digests_differ = False
         self.is_rounding = outcome.difference is not None
         self.last_commit: Commit | None = None
 
@@ -66,9 +70,11 @@ class SegmentChecker:
             self._check_digest(event["step"], event["sha256"])
 
     def _check_commit(self, event: Mapping[str, Any]) -> None:
-        outcome, (replayed, _) = self._outcome, read_record(event) or (None, 0)
+        outcome = self._outcome
+        (replayed, _) = read_record(event) or (None, 0)
         assert isinstance(replayed, Commit)
-        self.last_commit, outcome.last_step = replayed, replayed.step
+        outcome.last_step = replayed.step
+        self.last_commit = replayed
         if not (recorded := self._record.commit(replayed.step)):
             outcome.unrecorded_steps += 1
             return
@@ -89,7 +95,8 @@ class SegmentChecker:
         self._is_first = False
 
     def _check_digest(self, step: int, replayed: str) -> None:
-        outcome, recorded = self._outcome, self._record.digest(step, self._request.digest_version)
+        outcome = self._outcome
+        recorded = self._record.digest(step, self._request.digest_version)
         if recorded == replayed:
             outcome.matched_digests += step > self._segment.begin or step == outcome.checkpoint
             outcome.verified_step = step
@@ -100,15 +107,18 @@ class SegmentChecker:
 
     def _explain(self, difference: Difference, is_harmless: bool = False) -> None:
         """Record a difference, with the groups that computed its step and all innocent explanations."""
-        outcome, commit = self._outcome, self._record.commit(difference.step)
+        outcome = self._outcome
+        commit = self._record.commit(difference.step)
         processes = self._record.committers(difference.step) or [self._segment.process]
-        start, has_user_code = processes[0].start, processes[0].start.is_script or processes[0].program is not None
+        start = processes[0].start
+        has_user_code = processes[0].start.is_script or processes[0].program is not None
         recorded = {"trajectory": start.trajectory, "ranks": start.ranks, "several_groups": self._request.groups > 1}
         recorded |= {"nondeterminism": self._record.nondeterminism, "shares": self._segment.shares}
         rounding = rounding_causes(recorded, self._replayed, [process.start.platform for process in processes])
         if self._is_first and not any(process.start.platform for process in processes):
             rounding.append("the run didn't record its hardware and threads, which may differ from this host's")
-        causes, notes = self._changes(processes), list[str]()
+        causes = self._changes(processes)
+        notes = list[str]()
         self.is_rounding = bool(rounding) and not causes
         (causes if self._is_first else notes).extend(_changed_variables(processes))
         if is_harmless:
@@ -125,7 +135,9 @@ class SegmentChecker:
             notes.append(
                 f"the fault may be earlier: the last state known to match is that of step {outcome.verified_step}"
             )
-        outcome.difference, outcome.causes, outcome.notes = difference, causes, notes
+        outcome.difference = difference
+        outcome.causes = causes
+        outcome.notes = notes
         outcome.computed_by = contributors(self._record, commit) if commit else []
 
     def explain_failure(self) -> list[str]:

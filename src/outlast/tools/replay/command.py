@@ -43,7 +43,8 @@ def replay_command(args: Sequence[str]) -> int:
     program, args, program_args = split_program(args, is_first=False)
     overrides, args = _take_settings(args)
     given = _parse(args)
-    ranks, tokenizer = given.ranks_per_group or 0, _absolute(given.tokenizer)
+    ranks = given.ranks_per_group or 0
+    tokenizer = _absolute(given.tokenizer)
     options = ReplayOptions(
         program, program_args, overrides, ranks, tokenizer, given.verbose, given.allow_write, given.allow_network
     )
@@ -170,7 +171,9 @@ def _directory(text: str) -> str:
 
 def _take_settings(args: Sequence[str]) -> tuple[tuple[str, ...], list[str]]:
     """Return the settings on a command line as `--section.key=value`, and the remaining arguments."""
-    settings, rest, pending = list[str](), list[str](), list(args)
+    settings = list[str]()
+    rest = list[str]()
+    pending = list(args)
     while pending:
         flag, equals, value = (arg := pending.pop(0)).partition("=")
         if not re.fullmatch(r"--\w+\.[\w-]+", flag):

@@ -43,7 +43,8 @@ def compare_commits(
         replayed: The replay's commit.
         arithmetic: Their arithmetic versions. If those differ, the last digits of the loss may.
     """
-    (old, old_details), (new, new_details) = recorded, replayed
+    (old, old_details) = recorded
+    (new, new_details) = replayed
     pairs = [(name, getattr(old, name), getattr(new, name)) for name in ("lr", "tokens", "loss", "grad_norm")]
     pairs.append(("skipped", bool(old.skipped), bool(new.skipped)))
     hashes = ((name, getattr(old_details, name), getattr(new_details, name)) for name in ("data", "gradient"))
@@ -68,7 +69,8 @@ def rounding_causes(
         replayed: The replay's `trajectory`, `ranks` and `platform`.
         platforms: The platforms of the groups that computed the step. They agreed, so it suffices to match one.
     """
-    old, new = recorded["trajectory"], replayed["trajectory"]
+    old = recorded["trajectory"]
+    new = replayed["trajectory"]
     found = min((_platform_differences(each, replayed["platform"]) for each in platforms if each), key=len, default={})
     found |= {key: (old[key], new[key]) for key in _PLATFORM_KEYS if old.get(key, new.get(key)) != new.get(key)}
     if old.get(NUMERICS_KEY) != new.get(NUMERICS_KEY):
@@ -90,7 +92,8 @@ def rounding_causes(
 
 def _platform_differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
     versions = old["versions"] if isinstance(old.get("versions"), dict) else {}
-    then, now = {**old, **versions}, {**new, **new["versions"]}
+    then = {**old, **versions}
+    now = {**new, **new["versions"]}
     names = ("processor", "threads", *(name for name in versions if name in now))
     found = {name: (then.get(name), now[name]) for name in names if then.get(name) != now[name]}
     if "threads" in found:

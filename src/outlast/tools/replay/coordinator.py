@@ -67,7 +67,9 @@ class ReplayCoordinator(LocalCoordinator):
         config_text: str,
     ) -> None:
         super().__init__(engine)
-        self._request, self._inspector, self._config_text = request, inspector, config_text
+        self._request = request
+        self._inspector = inspector
+        self._config_text = config_text
         if request.threads:  # a script may have chosen a number that `outlast.run` then replaced
             torch.set_num_threads(request.threads)
         # A script's own store and load_step must not take effect. Changed code and data show in the results.
@@ -83,7 +85,8 @@ class ReplayCoordinator(LocalCoordinator):
         return self
 
     def __iter__(self) -> Iterator[StepPlan]:
-        engine, request = self.engine, self._request
+        engine = self.engine
+        request = self._request
         if request.checks_start:
             engine.events.emit("digest", step=engine.step, sha256=engine.digest())
         if request.output and engine.step < request.end:
@@ -124,7 +127,8 @@ class ReplayCoordinator(LocalCoordinator):
         plan.commit_fields = {"gradient": mean_gradient_hash(engine.ranks.all(plan.totals.hash))}
 
     def _write_checkpoint(self) -> None:
-        engine, request = self.engine, self._request
+        engine = self.engine
+        request = self._request
         tensors, metadata = engine.checkpoint_state()
         state = json.dumps({**metadata, **request.metadata}, indent=1, sort_keys=True) + "\n"
         texts = {"state.json": state, "config.toml": self._config_text}

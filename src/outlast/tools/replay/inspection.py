@@ -39,10 +39,12 @@ class StepInspector(ABC):
     """
 
     def __init__(self, engine: Engine, decode: Decoder | None, loss_scale: float = 1.0) -> None:
-        self._engine, self._accumulator = engine, engine.workload.accumulator
+        self._engine = engine
+        self._accumulator = engine.workload.accumulator
         self._indices = range(engine.workload.spec.microbatches)
         self._names = [self._short(name) for name in self._accumulator.ranges.names]
-        self._decode, self._loss_scale = decode, loss_scale
+        self._decode = decode
+        self._loss_scale = loss_scale
         self._squares: dict[int, list[float]] = {}
         """For each microbatch, the squared norm of each parameter's gradient."""
         self._samples: dict[int, list[Sample]] = {}
@@ -51,7 +53,8 @@ class StepInspector(ABC):
 
     def tasks(self) -> Iterator[Task]:
         """Yield this rank's tasks. They are yielded again if the fixed-point range changes."""
-        engine, accumulator = self._engine, self._accumulator
+        engine = self._engine
+        accumulator = self._accumulator
         if engine.config.training.accumulation == "exact":
             yield from self._one_at_a_time(lambda: None)
         else:
@@ -90,7 +93,8 @@ class StepInspector(ABC):
 
     def _trace(self, index: int, is_finite: bool) -> Iterator[Task]:
         """Yield a microbatch once more, to see the model's inputs and where a non-finite value first appears."""
-        ranks, trace = self._engine.ranks, ModuleTrace(self._modules(), finds_non_finite=not is_finite)
+        ranks = self._engine.ranks
+        trace = ModuleTrace(self._modules(), finds_non_finite=not is_finite)
         with eager(), trace.installed():
             yield Task(index, TaskKind.RECHECK)
         found = [each for each in ranks.all(trace.non_finite) if each]
@@ -111,7 +115,8 @@ class StepInspector(ABC):
 
     def findings(self, totals: Totals) -> dict[str, Any]:
         """Return what was found, as JSON, once the step is all-reduced."""
-        accumulator, ranks = self._accumulator, self._engine.ranks
+        accumulator = self._accumulator
+        ranks = self._engine.ranks
         microbatches = [*map(self._describe, self._indices, accumulator.mean_losses(), accumulator.side_values())]
         layers: list[dict[str, Any]] = []
         if not totals.bad_microbatches and not any(math.inf in squares for squares in self._squares.values()):
@@ -124,7 +129,8 @@ class StepInspector(ABC):
 
     def _describe(self, index: int, loss: float, values: Mapping[str, Any]) -> dict[str, Any]:
         """Describe a microbatch. Its gradient norm is that of its mean loss, as if it were a step of its own."""
-        engine, squares = self._engine, self._squares[index]
+        engine = self._engine
+        squares = self._squares[index]
         counted = int(self._accumulator.settled.slots[index, TOKENS])
         weight, factor = values.get(OWN_MEAN, (counted, 1.0))
         norm = math.sqrt(sum(squares)) / self._accumulator.scale / max(counted, 1) / self._loss_scale
@@ -146,7 +152,8 @@ class ScriptInspector(StepInspector):
     def __init__(self, engine: Engine, tokenizer: str) -> None:
         loop = engine.workload
         assert isinstance(loop, CustomLoop)
-        loop.is_inspected, self._objects = True, loop.objects
+        loop.is_inspected = True
+        self._objects = loop.objects
         super().__init__(engine, find_decoder(tokenizer), LossScaling(loop).scale)
 
     def _modules(self) -> dict[nn.Module, str]:

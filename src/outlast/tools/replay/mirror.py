@@ -61,7 +61,9 @@ class Mirror:
     """The error for a write that would destroy a file outside the view."""
 
     def __init__(self, root: Path, protected: Path, writable: Sequence[str] = ()) -> None:
-        self._root, self._protected, self._writable = root, protected.resolve(), writable
+        self._root = root
+        self._protected = protected.resolve()
+        self._writable = writable
         self._inside = threading.local()
         self._tree = MirrorTree(root)
         self.written = set[Path]()

@@ -72,7 +72,8 @@ class MirrorTree:
         for link, child in zip(chain, [*chain[1:], None], strict=True):
             if not link.is_symlink():
                 continue
-            original, staged = link.resolve(), self.root.with_suffix(".staged")
+            original = link.resolve()
+            staged = self.root.with_suffix(".staged")
             if original.is_dir():
                 staged.mkdir()
                 for name in _entries(original, child):
@@ -105,7 +106,8 @@ class MirrorTree:
 
 def _walk(top: Path, skipped: set[Path]) -> Iterator[tuple[Path, os.stat_result]]:
     """Yield the entries below a directory, breadth first, except for hidden ones and Python environments."""
-    pending, seen = deque([top]), set(skipped)
+    pending = deque([top])
+    seen = set(skipped)
     while pending:
         with suppress(OSError), os.scandir(pending.popleft()) as entries:
             for path in (Path(entry.path) for entry in entries if not entry.name.startswith((".", "__pycache__"))):

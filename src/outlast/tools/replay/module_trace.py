@@ -25,7 +25,8 @@ class ModuleTrace:
     """
 
     def __init__(self, names: Mapping[nn.Module, str], finds_non_finite: bool) -> None:
-        self._names, self._checks = names, finds_non_finite
+        self._names = names
+        self._checks = finds_non_finite
         self._running: list[nn.Module] = []
         self._watched_nodes = set[Any]()
         self.inputs: dict[str, Tensor] = {}

@@ -18,7 +18,8 @@ class PinnedCheckpoint:
     """
 
     def __init__(self, run_dir: Path, step: int) -> None:
-        self.step, directory = step, checkpoint_files.checkpoint_path(run_dir, step)
+        self.step = step
+        directory = checkpoint_files.checkpoint_path(run_dir, step)
         self._descriptors: dict[str, int] = {}
         for file in filter(Path.is_file, directory.iterdir()):
             self._descriptors[file.name] = descriptor = os.open(file, os.O_RDONLY)

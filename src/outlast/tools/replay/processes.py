@@ -36,7 +36,8 @@ def run_ranks(request: ReplayRequest, env: Mapping[str, str], stall_s: float) ->
     """
     inherited = {name: value for name, value in os.environ.items() if name not in _INHERITED_JOB}
     command = [sys.executable, "-P", "-m", "outlast.tools.replay.supervisor", str(request.write()), str(os.getpid())]
-    tail, deadline = EventTail(request.scratch_run_dir), time.monotonic() + stall_s
+    tail = EventTail(request.scratch_run_dir)
+    deadline = time.monotonic() + stall_s
     env = {**inherited, **env, **_NO_SIDE_EFFECTS}
     supervisor = subprocess.Popen(
         command, stdout=subprocess.PIPE, text=True, env=env, pass_fds=request.descriptors, start_new_session=True

@@ -104,7 +104,8 @@ def _script_settings(request: ReplayRequest) -> Settings:
 def _run_script(request: ReplayRequest) -> int:
     """Run the user's script as a launched rank would, but with the replay's coordinator."""
     assert request.program
-    program, config = Program.from_dict(request.program), _script_settings(request)
+    program = Program.from_dict(request.program)
+    config = _script_settings(request)
     launch_context.make_coordinator = partial(
         ReplayCoordinator, request=request, inspector=ScriptInspector, config_text=""
     )

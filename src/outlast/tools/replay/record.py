@@ -30,7 +30,8 @@ class Process:
     def setup(self) -> tuple[object, ...]:
         """The values for which a replay needs a new process if they change."""
         command = self.program and (self.program.program, self.program.directory)
-        start, threads = self.start, self.start.platform.get("threads")
+        start = self.start
+        threads = self.start.platform.get("threads")
         return start.trajectory, start.ranks, start.digest_version, threads, start.groups > 1, command
 
 
@@ -86,7 +87,8 @@ class RunRecord:
     """
 
     def __init__(self, run_dir: Path, steps: range) -> None:
-        self.run_dir, self._steps = run_dir, steps
+        self.run_dir = run_dir
+        self._steps = steps
         self._details: dict[tuple[int, str], CommitDetails] = {}
         self._processes: dict[str, Process] = {}
         with open_run(str(run_dir), kinds=_KINDS, on_event=self._keep) as recorded:
@@ -153,7 +155,9 @@ class RunRecord:
         Raises:
             UserError: The events of all processes that trained them are missing.
         """
-        current, is_replicated, shares = None, False, None
+        current = None
+        is_replicated = False
+        shares = None
         for step in range(begin + 1, end + 1):
             commit = self.commit(step)
             processes = self.committers(step) if commit else []
@@ -161,9 +165,12 @@ class RunRecord:
                 continue
             if current and (self._is_boundary(step - 1, current, processes) or self._run.shares_of(commit) != shares):
                 yield Segment(begin, step - 1, current, is_replicated, shares)
-                begin, current = step - 1, None
+                begin = step - 1
+                current = None
             if not current:
-                current, is_replicated, shares = processes[0], commit.key is not None, self._run.shares_of(commit)
+                current = processes[0]
+                is_replicated = commit.key is not None
+                shares = self._run.shares_of(commit)
         if not current:
             raise UserError(f"{self.run_dir}/events has no record of step {end}: use a run directory that has one")
         yield Segment(begin, end, current, is_replicated, shares)

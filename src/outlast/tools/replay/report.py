@@ -15,7 +15,8 @@ from outlast.utils.plain_text import escape_controls, single_line
 
 MAX_MICROBATCH_ROWS = 32
 NUM_LAYERS = 5
-NUM_SAMPLES, MAX_SAMPLES = 4, 32
+NUM_SAMPLES = 4
+MAX_SAMPLES = 32
 _MAX_SHOWN_IDS = 64
 _MAX_NAMED_GROUPS = 3
 _MIN_ANNOUNCED_S = 30.0
@@ -53,7 +54,8 @@ def describe_inconclusive(outcome: Outcome) -> str:
     assert difference
     earlier = groups = ""
     if outcome.matched_steps:  # then the cause matters only now, if at all
-        earlier, wrong = f", after {pluralize(outcome.matched_steps, 'matching step')}", {*difference.microbatches}
+        earlier = f", after {pluralize(outcome.matched_steps, 'matching step')}"
+        wrong = {*difference.microbatches}
         names = [_describe_group(x) for x in outcome.computed_by if not wrong or wrong & {*x.microbatches}]
         groups = f", computed by {', '.join(names[:_MAX_NAMED_GROUPS])}"
         if len(names) > _MAX_NAMED_GROUPS:
@@ -78,7 +80,8 @@ def verdict_lines(run_dir: Path, outcome: Outcome) -> Iterator[str]:
         yield f"{_describe_steps(outcome.checkpoint + 1, outcome.checkpoint + outcome.matched_steps)} matched"
     yield from (single_line(f"note: {note}") for note in outcome.notes)
     yield "to test a host: outlast check"
-    run, step = shlex.quote(str(run_dir)), min(outcome.verified_step, difference.step - 1)
+    run = shlex.quote(str(run_dir))
+    step = min(outcome.verified_step, difference.step - 1)
     yield single_line(f"to continue from a verified state: outlast branch {run} NEW --step {step}")
 
 

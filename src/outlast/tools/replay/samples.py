@@ -44,7 +44,8 @@ def describe_inputs(inputs: Mapping[str, Tensor], decode: Decoder | None) -> lis
         return []
     if batch.is_floating_point() or batch.is_complex() or batch.dim() > 2 or batch.is_sparse:
         return [{"summary": _summarize(row)} for row in batch]
-    rows, mask = [*batch.reshape(-1, batch.shape[-1])], inputs.get("attention_mask")
+    rows = [*batch.reshape(-1, batch.shape[-1])]
+    mask = inputs.get("attention_mask")
     if mask is not None and mask.shape == batch.shape:
         rows = [row[keep.bool()] for row, keep in zip(rows, mask.reshape(len(rows), -1), strict=True)]
     return [describe_tokens(row, decode) for row in rows]

@@ -17,10 +17,18 @@ from outlast.utils.log import STDERR, logger
 SYSTEM_DIRS = ("/dev", "/proc")
 """Always writable, for GPUs, shared memory and the names of CUDA's threads."""
 _OFFLINE = {"HF_HUB_OFFLINE": "1", "GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo", "NCCL_NET": "Socket"}
-_CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
-_GET_VERSION, _PATH_BENEATH, _PR_SET_NO_NEW_PRIVS = 1, 1, 38
-_WRITE_CREATE_REMOVE_RENAME, _TRUNCATE = 0x3FF2, 0x4000
-_CLONE_NEWUSER, _CLONE_NEWNET, _SIOCSIFFLAGS, _IFF_UP = 0x10000000, 0x40000000, 0x8914, 1
+_CREATE_RULESET = 444
+_ADD_RULE = 445
+_RESTRICT_SELF = 446
+_GET_VERSION = 1
+_PATH_BENEATH = 1
+_PR_SET_NO_NEW_PRIVS = 38
+_WRITE_CREATE_REMOVE_RENAME = 0x3FF2
+_TRUNCATE = 0x4000
+_CLONE_NEWUSER = 0x10000000
+_CLONE_NEWNET = 0x40000000
+_SIOCSIFFLAGS = 0x8914
+_IFF_UP = 1
 
 
 def enter(writable: Sequence[str], allows_network: bool) -> None:
@@ -65,7 +73,8 @@ def isolate_network() -> bool:
 
 
 def _unshare_network() -> None:
-    user, group = os.geteuid(), os.getegid()
+    user = os.geteuid()
+    group = os.getegid()
     try:
         _libc("unshare", _CLONE_NEWNET)  # in a user namespace, root couldn't read other users' files
     except PermissionError:

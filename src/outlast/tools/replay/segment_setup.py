@@ -57,7 +57,8 @@ def make_request(run_dir: Path, segment: Segment, options: ReplayOptions, scratc
     Raises:
         UserError: The program is unknown or missing, or an option contradicts the record.
     """
-    process, trajectory = segment.process, dict(segment.process.start.trajectory)
+    process = segment.process
+    trajectory = dict(segment.process.start.trajectory)
     for name in (arg.lstrip("-").partition("=")[0] for arg in options.overrides):
         if name in trajectory:
             raise ConfigError(
@@ -133,7 +134,8 @@ def _config_text(run_dir: Path, segment: Segment, options: ReplayOptions) -> str
 
 def with_mirror(request: ReplayRequest, run_started_at: float) -> ReplayRequest:
     """Prepare the program's view of the file system, and return the request that runs the script from within it."""
-    tree, program = MirrorTree(request.mirror_dir), Program.from_dict(request.program) if request.program else None
+    tree = MirrorTree(request.mirror_dir)
+    program = Program.from_dict(request.program) if request.program else None
     if program or request.trajectory.get("job.trainer") != DEFAULT_TRAINER:
         tree.detach_outputs(Path(request.directory), run_started_at - _STARTUP_S, Path(request.run_dir))
     return replace(request, program=tree.view_of_program(program).to_dict()) if program else request
@@ -147,7 +149,8 @@ def with_checkpoint(request: ReplayRequest, checkpoint: PinnedCheckpoint | None)
         _link_tree(Path(request.run_dir, name), scratch / name)
     if not checkpoint:
         return request
-    step, metadata = checkpoint.step, checkpoint.metadata
+    step = checkpoint.step
+    metadata = checkpoint.metadata
     if metadata.get("ends"):  # the run has later steps, so it was reopened
         (scratch / "reopened.json").write_text(json.dumps({"step": step, "ended_at": metadata.get("ended_at", 0.0)}))
     changed = [*differences(metadata["trajectory"], request.trajectory)]

@@ -54,7 +54,8 @@ class Replay:
     def __init__(self, run: str | Path, first: int, last: int | None, options: ReplayOptions) -> None:
         if not is_folder(str(run)):
             raise ConfigError(f"{run} is a URL: a replay needs the run directory, with its checkpoints and events")
-        self.run_dir, self._options = Path(run), options
+        self.run_dir = Path(run)
+        self._options = options
         if not (self.run_dir / "events").exists() and (
             inner := min(self.run_dir.glob("*/events/g*.jsonl"), default=None)
         ):
@@ -126,7 +127,8 @@ class Replay:
                 bar.update(task, completed=step - begin)
 
             for segment in self.record.segments(begin, end):
-                scratch, is_last = Path(temporary, str(segment.begin)).resolve(), segment.end == end
+                scratch = Path(temporary, str(segment.begin)).resolve()
+                is_last = segment.end == end
                 scratch.mkdir()
                 request = make_request(self.run_dir, segment, self._options, scratch)
                 request = with_checkpoint(with_mirror(request, self.record.started_at), checkpoint)
@@ -146,7 +148,8 @@ class Replay:
 
         The step `inspected` is still worth reaching if it is the one that differs, or if only rounding differs.
         """
-        options, stall_s = self._options, max(MIN_STALL_S, STALL_STEPS * self.step_seconds())
+        options = self._options
+        stall_s = max(MIN_STALL_S, STALL_STEPS * self.step_seconds())
         is_other_program = bool(options.program) or options.program_args is not None
         checker = SegmentChecker(self.record, segment, request, outcome, is_other_program)
         try:

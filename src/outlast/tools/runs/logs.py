@@ -45,7 +45,8 @@ class LogReader:
     """
 
     def __init__(self, remote: RemoteFS, has_all_ranks: bool) -> None:
-        self._remote, self._has_all_ranks = remote, has_all_ranks
+        self._remote = remote
+        self._has_all_ranks = has_all_ranks
         self._offsets: dict[str, int] = {}
         """The offset in each file up to which it has been read or left out."""
 

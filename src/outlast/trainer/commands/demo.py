@@ -64,7 +64,8 @@ def demo_command(args: Sequence[str]) -> int:
     plain = _run(["train", *common, "--job.run_dir", str(demo_dir / "plain")])
     console.print("\n[bold]3. Audit of both runs' events[/bold]")
     events = read_events(demo_dir / "groups")
-    groups, baseline = audit(events), audit(read_events(demo_dir / "plain"))
+    groups = audit(events)
+    baseline = audit(read_events(demo_dir / "plain"))
     checks = [
         Check("the job on three groups finished", launched == 0 and groups.finished, f"exit code {launched}"),
         Check("the plain run finished", plain == 0 and baseline.finished, f"exit code {plain}"),
@@ -146,7 +147,8 @@ def _print_results(console: Console, groups: Audit, checks: list[Check], demo_di
         console.print()
         console.print(incident_table(groups))
     if len(groups.history) > 1:
-        steps, losses = [s.step for s in groups.history], [s.loss for s in groups.history]
+        steps = [s.step for s in groups.history]
+        losses = [s.loss for s in groups.history]
         marks = [i.step for i in groups.incidents if i.step is not None]
         console.print("Loss in nats per byte (▲ marks a kill)")
         console.print(loss_curve(steps, losses, min(console.width, 90), 14, marks), markup=False)

@@ -155,7 +155,8 @@ def _verify_logits(directory: Path, run: RunModel) -> tuple[str, float, float]:
     base_model = run.config.model.path if (directory / ADAPTER_CONFIG).exists() else ""
     reader, logits = _reload_logits(directory, tokens, base_model)
     expected = run.model(tokens)[..., : logits.shape[-1]]
-    difference, largest = float((logits - expected).abs().max()), float(expected.abs().max())
+    difference = float((logits - expected).abs().max())
+    largest = float(expected.abs().max())
     if not difference <= TOLERANCE * max(1.0, largest):
         raise DataError(
             f"{reader} computes logits that differ from the run's by {difference:.2g} (largest logit: {largest:.2g}), "

@@ -66,7 +66,8 @@ def import_command(args: Sequence[str]) -> int:
     )
     parser.add_argument("--to", required=True, metavar="CONFIG.toml", help="config file to create; must not exist")
     options = parser.parse_args(args)
-    text, to = config_for_pretrained(options.folder), Path(options.to)
+    text = config_for_pretrained(options.folder)
+    to = Path(options.to)
     if to.exists():
         raise ConfigError(f"{to} already exists and won't be overwritten; choose another --to")
     try:

@@ -91,7 +91,8 @@ def _supervise(
     check_gpus(options, shards=True)
     from outlast.trainer.corpus.build import check_inputs  # imports numpy, which `--help` doesn't need
 
-    front_end, config = options.front_end, options.config
+    front_end = options.front_end
+    config = options.config
     assert isinstance(front_end, TrainerFrontEnd) and isinstance(config, Config)
     listen(config.fault_tolerance.host).close()
     if front_end.reads_corpus:

@@ -67,7 +67,8 @@ class RunModel:
         if "build_model" in hooks:
             log_note(f"warning: using the config's model, without the changes of {trainer.__name__}.build_model")
         self.corpus: Corpus = open_corpus(self.config.data)
-        lora, seq_len = self.config.adapter, self.config.training.seq_len
+        lora = self.config.adapter
+        seq_len = self.config.training.seq_len
         model = from_seed(self.config.model) if trained and not lora.rank else self.config.model
         self.model = make_model(model, self.corpus.vocab_size, seq_len, lora=lora)
         if isinstance(self.model, Llama):

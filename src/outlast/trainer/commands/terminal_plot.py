@@ -30,8 +30,10 @@ def loss_curve(
     points = [(s, y) for s, y in zip(steps, losses, strict=True) if math.isfinite(y)]
     if not points:
         return "no losses yet"
-    low, high = min(y for _, y in points), max(y for _, y in points)
-    begin, end = steps[0], steps[-1]
+    low = min(y for _, y in points)
+    high = max(y for _, y in points)
+    begin = steps[0]
+    end = steps[-1]
     rows = height - 3
     span = high / 2 - low / 2  # halved, because the difference of two large floats can overflow
     labels = {0: f"{high:.3g}", rows - 1: f"{low:.3g}"}
@@ -61,7 +63,8 @@ def loss_curve(
         if begin <= step <= end:
             under[dot(step, high)[0] // 2] = "▲"
     lines.append(f"{'':>{margin}}  {''.join(under)}".rstrip())
-    first_label, last_label = str(begin), f"step {end}"
+    first_label = str(begin)
+    last_label = f"step {end}"
     lines.append(f"{'':>{margin}}  {first_label}{last_label:>{columns - len(first_label)}}")
     return "\n".join(lines)
 

@@ -45,10 +45,12 @@ def train_command(args: Sequence[str]) -> int:
         sources = sources.add(text_candidates(texts, types_of(Config), Origin.ENVIRONMENT))
     rank_env = RankEnv.from_env()
     trainer = sources.trainer()
-    cls, reads_corpus = Config, True
+    cls = Config
+    reads_corpus = True
     if trainer != DEFAULT_TRAINER:
         trainer_class = load_trainer(trainer)
-        cls, reads_corpus = config_class(trainer_class), not replaces_hook(trainer_class, "open_data")
+        cls = config_class(trainer_class)
+        reads_corpus = not replaces_hook(trainer_class, "open_data")
         for line in shadowing_warnings(trainer_class) if rank_env.rank == 0 else ():
             logger.warning(f"outlast: {line}", extra=STDERR)
     exit_if_settings_help(sources, cls, "outlast train")

@@ -26,7 +26,8 @@ def check_class(cls: object) -> type[Config]:
         raise ConfigError(f"config_class = {cls!r}: expected a subclass of outlast.trainer.config.Config")
     if not _is_frozen(cls):
         raise ConfigError(f"{cls.__name__}: expected @dataclass(frozen=True), like Config")
-    hints, builtin = typing.get_type_hints(cls), typing.get_type_hints(Config)
+    hints = typing.get_type_hints(cls)
+    builtin = typing.get_type_hints(Config)
     for section in dataclasses.fields(cls):
         kind = hints[section.name]
         if kind is builtin.get(section.name):
@@ -74,7 +75,9 @@ def _decode_type(members: list[Any]) -> Any:
 
 def describe_config_class(cls: type[Config]) -> dict[str, Any]:
     """Return a JSON-serializable description of a config class that passed `check_class`."""
-    hints, builtin, default = typing.get_type_hints(cls), typing.get_type_hints(Config), cls()
+    hints = typing.get_type_hints(cls)
+    builtin = typing.get_type_hints(Config)
+    default = cls()
     sections = {}
     for section in dataclasses.fields(cls):
         kind = hints[section.name]

@@ -27,7 +27,8 @@ def fit_debug_batch(config: Config, decision: Decision, file: str | None, ranks:
     Returns:
         The config, and a notice if it has changed.
     """
-    size, groups = config.training.global_batch_size, config.fault_tolerance.groups
+    size = config.training.global_batch_size
+    groups = config.fault_tolerance.groups
     microbatch_size = config.training.local_batch_size * ranks
     if decision.origin(_KEY) is not Origin.FILE or not _is_debug_config(file) or min(microbatch_size, groups) < 1:
         return config, ""

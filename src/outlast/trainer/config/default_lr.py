@@ -48,7 +48,8 @@ def default_lr_note(c: Config) -> str:
 
 def warmup_warning(c: Config) -> str:
     """Return a warning if the warm-up outlasts the run, else an empty string."""
-    warmup, steps = c.lr_scheduler.warmup_steps, c.training.steps
+    warmup = c.lr_scheduler.warmup_steps
+    steps = c.training.steps
     if warmup <= steps:
         return ""
     return (

@@ -376,7 +376,8 @@ class Config(Settings, _ConfigOrder):
 
     def for_storage(self) -> Self:
         """Return the config as it is stored with checkpoints. Its input paths are absolute too."""
-        d, m = self.data, self.model
+        d = self.data
+        m = self.model
         mix = tuple(f"{absolute_location(path)}={weight}" for path, _, weight in (p.rpartition("=") for p in d.mix))
         return dataclasses.replace(
             super().for_storage(),

@@ -26,8 +26,10 @@ C = TypeVar("C", bound=Config)
 
 def refresh_config(config: Config) -> None:
     """Write the run directory's `config.toml`, unless it already has the same training settings and input paths."""
-    file, text = Path(config.job.run_dir) / CONFIG, kept_toml(config)
-    old, new = _read(file), tomllib.loads(text)
+    file = Path(config.job.run_dir) / CONFIG
+    text = kept_toml(config)
+    old = _read(file)
+    new = tomllib.loads(text)
     names = {*trajectory_fields(config), *UNSAID, *(f"{part}.{key}" for part, keys in _INPUTS.items() for key in keys)}
     if not old or any(_value(old, name) != _value(new, name) for name in names):
         write_atomic(file, text)
@@ -42,7 +44,8 @@ def with_moved_inputs(config: C, run_dir: Path) -> C:
     for section, keys in _INPUTS.items():
         part = getattr(config, section)
         for key in keys:
-            old, new = getattr(part, key), _value(current, f"{section}.{key}")
+            old = getattr(part, key)
+            new = _value(current, f"{section}.{key}")
             paths = [entry.rpartition("=")[0] for entry in old] if isinstance(old, tuple) else [old]
             if new and any(Path(path).is_absolute() and not Path(path).exists() for path in paths):
                 part = dataclasses.replace(part, **{key: tuple(new) if isinstance(old, tuple) else str(new)})

@@ -51,7 +51,8 @@ def check_config(c: Config, ranks: int = 1) -> None:
     Raises:
         ConfigError: Describes the first violated rule.
     """
-    t, f = c.training, c.fault_tolerance
+    t = c.training
+    f = c.fault_tolerance
     check_settings(c, ranks)
     check_bounds(c, _BOUNDS)
     _check_allowed_changes(c)

@@ -145,7 +145,8 @@ class Corpus:
 
     def begin(self, text: str) -> list[int]:
         """Tokenize a prompt as the start of a document, prepending the BOS ids unless they are already present."""
-        ids, start = self.encode(text), self.start_of_text
+        ids = self.encode(text)
+        start = self.start_of_text
         return ids if ids[: len(start)] == start else [*start, *ids]
 
     def decode(self, ids: Iterable[int]) -> str:
@@ -216,7 +217,8 @@ def open_corpus(data: Data) -> Corpus:
     if data.tokenizer:
         configured = load_tokenizer(data.tokenizer)
         if not is_same_tokenizer(corpus, configured):
-            file, sha256 = configured.file, hashlib.sha256(configured.content).hexdigest()
+            file = configured.file
+            sha256 = hashlib.sha256(configured.content).hexdigest()
             raise DataError(
                 f"corpus {corpus.path}: prepared with tokenizer {corpus.manifest.tokenizer} (sha256 "
                 f"{corpus.tokenizer_hash[:12]}), but data.tokenizer is {file} (sha256 {sha256[:12]}); prepare a corpus "
@@ -293,7 +295,8 @@ def prepare(
         )
     out = Path(out).expanduser().resolve()
     reader = Sources(sources, out, column, split, encoding)
-    tokenizer_file, vocabulary = None, ByteVocabulary()
+    tokenizer_file = None
+    vocabulary = ByteVocabulary()
     try:
         if tokenizer is not None:
             tokenizer_file = load_tokenizer(tokenizer)

@@ -21,7 +21,8 @@ from outlast.trainer.corpus.sequences import (
 )
 from outlast.trainer.corpus.tokenizer.hf_format import check_pretrained_tokenizer
 
-_USUAL_EPOCHS, _TOO_MANY_EPOCHS = 4, 20
+_USUAL_EPOCHS = 4
+_TOO_MANY_EPOCHS = 20
 
 
 @dataclass(frozen=True)
@@ -48,7 +49,8 @@ def open_data(config: Config) -> RunData:
         DataError: A corpus is unusable, or incompatible with the others.
         StorageError: The default corpus couldn't be written to its cache.
     """
-    data_config, val_config = config.data, config.validation
+    data_config = config.data
+    val_config = config.validation
     notes: list[str] = []
     weights = list(data_config.weights().values())
     corpora = [open_corpus(Data(path=path, tokenizer=data_config.tokenizer)) for path in data_config.weights()]

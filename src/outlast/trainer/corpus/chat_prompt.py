@@ -35,11 +35,13 @@ def build_chat_prompt(text: str, corpus: Corpus, data: Data) -> ChatPrompt:
     """
     if not text.strip():
         raise UserError("the question is empty; give some text to answer")
-    directory, manifest = corpus.path, corpus.manifest
+    directory = corpus.path
+    manifest = corpus.manifest
     for path in data.mix and data.weights():
         candidate_dir = local_corpus_dir(path)
         if (candidate := token_store.read_manifest(candidate_dir)).chat_date:
-            directory, manifest = candidate_dir, candidate
+            directory = candidate_dir
+            manifest = candidate
             break
     if not has_template(directory):
         raise DataError(
@@ -48,7 +50,8 @@ def build_chat_prompt(text: str, corpus: Corpus, data: Data) -> ChatPrompt:
         )
     template = ChatTemplate(directory, manifest.vocab_size, manifest.chat_date or DEFAULT_DATE)
     try:
-        prompt, end = template.render_prompt([{"role": "user", "content": text}]), template.stop_text()
+        prompt = template.render_prompt([{"role": "user", "content": text}])
+        end = template.stop_text()
         ids = corpus.encode(prompt)
     except UnicodeEncodeError:
         raise UserError("the question isn't UTF-8 text; check the terminal's encoding") from None

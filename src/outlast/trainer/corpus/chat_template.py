@@ -130,7 +130,9 @@ class ChatTemplate:
         If the template renders an answer differently once more messages follow (without its reasoning, for example),
         that answer gets a separate text that ends with it. The complete chat comes last.
         """
-        full_text, spans, texts = self.render(messages, tools), [], []
+        full_text = self.render(messages, tools)
+        spans = []
+        texts = []
         for i, message in enumerate(messages):
             if message["role"] != "assistant" or message.get("weight") == 0:
                 continue
@@ -149,7 +151,8 @@ class ChatTemplate:
 
     def _render_last_answer(self, messages: Sequence[Message], tools: Sequence[Message]) -> RenderedChat:
         """Render a chat that ends with an assistant answer, and mark only that answer as a loss target."""
-        text, prompt = self.render(messages, tools), self._render_generation_prompt(messages[:-1], tools)
+        text = self.render(messages, tools)
+        prompt = self._render_generation_prompt(messages[:-1], tools)
         if not messages[:-1]:
             header = _longest_match(prompt, text, from_start=True)
             prompt = text[: text.find(header)] + prompt
@@ -220,7 +223,8 @@ def _pin_date(template: str, date: str) -> str:
     """
     if "strftime_now" not in template:
         return template
-    day, text = datetime.datetime.fromisoformat(date), "format"
+    day = datetime.datetime.fromisoformat(date)
+    text = "format"
     for directive in (f"%{flag}{letter}" for letter in _STRFTIME_DIRECTIVES for flag in ("-", "")):
         text += f" | replace({directive!r}, {day.strftime(directive)!r})"
     # Jinja drops the newline after the macro, so the template is parsed as if it started the file.
@@ -231,7 +235,8 @@ def merge_system_prompt(messages: Sequence[Message]) -> list[Message]:
     """Merge a leading system prompt into the first user message."""
     if len(messages) < 2 or messages[0]["role"] != "system" or messages[1]["role"] != "user":
         return list(messages)
-    first, second = messages[0], messages[1]
+    first = messages[0]
+    second = messages[1]
     return [{**second, "content": _join_contents(first, second)}, *messages[2:]]
 
 
@@ -268,7 +273,8 @@ def _loses_content(message: Message, answer: str, kept: str) -> bool:
     """Return whether shortening a rendered `answer` to its suffix `kept` cuts the message's content or reasoning."""
     written = [message.get(name) for name in ("content", *REASONING_FIELDS)]
     texts = ["".join(text.split()) for text in written if isinstance(text, str)]
-    in_answer, in_kept = "".join(answer.split()), "".join(kept.split())
+    in_answer = "".join(answer.split())
+    in_kept = "".join(kept.split())
     return any(text in in_answer and text not in in_kept for text in texts)
 
 

@@ -17,7 +17,8 @@ def _without_jax_warning() -> Iterator[None]:
     def is_other(record: logging.LogRecord) -> bool:
         return "jax profiler" not in record.getMessage()
 
-    logger, handlers = absl_logging.get_absl_logger(), [*logging.root.handlers]
+    logger = absl_logging.get_absl_logger()
+    handlers = [*logging.root.handlers]
     logger.addFilter(is_other)
     try:
         yield

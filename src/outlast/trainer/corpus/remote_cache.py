@@ -29,7 +29,8 @@ def local_corpus_dir(path: str) -> Path:
     """
     if is_folder(path):
         return Path(path).expanduser().absolute()
-    remote, corpora_dir = RemoteFS(path), cache_dir().absolute() / "corpora"
+    remote = RemoteFS(path)
+    corpora_dir = cache_dir().absolute() / "corpora"
     name = hashlib.sha256(remote.address.encode()).hexdigest()[:12]
     try:
         manifest = _read_manifest(remote)

@@ -87,7 +87,8 @@ class PackedDocuments:
             )
             if next_doc > doc:
                 slices.extend((first, ends.item(next_doc - 1)))
-                first, doc = ends.item(next_doc - 1), next_doc
+                first = ends.item(next_doc - 1)
+                doc = next_doc
             elif corpus.has_examples:
                 truncated = first, first + self._capacity
                 self.num_truncated += 1

@@ -74,7 +74,8 @@ class ExampleEncoder:
         return next((text for text in targets if not text.isspace()), "said") == ""
 
     def _encode_completion(self, example: Example) -> np.ndarray:
-        start, end = self._vocabulary.start_of_text, self._vocabulary.end_of_text
+        start = self._vocabulary.start_of_text
+        end = self._vocabulary.end_of_text
         if end is None:
             raise DataError(
                 f"tokenizer {self._vocabulary.name} has no EOS token, so a model would never learn to stop; set "

@@ -99,7 +99,8 @@ def _batches(pieces: Iterable[str | Example | None]) -> Iterator[list[str | Exam
         chars += sum(map(len, piece_texts(piece))) + 1
         if chars >= PIECE_CHARS:
             yield batch
-            batch, chars = [], 0
+            batch = []
+            chars = 0
     if batch:
         yield batch
 

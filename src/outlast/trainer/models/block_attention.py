@@ -45,7 +45,8 @@ def query_blocks(length: int, documents: Tensor | None) -> list[Block] | None:
     if documents is None and length > _MAX_CAUSAL:
         return None
     documents = torch.zeros(1, length, dtype=torch.int64) if documents is None else documents
-    size, blocks = _MIN_QUERIES * -(-length // (_MIN_QUERIES * _MAX_BLOCKS)), list[Block]()
+    size = _MIN_QUERIES * -(-length // (_MIN_QUERIES * _MAX_BLOCKS))
+    blocks = list[Block]()
     for lo in range(0, length, size):
         hi = min(lo + size, length)
         visible = (documents[:, lo:hi, None] == documents[:, None, :hi]).tril_(lo)
@@ -66,7 +67,8 @@ def attend_in_blocks(q: Tensor, k: Tensor, v: Tensor, blocks: Sequence[Block]) -
     Returns:
         A tensor with the same shape as `q`.
     """
-    spans, out = [block.keys for block in blocks], list[Tensor]()
+    spans = [block.keys for block in blocks]
+    out = list[Tensor]()
     queries = q.split([block.mask.shape[2] for block in blocks], 1)
     for block, *parts in zip(
         blocks, queries, _OverlappingSlices.apply(k, spans), _OverlappingSlices.apply(v, spans), strict=True
@@ -84,7 +86,8 @@ class _OverlappingSlices(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, spans: Sequence[slice]) -> tuple[Tensor, ...]:
-        ctx.shape, ctx.spans = x.shape, spans
+        ctx.shape = x.shape
+        ctx.spans = spans
         return tuple(x[:, span] for span in spans)
 
     @staticmethod

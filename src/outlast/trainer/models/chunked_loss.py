@@ -44,7 +44,8 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
         total = torch.zeros((), device=x.device)
         x_grad = torch.empty_like(x) if needs_grad else x
         weight_grad = torch.zeros_like(weight, dtype=torch.float32) if needs_grad else weight
-        matrix, rows = weight.to(dtype), max(1, _CHUNK_LOGITS // len(weight))
+        matrix = weight.to(dtype)
+        rows = max(1, _CHUNK_LOGITS // len(weight))
         for x_chunk, target, x_grad_chunk in zip(x.split(rows), targets.split(rows), x_grad.split(rows), strict=True):
             part = x_chunk.to(dtype)
             valid = (target != ignore).unsqueeze(1)

@@ -130,7 +130,8 @@ def build_transformers(model: config.Model, vocab_size: int, seq_len: int) -> Tr
 
     logging.set_verbosity_error()  # It warns about special token ids outside a small vocabulary.
     logging.disable_progress_bar()
-    setting, path = f"model.path = {model.path!r}", local_path(model.path)
+    setting = f"model.path = {model.path!r}"
+    path = local_path(model.path)
     if not path.exists():
         raise ConfigError(
             f"{setting}: no such file or directory; expected a {CONFIG_FILE}, or a directory that contains one"

@@ -14,7 +14,9 @@ from torch import Tensor
 from outlast.errors import DataError
 from outlast.utils import bounded_json
 
-CONFIG_FILE, INDEX_FILE, WEIGHTS_FILE = "config.json", "model.safetensors.index.json", "model.safetensors"
+CONFIG_FILE = "config.json"
+INDEX_FILE = "model.safetensors.index.json"
+WEIGHTS_FILE = "model.safetensors"
 _PICKLE_EXTENSIONS = (".bin", ".pt", ".pth")
 _HASHED_BYTES = 1 << 20
 

@@ -199,14 +199,17 @@ class Attention(nn.Module):
     def forward(self, x: Tensor, table: Tensor, mask: Mask = None) -> Tensor:
         """Apply self-attention to `x`, [B, T, dim]. `table` holds the rotary embedding's cosines and sines."""
         q, k, v = (w(x).unflatten(-1, (-1, self.head_dim)) for w in (self.wq, self.wk, self.wv))
-        q, k = apply_rope(q, table), apply_rope(k, table)
+        q = apply_rope(q, table)
+        k = apply_rope(k, table)
         if isinstance(mask, list):
             return self.wo(attend_in_blocks(q, k, v, mask).flatten(-2))
         # No copies: the kernel accepts any strides and writes its result in [B, T, heads, head_dim] order.
         q, k, v = (x.transpose(1, 2) for x in (q, k, v))
         grouped = self.grouped
         if grouped and not x.is_cpu and (mask is not None or q.dtype == torch.float32):
-            k, v, grouped = repeat_kv(k, q.shape[1]), repeat_kv(v, q.shape[1]), False
+            k = repeat_kv(k, q.shape[1])
+            v = repeat_kv(v, q.shape[1])
+            grouped = False
         out = F.scaled_dot_product_attention(q, k, v, attn_mask=mask, is_causal=mask is None, enable_gqa=grouped)
         return self.wo(out.transpose(1, 2).flatten(-2))
 

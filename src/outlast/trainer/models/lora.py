@@ -62,7 +62,8 @@ class Adapted(Transformers):
         """
         adapter_config = self._adapter[0].peft_config["default"]
         name, _, revision = path.partition("@") if is_hub_id(path) else (path, "", "")
-        adapter_config.base_model_name_or_path, adapter_config.revision = name, revision or None
+        adapter_config.base_model_name_or_path = name
+        adapter_config.revision = revision or None
         self.causal.name_or_path = self.causal.config.name_or_path = name  # peft copies this into README.md.
         trained = [p for p in self.parameters() if p.requires_grad]
         for p in trained:

@@ -73,7 +73,8 @@ def check_training_fits(model: nn.Module, config: Config, ranks: int, device: to
     Raises:
         ConfigError: It can't fit.
     """
-    params, t = list(model.parameters()), config.training
+    params = list(model.parameters())
+    t = config.training
     num_bytes = sum(p.numel() * p.itemsize for p in params)
     if is_standard:
         accumulator = 8 if t.accumulation == "exact" else 4

@@ -70,7 +70,8 @@ class PretrainedWeights:
     """
 
     def __init__(self, weights: HFWeights, args: LlamaArgs) -> None:
-        self.weights, self.head_dim = weights, args.head_dim
+        self.weights = weights
+        self.head_dim = args.head_dim
         hf_args = dataclasses.replace(args_from_hf(weights), seq_len=args.seq_len)
         for field, value in dataclasses.asdict(hf_args).items():
             if (configured := getattr(args, field)) != value:
@@ -172,7 +173,8 @@ def args_from_hf(weights: HFWeights) -> LlamaArgs:
     Raises:
         DataError: The model isn't a Llama, or uses features that the built-in Llama lacks.
     """
-    c, where = weights.config, weights.path / CONFIG_FILE
+    c = weights.config
+    where = weights.path / CONFIG_FILE
     kind = (c.get("architectures") or ["LlamaForCausalLM"])[0]
     if c.get("model_type") != "llama" or kind != "LlamaForCausalLM":
         raise DataError(

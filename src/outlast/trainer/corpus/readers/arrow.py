@@ -69,7 +69,8 @@ def _batches(file: Path, data: IO[bytes], column: str) -> tuple[list[str], Itera
 
     if format_extension(file) == ".parquet":
         reader = parquet.ParquetFile(data, pre_buffer=False, buffer_size=_BUFFER_BYTES)
-        all_names, groups = reader.schema_arrow.names, reader.metadata
+        all_names = reader.schema_arrow.names
+        groups = reader.metadata
         group_bytes = max((groups.row_group(i).total_byte_size for i in range(groups.num_row_groups)), default=0)
         group_rows = max((groups.row_group(i).num_rows for i in range(groups.num_row_groups)), default=0)
         names = wanted_columns(all_names, column)
@@ -103,7 +104,8 @@ def _is_highly_compressed(file: Path, metadata: Any, names: list[str]) -> bool:
     for group in map(metadata.row_group, range(metadata.num_row_groups)):
         for chunk in map(group.column, range(group.num_columns)):
             if any(f"{chunk.path_in_schema}.".startswith(f"{name}.") for name in names):
-                stored, expanded = chunk.total_compressed_size, chunk.total_uncompressed_size
+                stored = chunk.total_compressed_size
+                expanded = chunk.total_uncompressed_size
                 check_ratio(file, stored, expanded)
                 found |= expanded > max(_BUFFER_BYTES, MAX_RATIO * stored)
     return found

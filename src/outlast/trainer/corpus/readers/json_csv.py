@@ -200,7 +200,8 @@ class _JsonStream:
         self.line += self._text.count("\n", self._pos, position)
         self._pos = position
         if position > _BUFFER_CHARS:  # Release a long row's text while it is being tokenized.
-            self._text, self._pos = self._text[position:], 0
+            self._text = self._text[position:]
+            self._pos = 0
 
     def _fill_buffer(self) -> bool:
         """Read the rest of a long line, or else roughly double the buffer. Return False at the end of the stream."""
@@ -208,7 +209,9 @@ class _JsonStream:
             return False
         left = self._text[self._pos :]
         self._check_text(left)
-        blocks, size, num_marks = [left], 0, 0
+        blocks = [left]
+        size = 0
+        num_marks = 0
         # Reading stops early if the text may hold too many values, which would be parsed before they are counted.
         while size < max(1, len(left)) and num_marks <= bounded_json.MAX_VALUES:
             if not (block := self._stream.readline(_BUFFER_CHARS)):
@@ -217,13 +220,15 @@ class _JsonStream:
             if is_short:  # The lines are short.
                 block += self._stream.read(max(_BUFFER_CHARS, min(len(left), bounded_json.MAX_VALUES)))
             blocks.append(block)
-            size, num_marks = size + len(block), num_marks + sum(map(block.count, ",[{"))
+            size = size + len(block)
+            num_marks = num_marks + sum(map(block.count, ",[{"))
             if is_short or block.endswith("\n"):
                 break
         if not size:
             self._ended = True
             return False
-        self._text, self._pos = "".join(blocks), 0
+        self._text = "".join(blocks)
+        self._pos = 0
         return True
 
     def _raise_syntax_error(self, reason: str, position: int = -1) -> NoReturn:
@@ -342,7 +347,8 @@ def _large_object_rows(file: Path, values: _JsonStream, column: str) -> Iterator
     lists: list[str] = []
     known: set[str] = set()  # The keys of `row` that decide its schema; there may be millions of others.
     relevant = {*KNOWN_COLUMNS, *split_column_option(column), normalize_column(column)}
-    where, start_line = values.where, values.line
+    where = values.where
+    start_line = values.line
     values.object_line = start_line
     values.skip("{")
     while values.next() != "}":
@@ -412,7 +418,8 @@ def csv_rows(file: Path, stream: TextIO, column: str, literal_quotes: bool = Fal
     def within_limits(line: str) -> str:
         """Count a line toward the current row, which quoted values may extend over any number of lines."""
         nonlocal row_chars, row_values
-        row_chars, row_values = row_chars + len(line), row_values + line.count(separator)
+        row_chars = row_chars + len(line)
+        row_values = row_values + line.count(separator)
         _check_size(row_chars, row_values, where)
         if "\0" * 8 in line:  # a single one may be part of scraped text
             raise DataError(f"{where}: found a run of NUL bytes, expected text; the file is damaged, so copy it again")

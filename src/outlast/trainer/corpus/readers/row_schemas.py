@@ -235,7 +235,8 @@ def _check_subject(fields: Row, where: str, prompt_key: str, answer_key: str) ->
 
 
 def _parse_example(fields: Row, where: str) -> Example | None:
-    prompt, completion = fields.get("prompt"), fields.get("completion")
+    prompt = fields.get("prompt")
+    completion = fields.get("completion")
     if isinstance(prompt, str) and isinstance(completion, str):
         return Example(where, _require_text(fields, "prompt", where), _require_text(fields, "completion", where))
     for name in CHAT_COLUMNS:
@@ -250,7 +251,8 @@ def _parse_example(fields: Row, where: str) -> Example | None:
     if pair is None:
         return None
     _check_subject(fields, where, *pair)
-    example, tools = _instruction_example(fields, where, *pair), _parse_tools(fields, where)
+    example = _instruction_example(fields, where, *pair)
+    tools = _parse_tools(fields, where)
     return replace(example, prompt="", completion="", tools=tools) if tools else example  # Only chats support tools.
 
 
@@ -274,7 +276,8 @@ def _prompt_answer_example(fields: Row, prompt: Any, name: str, where: str) -> E
         return Example(where, _require_text(fields, "prompt", where), _require_text(fields, name, where))
     answer = [{"role": "assistant", "content": fields[name]}] if isinstance(fields[name], str) else fields[name]
     prompt_messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt or []
-    answer, prompt_messages = _message_list(answer, name, where), _message_list(prompt_messages, "prompt", where)
+    answer = _message_list(answer, name, where)
+    prompt_messages = _message_list(prompt_messages, "prompt", where)
     # The answer column holds the entire chat, including the prompt.
     if not answer or not chat_messages.is_answer(answer[0]):
         return _chat_example(fields, answer, where)
@@ -323,7 +326,8 @@ def _find_column_pair(fields: Row, where: str) -> tuple[str, str] | None:
 
 def _instruction_example(fields: Row, where: str, prompt_key: str, answer_key: str) -> Example:
     """Build an example from an Alpaca-style instruction, its optional input, and its answer."""
-    task, answer = _require_text(fields, prompt_key, where), _require_text(fields, answer_key, where)
+    task = _require_text(fields, prompt_key, where)
+    answer = _require_text(fields, answer_key, where)
     system = _first_text(fields, SYSTEM_COLUMNS, where)
     context = _context_text(fields, where, prompt_key, answer_key)
     history = _history_messages(fields.get("history"), where)

@@ -360,7 +360,8 @@ def _validate_encoding(encoding: str) -> str:
 
 def split_text(text: str) -> Iterator[str]:
     """Split a text into pieces of at most `PIECE_CHARS`, at token boundaries: after a newline or before a space."""
-    first, min_chars = 0, PIECE_CHARS // 2
+    first = 0
+    min_chars = PIECE_CHARS // 2
     while len(text) - first > PIECE_CHARS:
         window = text[first + min_chars : first + PIECE_CHARS]
         match = re.search(r"(?<=\S)\r?\n(?=\S)", window) or re.search(r"(?<=\S)(?= \S)", window)

@@ -79,7 +79,8 @@ def _strip_token_flags(value: Any) -> Any:
 
 def _match_post_processor(corpus: Corpus, content: bytes, vocabulary: "Tokenizer") -> bytes:
     """Return a tokenizers JSON whose post-processor adds only the BOS and EOS ids that the corpus uses."""
-    start, end = corpus.start_of_text, [] if corpus.end_of_text is None else [corpus.end_of_text]
+    start = corpus.start_of_text
+    end = [] if corpus.end_of_text is None else [corpus.end_of_text]
     before, after = post_processor_ids(vocabulary)
     if before == start and after in ([], end):
         return content
@@ -126,9 +127,11 @@ def check_tokenizer(folder: str | Path, tokenizer: Corpus | str) -> None:
     if not tokenizer or not file.is_file():
         return
     if isinstance(tokenizer, str):
-        same, label = tokenizer in tokenizer_hashes(file), "the corpus"
+        same = tokenizer in tokenizer_hashes(file)
+        label = "the corpus"
     else:
-        same, label = is_same_tokenizer(tokenizer, load_tokenizer(file)), f"corpus {tokenizer.path}"
+        same = is_same_tokenizer(tokenizer, load_tokenizer(file))
+        label = f"corpus {tokenizer.path}"
     if not same:
         expected = folder if is_hub_id(folder) else file
         raise DataError(

@@ -154,7 +154,8 @@ def _add_config_tokens(content: bytes, file: Path) -> bytes:
         return content  # The common case; avoids parsing megabytes of vocabulary.
     try:
         spec = bounded_json.loads(content, max_bytes=len(content), max_values=bounded_json.MAX_VALUES)
-        added, vocab = spec["added_tokens"], spec["model"]["vocab"]
+        added = spec["added_tokens"]
+        vocab = spec["model"]["vocab"]
         known = {token["content"] for token in added}
         known |= set(vocab) if isinstance(vocab, dict) else {token for token, _ in vocab}
         missing = [{"id": int(number), **token} for number, token in listed.items() if token["content"] not in known]

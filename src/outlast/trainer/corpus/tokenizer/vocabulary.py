@@ -124,7 +124,9 @@ class HFVocabulary:
         self.sha256 = hashlib.sha256(content).hexdigest()
         self.vocab_size = max(ids.values()) + 1
         special = resolve_special_tokens(self._tokenizer, settings or TokenizerSettings(), file)
-        self.start_of_text, self.end_of_text, self.stops = special.start, special.end, special.stops
+        self.start_of_text = special.start
+        self.end_of_text = special.end
+        self.stops = special.stops
 
     def encoding_rules(self) -> dict[str, Any]:
         """Return everything that determines a text's ids, equal for files that differ only in serialization."""
@@ -146,7 +148,8 @@ class HFVocabulary:
 
     def encode_spans(self, text: str, spans: Sequence[tuple[int, int]]) -> np.ndarray:
         """Tokenize a text into int32 ids, with `~id` (no loss) for tokens outside the (start, stop) character spans."""
-        out, begin = [], 0
+        out = []
+        begin = 0
         for piece in split_text(text):  # tokenizers needs 130 bytes of memory per character.
             with self._translate_errors():
                 encoded = self._tokenizer.encode(piece, add_special_tokens=False)
