@@ -22,7 +22,7 @@ from runs import ending_processes
 from shared_session import begin_session
 from tiny_runs import tiny_corpus
 
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.data.private_generators import PrivateGenerators
 
 pytest_plugins = ["cases", "results", "retries", "shards", "titan_servers"]

@@ -18,7 +18,7 @@ from typing import Any
 
 from bench.common.netns import configure, connect, inside, namespaces
 from outlast.events import read_events
-from outlast.utils.parent_death import die_with_parent
+from outlast.utils.processes.parent_death import die_with_parent
 
 HUB, S3_PORT = "10.77.255.1", 9000
 LIGHTHOUSE, BUCKET = f"https://{HUB}:29510", "s3://bucket/mine"

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from outlast.launch.lighthouse import free_port
+from outlast.launch.helpers.lighthouse import free_port
 
 OUTLAST_HEARTBEAT_TIMEOUT_MS = 500
 """The timeout of the lighthouse that `outlast launch` starts by default."""

@@ -40,17 +40,17 @@ from torch.utils._pytree import tree_leaves
 
 from bench.common.workloads import Workload, make_corpus, settings
 from outlast.events import NullEventLog
-from outlast.gradients.accumulator import ExactAccumulator, Exchange, Wait
-from outlast.gradients.chunk_pipeline import ChunkPipeline
-from outlast.gradients.float_accumulator import make_accumulator
+from outlast.gradients.exact.accumulator import ExactAccumulator, Exchange, Wait
+from outlast.gradients.exchange.chunk_pipeline import ChunkPipeline
+from outlast.gradients.exchange.overlap import Background
+from outlast.gradients.float.float_accumulator import make_accumulator
+from outlast.gradients.float.share_accumulator import ShareAccumulator
+from outlast.gradients.float.shares import divide
 from outlast.gradients.numerics.tensor_hash import state_inputs
-from outlast.gradients.overlap import Background
-from outlast.gradients.share_accumulator import ShareAccumulator
-from outlast.gradients.shares import divide
 from outlast.parallel import Ranks
 from outlast.trainer import Trainer
 from outlast.trainer.config import load_config
-from outlast.trainer.optimizer import build_optimizer
+from outlast.trainer.optimizers.optimizer import build_optimizer
 
 VOCAB = 128256
 TIMEOUT_S = 120.0

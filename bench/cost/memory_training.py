@@ -22,9 +22,9 @@ from torch.distributed.fsdp import fully_shard
 
 import outlast
 from outlast.events import last_commit
-from outlast.replication.recovery import Recovery
+from outlast.replication.healing.recovery import Recovery
 from outlast.trainer import Trainer
-from outlast.utils import memory
+from outlast.utils.host import memory
 
 SAMPLE_S = 0.02
 LAG_STEPS, MAX_LAG_S = 4, 15.0

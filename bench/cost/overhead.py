@@ -34,7 +34,7 @@ import torch
 from torch import Tensor, nn
 
 import outlast
-from outlast.launch.forkserver import preload_modules
+from outlast.launch.replicas.forkserver import preload_modules
 from outlast.trainer.commands.launch import PRELOAD
 
 WARM_UP_STEPS = 5

@@ -57,8 +57,8 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compr
 import outlast
 from bench.common.netns import NamespaceError, connect, namespaces, python_in
 from outlast.replication.transport import cross_group
-from outlast.utils.memory import retain_freed_memory
-from outlast.utils.safe_stdout import fast_exit
+from outlast.utils.host.memory import retain_freed_memory
+from outlast.utils.processes.safe_stdout import fast_exit
 
 VARIANTS = ("ddp", "ddp-bf16", "data-parallel", "whole-shares", "exact", "exact-deferred")
 DEFAULT_VARIANTS = ("ddp", "data-parallel", "exact", "exact-deferred")

@@ -54,20 +54,20 @@ from bench.common.processes import (
 from bench.faults.host_trace import HOUR_S, Change, Trace, TraceError, draw_trace, read_trace
 from bench.faults.preemptions_training import Job, read_log, run_host
 from bench.faults.steady_rate import Commit, Skip, insert_skips, plan_skip, rate, steady_commits
-from outlast.launch.forkserver import preload_modules
-from outlast.launch.forkserver_client import PRELOAD
-from outlast.utils.parent_death import die_with_parent
+from outlast.launch.replicas.forkserver import preload_modules
+from outlast.launch.replicas.forkserver_client import PRELOAD
+from outlast.utils.processes.parent_death import die_with_parent
 
 SYSTEMS = ("outlast", "torchft", "restart")
 LAZY_IMPORTS = (
     "outlast.api.arguments",
-    "outlast.api.batch_feed",
-    "outlast.api.built_in_objects",
-    "outlast.api.data_check",
-    "outlast.api.diagnostics",
-    "outlast.api.microbatch_runner",
+    "outlast.api.state.batch_feed",
+    "outlast.api.state.built_in_objects",
+    "outlast.api.resume.data_check",
+    "outlast.api.checks.diagnostics",
+    "outlast.api.microbatches.microbatch_runner",
     "outlast.api.training_run",
-    "outlast.gradients.share_accumulator",
+    "outlast.gradients.float.share_accumulator",
     "torch.utils.serialization",
     "typeguard",
     "tyro._backends._tyro_backend",

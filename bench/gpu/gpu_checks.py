@@ -29,8 +29,8 @@ from bench.gpu.harness import Harness, SkippedError
 from bench.gpu.report import format_report
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.gradients.numerics import fixed_point, tensor_hash
-from outlast.utils.gpus import count_gpus, has_driver
-from outlast.utils.memory import available_memory
+from outlast.utils.host.gpus import count_gpus, has_driver
+from outlast.utils.host.memory import available_memory
 
 HERE = Path(__file__).parent
 TWO_GROUPS = ["--fault_tolerance.group_size=2", "--fault_tolerance.min_replica_size=2", "--training.min_unit_ms=30"]

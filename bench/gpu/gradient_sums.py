@@ -12,10 +12,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.gradients.accumulator import ExactAccumulator, Exchange, IncompleteStepError, Wait
+from outlast.gradients.exact.accumulator import ExactAccumulator, Exchange, IncompleteStepError, Wait
+from outlast.gradients.exchange.overlap import Background
 from outlast.gradients.numerics import sum_codec
 from outlast.gradients.numerics.sum_codec import Encoding
-from outlast.gradients.overlap import Background
 from outlast.gradients.watcher import Expected
 from outlast.parallel.devices import on_stream, side_stream
 

@@ -31,9 +31,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from bench.common.netns import NamespaceError, configure, connect, inside, namespaces
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.s3_transfer import CONNECTIONS
-from outlast.utils.atomic_fs import staging_dir
+from outlast.run_dir import checkpoint_files
+from outlast.store.client.s3_transfer import CONNECTIONS
+from outlast.utils.files.atomic_fs import staging_dir
 
 VARIANTS = ("rclone", "rclone-defaults", "outlast", "s3fs")
 PORT, STEP, FILE_MB = 8333, 1, 1000
@@ -45,7 +45,7 @@ from pathlib import Path
 variant, direction, directory = sys.argv[1:]
 if variant == "s3fs":
     sys.modules["s3transfer"] = None
-from outlast.state.storage.checkpoint_store import CheckpointStore
+from outlast.store.checkpoint_store import CheckpointStore
 store = CheckpointStore(f"s3://bucket/{{variant}}")
 if direction == "upload":
     store.send(Path(directory), {STEP})

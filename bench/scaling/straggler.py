@@ -23,7 +23,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from outlast.events import read_events
-from outlast.launch.lighthouse import free_port
+from outlast.launch.helpers.lighthouse import free_port
 from outlast.trainer.corpus import prepare
 
 WARMUP_STEPS = 4

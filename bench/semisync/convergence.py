@@ -35,8 +35,9 @@ from torch import Tensor
 from bench import ROOT
 from outlast.events import EventLog, read_events
 from outlast.semisync.outer_schedule import automatic_schedule
-from outlast.trainer import Trainer, muon
+from outlast.trainer import Trainer
 from outlast.trainer.config import Config, load_config
+from outlast.trainer.optimizers import muon
 from outlast.trainer.testing import InProcessGroups
 
 SETTINGS = {

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from outlast.events import read_events
-from outlast.gradients.accumulator import Totals
+from outlast.gradients.exact.accumulator import Totals
 from outlast.trainer import Trainer
 from outlast.trainer.corpus import prepare
 

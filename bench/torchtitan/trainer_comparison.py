@@ -38,7 +38,7 @@ from bench.torchtitan.installation import Peer, add_peer_arguments, read_step_lo
 from bench.torchtitan.interleaving import TimedTrainer, interleave_steps
 from bench.trainer.step_time import BackgroundLoadMeter, start, start_process
 from outlast.events import EventTail
-from outlast.launch.lighthouse import free_port
+from outlast.launch.helpers.lighthouse import free_port
 
 BATCHES = (2, 8)
 ROUND_STEPS = 10

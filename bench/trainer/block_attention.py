@@ -16,7 +16,7 @@ from torch import Tensor
 
 from outlast.trainer.config import Model
 from outlast.trainer.models import Llama, build, token_loss
-from outlast.utils.memory import retain_freed_memory
+from outlast.utils.host.memory import retain_freed_memory
 
 VOCAB = 2048
 BATCH = 2

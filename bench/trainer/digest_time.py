@@ -26,7 +26,7 @@ from outlast.events import NullEventLog
 from outlast.trainer import Trainer
 from outlast.trainer.commands import demo
 from outlast.trainer.config import load_config
-from outlast.utils.memory import retain_freed_memory
+from outlast.utils.host.memory import retain_freed_memory
 
 CONFIGS = (None, demo.CONFIG, Path("llama3_debug"))
 ROUNDS = 5

@@ -14,9 +14,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from outlast.utils.atomic_fs import write_atomic
-from outlast.utils.credentials import redact_message
-from outlast.utils.plain_text import escape_controls
+from outlast.utils.files.atomic_fs import write_atomic
+from outlast.utils.messages.credentials import redact_message
+from outlast.utils.messages.plain_text import escape_controls
 
 EXIT_OK = 0
 EXIT_FAILED = 1

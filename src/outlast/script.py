@@ -11,19 +11,19 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from outlast.config import Settings
-from outlast.config.conflicts import log_conflicts
-from outlast.config.parser import Sources, exit_if_settings_help, text_candidates
-from outlast.config.precedence import Origin, decide
-from outlast.config.rank_plan import RankPlan
-from outlast.config.script_options import ScriptOptions
-from outlast.config.script_settings import (
+from outlast.config.context.rank_plan import RankPlan
+from outlast.config.settings import with_values
+from outlast.config.sources.conflicts import log_conflicts
+from outlast.config.sources.parser import Sources, exit_if_settings_help, text_candidates
+from outlast.config.sources.precedence import Origin, decide
+from outlast.config.sources.script_options import ScriptOptions
+from outlast.config.sources.script_settings import (
     SCRIPT_TYPES,
     ignored_settings_warning,
     script_candidates,
     with_survive_settings,
 )
-from outlast.config.settings import with_values
-from outlast.config.torchtitan_args import (
+from outlast.config.sources.torchtitan_args import (
     TORCHTITAN_TRAIN,
     check_outlast_options,
     is_torchtitan_train,
@@ -34,19 +34,19 @@ from outlast.errors import (
     UserError,
     report_exit,
 )
-from outlast.launch.rank_setup import (
+from outlast.launch.rank.rank_setup import (
     new_incarnation_id,
 )
-from outlast.launch.script_rank import run_script
-from outlast.launch.standalone import run_standalone
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.script_start import fix_options, stored_data_parallel
-from outlast.utils.log import logger
-from outlast.utils.parent_death import die_with_torchrun
-from outlast.utils.rank_env import GROUP_ENV, UNDER_TORCHRUN, RankEnv
-from outlast.utils.safe_stdout import ignore_output_errors
-from outlast.utils.shutdown import flush_files
-from outlast.utils.signals import exit_on_stop_signal
+from outlast.launch.rank.script_rank import run_script
+from outlast.launch.rank.standalone import run_standalone
+from outlast.run_dir import checkpoint_files
+from outlast.run_dir.script_start import fix_options, stored_data_parallel
+from outlast.utils.messages.log import logger
+from outlast.utils.processes.parent_death import die_with_torchrun
+from outlast.utils.processes.rank_env import GROUP_ENV, UNDER_TORCHRUN, RankEnv
+from outlast.utils.processes.safe_stdout import ignore_output_errors
+from outlast.utils.processes.shutdown import flush_files
+from outlast.utils.processes.signals import exit_on_stop_signal
 from outlast.utils.user_program import Program, split_program
 
 
@@ -54,7 +54,7 @@ def _resolve_torchtitan(program: Program, options: list[str]) -> tuple[Program, 
     """Move the fault-tolerance settings of `torchtitan.train`, from its flags and its config, to outlast's."""
     check_outlast_options(options)
     sys.path.insert(0, program.module_root)
-    from outlast.titan.torchft_settings import reachable_host, resolve
+    from outlast.titan.from_torchft.torchft_settings import reachable_host, resolve
 
     resolved = resolve(program.args, options, announces=RankEnv.from_env().rank == 0)
     sources = torchtitan_sources(program, options, resolved.settings)

@@ -24,15 +24,15 @@ from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 from torch.distributed.elastic.rendezvous.api import RendezvousError
 
-from outlast.config.parser import Sources
 from outlast.config.settings import CheckpointSettings
+from outlast.config.sources.parser import Sources
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED, EXIT_STOPPED, UserError
 from outlast.parallel.torch_versions import configure_torchrun
-from outlast.utils import bounded_json
-from outlast.utils.rank_env import STORE
-from outlast.utils.safe_stdout import fast_exit, ignore_output_errors
-from outlast.utils.signals import AFTER_GRACE_S, Handler, handle_stop_signals
-from outlast.utils.sockets import serve_store
+from outlast.utils.files import bounded_json
+from outlast.utils.host.sockets import serve_store
+from outlast.utils.processes.rank_env import STORE
+from outlast.utils.processes.safe_stdout import fast_exit, ignore_output_errors
+from outlast.utils.processes.signals import AFTER_GRACE_S, Handler, handle_stop_signals
 
 
 def main(args: Sequence[str]) -> int:

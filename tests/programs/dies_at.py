@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from scripted import OddTrainer
 
-from outlast.gradients.accumulator import IncompleteStepError, Wait
-from outlast.gradients.exchange import LocalExchange
+from outlast.gradients.exact.accumulator import IncompleteStepError, Wait
+from outlast.gradients.exchange.interface import LocalExchange
 from outlast.semisync.fragment_sync import FragmentExchanger
 from outlast.semisync.strategy import RoundTotals, SemiSync
 from outlast.trainer import Trainer

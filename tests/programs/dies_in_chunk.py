@@ -23,15 +23,15 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import outlast
-from outlast.gradients import sum_buffer
-from outlast.gradients.chunk_exchange import ChunkExchange
-from outlast.gradients.early_pieces import EarlyPieces
-from outlast.gradients.microbatch_stats import IncompleteStepError
-from outlast.gradients.term_exchange import TermExchange
-from outlast.gradients.term_reduction import TermReduction
+from outlast.gradients.exact import sum_buffer
+from outlast.gradients.exact.chunk_exchange import ChunkExchange
+from outlast.gradients.exchange.microbatch_stats import IncompleteStepError
+from outlast.gradients.float.early_pieces import EarlyPieces
+from outlast.gradients.float.term_exchange import TermExchange
+from outlast.gradients.float.term_reduction import TermReduction
 from outlast.trainer import Trainer
 from outlast.utils.batch_multiplier import data_parallel
-from outlast.utils.rank_env import RankEnv
+from outlast.utils.processes.rank_env import RankEnv
 
 STEPS = 12
 now = {"group": 0, "step": 0}

@@ -20,7 +20,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import outlast
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 
 env = os.environ.get
 torch.manual_seed(0)

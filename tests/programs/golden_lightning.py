@@ -19,7 +19,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 from torchmetrics import MeanSquaredError
 
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.events import read_events
 from outlast.lightning import survive
 

@@ -24,7 +24,7 @@ from transformers import (
 )
 
 import outlast
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 
 ARGUMENTS: dict[str, Any] = {
     "num_train_epochs": 3,

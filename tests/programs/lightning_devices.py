@@ -18,7 +18,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 from torchmetrics import MeanSquaredError, SumMetric
 
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 
 
 def rows(count: int) -> TensorDataset:

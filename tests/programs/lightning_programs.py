@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 from torchmetrics import MeanSquaredError, MetricCollection, PearsonCorrCoef
 
 import outlast
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.lightning import survive
 
 HOOKS = [name for name in vars(L.Callback) if name.startswith("on_") and "checkpoint" not in name]

@@ -17,7 +17,7 @@ from lightning_programs import Interrupts, ListLogger, Plain, Rows, Teacher
 from torch.utils.data import DataLoader, DistributedSampler, default_collate
 from torchmetrics import MeanMetric, MeanSquaredError, MetricCollection, SumMetric
 
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.lightning import survive
 
 BATCH_HOOKS = (

@@ -12,7 +12,7 @@ import lightning as L
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning_programs import Interrupts, Plain, fit
 
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 
 
 class FakeTime:

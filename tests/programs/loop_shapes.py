@@ -17,7 +17,7 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
 import outlast
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 
 
 def ignore(step):

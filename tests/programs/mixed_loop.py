@@ -19,7 +19,7 @@ from torch.distributed.fsdp import fully_shard
 
 import outlast
 from outlast.parallel.shards import full_tensor
-from outlast.replication import leader_copy
+from outlast.replication.healing import leader_copy
 
 STEPS, MICROBATCHES = 40, 8
 IS_OLD_CPU = torch.backends.cpu.get_cpu_capability() == "DEFAULT"

@@ -14,7 +14,7 @@ import psutil
 import torch
 
 import outlast
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.events import read_events
 
 case, drawn = sys.argv[1], torch.rand(()).item()

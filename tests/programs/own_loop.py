@@ -16,7 +16,7 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 import outlast
-from outlast.utils.signals import ONE_PRESS_S
+from outlast.utils.processes.signals import ONE_PRESS_S
 
 STEPS, MICROBATCHES = int(os.environ.get("STEPS", 60)), 4
 case = sys.argv[1] if len(sys.argv) > 1 else ""

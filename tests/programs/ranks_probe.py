@@ -21,12 +21,12 @@ from torch.distributed.tensor import DTensor
 from outlast.errors import StorageError
 from outlast.events import NullEventLog
 from outlast.parallel import Ranks
+from outlast.run_dir import checkpoint_files
 from outlast.state.checkpoint.writer import write_checkpoint_files
-from outlast.state.storage import checkpoint_files
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config
 from outlast.trainer.models.llama import distribute_like
-from outlast.utils.rank_env import RankEnv
+from outlast.utils.processes.rank_env import RankEnv
 
 MODES = ("none", "selective", "full")
 DTYPES = ("float32", "bfloat16")

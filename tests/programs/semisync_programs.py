@@ -16,7 +16,7 @@ import torch.nn.functional as F
 from torch import nn
 
 import outlast
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.events import read_events
 from outlast.trainer import Trainer
 

@@ -24,14 +24,14 @@ import titan_configs
 import torch
 from titan_jobs import write_assets
 
-from outlast.api.integrations.interface import IntegrationRun
 from outlast.config import FaultToleranceSettings, Settings
-from outlast.config.launch_context import launch_context
-from outlast.config.rank_plan import RankPlan
+from outlast.config.context.launch_context import launch_context
+from outlast.config.context.rank_plan import RankPlan
 from outlast.data.batch_contents import hash_batch
 from outlast.errors import ConfigError, DataError
 from outlast.examples.titan.cpu import IS_03
-from outlast.replication.protocol.assignment import assign_microbatches
+from outlast.frameworks.interface import IntegrationRun
+from outlast.replication.protocol.division.assignment import assign_microbatches
 from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.titan import internals
 from outlast.titan.data import TrainingData

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from outlast.gradients.exchange import Wait
+from outlast.gradients.exchange.interface import Wait
 
 
 @dataclass

@@ -19,7 +19,7 @@ from typing import Any
 import forked
 from shared_session import session_pid
 
-from outlast.utils.process_state import state
+from outlast.utils.processes.process_state import state
 
 BUSY_POLL_S, IDLE_POLL_S = 0.02, 0.5
 REQUEST_TIMEOUT_S = 60.0

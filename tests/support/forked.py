@@ -34,11 +34,11 @@ from typing import Any, NoReturn
 from paths import PROGRAMS_DIR, ROOT, SUPPORT
 from shared_session import locked_path
 
-from outlast.launch.fork_safety import is_gpu_driver_initialized
+from outlast.launch.replicas.fork_safety import is_gpu_driver_initialized
 from outlast.utils.user_program import note_start
 
 PRELOAD = (
-    "outlast.trainer.worker",
+    "outlast.trainer.launching.worker",
     "outlast.trainer.corpus.grain_shuffle",
     "outlast.replication.coordinator",
     "outlast.trainer.commands.sample",
@@ -46,7 +46,7 @@ PRELOAD = (
     "outlast.launch.control",
     "outlast.launch.supervisor",
     "outlast.launch.script",
-    "outlast.launch.script_rank",
+    "outlast.launch.rank.script_rank",
     "outlast.api.run",
     "outlast.audit.report",
     "outlast.replication.lighthouse.command",
@@ -269,7 +269,7 @@ def start_function(function: Callable[..., object], *args: object) -> Forked:
 
 def run_child(words: list[str], out: Path, err: Path, env: dict[str, str], cwd: Path, machine: str) -> NoReturn:
     """Set up the forked process, and run its command line."""
-    from outlast.utils.parent_death import die_with_parent
+    from outlast.utils.processes.parent_death import die_with_parent
 
     die_with_parent(os.getppid())
     os.setsid()

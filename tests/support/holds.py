@@ -12,9 +12,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.events import read_events
-from outlast.launch import rank
+from outlast.launch.rank import main as rank
 from outlast.replication.protocol.decisions import Attempt
 from outlast.replication.protocol.effects import QuorumResult, RequestQuorum
 from outlast.replication.protocol.state_machine import Action, StepStateMachine

@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
-from outlast.config.parser import Sources
-from outlast.config.script_settings import with_survive_settings
-from outlast.launch.options import LaunchOptions
+from outlast.config.sources.parser import Sources
+from outlast.config.sources.script_settings import with_survive_settings
+from outlast.launch.command_line.options import LaunchOptions
 from outlast.launch.script import read_options
 
 

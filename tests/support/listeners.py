@@ -19,7 +19,7 @@ from outlast.network.connections import Dialer
 from outlast.network.keys import JobKey
 from outlast.replication.transport.cross_group import CrossGroupTransport
 from outlast.replication.transport.rank_network import Peer, RankNetwork
-from outlast.utils.sockets import listen, serve_store
+from outlast.utils.host.sockets import listen, serve_store
 
 KEY = JobKey(b"the job's key")
 TIMEOUTS = Timeouts.from_config(FaultToleranceSettings(detection=5))

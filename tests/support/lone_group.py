@@ -17,12 +17,12 @@ from outlast.engine.interfaces import Coordinator, Workers
 from outlast.replication.connection import Connection
 from outlast.replication.coordinator import ReplicatedCoordinator
 from outlast.replication.deadlines import Deadlines
+from outlast.replication.healing.recovery import Recovery
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.member_info import ProtocolRules
 from outlast.replication.protocol.replica import Replica
 from outlast.replication.protocol.state_machine import StepStateMachine
 from outlast.replication.quorum_warnings import QuorumWarnings
-from outlast.replication.recovery import Recovery
 from outlast.replication.share_splitting import ShareSplitting
 from outlast.replication.transfer.server import PayloadServer
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 
-from outlast.utils.parent_death import die_with_parent
+from outlast.utils.processes.parent_death import die_with_parent
 
 PORT, DASHBOARD = 6379, "http://127.0.0.1:8265"
 TIMEOUT_S = 240.0

@@ -10,11 +10,11 @@ import pytest
 from runs import eventually
 from tiny_runs import tiny_config
 
-from outlast.launch.lighthouse import free_port
-from outlast.state.checkpoint.store_sync import StoreSync
-from outlast.state.storage import checkpoint_files
+from outlast.launch.helpers.lighthouse import free_port
+from outlast.run_dir import checkpoint_files
+from outlast.state.checkpoint.sync.store_sync import StoreSync
 from outlast.trainer.config import Config
-from outlast.utils.atomic_fs import staging_dir
+from outlast.utils.files.atomic_fs import staging_dir
 
 SECRET = "nobody-may-read-this"
 

@@ -21,7 +21,7 @@ from results import CHECK_OPTIONS
 from outlast.audit import audit
 from outlast.errors import UserError
 from outlast.events import read_events
-from outlast.state.storage.run_id import read_run_id
+from outlast.store.run_id import read_run_id
 
 COMPARISON = re.compile(
     r"digest|sha256|lineage|same_bits|\bcompare|\.same\b|\.broken\b|exactly_once|torch\.equal|assert_close|diverge",

@@ -29,11 +29,11 @@ from paths import PROGRAMS_DIR, ROOT
 from shared_session import shared_directory
 
 from outlast.audit import Audit, audit, compare
-from outlast.config.script_settings import IGNORED_SETTINGS
+from outlast.config.sources.script_settings import IGNORED_SETTINGS
 from outlast.events import EventTail, from_ranges, read_events
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 from outlast.trainer.corpus import prepare
-from outlast.utils.parent_death import die_with_parent
+from outlast.utils.processes.parent_death import die_with_parent
 
 STEPS = 50
 SHORT: dict[str, Any] = {"training__steps": 12}

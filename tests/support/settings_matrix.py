@@ -19,11 +19,11 @@ import torch
 import outlast
 import outlast.script
 from outlast.config import Settings, leaf_values
-from outlast.config.launch_context import LaunchContext, launch_context
-from outlast.config.rank_plan import RankPlan
+from outlast.config.context.launch_context import LaunchContext, launch_context
+from outlast.config.context.rank_plan import RankPlan
 from outlast.errors import UserError
 from outlast.launch.script import launch_command
-from outlast.state.storage.signed_json import sign
+from outlast.store.signed_json import sign
 from outlast.trainer.commands.train import train_command
 
 GOLDEN = Path(__file__).parents[1] / "data" / "golden_settings.json"
@@ -99,7 +99,7 @@ def _without_training() -> Iterator[None]:
     stops = (
         "launch.supervisor.Supervisor.__init__",
         "script.run_script",
-        "trainer.worker.run_rank",
+        "trainer.launching.worker.run_rank",
         "api.run.CustomLoop",
     )
     skipped = [

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Self
 
-from outlast.launch.lighthouse import free_port
+from outlast.launch.helpers.lighthouse import free_port
 from outlast.network.addresses import Endpoint
 from outlast.network.keys import JobKey
 from outlast.replication.lighthouse.gateway import Gateway

@@ -11,7 +11,7 @@ import sys
 import time
 from pathlib import Path
 
-from outlast.launch.lighthouse import free_port
+from outlast.launch.helpers.lighthouse import free_port
 
 LIGHTHOUSES = {
     "outlast": [sys.executable, "-m", "outlast.cli", "lighthouse", "--http=none", "--state=none"],

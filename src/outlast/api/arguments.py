@@ -10,7 +10,7 @@ from outlast.config import FaultToleranceSettings
 from outlast.errors import ConfigError
 from outlast.events import MAX_EPOCHS
 from outlast.parallel.mesh import SAMPLE_DIMS, MeshLayout
-from outlast.utils.log import logger
+from outlast.utils.messages.log import logger
 
 MAX_MICROBATCHES = 1_000_000
 """Maximum microbatches per step of a custom loop. The accumulator keeps counters for each."""

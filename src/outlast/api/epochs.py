@@ -10,14 +10,14 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
 from typing import Any
 
-from outlast.api.batch_feed import BatchFeed
-from outlast.api.seed_sections import EPOCH, TOP
-from outlast.api.sized_iterator import SizedIterator
+from outlast.api.state.batch_feed import BatchFeed
+from outlast.api.state.variables import ScriptVariables
+from outlast.api.state.workload import CustomLoop
 from outlast.api.step import Step
-from outlast.api.step_driver import StepDriver
-from outlast.api.step_sequence import StepSequence
-from outlast.api.variables import ScriptVariables
-from outlast.api.workload import CustomLoop
+from outlast.api.steps.seed_sections import EPOCH, TOP
+from outlast.api.steps.sized_iterator import SizedIterator
+from outlast.api.steps.step_driver import StepDriver
+from outlast.api.steps.step_sequence import StepSequence
 from outlast.errors import UserError
 from outlast.state.tracking.objects import LoopNumber
 

@@ -22,7 +22,7 @@ import torch
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
-from outlast.api.accelerate_loops import accumulation_steps, with_scaler
+from outlast.api.adapters.accelerate_loops import accumulation_steps, with_scaler
 from outlast.api.arguments import (
     check_flag,
     check_mesh_options,
@@ -32,17 +32,17 @@ from outlast.api.arguments import (
     check_sizes,
     either,
 )
-from outlast.api.batch_feed import BatchFeed
-from outlast.api.built_in_objects import BuiltInObjects
-from outlast.api.diagnostics import unused_seed_notices
-from outlast.api.microbatch_runner import Check
-from outlast.api.rank_agreement import broadcast_weights, check_unsharded_optimizers, device_of
-from outlast.api.run_length import cut_steps_notices
+from outlast.api.checks.diagnostics import unused_seed_notices
+from outlast.api.checks.rank_agreement import broadcast_weights, check_unsharded_optimizers, device_of
+from outlast.api.checks.run_length import cut_steps_notices
+from outlast.api.microbatches.microbatch_runner import Check
 from outlast.api.run_settings import run_settings
+from outlast.api.state.batch_feed import BatchFeed
+from outlast.api.state.built_in_objects import BuiltInObjects
+from outlast.api.state.workload import CustomLoop
 from outlast.api.training_run import Run
-from outlast.api.workload import CustomLoop
 from outlast.config import Settings, with_run_dir
-from outlast.config.launch_context import LaunchContext, launch_context, training_suffix
+from outlast.config.context.launch_context import LaunchContext, launch_context, training_suffix
 from outlast.config.settings import TrainingSettings, with_values
 from outlast.config.timeouts import Timeouts
 from outlast.data.open_source import stored_metadata, was_read_by_index
@@ -51,16 +51,16 @@ from outlast.events import OPEN_ENDED_STEPS, EventLog, NullEventLog
 from outlast.parallel import Ranks
 from outlast.parallel.devices import use_script_device
 from outlast.parallel.mesh import MeshLayout
+from outlast.run_dir import checkpoint_files
+from outlast.run_dir.run_identity import is_allowed
 from outlast.state.stateful_objects import StatefulObjects
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.run_identity import is_allowed
 from outlast.utils.batch_multiplier import batch_multiplier
-from outlast.utils.cpu_cores import standalone_thread_count
-from outlast.utils.gpus import pin_nccl_algorithm
-from outlast.utils.log import logger
-from outlast.utils.memory import retain_freed_memory
-from outlast.utils.rank_env import RankEnv
-from outlast.utils.startup_notices import StartupNotice
+from outlast.utils.host.cpu_cores import standalone_thread_count
+from outlast.utils.host.gpus import pin_nccl_algorithm
+from outlast.utils.host.memory import retain_freed_memory
+from outlast.utils.messages.log import logger
+from outlast.utils.messages.startup_notices import StartupNotice
+from outlast.utils.processes.rank_env import RankEnv
 
 RUN_CLASS = ContextVar[type[Run]]("run_class", default=Run)
 """The class that `run` returns. `IntegrationRun.open` sets it; an argument would be part of the public signature."""

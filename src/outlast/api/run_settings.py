@@ -1,14 +1,17 @@
-"""The settings of one call of `outlast.run`, which `config.precedence` decides from its arguments and the launch."""
+"""The settings of one call of `outlast.run`.
+
+`config.sources.precedence` decides them from the call's arguments and the launch.
+"""
 
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from outlast.config.conflicts import conflict_warnings
-from outlast.config.launch_context import LaunchContext
-from outlast.config.precedence import Decision, Origin
+from outlast.config.context.launch_context import LaunchContext
 from outlast.config.settings import DEFAULT_CHECKPOINT_INTERVAL, Settings, with_values
+from outlast.config.sources.conflicts import conflict_warnings
+from outlast.config.sources.precedence import Decision, Origin
 from outlast.config.store_urls import check_store, is_same_location
 from outlast.errors import ConfigError
 

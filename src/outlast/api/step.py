@@ -12,8 +12,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from outlast.api.microbatch_loss import MicrobatchLoss, Scaling
-from outlast.api.workload import CustomLoop
+from outlast.api.microbatches.microbatch_loss import MicrobatchLoss, Scaling
+from outlast.api.state.workload import CustomLoop
 from outlast.data.batch_contents import hash_batch
 from outlast.errors import UserError
 from outlast.events.phase_clock import timed_as

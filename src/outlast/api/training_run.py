@@ -15,29 +15,34 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from outlast.api import accelerate_loops
-from outlast.api.built_in_objects import BuiltInObjects
-from outlast.api.collectives import warn_at_start, warn_of_difference
-from outlast.api.communication_hooks import describe_hook, registered_hooks
-from outlast.api.data_check import DataCheck
-from outlast.api.diagnostics import hint_for, rejecting_compiled_autograd, rejecting_cuda_graphs, warning_if_concurrent
-from outlast.api.epochs import Epoch, EpochLoop
-from outlast.api.items import ItemMapper
-from outlast.api.microbatch_runner import Check, MicrobatchRunner
-from outlast.api.rank_agreement import (
+from outlast.api.adapters import accelerate_loops
+from outlast.api.adapters.wandb_runs import follow_leader
+from outlast.api.checks.collectives import warn_at_start, warn_of_difference
+from outlast.api.checks.communication_hooks import describe_hook, registered_hooks
+from outlast.api.checks.diagnostics import (
+    hint_for,
+    rejecting_compiled_autograd,
+    rejecting_cuda_graphs,
+    warning_if_concurrent,
+)
+from outlast.api.checks.rank_agreement import (
     describe_split_data,
     device_of,
 )
-from outlast.api.seed_sections import EVALUATION
-from outlast.api.sized_iterator import SizedIterator
+from outlast.api.epochs import Epoch, EpochLoop
+from outlast.api.microbatches.microbatch_runner import Check, MicrobatchRunner
+from outlast.api.resume.data_check import DataCheck
+from outlast.api.state.built_in_objects import BuiltInObjects
+from outlast.api.state.variables import ScriptVariables
+from outlast.api.state.workload import CustomLoop
 from outlast.api.step import Evaluation, Step
-from outlast.api.step_driver import StepDriver
-from outlast.api.step_sequence import StepSequence
-from outlast.api.variables import ScriptVariables
-from outlast.api.wandb_runs import follow_leader
-from outlast.api.workload import CustomLoop
+from outlast.api.steps.items import ItemMapper
+from outlast.api.steps.seed_sections import EVALUATION
+from outlast.api.steps.sized_iterator import SizedIterator
+from outlast.api.steps.step_driver import StepDriver
+from outlast.api.steps.step_sequence import StepSequence
 from outlast.config import Settings
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.data.indexed_loader import Batches
 from outlast.data.read_check import UnrepeatableRead
 from outlast.errors import (
@@ -55,14 +60,14 @@ from outlast.gradients.norms import norm_by_rows
 from outlast.lifecycle.outcome import Ended, Outcome, outcome_of
 from outlast.parallel.determinism import ALL_KERNELS_ALLOWED, nondeterminism_message
 from outlast.parallel.devices import shared_gpu_warning, use_script_device
+from outlast.run_dir import checkpoint_files
 from outlast.state.front_end import CUSTOM_LOOP, FrontEnd
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.script_sources import report_sources
+from outlast.store.script_sources import report_sources
 from outlast.utils.batch_multiplier import batch_multiplier, batch_size_notices
-from outlast.utils.credentials import lacks_secret
+from outlast.utils.messages.credentials import lacks_secret
 from outlast.utils.patching import assigned
-from outlast.utils.rank_env import UNDER_TORCHRUN, RankEnv, SchedulerTask
-from outlast.utils.signals import install_graceful_stop, program_handlers
+from outlast.utils.processes.rank_env import UNDER_TORCHRUN, RankEnv, SchedulerTask
+from outlast.utils.processes.signals import install_graceful_stop, program_handlers
 
 MAX_EVALUATION_MICROBATCHES = 10_000_000
 """Maximum microbatches of one evaluation, which keeps 16 bytes for each."""
@@ -336,7 +341,7 @@ class Run:
 
     def _lock_run_dir(self, config: Settings) -> None:
         """Register this process as a user of the run directory until the run is left."""
-        from outlast.state.storage.run_lock import RunLock, lock_holder_for  # the launcher's ranks need none
+        from outlast.run_dir.run_lock import RunLock, lock_holder_for  # the launcher's ranks need none
 
         copy = None if launch_context.is_launched else SchedulerTask.from_env()
         lock = RunLock(self._engine.run_dir, replace(lock_holder_for(config, copy), script=True))

@@ -1,6 +1,8 @@
 """`outlast audit`: verifies a run's guarantees from its event log.
 
 `audit(events)` and `compare(a, b)` are pure functions; `audit_command` is their command line. Does not import torch.
+
+Start reading at `verdict.py`.
 """
 
 from outlast.audit.incidents import Incident

@@ -23,7 +23,7 @@ from outlast.audit.records import (
 )
 from outlast.audit.run_model import Incarnation, RecordedRun
 from outlast.events import to_ranges
-from outlast.state.storage.run_identity import MIXED_HARDWARE, display_name, ignored_entries
+from outlast.run_dir.run_identity import MIXED_HARDWARE, display_name, ignored_entries
 
 Invariant = Literal["events", "config", "steps", "units", "samples", "weights", "bits", "digests"]
 

@@ -16,9 +16,9 @@ from outlast.audit.verdict import Audit, Comparison, audit_run, compare
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, UserError
 from outlast.events import known_steps
 from outlast.events.skipped_updates import are_most_skipped, describe_skipped
-from outlast.utils.cli_args import Parser
-from outlast.utils.formatting import pluralize, to_jsonable
-from outlast.utils.plain_text import single_line
+from outlast.utils.messages.cli_args import Parser
+from outlast.utils.messages.formatting import pluralize, to_jsonable
+from outlast.utils.messages.plain_text import single_line
 
 MAX_SHOWN = 20
 """The maximum number of findings that are listed. The reported count includes all of them."""

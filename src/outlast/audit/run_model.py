@@ -32,7 +32,7 @@ from outlast.audit.records import (
 from outlast.config.skipped_batches import SkippedBatches
 from outlast.errors import ConfigError
 from outlast.events import is_silent
-from outlast.state.storage.run_identity import NUMERICS_KEY, SEMI_SYNC_METHOD, numerics_version
+from outlast.run_dir.run_identity import NUMERICS_KEY, SEMI_SYNC_METHOD, numerics_version
 
 
 class Incarnation(RecordLog):

@@ -30,7 +30,7 @@ from outlast.audit.semisync_history import RoundHistory, round_history
 from outlast.audit.suspects import find_suspect_steps
 from outlast.events.launch_ends import Attempt, LaunchEnd, deciding_end, last_failure
 from outlast.events.suspect_steps import SuspectSteps
-from outlast.state.storage.run_identity import (
+from outlast.run_dir.run_identity import (
     DATASET_ENTRIES,
     NUMERICS_KEY,
     ROUNDED_BATCHES,

@@ -1,4 +1,6 @@
-"""The settings of a run: their definition in `settings.py`, parsing and validation. Imports no torch.
+"""The settings of a run: their definition and validation. Imports no torch.
+
+Start reading at `settings.py`. `sources/` reads and ranks their values, and `context/` carries the result into a rank.
 
 `__all__` also lists names that `aliases.txt` redirects on demand: the built-in trainer's `Config` and its sections, and
 the functions that read a command line.

@@ -3,7 +3,7 @@
 import re
 from dataclasses import dataclass
 
-from outlast.utils.credentials import redact_arguments
+from outlast.utils.messages.credentials import redact_arguments
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 from outlast.config.fault_tolerance import FaultToleranceSettings
 from outlast.errors import ConfigError
-from outlast.utils.bounded_json import read_user_text
+from outlast.utils.files.bounded_json import read_user_text
 
 
 def lighthouse_address(f: FaultToleranceSettings) -> str:

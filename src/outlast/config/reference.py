@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from outlast.config.field_metadata import union_members
-from outlast.config.script_settings import IGNORED_SETTINGS
+from outlast.config.sources.script_settings import IGNORED_SETTINGS
 from outlast.config.toml_writer import field_descriptions, toml_value
 from outlast.trainer.config.sections import Config
 

@@ -1,7 +1,7 @@
 """The settings that the engine and the launcher read, whichever program trains. Imports no torch.
 
-A setting whose default depends on the program is None until it is given. `config.precedence` decides between the values
-that a setting is given. The built-in trainer's `Config` extends these settings.
+A setting whose default depends on the program is None until it is given. `config.sources.precedence` decides between
+the values that a setting is given. The built-in trainer's `Config` extends these settings.
 """
 
 import dataclasses

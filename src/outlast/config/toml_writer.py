@@ -9,7 +9,7 @@ import typing
 from typing import Any
 
 from outlast.config.settings import Settings
-from outlast.utils.credentials import is_secret
+from outlast.utils.messages.credentials import is_secret
 
 
 def to_toml(c: Settings, meanings: bool = False, omits_secrets: bool = False) -> str:

@@ -1,1 +1,4 @@
-"""Users' loaders and streams."""
+"""The batches of a user's loader or stream by their number, so that any group can read any of them.
+
+Start reading at `batch_source.py`. `indexed_loader.py` covers map-style data, and `streams/` all other data.
+"""

@@ -21,7 +21,7 @@ from outlast.errors import DataError, exit_on_user_error
 from outlast.gradients.numerics.rng import derive_seed
 from outlast.parallel import Ranks
 from outlast.state.tracking.objects import Wrapper
-from outlast.utils.log import logger
+from outlast.utils.messages.log import logger
 
 if TYPE_CHECKING:
     from outlast.data.loader_workers import PrefetchPool

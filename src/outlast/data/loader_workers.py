@@ -24,9 +24,9 @@ from outlast.data.batch_loading import CPU, BatchRequest, pin_batch
 from outlast.data.batch_source import ExpectedReads
 from outlast.errors import DataError
 from outlast.utils.background import run_into_future
-from outlast.utils.forking import without_fork_warning
-from outlast.utils.parent_death import die_with_parent
-from outlast.utils.signals import block_stop_signals, shield_loader_workers
+from outlast.utils.processes.forking import without_fork_warning
+from outlast.utils.processes.parent_death import die_with_parent
+from outlast.utils.processes.signals import block_stop_signals, shield_loader_workers
 
 CLOSE_TIMEOUT_S = 5.0
 """Seconds that a data loader worker gets to finish its current batch before it is killed."""

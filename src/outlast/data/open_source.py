@@ -15,7 +15,7 @@ from outlast.data.prepared_loader import PreparedLoader
 from outlast.data.streams import is_hf_stream
 from outlast.errors import DataError
 from outlast.parallel import Ranks
-from outlast.state.storage.checkpoint_files import checkpoint_steps, read_metadata
+from outlast.run_dir.checkpoint_files import checkpoint_steps, read_metadata
 from outlast.utils.background import run_briefly
 
 
@@ -72,7 +72,7 @@ def stored_metadata(run_dir: str | Path, store: str = "", is_newest: bool = Fals
     """
     metadata = next(filter(None, (read_metadata(run_dir, step) for step in checkpoint_steps(run_dir))), None)
     if store and (is_newest or not metadata):
-        from outlast.state.storage.checkpoint_store import CheckpointStore  # only a run with a store loads its code
+        from outlast.store.checkpoint_store import CheckpointStore  # only a run with a store loads its code
 
         stored = run_briefly(lambda: CheckpointStore(store).steps()) or {}  # the run reports an unusable store
         metadata = max(filter(None, (metadata, *stored.values())), key=lambda each: each["step"], default=None)

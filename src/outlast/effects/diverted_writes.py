@@ -22,7 +22,7 @@ from typing import IO, Any
 import safetensors.torch
 import torch
 
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.errors import UserError
 from outlast.utils.patching import assigned, replaced
 

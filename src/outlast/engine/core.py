@@ -27,7 +27,7 @@ import torch
 from torch import Tensor
 
 from outlast.config import Settings
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.data.streams.replay_progress import announcing_replays
 from outlast.engine.interfaces import Coordinator, SyncStrategy
 from outlast.engine.microbatch_events import MicrobatchEvents
@@ -40,7 +40,7 @@ from outlast.engine.workload import TrainState, Workload
 from outlast.errors import UserError
 from outlast.events import EventLog, seconds_since
 from outlast.events.phase_clock import timed_steps
-from outlast.gradients.accumulator import Exchange, Totals
+from outlast.gradients.exact.accumulator import Exchange, Totals
 from outlast.gradients.numerics.host_description import describe_gpu, describe_platform
 from outlast.lifecycle.commit_id import CommitId
 from outlast.lifecycle.effects import drive
@@ -49,16 +49,16 @@ from outlast.lifecycle.last_checkpoint import LastCheckpoint
 from outlast.parallel import Ranks
 from outlast.parallel.determinism import ALL_KERNELS_ALLOWED, watch_warnings
 from outlast.parallel.devices import warn_if_gpu_is_unseen
+from outlast.run_dir import checkpoint_files
+from outlast.run_dir.program_record import record_program
 from outlast.state.checkpoint.manager import CheckpointManager, StateSnapshot
 from outlast.state.checkpoint.numerics_version import ARITHMETIC
 from outlast.state.checkpoint.resume import ResumeRequest
 from outlast.state.checkpoint.schedule import passes_multiple
 from outlast.state.checkpoint.state_dict import SavedCheckpoint, StoredState
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.program_record import record_program
-from outlast.utils.log import logger, split_label
-from outlast.utils.startup_notices import StartupNotice
-from outlast.utils.stop_token import StopToken
+from outlast.utils.messages.log import logger, split_label
+from outlast.utils.messages.startup_notices import StartupNotice
+from outlast.utils.processes.stop_token import StopToken
 from outlast.utils.tested_versions import warn_if_untested
 
 
@@ -207,7 +207,7 @@ class Engine:
             self.log(StartupNotice("mixed_hardware", message))
         self.shares.on_start()
         if launch_context.plan.outputs:
-            from outlast.state.outputs.hooks import note_start, on_start  # only a run with a store loads its code
+            from outlast.outputs.hooks import note_start, on_start  # only a run with a store loads its code
 
             note_start(self.config, self.ranks.rank, self.step)
             self.ranks.wait_first(lambda: on_start(self.config, self.step, lambda: self.stop.requested))
@@ -451,7 +451,7 @@ class Engine:
     def _note_leader(self) -> None:
         """Tell the launcher whether this host's outputs take precedence over those of other hosts."""
         if launch_context.plan.outputs:
-            from outlast.state.outputs.hooks import on_commit
+            from outlast.outputs.hooks import on_commit
 
             group = self.config.fault_tolerance.replica_id
             rank = self.ranks.rank

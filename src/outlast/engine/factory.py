@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 
 from torch import Tensor, nn
 
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.effects.buffers.recorder import running_statistics
 from outlast.engine.core import Engine
 from outlast.engine.interfaces import Coordinator, SyncStrategy

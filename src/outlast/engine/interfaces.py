@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from torch import Tensor
 
 from outlast.engine.step_plan import StepPlan
-from outlast.gradients.accumulator import Exchange, Totals
+from outlast.gradients.exact.accumulator import Exchange, Totals
 
 if TYPE_CHECKING:
     from outlast.replication.protocol.leases import LeaseTable

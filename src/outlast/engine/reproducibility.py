@@ -10,7 +10,7 @@ from outlast.gradients.numerics.host_description import gpu_differences
 from outlast.gradients.numerics.rounding import OTHER_ROUNDING, VARYING_ROUNDING, likely_kernels
 from outlast.parallel import Ranks
 from outlast.parallel.determinism import nondeterministic_operation
-from outlast.utils.startup_notices import StartupNotice
+from outlast.utils.messages.startup_notices import StartupNotice
 
 
 class Reproducibility:

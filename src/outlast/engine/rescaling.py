@@ -7,7 +7,7 @@ from outlast.engine.core import Engine
 from outlast.engine.step_plan import StepPlan
 from outlast.engine.tasks import Task
 from outlast.errors import UserError
-from outlast.gradients.accumulator import Totals
+from outlast.gradients.exact.accumulator import Totals
 from outlast.gradients.numerics.fixed_point_ranges import OutOfRangeError
 
 T = TypeVar("T")

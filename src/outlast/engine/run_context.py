@@ -9,7 +9,7 @@ from outlast.engine.reproducibility import Reproducibility
 from outlast.engine.workload import Workload
 from outlast.events import EventLog
 from outlast.parallel import Ranks
-from outlast.utils.stop_token import StopToken
+from outlast.utils.processes.stop_token import StopToken
 
 
 class RunContext(Protocol):

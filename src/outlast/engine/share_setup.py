@@ -1,18 +1,18 @@
-"""Chooses, stores and reports the shares of a run with float accumulation; see `outlast.gradients.shares`."""
+"""Chooses, stores and reports the shares of a run with float accumulation; see `outlast.gradients.float.shares`."""
 
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from outlast.config import Settings
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.engine.workload import Workload
 from outlast.errors import ConfigError
 from outlast.events import EventLog, kinds
+from outlast.gradients.float.shares import Shares, divide
 from outlast.gradients.interface import Accumulator
-from outlast.gradients.shares import Shares, divide
 from outlast.parallel import Ranks
 from outlast.utils.batch_multiplier import data_parallel
-from outlast.utils.startup_notices import StartupNotice
+from outlast.utils.messages.startup_notices import StartupNotice
 
 
 class ShareSetup:

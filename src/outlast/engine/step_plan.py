@@ -18,7 +18,7 @@ from typing import Any
 from torch import Tensor
 
 from outlast.engine.tasks import Task
-from outlast.gradients.accumulator import Totals
+from outlast.gradients.exact.accumulator import Totals
 from outlast.gradients.numerics.rounding import Summary
 
 

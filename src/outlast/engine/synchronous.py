@@ -7,7 +7,7 @@ from outlast.engine.interfaces import SyncStrategy
 from outlast.engine.rescaling import accumulate_locally
 from outlast.engine.step_plan import StepAbandoned, StepPlan
 from outlast.engine.tasks import Task
-from outlast.gradients.accumulator import Exchange, Totals
+from outlast.gradients.exact.accumulator import Exchange, Totals
 
 
 class Synchronous(SyncStrategy):

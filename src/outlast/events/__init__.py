@@ -21,8 +21,9 @@ from typing import IO, Any, Literal
 from outlast.errors import StorageError, UnsavedError
 from outlast.events.rollback_log import last_rollback_time
 from outlast.events.typed_emit import typed_emit
-from outlast.utils import bounded_json, credentials
-from outlast.utils.log import STDERR, logger
+from outlast.utils.files import bounded_json
+from outlast.utils.messages import credentials
+from outlast.utils.messages.log import STDERR, logger
 
 VERSION = 1
 HASH_BITS = 48

@@ -58,7 +58,7 @@ def timed_as(phase: Phase) -> Iterator[None]:
 def discard_exchange_time() -> None:
     """Forget how long the current step has waited for peers so far, because the groups have changed or failed.
 
-    `launch/lost_time.py` accounts for that time.
+    `launch/console/lost_time.py` accounts for that time.
     """
     _clock.switch(_clock.phase)
     _clock.seconds.pop("exchanging", None)

@@ -1,7 +1,7 @@
 """The total of the optimizer updates that a run has skipped, as for a non-finite gradient."""
 
 from outlast.events import kinds
-from outlast.utils.formatting import pluralize
+from outlast.utils.messages.formatting import pluralize
 
 
 class SkippedUpdates:

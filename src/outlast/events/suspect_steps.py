@@ -12,7 +12,7 @@ from typing import Any
 
 from outlast.events import kinds
 from outlast.events.rollback_log import accused_host
-from outlast.utils.plain_text import single_line
+from outlast.utils.messages.plain_text import single_line
 
 ANY_HOST = "*"
 """Stands for the hosts of steps that were trained without peers, or by a version that didn't record them."""

@@ -18,18 +18,18 @@ from torch.distributed.tensor import DTensor
 from outlast.engine.tasks import Task
 from outlast.events import HASH_BITS
 from outlast.gradients import side_values
-from outlast.gradients.exchange import Exchange, LocalExchange
+from outlast.gradients.exchange.interface import Exchange, LocalExchange
+from outlast.gradients.exchange.microbatch_stats import ABSENT, BAD, DATA, DENSE, LENGTH, SPARSE, TOKENS, StepCounters
+from outlast.gradients.exchange.overlap import Background
+from outlast.gradients.exchange.reduction import Reduction
+from outlast.gradients.float.shares import Shares, Transfer
 from outlast.gradients.gradient_hooks import GradientSummary
-from outlast.gradients.microbatch_stats import ABSENT, BAD, DATA, DENSE, LENGTH, SPARSE, TOKENS, StepCounters
 from outlast.gradients.numerics.fixed_point_ranges import Exponents
 from outlast.gradients.numerics.flat_gradients import gradient_of, scale_, sparse_indices, view_like
 from outlast.gradients.numerics.microbatch_check import combine_hashes, gradient_hash, tensor_hash
 from outlast.gradients.numerics.microbatch_summary import gradient_sums, num_compilations, observing_precision
 from outlast.gradients.numerics.rounding import NUM_SUMS, Summary
 from outlast.gradients.numerics.tensor_hash import digest_input
-from outlast.gradients.overlap import Background
-from outlast.gradients.reduction import Reduction
-from outlast.gradients.shares import Shares, Transfer
 from outlast.gradients.watcher import Expected, GradientWatcher
 from outlast.parallel import Ranks
 from outlast.parallel.shards import local

@@ -8,11 +8,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from outlast.gradients.counter_exchange import Words
+from outlast.gradients.exchange.counter_exchange import Words
+from outlast.gradients.exchange.microbatch_stats import COUNT, TOKENS
+from outlast.gradients.exchange.overlap import Background
+from outlast.gradients.exchange.reduction import Reduction
 from outlast.gradients.gradient_hooks import GradientHooks
-from outlast.gradients.microbatch_stats import COUNT, TOKENS
-from outlast.gradients.overlap import Background
-from outlast.gradients.reduction import Reduction
 from outlast.parallel import Ranks
 
 

@@ -1,6 +1,10 @@
-"""Fault tolerance for Hugging Face trainers: `survive(trainer).train()`. No other package of outlast imports it."""
+"""Fault tolerance for Hugging Face trainers: `survive(trainer).train()`. No other package of outlast imports it.
 
-from outlast.utils.os_support import require_posix
+Start reading at `trainer.py`, and then `session.py`. `step/` computes a step's microbatches, `batches/` reads them, and
+`subclasses/` supports the trainers of other libraries.
+"""
+
+from outlast.utils.host.os_support import require_posix
 
 require_posix("outlast.hf")
 

@@ -5,8 +5,8 @@ from typing import Any
 
 from transformers import PretrainedConfig, PreTrainedModel, Trainer, TrainerControl, TrainerState, TrainingArguments
 
-from outlast.api.integrations.subclasses import is_tracked_attribute
-from outlast.hf.trl import generates_completions
+from outlast.frameworks.subclasses import is_tracked_attribute
+from outlast.hf.subclasses.trl import generates_completions
 from outlast.state.earlier_attributes import EarlierFormat
 from outlast.state.object_keys import unique_labels
 from outlast.state.tracking.tracker import StateTracker

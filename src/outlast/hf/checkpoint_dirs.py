@@ -13,10 +13,10 @@ from transformers.trainer import TRAINER_STATE_NAME
 
 from outlast.errors import UnsavedError, exit_for_error
 from outlast.hf.state import BestWeights, LogHistory
+from outlast.outputs import trainer_checkpoints
+from outlast.outputs.selection import INCOMPLETE_PREFIX
 from outlast.parallel import Ranks
-from outlast.state.outputs import trainer_checkpoints
-from outlast.state.outputs.selection import INCOMPLETE_PREFIX
-from outlast.utils.log import logger
+from outlast.utils.messages.log import logger
 from outlast.utils.patching import assigned
 
 

@@ -8,13 +8,13 @@ from typing import Any
 import xxhash
 from transformers import TrainerCallback
 
-from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.step import Step
-from outlast.config import remedies
+from outlast.config.context import remedies
 from outlast.errors import DataError
+from outlast.frameworks.interface import IntegrationRun
 from outlast.gradients.numerics.rng import RngState, seed_all
 from outlast.hf.attributes import TrainerAttributes
-from outlast.hf.data import Leftover, StepLoader, batch_digest
+from outlast.hf.batches.step_loader import Leftover, StepLoader, batch_digest
 
 
 class EpochPosition:

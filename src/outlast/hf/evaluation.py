@@ -12,11 +12,11 @@ from transformers import Trainer
 from transformers.trainer_pt_utils import find_batch_size
 from transformers.trainer_utils import has_length
 
-from outlast.api.evaluation.divider import ComputedBatch, EvaluationDivider, PendingBatch
-from outlast.api.evaluation.workload import EvaluationWork
 from outlast.data.prepared_loader import PreparedLoader
 from outlast.effects.record import Call, EffectRecord, Output, outputs_in
-from outlast.hf.trl_items import add_evaluation_logs, recording_evaluation_logs
+from outlast.frameworks.evaluation.divider import ComputedBatch, EvaluationDivider, PendingBatch
+from outlast.frameworks.evaluation.workload import EvaluationWork
+from outlast.hf.subclasses.trl_items import add_evaluation_logs, recording_evaluation_logs
 from outlast.utils.patching import assigned, replaced
 
 

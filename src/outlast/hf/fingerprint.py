@@ -11,8 +11,8 @@ from torch.utils.data import Subset, TensorDataset
 from transformers import TrainingArguments
 from transformers.trainer_utils import has_length
 
-from outlast.api.integrations.subclasses import user_attributes
-from outlast.hf.data import StepLoader
+from outlast.frameworks.subclasses import user_attributes
+from outlast.hf.batches.step_loader import StepLoader
 from outlast.state.fingerprint.dataset import digest_datasets
 from outlast.state.fingerprint.defaults import SettingsOf
 from outlast.state.fingerprint.entries import FingerprintEntries

@@ -16,7 +16,7 @@ from torch import Tensor
 from transformers import ProgressCallback, Trainer
 from transformers.trainer_utils import get_last_checkpoint
 
-from outlast.api.integrations.rejection import check_version
+from outlast.frameworks.rejection import check_version
 from outlast.hf.session import Session
 from outlast.hf.sharding import FsdpSharding, accelerate_states
 from outlast.utils.default_env import default_env_vars

@@ -3,8 +3,8 @@
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.step import Step
+from outlast.frameworks.interface import IntegrationRun
 from outlast.hf.checkpoint_dirs import CheckpointDirs
 
 

@@ -5,10 +5,10 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from outlast.api.integrations.callback_setup import RECORDS, SetupHook
-from outlast.api.integrations.interface import IntegrationRun
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.effects.start_hook import undone_by
+from outlast.frameworks.callback_setup import RECORDS, SetupHook
+from outlast.frameworks.interface import IntegrationRun
 from outlast.gradients.numerics.rng import RngState
 from outlast.state.tracking.objects import holds_resource
 from outlast.state.tracking.snapshot import Change

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
-from outlast.api.integrations.interface import IntegrationRun
 from outlast.errors import UserError
+from outlast.frameworks.interface import IntegrationRun
 from outlast.utils.patching import assigned, replaced
 
 

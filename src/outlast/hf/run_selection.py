@@ -5,17 +5,18 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
-from outlast.api.integrations.interface import IntegrationRun
-from outlast.api.integrations.reopening import may_reopen
-from outlast.api.integrations.resume_check import Experiment, skip_finished_runs
-from outlast.config.launch_context import training_location
-from outlast.config.precedence import Candidate, Origin
-from outlast.config.training_context import TrainingContext
-from outlast.hf import gradient_access, trl
-from outlast.hf.data import StepLoader
+from outlast.config.context.launch_context import training_location
+from outlast.config.context.training_context import TrainingContext
+from outlast.config.sources.precedence import Candidate, Origin
+from outlast.frameworks.interface import IntegrationRun
+from outlast.frameworks.reopening import may_reopen
+from outlast.frameworks.resume_check import Experiment, skip_finished_runs
+from outlast.hf.batches.step_loader import StepLoader
 from outlast.hf.starting_point import StartingPoint
+from outlast.hf.step import gradient_access
+from outlast.hf.subclasses import trl
 from outlast.parallel import Ranks
-from outlast.state.storage.run_identity import INITIAL_STATE
+from outlast.run_dir.run_identity import INITIAL_STATE
 
 
 class RunSelector:

@@ -8,30 +8,31 @@ from typing import Any
 
 import torch
 
-from outlast.api.integrations.interface import IntegrationRun, is_extra
-from outlast.api.rank_agreement import broadcast_weights
+from outlast.api.checks.rank_agreement import broadcast_weights
 from outlast.api.step import Step, StepChecked
-from outlast.config.training_context import TrainingContext
+from outlast.config.context.training_context import TrainingContext
 from outlast.data.streams.counters import recording_counters
 from outlast.effects.start_hook import undone_by
 from outlast.errors import ConfigError
-from outlast.hf import fused_backward, trl
-from outlast.hf.accelerator_hooks import AcceleratorHooks
+from outlast.frameworks.interface import IntegrationRun, is_extra
+from outlast.hf.batches.step_loader import StepLoader
+from outlast.hf.batches.trainer_data import TrainerData
 from outlast.hf.checkpoint_dirs import CheckpointDirs
-from outlast.hf.data import StepLoader
 from outlast.hf.leader import LeaderRole
 from outlast.hf.leader_setup import LeaderSetup
 from outlast.hf.main_metrics import MainMetrics
-from outlast.hf.microbatch_computer import MicrobatchComputer
-from outlast.hf.microbatches import MicrobatchRunner
 from outlast.hf.run_selection import RunSelector
 from outlast.hf.starting_point import StartingPoint
-from outlast.hf.substeps import SubstepHooks
-from outlast.hf.trainer_data import TrainerData
+from outlast.hf.step import fused_backward
+from outlast.hf.step.accelerator_hooks import AcceleratorHooks
+from outlast.hf.step.microbatch_computer import MicrobatchComputer
+from outlast.hf.step.microbatches import MicrobatchRunner
+from outlast.hf.step.substeps import SubstepHooks
+from outlast.hf.subclasses import trl
 from outlast.hf.training_state import TrainingState
 from outlast.parallel import Ranks
 from outlast.utils.patching import assigned, replaced
-from outlast.utils.rank_env import RankEnv
+from outlast.utils.processes.rank_env import RankEnv
 
 
 class Session:

@@ -3,13 +3,13 @@
 from pathlib import Path
 from typing import Any
 
-from outlast.api.integrations.reopening import read_ending
-from outlast.api.integrations.starting_checkpoint import starting_checkpoint
-from outlast.api.integrations.starting_point import first_values, run_dir_in
-from outlast.config.training_context import TrainingContext
+from outlast.config.context.training_context import TrainingContext
 from outlast.data.open_source import stored_metadata
 from outlast.errors import ConfigError
-from outlast.state.storage.startup_files import ABANDONED_STEPS, read_startup_files
+from outlast.frameworks.reopening import read_ending
+from outlast.frameworks.starting_checkpoint import starting_checkpoint
+from outlast.frameworks.starting_point import first_values, run_dir_in
+from outlast.store.startup_files import ABANDONED_STEPS, read_startup_files
 
 
 def choose_run_dir(output_dir: str, requested: str | None, last: str | None, num_runs: int) -> Path:

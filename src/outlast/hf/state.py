@@ -11,10 +11,10 @@ from torch import Tensor, nn
 from transformers.trainer_callback import ExportableState, TrainerControl
 from transformers.trainer_utils import speed_metrics
 
-from outlast.api.integrations.relocation import WORKING_DIR, relocate, replace_dirs, working_dir
 from outlast.effects.buffers.recorder import running_statistics
-from outlast.hf.totals import TrainerTotals
-from outlast.hf.trl import TrlMetrics
+from outlast.frameworks.relocation import WORKING_DIR, relocate, replace_dirs, working_dir
+from outlast.hf.step.totals import TrainerTotals
+from outlast.hf.subclasses.trl import TrlMetrics
 from outlast.state.object_keys import unique_labels
 from outlast.state.stateful_objects import SummarizedState
 

@@ -19,23 +19,25 @@ import torch
 from torch import nn
 from transformers import Trainer
 
-from outlast.api.integrations.mixins import mix_in, remove_mixin
-from outlast.api.integrations.rejection import reject_unsupported
-from outlast.api.integrations.run_options import with_current_names
-from outlast.api.integrations.starting_point import run_dir_in
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.errors import ConfigError, UserError, exit_for_error, exit_on_user_error
 from outlast.events.phase_clock import timed_as
-from outlast.hf import embedding_trainers, evaluation, fused_backward, trl
-from outlast.hf.ddp_loader import grouping_by_length
+from outlast.frameworks.mixins import mix_in, remove_mixin
+from outlast.frameworks.rejection import reject_unsupported
+from outlast.frameworks.run_options import with_current_names
+from outlast.frameworks.starting_point import run_dir_in
+from outlast.hf import evaluation
+from outlast.hf.batches.ddp_loader import grouping_by_length
 from outlast.hf.internals import TrainerOverrides, check_private_api, last_checkpoint
-from outlast.hf.microbatches import Placeholder
 from outlast.hf.session import Session
 from outlast.hf.sharding import FsdpSharding
 from outlast.hf.starting_point import StartingPoint, choose_run_dir
+from outlast.hf.step import fused_backward
+from outlast.hf.step.microbatches import Placeholder
+from outlast.hf.subclasses import embedding_trainers, trl
 from outlast.parallel.shards import reshard
 from outlast.utils.batch_multiplier import batch_multiplier
-from outlast.utils.rank_env import RankEnv
+from outlast.utils.processes.rank_env import RankEnv
 
 T = TypeVar("T", bound=Trainer)
 

@@ -8,14 +8,15 @@ from typing import Any
 import transformers.trainer
 
 from outlast.errors import ConfigError
-from outlast.hf import fingerprint, trl
+from outlast.hf import fingerprint
 from outlast.hf.attributes import TrainerAttributes
-from outlast.hf.data import StepLoader
+from outlast.hf.batches.step_loader import StepLoader
+from outlast.hf.batches.trainer_data import TrainerData
 from outlast.hf.epochs import EpochHooks
 from outlast.hf.state import BestWeights, LogHistory, TrainerCounters
-from outlast.hf.totals import TrainerTotals
-from outlast.hf.trainer_data import TrainerData
-from outlast.hf.trl_buffer import GenerationBuffer
+from outlast.hf.step.totals import TrainerTotals
+from outlast.hf.subclasses import trl
+from outlast.hf.subclasses.trl_buffer import GenerationBuffer
 from outlast.parallel.shards import reshard
 from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.utils.patching import replaced

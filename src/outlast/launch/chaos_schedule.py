@@ -36,7 +36,7 @@ from dataclasses import dataclass, replace
 from typing import Literal, NoReturn
 
 from outlast.errors import ConfigError
-from outlast.launch.restart_policy import free_numbers
+from outlast.launch.replicas.restart_policy import free_numbers
 
 LIGHTHOUSE = "lighthouse"
 

@@ -9,16 +9,16 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, cast
 
-from outlast.config.launch_context import training_location, training_suffix
+from outlast.config.context.launch_context import training_location, training_suffix
 from outlast.events import EventLog, EventTail, kinds
 from outlast.events.checks import DamageReporter, EventChecker
 from outlast.events.typed_emit import UncheckedKind, typed_emit
-from outlast.launch.console import Progress, Screen
-from outlast.launch.launch_log import LAUNCHER, LaunchLog
-from outlast.launch.store_reports import new_launch_name
-from outlast.utils.credentials import redact_output
-from outlast.utils.plain_text import escape_controls
-from outlast.utils.signals import handle_stop_signals, in_main_thread
+from outlast.launch.console.screen import Progress, Screen
+from outlast.launch.store.launch_log import LAUNCHER, LaunchLog
+from outlast.launch.store.store_reports import new_launch_name
+from outlast.utils.messages.credentials import redact_output
+from outlast.utils.messages.plain_text import escape_controls
+from outlast.utils.processes.signals import handle_stop_signals, in_main_thread
 
 READ_INTERVAL_S = 0.1
 """Interval between reads of the event files."""

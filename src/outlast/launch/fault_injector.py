@@ -8,9 +8,9 @@ from outlast.errors import ConfigError
 from outlast.launch import chaos_schedule
 from outlast.launch.control import ControlServer
 from outlast.launch.event_loop import EventLoop
-from outlast.launch.lighthouse_monitor import LighthouseMonitor
-from outlast.launch.replica_pool import ReplicaPool
-from outlast.launch.replica_process import ReplicaGroup
+from outlast.launch.helpers.lighthouse_monitor import LighthouseMonitor
+from outlast.launch.replicas.replica_pool import ReplicaPool
+from outlast.launch.replicas.replica_process import ReplicaGroup
 
 _SIGNALS = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP, "continue": signal.SIGCONT}
 

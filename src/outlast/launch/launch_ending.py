@@ -5,26 +5,26 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from outlast.config.launch_context import training_location
-from outlast.config.placement import Local, RayCluster
+from outlast.config.context.launch_context import training_location
+from outlast.config.context.placement import Local, RayCluster
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_HALTED, EXIT_OK, EXIT_STOPPED
-from outlast.launch import restart_policy
 from outlast.launch.event_loop import EventLoop
-from outlast.launch.exit_notifier import ExitNotifier
-from outlast.launch.outputs import OutputCopier
-from outlast.launch.replica_pool import ReplicaPool
-from outlast.launch.replica_process import ReplicaGroup
+from outlast.launch.replicas import restart_policy
+from outlast.launch.replicas.exit_notifier import ExitNotifier
+from outlast.launch.replicas.replica_pool import ReplicaPool
+from outlast.launch.replicas.replica_process import ReplicaGroup
 from outlast.launch.run_directory import script_outcome
 from outlast.launch.stop_handler import ANSWER_TIMEOUT_S, StopHandler
+from outlast.launch.store.outputs import OutputCopier
 from outlast.lifecycle import effects
 from outlast.lifecycle.commit_id import NO_COMMIT
 from outlast.lifecycle.effects import drive
 from outlast.lifecycle.ending import EndedLaunch, EndMarker, LastTraining, LaunchResult, end_launch
-from outlast.state.outputs.index import describe_lost
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.checkpoint_store import CheckpointStore
+from outlast.outputs.index import describe_lost
+from outlast.run_dir import checkpoint_files
+from outlast.store.checkpoint_store import CheckpointStore
 from outlast.utils.background import run_briefly
-from outlast.utils.signals import AFTER_GRACE_S
+from outlast.utils.processes.signals import AFTER_GRACE_S
 
 MIN_COPY_S = 2.0
 """Time that the last copy of the outputs gets even if a stop has used up its grace period."""

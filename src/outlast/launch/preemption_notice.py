@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from outlast.errors import ConfigError
-from outlast.utils import bounded_json
+from outlast.utils.files import bounded_json
 
 INTERVAL_S = 1.0
 """Interval between requests. GCP and Azure give only 30 s of notice."""

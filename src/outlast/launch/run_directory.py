@@ -1,7 +1,7 @@
 """The launcher's files in the run directory.
 
 RUN/config.toml     the config, without the settings that differ between groups
-RUN/users/          the processes that use the directory: see `outlast.state.storage.run_lock`
+RUN/users/          the processes that use the directory: see `outlast.run_dir.run_lock`
 RUN/job.json        while a launcher runs: its token, lighthouse address and process id. Mode 0600
 RUN/launch.sock     while a launcher runs: the control socket for `outlast join`, `leave` and `kill`
 RUN/command.sha256  without --run-dir: a hash of the command; see `run_dir_choice`
@@ -21,14 +21,14 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config import Settings, kept_toml
-from outlast.config.parser import new_run_dir
+from outlast.config.sources.parser import new_run_dir
 from outlast.errors import StorageError
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.checkpoint_files import CONFIG, SCRIPT_END
-from outlast.state.storage.run_lock import LockHolder, RunLock
-from outlast.utils import bounded_json
-from outlast.utils.atomic_fs import PRIVATE, refresh, sweep, write_atomic
-from outlast.utils.rank_env import SchedulerTask
+from outlast.run_dir import checkpoint_files
+from outlast.run_dir.checkpoint_files import CONFIG, SCRIPT_END
+from outlast.run_dir.run_lock import LockHolder, RunLock
+from outlast.utils.files import bounded_json
+from outlast.utils.files.atomic_fs import PRIVATE, refresh, sweep, write_atomic
+from outlast.utils.processes.rank_env import SchedulerTask
 
 
 def make_run_dir(given: str, config_file: str | None, keeps_saves: bool = True, again: bool = False) -> Path:

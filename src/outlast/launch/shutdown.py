@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from outlast.launch.lighthouse_monitor import LighthouseMonitor
-from outlast.launch.replica_pool import ReplicaPool
+from outlast.launch.helpers.lighthouse_monitor import LighthouseMonitor
+from outlast.launch.replicas.replica_pool import ReplicaPool
 from outlast.lifecycle.ending import LaunchResult
 
 FINISH_TIMEOUT_S = 60.0

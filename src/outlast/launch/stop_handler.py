@@ -11,15 +11,15 @@ from outlast.errors import EXIT_STOPPED
 from outlast.events.reason_codes import ReasonCode
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.multinode.shared_files import StoreFiles
-from outlast.launch.outputs import OutputCopier
-from outlast.launch.replica_pool import ReplicaPool
+from outlast.launch.replicas.replica_pool import ReplicaPool
 from outlast.launch.shutdown import ShutdownController
-from outlast.launch.stop_watcher import StopWatcher
+from outlast.launch.store.outputs import OutputCopier
+from outlast.launch.store.stop_watcher import StopWatcher
 from outlast.lifecycle.ending import LaunchResult
-from outlast.state.storage.stop_request import StopRequest
+from outlast.store.stop_request import StopRequest
 from outlast.utils.background import run_cancellable
-from outlast.utils.signals import NOTICE_SIGNALS, KeyPressTracker
-from outlast.utils.stop_token import EXTRA_GRACE_S
+from outlast.utils.processes.signals import NOTICE_SIGNALS, KeyPressTracker
+from outlast.utils.processes.stop_token import EXTRA_GRACE_S
 
 ANSWER_TIMEOUT_S = 3.0
 """Time that a stopping launcher waits for a first answer from the lighthouse, or from the store in which hosts meet."""

@@ -10,23 +10,23 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from outlast.config.parser import Sources, last_value
-from outlast.config.precedence import Candidate, Origin
-from outlast.config.torchtitan_args import (
+from outlast.config.sources.parser import Sources, last_value
+from outlast.config.sources.precedence import Candidate, Origin
+from outlast.config.sources.torchtitan_args import (
     TORCHTITAN_TRAIN,
     check_outlast_options,
     is_torchtitan_train,
     torchtitan_sources,
 )
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, UnavailableError
-from outlast.launch.helper_process import module_command
-from outlast.launch.setting_sources import run_dir_of
+from outlast.launch.command_line.setting_sources import run_dir_of
+from outlast.launch.helpers.helper_process import module_command
 from outlast.utils.user_program import Program
 
 PRELOAD_TITAN = (
     "torchtitan.trainer",
     "outlast.titan.trainer",
-    "outlast.titan.torchft_trainer",
+    "outlast.titan.from_torchft.torchft_trainer",
     "typeguard",
     "tyro._backends._tyro_backend",
 )
@@ -48,7 +48,7 @@ def resolve_program(program: Program, options: Sequence[str]) -> tuple[Program, 
     request = json.dumps({"module_root": program.module_root, "args": program.args, "options": options})
     with tempfile.TemporaryDirectory(prefix="outlast-titan-") as directory:
         file = Path(directory, "resolved.json")
-        command = module_command("outlast.titan.torchft_settings", file, request)
+        command = module_command("outlast.titan.from_torchft.torchft_settings", file, request)
         try:
             code = subprocess.run(command, stdin=subprocess.DEVNULL, timeout=RESOLVE_TIMEOUT_S, check=False).returncode
         except subprocess.TimeoutExpired:

@@ -8,5 +8,5 @@ In reading order:
 - `outcome.py`: the exit code of a rank that leaves its training loop.
 - `last_checkpoint.py`: performs the effects that save and upload a run's last checkpoint.
 
-Only the last one does I/O. `config/rank_plan.py` has what a rank is told at its start.
+Only the last one does I/O. `config/context/rank_plan.py` has what a rank is told at its start.
 """

@@ -11,9 +11,9 @@ from outlast.events import last_commit
 from outlast.lifecycle import effects
 from outlast.lifecycle.commit_id import CommitId
 from outlast.lifecycle.effects import JobState, JobStatus, UploadStatus
+from outlast.run_dir import checkpoint_files
 from outlast.state.checkpoint.manager import CheckpointManager, StateSnapshot
-from outlast.state.storage import checkpoint_files
-from outlast.utils.atomic_fs import has_unfinished_write, writer_progress
+from outlast.utils.files.atomic_fs import has_unfinished_write, writer_progress
 
 STALLED_S = 120.0
 """Seconds without progress after which another group's checkpoint writer is considered dead."""

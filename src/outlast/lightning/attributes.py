@@ -9,13 +9,13 @@ from typing import Any
 
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from outlast.api.integrations.subclasses import assigned_in_module
 from outlast.effects.batch_watch import BatchScope, BatchWatcher
 from outlast.effects.record import Write, describe
+from outlast.frameworks.subclasses import assigned_in_module
 from outlast.lightning.hooks import inherits, is_builtin
 from outlast.lightning.internals import import_for, package_of
-from outlast.lightning.metric_calls import METRICS, is_metric_state
 from outlast.lightning.state import DeferredState
+from outlast.lightning.step.metric_calls import METRICS, is_metric_state
 from outlast.state.tracking.migration import TRANSFORMERS_HOOK_FLAG
 from outlast.state.tracking.objects import (
     MISSING,

@@ -6,15 +6,15 @@ from contextlib import ExitStack, nullcontext, suppress
 from typing import Any
 
 from outlast.api.step import StepChecked
-from outlast.config.training_context import TrainingContext
+from outlast.config.context.training_context import TrainingContext
 from outlast.errors import ConfigError, exit_on_user_error
+from outlast.lightning.data.loader_sources import snapshot_unseeded_samplers
 from outlast.lightning.hooks import Phase, reseed
 from outlast.lightning.internals import Mixin, import_for
-from outlast.lightning.leader import LeaderRole
-from outlast.lightning.loader_sources import snapshot_unseeded_samplers
+from outlast.lightning.logs.leader import LeaderRole
 from outlast.lightning.loop_mixins import Fetcher
-from outlast.lightning.multiplied_batches import set_up_multiplied
-from outlast.lightning.rank_strategy import own_view
+from outlast.lightning.ranks.multiplied_batches import set_up_multiplied
+from outlast.lightning.ranks.rank_strategy import own_view
 from outlast.lightning.sanity_check import SanityCheck
 from outlast.lightning.session import Session
 from outlast.lightning.step.context import StateReplaced

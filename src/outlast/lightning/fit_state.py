@@ -3,17 +3,17 @@
 from typing import Any
 
 from outlast.lightning.attributes import UserAttributes
-from outlast.lightning.batch_reader import BatchReader
-from outlast.lightning.batch_sharing import BatchSharingPolicy
-from outlast.lightning.data import TrainingData
+from outlast.lightning.data.batch_reader import BatchReader
+from outlast.lightning.data.training_data import TrainingData
 from outlast.lightning.hooks import has_hook
-from outlast.lightning.leader import LeaderRole
 from outlast.lightning.limits import other_limits
-from outlast.lightning.logged_metrics import LoggedMetrics
-from outlast.lightning.manual_optimization import ManualSteps
+from outlast.lightning.logs.leader import LeaderRole
+from outlast.lightning.logs.logged_metrics import LoggedMetrics
 from outlast.lightning.run_selection import fingerprint_entries
 from outlast.lightning.shared_clock import SharedClock
 from outlast.lightning.state import CallbackStates, DeferredState, KeptGradients, LoopProgress, callback_models
+from outlast.lightning.step.batch_sharing import BatchSharingPolicy
+from outlast.lightning.step.manual_optimization import ManualSteps
 
 
 class FitState:

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from enum import IntEnum
 from typing import Any
 
-from outlast.api.integrations.folding import is_defined_in
+from outlast.frameworks.folding import is_defined_in
 from outlast.gradients.numerics.rng import derive_seed, seed_all
 
 BATCH_HOOKS = (

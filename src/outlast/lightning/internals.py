@@ -5,7 +5,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from outlast.api.integrations.rejection import check_version
+from outlast.frameworks.rejection import check_version
 
 Mixin: Any = object
 """The base of mixins for Lightning's classes. Its type lets them use the attributes of the class that they extend."""

@@ -4,10 +4,10 @@ import functools
 from contextlib import AbstractContextManager
 from typing import Any, cast
 
-from outlast.api.integrations.mixins import with_mixin
-from outlast.lightning.data import UnreadBatch
+from outlast.frameworks.mixins import with_mixin
+from outlast.lightning.data.training_data import UnreadBatch
 from outlast.lightning.internals import Mixin
-from outlast.lightning.multiplied_batches import device_multiplier, global_indices
+from outlast.lightning.ranks.multiplied_batches import device_multiplier, global_indices
 from outlast.lightning.session import Session
 from outlast.utils.patching import replaced
 

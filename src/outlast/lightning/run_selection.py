@@ -9,27 +9,27 @@ from pathlib import Path
 from types import CodeType
 from typing import Any
 
-from outlast.api.adopted_entries import stored_fingerprint
-from outlast.api.integrations.ddp_sampling import DdpSampling
-from outlast.api.integrations.resume_check import Experiment, skip_finished_runs
-from outlast.api.integrations.starting_checkpoint import starting_checkpoint
-from outlast.api.integrations.starting_point import run_dir_in
-from outlast.config.training_context import TrainingContext
+from outlast.api.resume.adopted_entries import stored_fingerprint
+from outlast.config.context.training_context import TrainingContext
 from outlast.errors import ConfigError, exit_on_user_error
+from outlast.frameworks.ddp_sampling import DdpSampling
+from outlast.frameworks.resume_check import Experiment, skip_finished_runs
+from outlast.frameworks.starting_checkpoint import starting_checkpoint
+from outlast.frameworks.starting_point import run_dir_in
 from outlast.lightning.attributes import stateful_callbacks
-from outlast.lightning.data import TrainingData
+from outlast.lightning.data.training_data import TrainingData
 from outlast.lightning.hooks import inherits, is_builtin
-from outlast.lightning.rank_strategy import has_rank_loop
+from outlast.lightning.ranks.rank_strategy import has_rank_loop
+from outlast.run_dir import checkpoint_files
+from outlast.run_dir.run_identity import LIGHTNING_LOOP, describe_differences
 from outlast.state.fingerprint.dataset import digest_datasets
 from outlast.state.fingerprint.defaults import SettingsOf
 from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.state.fingerprint.hyperparameters import module_entries, settings_entries, short_hash
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.run_identity import LIGHTNING_LOOP, describe_differences
-from outlast.utils import bounded_json
-from outlast.utils.atomic_fs import write_atomic
-from outlast.utils.credentials import HIDDEN
-from outlast.utils.log import logger
+from outlast.utils.files import bounded_json
+from outlast.utils.files.atomic_fs import write_atomic
+from outlast.utils.messages.credentials import HIDDEN
+from outlast.utils.messages.log import logger
 
 PROGRAM_FILE = "program.json"
 """The file in a run directory that records the callbacks and the code with which the run was last trained."""

@@ -10,32 +10,32 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
-from outlast.api.integrations.interface import IntegrationRun
-from outlast.api.integrations.reopening import may_reopen
 from outlast.api.step import Step
-from outlast.config.training_context import TrainingContext
+from outlast.config.context.training_context import TrainingContext
 from outlast.data.streams.counters import Locations, recording_counters
 from outlast.effects.buffers.batch_buffers import BatchBuffers
 from outlast.effects.start_hook import undone_by
 from outlast.errors import ConfigError
-from outlast.lightning.batch_dispatcher import BatchDispatcher
-from outlast.lightning.batch_effects import BatchEffects
-from outlast.lightning.batch_locator import BatchLocator
-from outlast.lightning.batch_reader import BatchReader
-from outlast.lightning.data import TrainingData
+from outlast.frameworks.interface import IntegrationRun
+from outlast.frameworks.reopening import may_reopen
+from outlast.lightning.data.batch_locator import BatchLocator
+from outlast.lightning.data.batch_reader import BatchReader
+from outlast.lightning.data.training_data import TrainingData
 from outlast.lightning.fit_state import FitState
 from outlast.lightning.hooks import find_gradient_access, has_hook, inherits
-from outlast.lightning.leader import LeaderRole
-from outlast.lightning.logger_history import LoggerHistories
-from outlast.lightning.rank_strategy import num_loop_ranks
+from outlast.lightning.logs.leader import LeaderRole
+from outlast.lightning.logs.logger_history import LoggerHistories
+from outlast.lightning.ranks.rank_strategy import num_loop_ranks
 from outlast.lightning.run_selection import choose_run_dir, sampling_of
 from outlast.lightning.semi_sync import check_semi_sync, use_shared_weights
 from outlast.lightning.shared_clock import SharedClock
+from outlast.lightning.step.batch_dispatcher import BatchDispatcher
+from outlast.lightning.step.batch_effects import BatchEffects
 from outlast.lightning.step.context import FitContext, StateReplaced
 from outlast.lightning.step_cursor import StepCursor
 from outlast.lightning.validation_reports import ValidationReporter
-from outlast.state.outputs.trainer_checkpoints import is_missing
-from outlast.utils.log import logger
+from outlast.outputs.trainer_checkpoints import is_missing
+from outlast.utils.messages.log import logger
 from outlast.utils.patching import replaced
 
 

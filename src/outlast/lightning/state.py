@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from outlast.api.integrations.relocation import WORKING_DIR
-from outlast.lightning.checkpoint_files import CheckpointFiles
+from outlast.frameworks.relocation import WORKING_DIR
+from outlast.lightning.logs.checkpoint_files import CheckpointFiles
 from outlast.lightning.shared_clock import SharedClock
 from outlast.utils.stored_types import SCALARS
 

@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 from typing import Any
 
-from outlast.api.integrations.interface import is_extra
 from outlast.api.step import Step
+from outlast.frameworks.interface import is_extra
 from outlast.lightning.limits import count_steps
 
 

@@ -14,28 +14,32 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any, TypeVar, cast
 
-from outlast.api.integrations.mixins import mix_in, remove_mixin
-from outlast.api.integrations.rejection import reject_unsupported
-from outlast.api.integrations.run_options import with_current_names
-from outlast.api.integrations.starting_point import run_dir_in
-from outlast.config.launch_context import launch_context
-from outlast.config.training_context import TrainingContext
+from outlast.config.context.launch_context import launch_context
+from outlast.config.context.training_context import TrainingContext
 from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
-from outlast.lightning.device_setup import use_group_ranks
-from outlast.lightning.device_strategy import DeviceStrategy
+from outlast.frameworks.mixins import mix_in, remove_mixin
+from outlast.frameworks.rejection import reject_unsupported
+from outlast.frameworks.run_options import with_current_names
+from outlast.frameworks.starting_point import run_dir_in
 from outlast.lightning.fit_loop import FitLoop
 from outlast.lightning.internals import check_private_api, package_of
-from outlast.lightning.leader import LeaderRole, make_follower
+from outlast.lightning.logs.leader import LeaderRole, make_follower
+from outlast.lightning.logs.progress_bar import printing_metrics
 from outlast.lightning.loop_mixins import EpochLoop, LoggerConnector, Optimization
-from outlast.lightning.multiplied_batches import check_multiplier, multiplied_accumulation, multiply_evaluation_limits
-from outlast.lightning.progress_bar import printing_metrics
-from outlast.lightning.rank_setup import showing_ranks, why_no_rank_loop
+from outlast.lightning.ranks.device_setup import use_group_ranks
+from outlast.lightning.ranks.device_strategy import DeviceStrategy
+from outlast.lightning.ranks.multiplied_batches import (
+    check_multiplier,
+    multiplied_accumulation,
+    multiply_evaluation_limits,
+)
+from outlast.lightning.ranks.rank_setup import showing_ranks, why_no_rank_loop
 from outlast.lightning.run_selection import sampling_of, select_checkpoint
 from outlast.lightning.sanity_check import SanityCheck
-from outlast.utils.log import logger
+from outlast.utils.messages.log import logger
 from outlast.utils.patching import replaced
-from outlast.utils.rank_env import RankEnv
-from outlast.utils.signals import NOTICE_SIGNALS, program_handlers
+from outlast.utils.processes.rank_env import RankEnv
+from outlast.utils.processes.signals import NOTICE_SIGNALS, program_handlers
 
 T = TypeVar("T")
 

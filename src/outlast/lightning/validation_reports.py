@@ -6,10 +6,10 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from outlast.api.integrations.interface import IntegrationRun
 from outlast.events.phase_clock import timed_as
+from outlast.frameworks.interface import IntegrationRun
 from outlast.lightning.attributes import UserAttributes
-from outlast.lightning.leader import LeaderRole
+from outlast.lightning.logs.leader import LeaderRole
 from outlast.lightning.step_cursor import StepCursor
 from outlast.lightning.validation import DividedValidation
 from outlast.utils.patching import replaced

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from outlast.config import FaultToleranceSettings, host_port
 from outlast.errors import ConfigError
-from outlast.utils.sockets import interfaces, listen
+from outlast.utils.host.sockets import interfaces, listen
 
 RANK_INTERFACE = "OUTLAST_RANK_INTERFACE"
 """The environment variable in which a rank's setup leaves the interface of its listener, if the user has chosen one."""

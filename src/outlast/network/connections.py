@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 from outlast.config import host_port
 from outlast.network.addresses import Address, Endpoint
 from outlast.network.keys import SERVER_NAME, JobKey
-from outlast.utils.sockets import family_of
+from outlast.utils.host.sockets import family_of
 
 PROBE = "probe"
 """The service that every listener has. It only answers the greeting."""

@@ -18,8 +18,8 @@ from typing import Any
 from outlast.network.connections import PROBE, Greeting, close_in_children, end_encryption, set_options, shut_down
 from outlast.network.keys import JobKey
 from outlast.utils.background import DaemonThreadPool
-from outlast.utils.log import logger
-from outlast.utils.sockets import raise_open_file_limit
+from outlast.utils.host.sockets import raise_open_file_limit
+from outlast.utils.messages.log import logger
 
 HANDSHAKE_S = 10.0
 """The time in which a caller must prove that it has the key."""

@@ -24,9 +24,9 @@ from outlast.errors import EXIT_OK, ConfigError, StoppedError, StorageError, Use
 from outlast.parallel.collectives import set_timeout
 from outlast.parallel.mesh import MeshLayout
 from outlast.utils.background import run_cancellable, run_into_future
-from outlast.utils.cpu_cores import deprioritize_gloo_threads
-from outlast.utils.rank_env import RankEnv
-from outlast.utils.sockets import raise_open_file_limit
+from outlast.utils.host.cpu_cores import deprioritize_gloo_threads
+from outlast.utils.host.sockets import raise_open_file_limit
+from outlast.utils.processes.rank_env import RankEnv
 
 T = TypeVar("T")
 _SHORT_BYTES = 256

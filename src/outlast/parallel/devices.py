@@ -13,10 +13,10 @@ from torch import nn
 
 from outlast.config.settings import TrainingSettings
 from outlast.errors import ConfigError
-from outlast.utils.gpus import count_gpus, gpu_shortage_error, has_driver
-from outlast.utils.log import logger
-from outlast.utils.rank_env import RankEnv
-from outlast.utils.startup_notices import StartupNotice
+from outlast.utils.host.gpus import count_gpus, gpu_shortage_error, has_driver
+from outlast.utils.messages.log import logger
+from outlast.utils.messages.startup_notices import StartupNotice
+from outlast.utils.processes.rank_env import RankEnv
 
 
 def pick_device(requested: str, local_rank: int, nccl: bool = False, count: int = 1) -> torch.device:

@@ -13,9 +13,9 @@ from torch.distributed.rendezvous import rendezvous
 
 from outlast.errors import StorageError
 from outlast.events import to_ranges
-from outlast.utils.log import logger
-from outlast.utils.rank_env import RENDEZVOUS_ID, SINGLE_PROCESS_HINT, STORE, STORE_FD, rendezvous_address
-from outlast.utils.sockets import serve_store, wait_for_listener
+from outlast.utils.host.sockets import serve_store, wait_for_listener
+from outlast.utils.messages.log import logger
+from outlast.utils.processes.rank_env import RENDEZVOUS_ID, SINGLE_PROCESS_HINT, STORE, STORE_FD, rendezvous_address
 
 PATIENCE_S = 5.0
 """How long to wait before logging which ranks are missing."""

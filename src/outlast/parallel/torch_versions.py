@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 from outlast.utils.patching import replaced
-from outlast.utils.signals import STOP_SIGNALS
+from outlast.utils.processes.signals import STOP_SIGNALS
 
 reduce_scatter_single = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
 """The reduce-scatter of one tensor. Releases that have the first name warn about the second."""

@@ -14,9 +14,9 @@ import torch
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
 from outlast.events.phase_clock import discard_exchange_time, timed_as
-from outlast.gradients.accumulator import Exchange, IncompleteStepError, Totals
+from outlast.gradients.exact.accumulator import Exchange, IncompleteStepError, Totals
+from outlast.gradients.exchange.overlap import Background
 from outlast.gradients.numerics.fixed_point_ranges import OutOfRangeError
-from outlast.gradients.overlap import Background
 from outlast.parallel import RankZeroFailedError
 from outlast.parallel.devices import on_stream, side_stream
 from outlast.replication.deadlines import Deadlines

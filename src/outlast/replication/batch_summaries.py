@@ -12,7 +12,7 @@ import torch
 
 from outlast.data.step_batches import BatchSummary
 from outlast.engine.core import Engine
-from outlast.gradients.exchange import Exchange
+from outlast.gradients.exchange.interface import Exchange
 from outlast.replication.connection import Connection
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed

@@ -10,6 +10,8 @@ from outlast.engine.core import Engine
 from outlast.events import last_commit, rollback_log
 from outlast.replication.all_reduce import PeerCollectives
 from outlast.replication.deadlines import set_hang_limits
+from outlast.replication.healing.recovery import Recovery
+from outlast.replication.healing.state_loader import has_custom_update
 from outlast.replication.join_declaration import make_rules
 from outlast.replication.lighthouse.client import LighthouseError
 from outlast.replication.lighthouse.heartbeat import Heartbeat
@@ -21,13 +23,11 @@ from outlast.replication.protocol.replica import Replica
 from outlast.replication.protocol.state_machine import StepStateMachine
 from outlast.replication.quorum_client import LighthouseConnection, QuorumClient
 from outlast.replication.quorum_warnings import QuorumWarnings
-from outlast.replication.recovery import Recovery
 from outlast.replication.share_splitting import ShareSplitting
-from outlast.replication.state_loader import has_custom_update
 from outlast.state.checkpoint.state_dict import fast_digest
 
 if TYPE_CHECKING:
-    from outlast.replication.bucket_recovery import BucketRecovery
+    from outlast.replication.healing.bucket_recovery import BucketRecovery
     from outlast.replication.transport.bucket_store import BucketStore
     from outlast.semisync.strategy import SemiSync
 

@@ -20,17 +20,18 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import xxhash
 
 from outlast.config import lighthouse_address
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
 from outlast.engine.interfaces import FIRST_MICROBATCH, Coordinator, Workers
 from outlast.engine.step_plan import StepPlan
 from outlast.events import is_progress_lost, last_commit
 from outlast.gradients import side_values
-from outlast.gradients.exchange import Exchange
+from outlast.gradients.exchange.interface import Exchange
 from outlast.parallel import Ranks
 from outlast.parallel.devices import check_nccl
 from outlast.replication.connection import Connection, connect
+from outlast.replication.healing.recovery import Recovery
 from outlast.replication.item_sharing import Key
 from outlast.replication.join_declaration import with_shares
 from outlast.replication.leader_results import LeaderResults
@@ -42,7 +43,6 @@ from outlast.replication.protocol.decisions import Attempt, Finish
 from outlast.replication.protocol.history import History
 from outlast.replication.protocol_driver import ProtocolDriver
 from outlast.replication.quorum_client import LighthouseConnection
-from outlast.replication.recovery import Recovery
 from outlast.replication.round_driver import RoundDriver
 from outlast.replication.synchronous_driver import SynchronousDriver
 from outlast.state.checkpoint.state_dict import copy_state
@@ -281,7 +281,7 @@ class ReplicatedCoordinator(Coordinator):
         self.driver.handler.hasher.publish({**hashed, **plan.tensor_hashes})
 
     def copy_leader_state(self, values: str) -> bool:
-        from outlast.replication.leader_copy import receive_leader_state  # only mixed hardware needs it
+        from outlast.replication.healing.leader_copy import receive_leader_state  # only mixed hardware needs it
 
         assert self.driver is not None
         plan = self.connection.plan

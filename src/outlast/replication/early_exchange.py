@@ -1,10 +1,10 @@
-"""The `Exchange` for the swaps that a group starts between its microbatches; see `gradients/early_pieces.py`."""
+"""The `Exchange` for the swaps that a group starts between its microbatches; see `gradients/float/early_pieces.py`."""
 
 from collections.abc import Callable, Sequence
 
 from torch import Tensor
 
-from outlast.gradients.exchange import Exchange, Wait
+from outlast.gradients.exchange.interface import Exchange, Wait
 from outlast.replication.transport.errors import TransportError
 
 

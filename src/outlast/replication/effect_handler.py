@@ -13,17 +13,17 @@ from outlast.events import has_events, rollback_log, seconds_since
 from outlast.events.phase_clock import timed_as
 from outlast.events.reason_codes import ReasonCode
 from outlast.events.typed_emit import UncheckedKind
-from outlast.gradients.exchange import AttemptInfo
+from outlast.gradients.exchange.interface import AttemptInfo
+from outlast.gradients.float.pieces import CannotSplitError
 from outlast.gradients.interface import Totals, mean_gradient_hash
-from outlast.gradients.pieces import CannotSplitError
 from outlast.replication.connection import Connection
+from outlast.replication.healing.state_loader import has_custom_update
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed
 from outlast.replication.state_hasher import StateHasher
-from outlast.replication.state_loader import has_custom_update
-from outlast.state.storage.checkpoint_files import checkpoints_dir, is_complete
-from outlast.utils.atomic_fs import writer_progress
-from outlast.utils.formatting import pluralize
+from outlast.run_dir.checkpoint_files import checkpoints_dir, is_complete
+from outlast.utils.files.atomic_fs import writer_progress
+from outlast.utils.messages.formatting import pluralize
 
 if TYPE_CHECKING:
     from outlast.semisync.strategy import RoundTotals

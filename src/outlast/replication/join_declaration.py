@@ -13,10 +13,10 @@ from outlast.gradients.numerics.mismatch_message import ALL_REDUCE_PROBE
 from outlast.gradients.numerics.probe import all_reduce_probe, numerics_probe
 from outlast.network.keys import job_key
 from outlast.replication.protocol.member_info import ProtocolRules
-from outlast.state.storage.rollback import load_step_floor
-from outlast.state.storage.run_identity import shared_entries
-from outlast.utils.rank_env import RankEnv
-from outlast.utils.sockets import is_loopback
+from outlast.run_dir.rollback import load_step_floor
+from outlast.run_dir.run_identity import shared_entries
+from outlast.utils.host.sockets import is_loopback
+from outlast.utils.processes.rank_env import RankEnv
 
 
 def make_rules(
@@ -115,7 +115,7 @@ def _bucket_label(bucket: str) -> str:
 def _run_id(context: RunContext) -> str:
     if not context.config.checkpoint.store:
         return ""
-    from outlast.state.storage.run_id import read_run_id  # only a run with a store loads its code
+    from outlast.store.run_id import read_run_id  # only a run with a store loads its code
 
     return read_run_id(context.run_dir)
 

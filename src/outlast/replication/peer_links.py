@@ -12,18 +12,18 @@ from outlast.events import describe_outage
 from outlast.network.addresses import open_rank_port, rank_ports
 from outlast.network.keys import JobKey
 from outlast.replication.all_reduce import PeerCollectives
+from outlast.replication.healing.recovery import Recovery
 from outlast.replication.item_sharing import ItemSharing
 from outlast.replication.lighthouse.client import LighthouseClient
 from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.lighthouse.membership import MembershipWatcher
-from outlast.replication.recovery import Recovery
 from outlast.replication.transfer.server import PayloadServer
 from outlast.replication.transport.cross_group import CrossGroupTransport
 from outlast.replication.transport.rank_network import RankNetwork
-from outlast.utils.sockets import is_loopback, listen, serve_store
+from outlast.utils.host.sockets import is_loopback, listen, serve_store
 
 if TYPE_CHECKING:
-    from outlast.replication.bucket_recovery import BucketRecovery
+    from outlast.replication.healing.bucket_recovery import BucketRecovery
     from outlast.replication.transport.bucket_store import BucketStore
 
 
@@ -127,7 +127,7 @@ def bucket_links(
     step: Callable[[], int],
 ) -> PeerLinks:
     """Return links that go through a bucket, and listen on no port. `step` returns the number of commits."""
-    from outlast.replication.bucket_recovery import BucketRecovery
+    from outlast.replication.healing.bucket_recovery import BucketRecovery
     from outlast.replication.transport.bucket import BucketTransport
 
     membership = MembershipWatcher(client, name, "", timeouts.heartbeat_interval, lambda _: None)

@@ -28,8 +28,8 @@ from outlast.replication.protocol.divergence import sharing_state
 from outlast.replication.protocol.effects import Failed, Participant, QuorumResult
 from outlast.replication.protocol.member_info import MemberInfo, parse_member
 from outlast.replication.quorum_warnings import unreachable_warning
-from outlast.utils.log import logger
-from outlast.utils.sockets import wait_for_listener
+from outlast.utils.host.sockets import wait_for_listener
+from outlast.utils.messages.log import logger
 
 PATIENCE_S = 5.0
 """How long to wait for the lighthouse before logging that."""

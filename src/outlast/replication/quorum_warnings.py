@@ -8,7 +8,7 @@ from outlast.config import FaultToleranceSettings
 from outlast.replication.protocol.decisions import Attempt
 from outlast.replication.protocol.effects import Participant
 from outlast.replication.transport.cross_group import CrossGroupTransport
-from outlast.utils.sockets import interfaces, is_loopback
+from outlast.utils.host.sockets import interfaces, is_loopback
 
 TIMED_STEPS = 20
 MIN_SLOW_EXCHANGE_US = 50_000

@@ -1,4 +1,4 @@
-"""What a group finds out about splitting its program's shares, for the decision in `protocol/splitting.py`."""
+"""What a group finds out about splitting its program's shares, for the decision in `protocol/division/splitting.py`."""
 
 import math
 import time
@@ -9,14 +9,14 @@ from outlast.engine.share_setup import ShareSetup
 from outlast.engine.step_plan import StepPlan
 from outlast.engine.tasks import Task, TaskKind
 from outlast.engine.workload import Workload
-from outlast.gradients.link_meter import LinkMeter, Packing
-from outlast.gradients.microbatch_stats import TOKENS
+from outlast.gradients.exchange.link_meter import LinkMeter, Packing
+from outlast.gradients.exchange.microbatch_stats import TOKENS
 from outlast.replication.protocol.decisions import Attempt
+from outlast.replication.protocol.division.piece_costs import SplitInfo
+from outlast.replication.protocol.division.splitting import SplitLimit
 from outlast.replication.protocol.effects import Compute
-from outlast.replication.protocol.piece_costs import SplitInfo
-from outlast.replication.protocol.splitting import SplitLimit
-from outlast.utils.memory import available_memory
-from outlast.utils.startup_notices import StartupNotice
+from outlast.utils.host.memory import available_memory
+from outlast.utils.messages.startup_notices import StartupNotice
 
 PIECE_LATENCY_US = 1000
 """The cost of a piece that doesn't depend on its size."""

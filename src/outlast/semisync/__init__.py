@@ -1,1 +1,4 @@
-"""Semi-synchronous training (DiLoCo, LocalSGD): groups take inner steps independently and average periodically."""
+"""Semi-synchronous training (DiLoCo, LocalSGD): groups take inner steps independently and average periodically.
+
+Start reading at `strategy.py`.
+"""

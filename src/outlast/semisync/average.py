@@ -9,7 +9,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from outlast.gradients.accumulator import Exchange, Wait
+from outlast.gradients.exact.accumulator import Exchange, Wait
 from outlast.gradients.numerics.codec import Codec, Segments
 from outlast.replication.transport.bucket import BucketExchange, Contribution
 from outlast.replication.transport.bucket_store import PART_BYTES

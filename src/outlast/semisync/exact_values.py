@@ -10,7 +10,7 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
-from outlast.gradients.accumulator import Exchange
+from outlast.gradients.exact.accumulator import Exchange
 from outlast.gradients.numerics.tensor_hash import tensor_from_bytes
 
 CHUNK_BYTES = 1 << 23

@@ -16,7 +16,7 @@ import xxhash
 from torch import Tensor
 
 from outlast.engine.run_context import RunContext
-from outlast.gradients.accumulator import Exchange, IncompleteStepError
+from outlast.gradients.exact.accumulator import Exchange, IncompleteStepError
 from outlast.gradients.numerics.codec import Segments
 from outlast.gradients.numerics.tensor_hash import byte_chunks
 from outlast.replication.transport.bucket import BucketExchange, Contribution

@@ -22,13 +22,13 @@ from outlast.gradients.numerics.tensor_hash import byte_chunks, flat_bytes
 from outlast.parallel import Ranks
 from outlast.parallel.full_tensors import distribute_
 from outlast.parallel.shards import blocks, from_local_like, full_tensor, local, reshard
+from outlast.run_dir.run_identity import SEMI_SYNC_METHOD
 from outlast.semisync.diloco import DiLoCo
 from outlast.semisync.exact_values import Values
 from outlast.semisync.fragments import split_into_fragments
 from outlast.semisync.method import Method
 from outlast.semisync.outer_schedule import FORMER_DEFAULT, OuterSchedule, automatic_schedule
 from outlast.state.checkpoint.state_dict import group_digest
-from outlast.state.storage.run_identity import SEMI_SYNC_METHOD
 
 SAMPLED_BYTES = 1024
 

@@ -7,7 +7,7 @@ from outlast.semisync.diloco import DiLoCo
 from outlast.semisync.outer_schedule import OuterSchedule, automatic_schedule, is_known_poor
 from outlast.semisync.outer_state import OuterState
 from outlast.semisync.sparseloco import FEW_ROUNDS, SparseLoCo
-from outlast.utils.formatting import pluralize
+from outlast.utils.messages.formatting import pluralize
 
 
 def startup_lines(outer: OuterState, settings: FaultToleranceSettings) -> Iterator[str]:

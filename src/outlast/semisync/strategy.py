@@ -27,8 +27,8 @@ from outlast.engine.step_plan import StepPlan
 from outlast.engine.tasks import Task, TaskKind
 from outlast.errors import StorageError, UserError
 from outlast.events import HASH_BITS, describe_exclusion, from_ranges, seconds_since, to_ranges
-from outlast.gradients.accumulator import Exchange, Totals
-from outlast.gradients.exchange import LocalExchange
+from outlast.gradients.exact.accumulator import Exchange, Totals
+from outlast.gradients.exchange.interface import LocalExchange
 from outlast.replication.protocol.leases import LeaseTable
 from outlast.replication.transport.bucket import BucketExchange
 from outlast.semisync import update_replay

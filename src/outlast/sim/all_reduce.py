@@ -1,4 +1,4 @@
-"""The simulated all-reduce of a step's gradient, which follows the decisions of `gradients/chunk_plan.py`.
+"""The simulated all-reduce of a step's gradient, which follows the decisions of `gradients/exact/chunk_plan.py`.
 
 An *opening* all-reduce of the step counters is followed by the chunks. If a group opened before its backward pass had
 ended, a *closing* all-reduce of the complete counters runs beside the last chunks. Here it precedes the last one, so
@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import reduce
 
-from outlast.gradients.chunk_plan import ChunkPlan, plan_chunks, recompute_after_overlap
+from outlast.gradients.exact.chunk_plan import ChunkPlan, plan_chunks, recompute_after_overlap
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed
 from outlast.sim.early_pieces import SimEarlyPieces

@@ -1,9 +1,9 @@
-"""The simulated transfers of pieces that precede an all-reduce, as in `gradients/early_pieces.py`."""
+"""The simulated transfers of pieces that precede an all-reduce, as in `gradients/float/early_pieces.py`."""
 
 from collections import deque
 from collections.abc import Sequence
 
-from outlast.gradients.shares import Transfer
+from outlast.gradients.float.shares import Transfer
 from outlast.replication.protocol.effects import Failed
 from outlast.sim.group import SimGroup
 from outlast.sim.model import SimTerm

@@ -15,7 +15,7 @@ from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, EXIT_UNSAVED, Uns
 from outlast.lifecycle import effects, ending, takeover
 from outlast.lifecycle.commit_id import NO_COMMIT, CommitId
 from outlast.lifecycle.effects import JobState, JobStatus, Stage
-from outlast.utils.signals import AFTER_GRACE_S
+from outlast.utils.processes.signals import AFTER_GRACE_S
 
 LAST_COMMIT = CommitId(step=10, round=4)
 """The commit with which the groups leave."""

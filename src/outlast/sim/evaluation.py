@@ -1,4 +1,4 @@
-"""A simulated replica group that evaluates in each update. It models `api/evaluation/divider.py`."""
+"""A simulated replica group that evaluates in each update. It models `frameworks/evaluation/divider.py`."""
 
 import json
 import random

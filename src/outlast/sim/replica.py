@@ -10,9 +10,9 @@ from typing import Any
 from outlast.errors import StorageError, UserError
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.decisions import Finish
+from outlast.replication.protocol.division.piece_costs import SplitInfo
 from outlast.replication.protocol.effects import Failed
 from outlast.replication.protocol.member_info import ProtocolRules
-from outlast.replication.protocol.piece_costs import SplitInfo
 from outlast.replication.protocol.quorum import next_lineage
 from outlast.replication.protocol.replica import Replica
 from outlast.sim.all_reduce import SimAllReduce

@@ -5,7 +5,7 @@ import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from outlast.gradients.shares import Shares, divide
+from outlast.gradients.float.shares import Shares, divide
 from outlast.replication.protocol.leases import LeaseTable
 from outlast.replication.protocol.state_machine import StepStateMachine
 

@@ -12,11 +12,12 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from outlast.config import remedies
+from outlast.config.context import remedies
 from outlast.errors import DataError, StorageError, UserError
 from outlast.gradients.numerics.tensor_hash import dtype_named
 from outlast.parallel import first_line
 from outlast.parallel.devices import decode_device
+from outlast.run_dir.run_identity import MIXED_HARDWARE
 from outlast.state.checkpoint.serialization import flatten, memory_of, unflatten
 from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.checkpoint.tensor_specs import Allocator, Spec, describe, matches
@@ -27,7 +28,6 @@ from outlast.state.optimizer_state import exact_loading, set_groups
 from outlast.state.pruning import apply_masks, match_parameters
 from outlast.state.state_diff import differences
 from outlast.state.stateful_objects import CapturedState, StatefulObjects, display_name
-from outlast.state.storage.run_identity import MIXED_HARDWARE
 from outlast.state.tensor_inventory import buffers, set_modes, submodules, wrappers
 
 _OPTIMIZER_STATE = re.compile(r"(\d+\.\w+)\.state\.(\d+)\.")

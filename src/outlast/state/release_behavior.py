@@ -1,7 +1,7 @@
 """The behavior that a release has changed, and that a stored run keeps from the release that began it.
 
 What an integration must know before it opens the run is in the fingerprint instead, which peers compare too: the
-sampling (`api/integrations/ddp_sampling.py`), and Lightning's loop (`lightning/rank_setup.py`).
+sampling (`frameworks/ddp_sampling.py`), and Lightning's loop (`lightning/ranks/rank_setup.py`).
 """
 
 from collections.abc import Mapping

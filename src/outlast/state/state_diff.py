@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from outlast.utils.credentials import reveal
+from outlast.utils.messages.credentials import reveal
 
 _SEQUENCES = ("tuple", "deque", "set", "sparse")
 _WRAPPERS = ("array", "expand", "view_as_complex", "state_dict")

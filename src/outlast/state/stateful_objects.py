@@ -25,7 +25,7 @@ from outlast.state.front_end import CUSTOM_LOOP, FrontEnd
 from outlast.state.object_keys import object_key, object_label
 from outlast.state.pruning import is_renamed
 from outlast.state.tensor_inventory import InventoryCache, ModuleTree, ParameterInventory, buffers
-from outlast.utils.credentials import remember_process
+from outlast.utils.messages.credentials import remember_process
 
 _MAX_NAMED_ITEMS = 64
 

@@ -15,12 +15,12 @@ from torch import nn
 from torch.nn.utils.prune import BasePruningMethod
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from outlast.config import remedies
+from outlast.config.context import remedies
 from outlast.errors import UserError
 from outlast.state.object_keys import named_objects
 from outlast.state.tensor_inventory import ModuleTree, has_own_tensors, hook_dicts
 from outlast.state.unregistered_optimizers import holds_reference
-from outlast.utils.log import logger
+from outlast.utils.messages.log import logger
 from outlast.utils.patching import replaced
 from outlast.utils.user_sources import is_user_module
 

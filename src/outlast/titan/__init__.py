@@ -1,6 +1,8 @@
 """Fault tolerance for torchtitan's trainer: `survive(trainer).train()`.
 
 torchtitan is imported only when `survive` or `building` is first used.
+
+Start reading at `trainer.py`, and then `session.py`.
 """
 
 from typing import TYPE_CHECKING, Any

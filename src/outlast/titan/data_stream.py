@@ -16,8 +16,8 @@ from torch.utils.data import DataLoader
 
 from outlast.data.streams.reader import StreamReader
 from outlast.data.streams.worker import Stream
-from outlast.utils.parent_death import die_with_parent
-from outlast.utils.signals import block_stop_signals, shield_loader_workers
+from outlast.utils.processes.parent_death import die_with_parent
+from outlast.utils.processes.signals import block_stop_signals, shield_loader_workers
 
 _PICKLED = "outlast.pickled"
 

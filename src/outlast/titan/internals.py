@@ -12,7 +12,7 @@ import torchtitan
 from torch import Tensor, nn
 from torchtitan.components.loss import IGNORE_INDEX
 
-from outlast.api.integrations.rejection import check_version
+from outlast.frameworks.rejection import check_version
 from outlast.utils.patching import replaced
 
 VERSION: str = torchtitan.__version__

@@ -8,8 +8,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.step import Microbatch, Step
+from outlast.frameworks.interface import IntegrationRun
 from outlast.parallel.shards import local
 from outlast.titan import internals
 from outlast.titan.data import TrainingData

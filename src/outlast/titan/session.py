@@ -10,15 +10,15 @@ from typing import Any
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
-from outlast.api.integrations.folding import OPTION, is_defined_in
-from outlast.api.integrations.interface import IntegrationRun
-from outlast.api.integrations.subclasses import user_attributes
 from outlast.api.step import Step, StepChecked
-from outlast.config.launch_context import launch_context
-from outlast.config.precedence import Candidate, Origin
+from outlast.config.context.launch_context import launch_context
+from outlast.config.sources.precedence import Candidate, Origin
 from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError, UserError
 from outlast.events.phase_clock import timed_as
+from outlast.frameworks.folding import OPTION, is_defined_in
+from outlast.frameworks.interface import IntegrationRun
+from outlast.frameworks.subclasses import user_attributes
 from outlast.parallel import Ranks
 from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.titan import internals, logger_internals
@@ -30,9 +30,9 @@ from outlast.titan.metrics import LeaderLogger
 from outlast.titan.microbatches import MicrobatchLoop
 from outlast.titan.starting_point import StartingPoint
 from outlast.utils.batch_multiplier import batch_multiplier
-from outlast.utils.log import logger
+from outlast.utils.messages.log import logger
 from outlast.utils.patching import assigned, replaced
-from outlast.utils.rank_env import RankEnv
+from outlast.utils.processes.rank_env import RankEnv
 
 
 class _NoUpdate(BaseException):

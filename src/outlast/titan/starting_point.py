@@ -6,13 +6,13 @@ from typing import Any
 
 from torchtitan.tools import filesystem
 
-from outlast.api.integrations.starting_checkpoint import starting_checkpoint
-from outlast.api.integrations.starting_point import first_values
-from outlast.config.training_context import TrainingContext
+from outlast.config.context.training_context import TrainingContext
 from outlast.errors import ConfigError
+from outlast.frameworks.starting_checkpoint import starting_checkpoint
+from outlast.frameworks.starting_point import first_values
 from outlast.parallel import Ranks
-from outlast.state.storage.starting_checkpoint import LOCAL_DIR
-from outlast.state.storage.tracker_ids import new_id
+from outlast.store.starting_checkpoint import LOCAL_DIR
+from outlast.store.tracker_ids import new_id
 from outlast.titan import internals
 from outlast.utils.patching import replaced
 

@@ -6,8 +6,8 @@ See docs/guides/torchtitan.md.
 import gc
 import sys
 
-from outlast.config.torchtitan_args import TORCHTITAN_TRAIN
-from outlast.utils.safe_stdout import fast_exit
+from outlast.config.sources.torchtitan_args import TORCHTITAN_TRAIN
+from outlast.utils.processes.safe_stdout import fast_exit
 
 if __name__ == "__main__":
     # torchtitan's trainer turns automatic collection off too, but only after the imports, which every restart repeats.

@@ -10,13 +10,13 @@ import torch
 from torchtitan.tools import utils
 
 import outlast
-from outlast.api.integrations.run_options import with_current_names
-from outlast.api.integrations.subclasses import is_from
 from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
+from outlast.frameworks.run_options import with_current_names
+from outlast.frameworks.subclasses import is_from
 from outlast.titan import internals, logger_internals
 from outlast.titan.session import Session
 from outlast.utils.batch_multiplier import batch_multiplier
-from outlast.utils.log import logger
+from outlast.utils.messages.log import logger
 from outlast.utils.patching import replaced
 
 T = TypeVar("T")

@@ -13,24 +13,24 @@ from typing import Any
 
 from outlast.audit.event_source import open_run
 from outlast.config import Settings, kept_toml
-from outlast.config.script_options import ScriptOptions
 from outlast.config.skipped_batches import SKIP_BATCHES, format_spans, parse_spans
+from outlast.config.sources.script_options import ScriptOptions
 from outlast.config.trainer_entry_points import BRANCH_CONFIG
 from outlast.errors import EXIT_OK, StorageError, UserError
 from outlast.events import VERSION, event_files, kinds, rollback_log, to_line
-from outlast.state.storage import checkpoint_files, rollback
-from outlast.state.storage.checkpoint_files import CONFIG
-from outlast.state.storage.new_run import check_new_run_dir
-from outlast.state.storage.run_identity import differences
+from outlast.run_dir import checkpoint_files, rollback
+from outlast.run_dir.checkpoint_files import CONFIG
+from outlast.run_dir.new_run import check_new_run_dir
+from outlast.run_dir.run_identity import differences
 from outlast.tools.branch_events import Cut, copy_events
 from outlast.tools.branch_plan import BranchPlan, plan_branch
 from outlast.tools.replay.command import add_sandbox_arguments, save_checkpoint
 from outlast.tools.replay.record import RunRecord
 from outlast.tools.replay.segment_setup import STARTING_POINTS, ReplayOptions
-from outlast.utils.atomic_fs import PRIVATE, move, staging_dir, sync, unique_suffix, write_atomic
-from outlast.utils.cli_args import Parser
-from outlast.utils.plain_text import single_line
-from outlast.utils.signals import handle_stop_signals
+from outlast.utils.files.atomic_fs import PRIVATE, move, staging_dir, sync, unique_suffix, write_atomic
+from outlast.utils.messages.cli_args import Parser
+from outlast.utils.messages.plain_text import single_line
+from outlast.utils.processes.signals import handle_stop_signals
 
 _SHARED_DIRS = ("programs", "start", "hash_seed", *STARTING_POINTS)
 """The records of how a run's processes were started, to which the copied events and a script's resume refer."""

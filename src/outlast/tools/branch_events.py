@@ -12,7 +12,7 @@ from typing import Any
 from outlast.errors import EXIT_STOPPED
 from outlast.events import VERSION, iter_events, to_line
 from outlast.events.suspect_steps import SuspectSteps
-from outlast.utils.atomic_fs import sync
+from outlast.utils.files.atomic_fs import sync
 
 Event = dict[str, Any]
 

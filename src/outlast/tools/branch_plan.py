@@ -11,7 +11,7 @@ from outlast.audit.suspects import find_suspect_steps
 from outlast.config.skipped_batches import SKIP_BATCHES, SkippedBatches, format_spans
 from outlast.errors import UserError
 from outlast.events.suspect_steps import SuspectSteps
-from outlast.state.storage.run_identity import differences
+from outlast.run_dir.run_identity import differences
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from outlast.config.bundled_files import bundled_docs
 from outlast.errors import ConfigError
-from outlast.utils.cli_args import Parser
+from outlast.utils.messages.cli_args import Parser
 
 _SOURCE_ROOT = Path(__file__).parents[2]
 _API_DIRECTIVE = re.compile(

@@ -16,21 +16,21 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from outlast.config.launch_context import training_location
+from outlast.config.context.launch_context import training_location
 from outlast.config.store_urls import check_store
 from outlast.errors import EXIT_FAILED, EXIT_OK, UserError, report_exit
 from outlast.events.rollback_log import Rollback
-from outlast.state.outputs.finished import finished_step
-from outlast.state.outputs.index import INDEX, OutputIndex, describe_lost, pending_rollbacks
-from outlast.state.outputs.log_chunks import fetch_outputs, stored_outputs
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.checkpoint_store import CheckpointStore
-from outlast.state.storage.remote_fs import RemoteFS, explain_read_errors
+from outlast.outputs.finished import finished_step
+from outlast.outputs.index import INDEX, OutputIndex, describe_lost, pending_rollbacks
+from outlast.outputs.log_chunks import fetch_outputs, stored_outputs
+from outlast.run_dir import checkpoint_files
+from outlast.store.checkpoint_store import CheckpointStore
+from outlast.store.client.remote_fs import RemoteFS, explain_read_errors
 from outlast.utils.background import run_briefly
-from outlast.utils.cli_args import Parser
-from outlast.utils.formatting import join_some, pluralize
-from outlast.utils.log import logger
-from outlast.utils.plain_text import escape_controls
+from outlast.utils.messages.cli_args import Parser
+from outlast.utils.messages.formatting import join_some, pluralize
+from outlast.utils.messages.log import logger
+from outlast.utils.messages.plain_text import escape_controls
 
 MAX_LISTED = 20
 """The most files that are named for each reason for which the store lacks some."""

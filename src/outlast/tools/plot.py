@@ -17,9 +17,9 @@ from outlast.audit.semisync_history import round_history
 from outlast.config import MAX_LEASED, is_folder
 from outlast.errors import DataError, StorageError, UserError
 from outlast.events import to_spans
-from outlast.utils.cli_args import Parser
 from outlast.utils.libraries import require_library
-from outlast.utils.plain_text import single_line
+from outlast.utils.messages.cli_args import Parser
+from outlast.utils.messages.plain_text import single_line
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -1,1 +1,4 @@
-"""What TensorBoard and Weights & Biases need in order to show one run, although its leader changes."""
+"""What experiment trackers need in order to show one run, although its leader changes.
+
+Each library has its own modules. Start reading at `leadership.py`.
+"""

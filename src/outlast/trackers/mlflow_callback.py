@@ -17,7 +17,7 @@ from concurrent.futures import Future, wait
 from typing import Any
 
 from outlast.utils.background import DaemonThreadPool
-from outlast.utils.log import logger
+from outlast.utils.messages.log import logger
 
 ANSWER_TIMEOUT_S = 5.0
 """How long training waits for the server's first answer."""

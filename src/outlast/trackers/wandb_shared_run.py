@@ -16,12 +16,12 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.trackers.leadership import leadership
 from outlast.trackers.wandb_client import REOPEN_INTERVAL_S, background_settings, keep_running
 from outlast.utils.background import DaemonThreadPool
-from outlast.utils.formatting import pluralize
-from outlast.utils.log import logger
+from outlast.utils.messages.formatting import pluralize
+from outlast.utils.messages.log import logger
 
 TRAINING_WAIT_S = 5.0
 """How long training waits for the run to open."""

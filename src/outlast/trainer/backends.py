@@ -24,8 +24,8 @@ from outlast.trackers.wandb_client import (
     protect_random_state,
 )
 from outlast.trainer.config import Metrics
-from outlast.utils.exclusive_creation import create_exclusive
-from outlast.utils.log import STDERR, logger
+from outlast.utils.files.exclusive_creation import create_exclusive
+from outlast.utils.messages.log import STDERR, logger
 
 
 class Backend:
@@ -82,7 +82,7 @@ class WandB(Backend):
     def __init__(self, run_dir: Path, config: Metrics, store: str = "") -> None:
         import wandb
 
-        from outlast.state.storage.tracker_ids import first_id, new_id  # it loads the code for stores
+        from outlast.store.tracker_ids import first_id, new_id  # it loads the code for stores
 
         protect_random_state()
         settings = background_settings(wandb.Settings(console="off", silent=True, disable_git=True))

@@ -24,19 +24,16 @@ from outlast.engine.factory import make_strategy
 from outlast.errors import UserError
 from outlast.events import EventLog
 from outlast.events.phase_clock import timed_as
-from outlast.gradients.accumulator import ExactAccumulator, Exchange, Totals
-from outlast.gradients.float_accumulator import FloatAccumulator, make_accumulator
-from outlast.gradients.folding import DISABLED_MESSAGE
+from outlast.gradients.exact.accumulator import ExactAccumulator, Exchange, Totals
+from outlast.gradients.exact.folding import DISABLED_MESSAGE
+from outlast.gradients.float.float_accumulator import FloatAccumulator, make_accumulator
 from outlast.gradients.norms import sum_of_squares
 from outlast.gradients.numerics.fixed_point_ranges import GradientRanges
 from outlast.gradients.numerics.rng import RngState, seed_torch
 from outlast.parallel import Ranks
 from outlast.parallel.devices import RunAheadLimiter, pick_device, to_device
 from outlast.parallel.shards import reshard
-from outlast.trainer.backward_pass import may_fold
-from outlast.trainer.buffer_sync import BufferSync
 from outlast.trainer.callbacks import Callbacks, Step
-from outlast.trainer.code_check import CodeCheck
 from outlast.trainer.config import Config, default_lr
 from outlast.trainer.corpus.build import describe_epochs, open_data
 from outlast.trainer.corpus.prefetch import Prefetcher
@@ -55,13 +52,16 @@ from outlast.trainer.models import (
     token_loss,
 )
 from outlast.trainer.models.memory_check import check_training_fits
-from outlast.trainer.optimizer import build_optimizer, clip_, learning_rate, set_lr
+from outlast.trainer.optimizers.optimizer import build_optimizer, clip_, learning_rate, set_lr
 from outlast.trainer.parallelize import finalize_shards, parallelize_model
 from outlast.trainer.profiling import Profiler
 from outlast.trainer.released_api import ReleasedTrainerApi, TrainerEngine
-from outlast.trainer.steps import TrainerStep, accumulate_microbatch
-from outlast.trainer.workload import TrainerState, TrainerWorkload, check_opened_data
-from outlast.utils.rank_env import RankEnv
+from outlast.trainer.step.backward_pass import may_fold
+from outlast.trainer.step.buffer_sync import BufferSync
+from outlast.trainer.step.code_check import CodeCheck
+from outlast.trainer.step.steps import TrainerStep, accumulate_microbatch
+from outlast.trainer.step.workload import TrainerState, TrainerWorkload, check_opened_data
+from outlast.utils.processes.rank_env import RankEnv
 
 
 class Trainer(ReleasedTrainerApi):

@@ -16,7 +16,7 @@ import torch
 
 from outlast.config.class_loader import load_class
 from outlast.gradients.numerics.rng import RngState
-from outlast.utils.log import STDERR, logger
+from outlast.utils.messages.log import STDERR, logger
 
 T = TypeVar("T")
 

@@ -15,12 +15,12 @@ from outlast.engine.core import Engine
 from outlast.events import seconds_since
 from outlast.events.phase_clock import timed_as
 from outlast.parallel.shards import reshard
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 from outlast.trainer.callbacks import Evaluation, preserve_global_state
 from outlast.trainer.corpus.sampler import hash_samples
 from outlast.trainer.generation import continue_text
 from outlast.trainer.marks import as_non_target
-from outlast.trainer.trainer_type import AnyTrainer
+from outlast.trainer.step.trainer_type import AnyTrainer
 
 KEPT_LOSSES = 8
 """How many of the lowest validation losses are remembered even if this directory has no checkpoint of their step."""

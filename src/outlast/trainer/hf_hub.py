@@ -13,9 +13,9 @@ from typing import TypeVar
 from outlast.errors import ConfigError, UnavailableError
 from outlast.trainer.config import Config
 from outlast.trainer.config.hub_ids import is_hub_id
-from outlast.utils import bounded_json
+from outlast.utils.files import bounded_json
 from outlast.utils.libraries import require_library
-from outlast.utils.log import STDERR, logger
+from outlast.utils.messages.log import STDERR, logger
 
 C = TypeVar("C", bound=Config)
 

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import torch
 
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.trainer.backends import Backends
 from outlast.trainer.config import Config
-from outlast.utils.formatting import format_duration
-from outlast.utils.log import logger
-from outlast.utils.rank_env import RankEnv
+from outlast.utils.messages.formatting import format_duration
+from outlast.utils.messages.log import logger
+from outlast.utils.processes.rank_env import RankEnv
 
 
 class Metrics:

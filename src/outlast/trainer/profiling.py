@@ -8,7 +8,7 @@ import torch
 from torch.profiler import ProfilerActivity, profile, record_function
 
 from outlast.trainer.config import Profiling
-from outlast.utils.log import logger
+from outlast.utils.messages.log import logger
 
 
 class Profiler:

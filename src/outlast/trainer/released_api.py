@@ -16,19 +16,19 @@ from outlast.engine.factory import make_coordinator
 from outlast.engine.local_coordinator import LocalCoordinator
 from outlast.engine.tasks import Task, TaskKind
 from outlast.events import EventLog
-from outlast.gradients.accumulator import Exchange, Totals
+from outlast.gradients.exact.accumulator import Exchange, Totals
 from outlast.gradients.numerics.microbatch_check import combine_hashes
 from outlast.parallel import Ranks
+from outlast.run_dir.checkpoint_files import CONFIG
 from outlast.state.checkpoint.manager import CheckpointManager, StateSnapshot
-from outlast.state.storage.checkpoint_files import CONFIG
-from outlast.trainer import trial_passes
-from outlast.trainer.backward_pass import BackwardPass
-from outlast.trainer.buffer_sync import BufferSync
-from outlast.trainer.code_check import CodeCheck
 from outlast.trainer.config import Config
 from outlast.trainer.config.stored import refresh_config
-from outlast.trainer.trainer_type import AnyTrainer
-from outlast.trainer.workload import TrainerState
+from outlast.trainer.step import trial_passes
+from outlast.trainer.step.backward_pass import BackwardPass
+from outlast.trainer.step.buffer_sync import BufferSync
+from outlast.trainer.step.code_check import CodeCheck
+from outlast.trainer.step.trainer_type import AnyTrainer
+from outlast.trainer.step.workload import TrainerState
 
 T = TypeVar("T")
 

@@ -5,7 +5,7 @@ import sys
 from typing import Any
 
 from outlast.errors import ConfigError
-from outlast.utils.log import STDERR, logger
+from outlast.utils.messages.log import STDERR, logger
 
 HOOKS = frozenset(
     {

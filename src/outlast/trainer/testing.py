@@ -15,7 +15,7 @@ from torch import Tensor
 
 from outlast.engine.local_coordinator import LocalCoordinator
 from outlast.events import EventLog, to_ranges
-from outlast.gradients.accumulator import Exchange, Wait
+from outlast.gradients.exact.accumulator import Exchange, Wait
 from outlast.semisync.strategy import SemiSync
 from outlast.state.checkpoint.state_dict import StoredState
 from outlast.trainer import Trainer

@@ -3,7 +3,7 @@
 import os
 
 from outlast.errors import ConfigError
-from outlast.utils.startup_notices import StartupNotice
+from outlast.utils.messages.startup_notices import StartupNotice
 
 BATCH_MULTIPLIER = "OUTLAST_BATCH_MULTIPLIER"
 """Environment variable that holds the multiplier in a rank and its child processes."""

@@ -3,8 +3,8 @@
 import re
 from functools import cache
 
-from outlast.utils.log import logger
-from outlast.utils.startup_notices import StartupNotice
+from outlast.utils.messages.log import logger
+from outlast.utils.messages.startup_notices import StartupNotice
 
 NEWEST_TESTED = {"torch": "2.16", "lightning": "2.6", "transformers": "5.27", "trl": "1.21", "torchtitan": "0.5"}
 """Raise these once `scripts/newest`, or for torchtitan `scripts/check --full`, passes with a newer release."""

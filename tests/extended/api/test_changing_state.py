@@ -9,7 +9,7 @@ from paths import PROGRAMS_DIR
 
 from outlast.errors import EXIT_OK, EXIT_REFUSED
 from outlast.events import read_events
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 
 SCRIPT = str(PROGRAMS_DIR / "changing_state.py")
 SEMI_SYNC = ("--fault_tolerance.semi_sync_method=diloco", "--fault_tolerance.sync_steps=5")

@@ -13,7 +13,7 @@ from holds import Hold, hold_env
 from paths import PROGRAMS_DIR
 
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 from tests.system.api.test_custom_loop import launch, run_alone
 from tests.system.api.test_custom_loop import reference_run as reference_run
 

@@ -8,7 +8,7 @@ from forked import Forked, outlast
 from holds import Hold, hold_env
 
 from outlast.errors import EXIT_OK
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 from tests.system.api.test_custom_loop_ranks import SCRIPT, run_ranks
 
 

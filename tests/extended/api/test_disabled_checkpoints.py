@@ -4,7 +4,7 @@ import pytest
 from runs import Shell
 
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 
 SCRIPT = """
 import os, pathlib, sys, time, torch, outlast

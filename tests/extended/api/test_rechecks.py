@@ -9,7 +9,7 @@ from paths import PROGRAMS_DIR
 
 from outlast.audit import audit
 from outlast.events import read_events
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 
 SCRIPT = PROGRAMS_DIR / "rechecked_loop.py"
 

@@ -8,7 +8,7 @@ from forked import Forked, outlast
 from paths import PROGRAMS_DIR
 
 from outlast.errors import EXIT_OK, EXIT_REFUSED
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 
 SCRIPT = PROGRAMS_DIR / "stream_program.py"
 pytestmark = pytest.mark.timing

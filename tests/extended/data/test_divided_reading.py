@@ -10,7 +10,7 @@ from paths import PROGRAMS_DIR
 
 from outlast.audit import audit
 from outlast.events import read_events
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 
 
 def launch(directory: Path, groups: int, options: list[str], script: list[str], *holds: Hold) -> str:

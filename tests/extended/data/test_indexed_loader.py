@@ -12,7 +12,7 @@ from torch.utils.data import (
 
 from outlast.data.indexed_loader import batches
 from outlast.errors import EXIT_OK
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 from tests.unit.data.test_indexed_loader import Noisy, as_lists
 
 SCRIPT = PROGRAMS_DIR / "own_batches.py"

@@ -14,7 +14,7 @@ from manual import page_text
 from runs import Shell, alive, end_all, eventually, reference, same_bits, settings
 
 from outlast.events import read_events
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 
 (SCRIPT,) = re.findall(r"```bash\n(#!/bin/bash\n.*?)```", page_text("clusters"), re.DOTALL)
 STEPS = 20

@@ -17,9 +17,9 @@ from manual import page_text
 from runs import TIMEOUT_S, Shell, end_all, eventually, groups_of
 
 from outlast.events import read_events
-from outlast.launch.lighthouse import free_port
-from outlast.state.storage import checkpoint_files
-from outlast.utils.sockets import wait_for_listener
+from outlast.launch.helpers.lighthouse import free_port
+from outlast.run_dir import checkpoint_files
+from outlast.utils.host.sockets import wait_for_listener
 
 SCRIPT = """
 import sys

@@ -13,7 +13,7 @@ from forked import Forked, outlast
 from manual import code_block, command
 
 from outlast.events import read_events
-from outlast.launch.lighthouse import free_port
+from outlast.launch.helpers.lighthouse import free_port
 
 pytest.importorskip("torchft")
 

@@ -23,8 +23,8 @@ from runs import (
 )
 
 from outlast.events import read_events
-from outlast.launch.lighthouse import free_port
-from outlast.utils.sockets import wait_for_listener
+from outlast.launch.helpers.lighthouse import free_port
+from outlast.utils.host.sockets import wait_for_listener
 from tests.system.docs.test_torchrun_recipe import GROUP, LIGHTHOUSE, rejection_message
 
 TORCHFT = "RUST_BACKTRACE=1 torchft_lighthouse --min_replicas 2 --quorum_tick_ms 100 --join_timeout_ms 10000"

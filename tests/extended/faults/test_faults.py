@@ -30,8 +30,8 @@ from runs import (
 )
 
 from outlast.events import last_commit, read_events
-from outlast.launch.lighthouse import free_port
-from outlast.state.storage.checkpoint_files import newest_step
+from outlast.launch.helpers.lighthouse import free_port
+from outlast.run_dir.checkpoint_files import newest_step
 
 # Lighthouse, donor, pause --------------------------------------------------------------------------
 

@@ -41,8 +41,8 @@ from runs import (
 from outlast.audit import audit
 from outlast.config.timeouts import Timeouts
 from outlast.events import from_ranges, read_events
-from outlast.launch.restart_policy import STEADY_S
-from outlast.state.storage import checkpoint_files
+from outlast.launch.replicas.restart_policy import STEADY_S
+from outlast.run_dir import checkpoint_files
 from outlast.trainer.config import FaultTolerance
 
 pytestmark = pytest.mark.timeout(1200)
@@ -216,7 +216,7 @@ def test_the_fork_server_dies_with_all_its_groups(tmp_path: Path, monkeypatch: p
         eventually(lambda: checkpoint_files.newest_step(run.run_dir), "a checkpoint")
         ranks = [run.pid_of(g) for g in range(3)]
         fork_server = int(Path(f"/proc/{ranks[0]}/stat").read_text().rsplit(")", 1)[1].split()[1])
-        assert "outlast.launch.forkserver" in command_line(fork_server)
+        assert "outlast.launch.replicas.forkserver" in command_line(fork_server)
         os.kill(fork_server, signal.SIGKILL)
         eventually(lambda ranks=ranks: not any(map(alive, ranks)), "its groups exit with it")
     run.wait_ready(0, 1, 2)

@@ -7,7 +7,7 @@ import pytest
 from holds import Hold
 from runs import Launch
 
-from outlast.launch.lighthouse import free_port
+from outlast.launch.helpers.lighthouse import free_port
 
 
 @pytest.mark.timing  # a rendezvous fails if a busy machine delays it

@@ -10,7 +10,7 @@ from runs import STEPS, TrainerLaunch, float_reference, reference
 
 from outlast.audit import audit
 from outlast.events import last_commit
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 
 
 @pytest.mark.parametrize(

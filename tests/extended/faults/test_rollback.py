@@ -15,10 +15,11 @@ from tiny_runs import digests_of, events_of, tiny_config, trained
 from outlast.audit import audit
 from outlast.errors import UserError
 from outlast.events import last_commit, read_events, rollback_log
-from outlast.state.checkpoint import state_dict, store_sync
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.checkpoint_store import CheckpointStore
-from outlast.trainer.worker import run_rank
+from outlast.run_dir import checkpoint_files
+from outlast.state.checkpoint import state_dict
+from outlast.state.checkpoint.sync import store_sync
+from outlast.store.checkpoint_store import CheckpointStore
+from outlast.trainer.launching.worker import run_rank
 from tests.system.faults.test_rollback import (
     UNUSED,
     USED,

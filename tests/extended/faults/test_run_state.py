@@ -15,10 +15,10 @@ from tiny_runs import events_of, tiny_config, tiny_corpus, tiny_trainer, trained
 from outlast.config import kept_toml
 from outlast.errors import UserError
 from outlast.launch.run_directory import RunDirectory
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.checkpoint_store import CheckpointStore
-from outlast.state.storage.remote_fs import RemoteFS
-from outlast.state.storage.store_ownership import CLAIM, ForeignStoreError, StoreClaim
+from outlast.run_dir import checkpoint_files
+from outlast.store.checkpoint_store import CheckpointStore
+from outlast.store.client.remote_fs import RemoteFS
+from outlast.store.store_ownership import CLAIM, ForeignStoreError, StoreClaim
 from outlast.trainer.commands.sample import RunModel
 from outlast.trainer.config import Config
 from outlast.trainer.config.stored import check_stored_config

@@ -8,9 +8,9 @@ from cases import in_full
 from runs import TIMEOUT_S, Process, Shell, eventually, reference, settings
 
 from outlast.events import is_progress_lost, last_commit, read_events
-from outlast.launch.lighthouse import free_port
-from outlast.state.storage import checkpoint_files
-from outlast.utils.sockets import wait_for_listener
+from outlast.launch.helpers.lighthouse import free_port
+from outlast.run_dir import checkpoint_files
+from outlast.utils.host.sockets import wait_for_listener
 
 OUTLAST = "outlast lighthouse --http none --state none --heartbeat-timeout-ms 500 --min-replicas {min_replicas}"
 TORCHFT = "torchft_lighthouse --min_replicas {min_replicas} --quorum_tick_ms 10 --join_timeout_ms 10000"

@@ -14,10 +14,10 @@ from runs import Process, Train, alive, eventually, script_command, settings
 from tiny_runs import tiny_config
 
 from outlast.events import EventTail
-from outlast.launch.lighthouse import free_port
-from outlast.state.storage import checkpoint_files
-from outlast.trainer.worker import run_rank
-from outlast.utils.signals import ONE_PRESS_S
+from outlast.launch.helpers.lighthouse import free_port
+from outlast.run_dir import checkpoint_files
+from outlast.trainer.launching.worker import run_rank
+from outlast.utils.processes.signals import ONE_PRESS_S
 from tests.system.faults.test_signals import Signalled, assert_stops_at_once
 from tests.system.faults.test_signals import handlers as handlers
 

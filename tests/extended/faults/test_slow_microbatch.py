@@ -16,15 +16,15 @@ from hypothesis import strategies as st
 from runs import Launch, Process, TrainerLaunch, eventually, reference, same_bits, settings
 
 from outlast.config.timeouts import Timeouts
-from outlast.launch.lighthouse import free_port
-from outlast.launch.restart_policy import MAX_FAILURES
+from outlast.launch.helpers.lighthouse import free_port
+from outlast.launch.replicas.restart_policy import MAX_FAILURES
 from outlast.parallel import Ranks
 from outlast.parallel.collectives import DirectAllGather
 from outlast.replication.lighthouse.hang_limits import (
     SETTING,
 )
 from outlast.trainer.config import FaultTolerance
-from outlast.utils.rank_env import RankEnv
+from outlast.utils.processes.rank_env import RankEnv
 from tests.system.faults.test_slow_microbatch import PEERS, Peer, killed_at
 
 # The decision --------------------------------------------------------------------------------------

@@ -14,8 +14,8 @@ from runs import Event, Process, Train, TrainerLaunch, eventually, reference
 
 from outlast.audit import audit
 from outlast.events import last_commit, read_events
-from outlast.state.storage import checkpoint_files, rollback
-from outlast.state.storage.checkpoint_store import CheckpointStore
+from outlast.run_dir import checkpoint_files, rollback
+from outlast.store.checkpoint_store import CheckpointStore
 from outlast.tools.dashboard.status import run_status
 from tests.unit.tools.dashboard.test_dashboard import load_state
 

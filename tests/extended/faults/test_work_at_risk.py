@@ -8,8 +8,8 @@ from cases import in_full
 
 from outlast.errors import EXIT_STOPPED
 from outlast.events import read_events
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.checkpoint_store import CheckpointStore
+from outlast.run_dir import checkpoint_files
+from outlast.store.checkpoint_store import CheckpointStore
 from tests.system.faults.test_work_at_risk import train, undisturbed, weights
 
 

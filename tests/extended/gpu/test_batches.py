@@ -11,7 +11,7 @@ from outlast.gradients import norms
 from outlast.gradients.numerics import tensor_hash
 from outlast.parallel import Ranks
 from outlast.state.checkpoint import state_dict
-from outlast.utils.rank_env import RankEnv
+from outlast.utils.processes.rank_env import RankEnv
 from tests.system.gpu.test_batches import assorted
 
 

@@ -37,10 +37,10 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_pt_utils import LayerWiseDummyOptimizer
 
 from outlast.config import Settings
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.hf import survive
-from outlast.launch.unmodified.trainer_hooks import TrainerHooks
+from outlast.launch.rank.unmodified.trainer_hooks import TrainerHooks
 from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
 from tests.system.hf.test_parity import MAIN_PROGRAMS, assert_weights, exit_code, trained
 
@@ -152,7 +152,7 @@ def test_a_mean_loss_that_transformers_sums_is_averaged_with_a_notice(tmp_path: 
     one_batch = make(tmp_path / "plain", bert, rows, per_device_train_batch_size=6, gradient_accumulation_steps=1)
     summed, wrapped = make(tmp_path / "summed", bert, rows), survive(make(tmp_path / "wrapped", bert, rows))
     losses = [trainer.train().training_loss for trainer in (one_batch, summed, wrapped)]
-    assert losses[1] > 2 * losses[0], "transformers has fixed it: remove outlast.hf.mean_loss"
+    assert losses[1] > 2 * losses[0], "transformers has fixed it: remove outlast.hf.step.mean_loss"
     assert losses[2] == pytest.approx(losses[0], rel=1e-5)
     assert_weights(wrapped, one_batch)
     assert capfd.readouterr().out.count("returns a mean loss") == 1
@@ -225,7 +225,7 @@ def test_a_second_call_of_train_continues_training_and_also_resumes(tmp_path: Pa
 def test_a_train_that_was_assigned_to_the_object_runs_once_and_resumes(
     calls: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("outlast.launch.unmodified.trainer_hooks.imports_outlast", lambda: False)
+    monkeypatch.setattr("outlast.launch.rank.unmodified.trainer_hooks.imports_outlast", lambda: False)
     monkeypatch.setattr(launch_context, "is_unmodified", False)
     entered = []
 

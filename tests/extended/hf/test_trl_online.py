@@ -21,7 +21,7 @@ from outlast.audit import audit
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.events import read_events
 from outlast.hf import survive
-from outlast.hf.trl_images import decode_images, encode_images
+from outlast.hf.subclasses.trl_images import decode_images, encode_images
 from outlast.state.checkpoint.serialization import flatten, unflatten
 from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
 from tests.system.hf.test_trl_online import assert_matches_plain, trained, weights
@@ -48,7 +48,7 @@ def test_a_run_whose_generation_batch_was_not_multiplied_resumes_as_it_began(
 ) -> None:
     monkeypatch.setenv(BATCH_MULTIPLIER, "2")
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr("outlast.hf.trainer_data.scale_generation_batch", lambda *_: None)
+        earlier_release.setattr("outlast.hf.batches.trainer_data.scale_generation_batch", lambda *_: None)
         whole = trained(survive(build(model, tmp_path / "whole", steps_per_generation=1)))
         with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
             trained(survive(build(model, tmp_path / "parts", steps_per_generation=1)), terminate(2))

@@ -15,7 +15,7 @@ from runs import TrainerLaunch, eventually
 from selenium.webdriver import ActionChains, Chrome
 from selenium.webdriver.common.by import By
 
-from outlast.launch.dashboard import listen_at
+from outlast.launch.helpers.dashboard import listen_at
 from outlast.tools.dashboard.server import DashboardApp, serve
 
 pytestmark = pytest.mark.skipif(not (CHROMIUM and DRIVER), reason=SKIP_REASON)

@@ -14,8 +14,8 @@ from runs import TIMEOUT_S, Event, Shell, alive, children, command_line, eventua
 
 from outlast.errors import EXIT_STOPPED, EXIT_UNSAVED
 from outlast.events import last_commit, read_events
-from outlast.launch.lighthouse import free_port
-from outlast.utils.sockets import accepts_connections
+from outlast.launch.helpers.lighthouse import free_port
+from outlast.utils.host.sockets import accepts_connections
 
 pytestmark = pytest.mark.timing
 
@@ -180,7 +180,8 @@ def test_a_stop_does_not_wait_for_a_bucket_that_has_never_answered(pool: Pool) -
 def test_the_imports_end_with_a_stop(pool: Pool) -> None:
     host = Host(pool, "a", "at-start")
     (fork_server,) = eventually(
-        lambda: [pid for pid in children(host.pid) if "outlast.launch.forkserver" in command_line(pid)], "it starts"
+        lambda: [pid for pid in children(host.pid) if "outlast.launch.replicas.forkserver" in command_line(pid)],
+        "it starts",
     )
     host.terminate().leaves()
     eventually(lambda: not alive(fork_server), "the fork server exits")

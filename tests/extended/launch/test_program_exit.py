@@ -99,7 +99,7 @@ def test_rejected_program_completes_a_slow_teardown(tmp_path: Path) -> None:
     """On a busy host, freeing torch's modules alone takes longer than a restart may wait."""
     body = """
 from outlast.errors import UserError
-from outlast.utils.shutdown import AFTER_FAILURE_S
+from outlast.utils.processes.shutdown import AFTER_FAILURE_S
 class Slow:
     def __del__(self, sleep=time.sleep, write=os.write, seconds=AFTER_FAILURE_S + 1):
         sleep(seconds)

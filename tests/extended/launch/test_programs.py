@@ -14,7 +14,7 @@ from paths import SUPPORT
 
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, ConfigError
 from outlast.events import read_events
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 from outlast.trainer.commands.launch import read_options
 from tests.system.launch.test_programs import TRAINING, launch, launch_script
 from tests.system.launch.test_programs import package as package
@@ -80,7 +80,7 @@ def test_built_in_batch_size_limits_only_the_built_in_trainer(args: list[str]) -
 
 def test_group_that_hangs_in_its_first_microbatch_is_killed_once_the_run_has_finished(tmp_path: Path) -> None:
     body = """
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 if launch_context.group == 1:
     torch.randn = lambda *size: (open("hung", "w").close(), time.sleep(1e6))
 else:
@@ -94,7 +94,7 @@ train()
 
 def test_code_after_the_loop_may_outlast_the_other_groups(tmp_path: Path) -> None:
     body = """
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 train()
 if launch_context.group == 1:  # the leader has no time limit to begin with
     while "waiting for g1 to finish" not in open("out").read():
@@ -162,7 +162,7 @@ STOP_AT_STEP_3 = """
 def stop(step):
     if step == 3 and not os.path.exists("stopped"):
         open("stopped", "w").close()
-        from outlast.utils.signals import SignalRelay
+        from outlast.utils.processes.signals import SignalRelay
         handler, relayed = SignalRelay.installed._handler, threading.Event()
         SignalRelay.installed.subscribe(lambda *args: (handler(*args), relayed.set()))
         os.kill(os.getpid(), signal.SIGTERM)

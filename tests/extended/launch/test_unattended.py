@@ -10,9 +10,9 @@ from paths import PROGRAMS_DIR
 from runs import Shell, eventually
 
 from outlast.errors import EXIT_HALTED
-from outlast.launch.restart_policy import MAX_RESTARTS
+from outlast.launch.replicas.restart_policy import MAX_RESTARTS
 from outlast.tools.runs.report import EXIT_RUN_FAILED
-from outlast.utils.signals import AFTER_GRACE_S
+from outlast.utils.processes.signals import AFTER_GRACE_S
 
 
 def launch(host: Path, flags: str = "--data-parallel 1", has_store: bool = True, **env: object) -> Shell:

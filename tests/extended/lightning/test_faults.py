@@ -11,7 +11,7 @@ from paths import PROGRAMS_DIR
 from shared_session import shared_directory
 
 from outlast.errors import EXIT_OK, EXIT_REFUSED
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 
 SCRIPT = str(PROGRAMS_DIR / "lightning_trainer.py")
 MOMENTS = "1:5:unit 0:14:reduced 1:22:validation"

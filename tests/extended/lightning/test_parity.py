@@ -15,9 +15,9 @@ from lightning.pytorch.utilities import rank_zero_only
 from lightning_programs import PROGRAMS, Interrupts, Plain, Rows, fit, outcome
 from torch.utils.data import DataLoader
 
-from outlast.api import gradients
-from outlast.config.launch_context import LaunchContext
-from outlast.config.rank_plan import RankPlan
+from outlast.api.state import gradients
+from outlast.config.context.launch_context import LaunchContext
+from outlast.config.context.rank_plan import RankPlan
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.lightning import survive
 from tests.system.lightning.test_parity import assert_same, launch, plain
@@ -46,7 +46,7 @@ def test_a_restarted_leader_writes_the_last_checkpoint(tmp_path: Path, monkeypat
     train = partial(fit, Plain, tmp_path, 7, max_epochs=1, enable_checkpointing=True)
     written = Path(cast(Any, train(extra=[ModelCheckpoint()]).checkpoint_callback).best_model_path)
     written.unlink()  # as if the leader had died before writing it
-    monkeypatch.setattr("outlast.lightning.leader.launch_context", LaunchContext(RankPlan(incarnation="launched")))
+    monkeypatch.setattr("outlast.lightning.logs.leader.launch_context", LaunchContext(RankPlan(incarnation="launched")))
     monkeypatch.setattr(rank_zero_only, "rank", 0)
     weights = train(extra=[ModelCheckpoint()]).lightning_module.state_dict()
     assert_same(dict(torch.load(written)["state_dict"]), dict(weights))

@@ -10,7 +10,7 @@ from outlast.errors import EXIT_OK, EXIT_REFUSED
 SCRIPT = """
 import lightning, os, sys, torch
 from outlast.lightning import survive
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 
 class Module(lightning.LightningModule):
     def __init__(self):

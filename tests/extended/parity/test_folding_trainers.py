@@ -9,7 +9,7 @@ from forked import FRAMEWORKS, OUTLAST
 from paths import PROGRAMS_DIR
 
 from outlast.errors import EXIT_OK
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 
 NAMES = ("transformers", "lightning")
 KILL = "1:3:overlap"

@@ -2,7 +2,7 @@
 
 import sys
 
-from outlast.launch.forkserver import preload_modules
+from outlast.launch.replicas.forkserver import preload_modules
 
 
 def test_the_fork_server_skips_modules_that_another_torch_lacks() -> None:

@@ -17,8 +17,8 @@ from runs import eventually, settings, user_env
 from outlast.errors import EXIT_OK, EXIT_REFUSED, UserError
 from outlast.replication.lighthouse import messages
 from outlast.replication.lighthouse.client import LighthouseClient
-from outlast.utils.rank_env import STORE
-from outlast.utils.sockets import listen, serve_store
+from outlast.utils.host.sockets import listen, serve_store
+from outlast.utils.processes.rank_env import STORE
 
 RANKS = 1000
 Limited = Callable[..., Forked]
@@ -91,7 +91,7 @@ def test_an_oversized_request_ends_the_launch(tmp_path: Path) -> None:
 
 HOST = """
 import time
-from outlast.utils.sockets import listen, serve_store
+from outlast.utils.host.sockets import listen, serve_store
 
 store = serve_store(listen("127.0.0.1"))
 print(store.port, flush=True)
@@ -144,7 +144,7 @@ def test_requests_that_can_never_be_pending_together_are_an_error(limited: Limit
 
 GATHERS = """
 from outlast.parallel import Ranks
-from outlast.utils.rank_env import RankEnv
+from outlast.utils.processes.rank_env import RankEnv
 
 ranks, long, other = Ranks(RankEnv.from_env()), ["é" * 99], {"#": "x" * 999}
 around_limit = ["x" * n for n in (253, 254, 255)]

@@ -11,7 +11,7 @@ from outlast.audit import Audit, audit, compare
 from outlast.config import with_run_dir
 from outlast.events import EventLog, read_events, rollback_log
 from outlast.events.suspect_steps import SuspectSteps
-from outlast.state.storage.rollback import stored_suspects
+from outlast.run_dir.rollback import stored_suspects
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config
 from outlast.trainer.corpus import prepare

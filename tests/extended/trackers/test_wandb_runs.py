@@ -12,10 +12,10 @@ import copy, os, pickle, random, urllib.request, wandb
 from pathlib import Path
 from unittest.mock import MagicMock
 from runs import eventually
-from outlast.api.wandb_runs import follow_leader, share_runs
-from outlast.config.launch_context import launch_context
+from outlast.api.adapters.wandb_runs import follow_leader, share_runs
+from outlast.config.context.launch_context import launch_context
 from outlast.trackers import wandb_client, wandb_shared_run
-from outlast.utils.shutdown import shut_down
+from outlast.utils.processes.shutdown import shut_down
 
 share_runs(Path("records").absolute(), "", None, wandb)
 
@@ -119,7 +119,7 @@ def test_a_run_that_a_new_leader_fails_to_open_is_tried_again(tmp_path: Path) ->
 wandb_shared_run.REOPEN_INTERVAL_S = 0.0
 wandb.init()
 assert not lead(False)
-(shared,) = outlast.api.wandb_runs.opened
+(shared,) = outlast.api.adapters.wandb_runs.opened
 init, failures = shared._init, [wandb.errors.CommError("the proxy is restarting")] * 2
 
 def init_or_fail(**kwargs):

@@ -11,7 +11,7 @@ from tiny_runs import digests_of, events_of, tiny_config, trained
 
 from outlast.audit import audit
 from outlast.events import read_events
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 from outlast.trainer import Trainer
 from outlast.trainer.callbacks import Callback, Evaluation, Step
 from tests.system.trainer.test_extending import FLOW

@@ -20,10 +20,10 @@ from unittest import mock
 
 from hypothesis import HealthCheck, Phase, given, reject, seed, settings
 
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.errors import EXIT_STOPPED
-from outlast.gradients.pieces import CannotSplitError
-from outlast.gradients.share_accumulator import ShareAccumulator
+from outlast.gradients.float.pieces import CannotSplitError
+from outlast.gradients.float.share_accumulator import ShareAccumulator
 from parity.healing import InProcessHeal
 from parity.programs import LOOPS, Program, programs
 from parity.traces import FINAL, Checker, DivergedError, Recorder, assert_same, updates
@@ -132,7 +132,7 @@ def check(program: Program) -> None:
 
 def check_as_large(program: Program) -> None:
     """Assert parity and identity as for a large model, whose microbatches are recomputed when a range changes."""
-    with mock.patch("outlast.api.gradients.RETAINED_BYTES", 0):
+    with mock.patch("outlast.api.state.gradients.RETAINED_BYTES", 0):
         check(program)
 
 

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from outlast.events import EventLog
 from outlast.trainer import Trainer
 from outlast.trainer.config import load_config
-from outlast.utils.signals import install_graceful_stop
+from outlast.utils.processes.signals import install_graceful_stop
 from parity.programs import STEPS, Program
 from parity.traces import Checker, Recorder
 from parity.workload import OUTPUTS, Workload, count_targets

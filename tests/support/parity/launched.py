@@ -8,8 +8,8 @@ import os
 import signal
 from pathlib import Path
 
-from outlast.config.launch_context import launch_context
-from outlast.replication.protocol import splitting
+from outlast.config.context.launch_context import launch_context
+from outlast.replication.protocol.division import splitting
 from parity.checks import frontend_of
 from parity.frontend_trainer import ProgramTrainer
 from parity.programs import Program

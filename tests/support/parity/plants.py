@@ -6,14 +6,14 @@ from typing import Any, NamedTuple
 
 import torch
 
-from outlast.api.gradients import GradientManager
+from outlast.api.state.gradients import GradientManager
 from outlast.api.step import Unit
 from outlast.effects.buffers.recorder import BufferRecorder
 from outlast.engine.core import Engine
-from outlast.gradients import term_exchange
+from outlast.gradients.float import term_exchange
+from outlast.gradients.float.term_reduction import TermReduction
+from outlast.gradients.float.terms import add_in_order
 from outlast.gradients.numerics.fixed_point_ranges import GradientRanges
-from outlast.gradients.term_reduction import TermReduction
-from outlast.gradients.terms import add_in_order
 
 
 class Plant(NamedTuple):

@@ -15,9 +15,9 @@ from pathlib import Path
 import forked
 from paths import ROOT
 
-from outlast.launch.fork_safety import is_gpu_driver_initialized
+from outlast.launch.replicas.fork_safety import is_gpu_driver_initialized
 from outlast.utils.default_env import default_env_vars
-from outlast.utils.parent_death import die_with_parent
+from outlast.utils.processes.parent_death import die_with_parent
 
 PRELOAD = (*forked.PRELOAD, "outlast.api.run", "outlast.script")
 

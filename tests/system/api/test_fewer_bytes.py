@@ -12,7 +12,7 @@ from outlast.events import read_events
 SCRIPT = """
 import json, os, pathlib, time, pytest, torch, outlast
 from listeners import treat_loopback_as_a_network
-from outlast.gradients.early_pieces import EarlyPieces
+from outlast.gradients.float.early_pieces import EarlyPieces
 
 treat_loopback_as_a_network(pytest.MonkeyPatch())
 start, early = EarlyPieces._start, []

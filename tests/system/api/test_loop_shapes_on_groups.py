@@ -9,7 +9,7 @@ from loop_shapes import SHAPES
 from paths import PROGRAMS_DIR
 
 from outlast.errors import EXIT_OK
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 
 SCRIPT = PROGRAMS_DIR / "loop_shapes.py"
 

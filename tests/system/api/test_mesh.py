@@ -10,7 +10,7 @@ from forked import Forked, outlast
 from paths import PROGRAMS_DIR
 
 from outlast.errors import EXIT_OK
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 from outlast.utils.batch_multiplier import DATA_PARALLEL
 
 SCRIPT = str(PROGRAMS_DIR / "mesh_loop.py")

@@ -9,7 +9,7 @@ from forked import Forked, outlast
 from paths import DATA_DIR, PROGRAMS_DIR
 
 from outlast.errors import EXIT_OK, EXIT_STOPPED
-from outlast.state.storage.checkpoint_files import done_marker
+from outlast.run_dir.checkpoint_files import done_marker
 
 SCRIPT = str(PROGRAMS_DIR / "ordinary_variables.py")
 COUNTS_IN_MAIN = str(PROGRAMS_DIR / "counts_in_main.py")

@@ -14,7 +14,7 @@ import transformers
 
 import outlast.hf
 import outlast.lightning
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.events import read_events
 

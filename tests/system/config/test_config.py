@@ -49,7 +49,7 @@ def test_config_command_inspects_a_config_without_running_it(tmp_path: Path, cap
     assert output.out == "" and re.fullmatch(r"outlast: [^\n]+\noutlast: [^\n]+\n", output.err)
 
 
-TORCH_FREE_MODULES = ["cli", "config", "errors", "events", "utils", "state.storage", "audit", "launch"]
+TORCH_FREE_MODULES = ["cli", "config", "errors", "events", "utils", "store", "run_dir", "audit", "launch"]
 TORCH_FREE_MODULES += ["trainer.config", "trainer.commands.launch", "trainer.commands.demo", "tools.plot"]
 
 

@@ -19,12 +19,12 @@ from runs import BaseLaunch, Launch, eventually, groups_of
 from torch import Tensor
 
 from outlast.config.timeouts import Timeouts
-from outlast.gradients.accumulator import Wait
+from outlast.gradients.exact.accumulator import Wait
 from outlast.replication.lighthouse.heartbeat import LATE, STOPPED, watchdog_action
 from outlast.replication.transport.cross_group import CrossGroupTransport, TransportError
 from outlast.replication.transport.process_groups import Nccl
 from outlast.trainer.config import FaultTolerance
-from outlast.utils.sockets import listen, serve_store
+from outlast.utils.host.sockets import listen, serve_store
 
 
 @pytest.mark.parametrize(

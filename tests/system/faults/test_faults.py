@@ -25,8 +25,8 @@ from runs import (
 )
 
 from outlast.events import from_ranges
-from outlast.launch.lost_time import is_routine_retry
-from outlast.state.storage.checkpoint_files import newest_step
+from outlast.launch.console.lost_time import is_routine_retry
+from outlast.run_dir.checkpoint_files import newest_step
 
 STEPS = 20
 

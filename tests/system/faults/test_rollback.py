@@ -15,9 +15,9 @@ from outlast.events import rollback_log
 from outlast.replication.protocol.decisions import Attempt, Decision, Finish, Leave, RollBack, Verify
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
 from outlast.replication.protocol.quorum import decide
+from outlast.run_dir import checkpoint_files
 from outlast.state.checkpoint import state_dict
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.checkpoint_store import CheckpointStore
+from outlast.store.checkpoint_store import CheckpointStore
 from outlast.trainer.config import Config
 from tests.unit.replication.protocol.test_protocol import NAMES, make_member
 

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from tiny_runs import tiny_config, tiny_trainer
 
 from outlast.errors import UnsavedError
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.remote_fs import RemoteFS
-from outlast.state.storage.run_identity import fork_between
+from outlast.run_dir import checkpoint_files
+from outlast.run_dir.run_identity import fork_between
+from outlast.store.client.remote_fs import RemoteFS
 from outlast.trainer.config import Config
 from tests.system.faults.test_rollback import stop_at
 

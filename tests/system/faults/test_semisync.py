@@ -15,7 +15,7 @@ from runs import TrainerLaunch
 
 from outlast.audit import audit
 from outlast.events import from_ranges
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 
 STEPS = 36
 BATCH = 12

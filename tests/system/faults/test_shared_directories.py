@@ -25,17 +25,17 @@ from threaded_lighthouse import ThreadedLighthouse
 
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
 from outlast.errors import ConfigError
-from outlast.launch import ipc
 from outlast.launch.control import join_command, kill_command, leave_command
+from outlast.launch.helpers import ipc
 from outlast.launch.multinode import discovery
 from outlast.launch.multinode.discovery import Discovery, LighthouseRecord
 from outlast.launch.multinode.shared_files import DirectoryFiles
 from outlast.launch.run_directory import RunDirectory
 from outlast.network.addresses import Endpoint
 from outlast.replication.lighthouse.persistence import StateStore
-from outlast.state.storage import run_lock
-from outlast.state.storage.run_lock import LockHolder, RunLock, find_lock_holders
-from outlast.utils import atomic_fs, file_heartbeat
+from outlast.run_dir import run_lock
+from outlast.run_dir.run_lock import LockHolder, RunLock, find_lock_holders
+from outlast.utils.files import atomic_fs, file_heartbeat
 
 FORK = multiprocessing.get_context("fork")
 YEAR_S = 365 * 86400.0

@@ -17,10 +17,10 @@ from runs import Process, Train, eventually, settings
 from tiny_runs import tiny_config
 from torch import Tensor
 
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 from outlast.trainer import Trainer
-from outlast.trainer.worker import run_rank
-from outlast.utils.signals import STOP_SIGNALS, KeyPressTracker, block_stop_signals, reset_stop_signals
+from outlast.trainer.launching.worker import run_rank
+from outlast.utils.processes.signals import STOP_SIGNALS, KeyPressTracker, block_stop_signals, reset_stop_signals
 
 
 @pytest.fixture
@@ -130,9 +130,8 @@ def test_a_stopped_run_prints_the_command_to_resume_it(tmp_path: Path) -> None:
 
 
 def test_fast_exit_runs_atexit_handlers() -> None:
-    code = (
-        "import atexit; from outlast.utils.safe_stdout import fast_exit; atexit.register(print, 'done'); fast_exit(3)"
-    )
+    code = "import atexit; from outlast.utils.processes.safe_stdout import fast_exit\n"
+    code += "atexit.register(print, 'done'); fast_exit(3)"
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert (ended.returncode, ended.stdout, ended.stderr) == (3, "done\n", "")
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from outlast.config.timeouts import Timeouts
-from outlast.launch.restart_policy import MAX_FAILURES, Failure, FailureStreak, after_exit
+from outlast.launch.replicas.restart_policy import MAX_FAILURES, Failure, FailureStreak, after_exit
 from outlast.replication.lighthouse.hang_limits import (
     PeerProgress,
     hang_reason,

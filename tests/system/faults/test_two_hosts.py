@@ -16,10 +16,10 @@ from manual import page_text
 from runs import eventually
 
 from outlast.errors import ConfigError
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 from outlast.trainer.config import Config, FaultTolerance
-from outlast.trainer.worker import configure_network
-from outlast.utils.rank_env import RankEnv
+from outlast.trainer.launching.worker import configure_network
+from outlast.utils.processes.rank_env import RankEnv
 
 
 @pytest.fixture

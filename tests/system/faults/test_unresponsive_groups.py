@@ -10,7 +10,7 @@ from runs import eventually
 from outlast.replication.lighthouse import messages
 from outlast.replication.lighthouse.job_state import STARVATION_FACTOR, JobState, PendingRequest
 from outlast.replication.lighthouse.quorum import QuorumRules
-from outlast.utils.process_state import CpuWaitTimer, is_stopped, pid_namespace_id, state
+from outlast.utils.processes.process_state import CpuWaitTimer, is_stopped, pid_namespace_id, state
 
 
 def test_a_member_known_to_be_alive_is_kept_without_heartbeats() -> None:

@@ -13,7 +13,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from outlast.config.fault_tolerance import FaultTolerance
 from outlast.config.timeouts import Timeouts
-from outlast.gradients.accumulator import Wait
+from outlast.gradients.exact.accumulator import Wait
 from outlast.replication.transport.cross_group import CrossGroupTransport, TransportError
 
 TIMEOUT_S = 60.0

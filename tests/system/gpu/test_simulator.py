@@ -20,7 +20,7 @@ from simgpu.library import counters
 from simgpu.runner import Runner
 from torch import nn
 
-from outlast.launch.fork_safety import is_gpu_driver_initialized
+from outlast.launch.replicas.fork_safety import is_gpu_driver_initialized
 
 WITHOUT_NVML = {"PYTORCH_NVML_BASED_CUDA_CHECK": "0"}
 """Importing Lightning sets this variable, with which `torch.cuda.is_available` leaves the driver alone."""

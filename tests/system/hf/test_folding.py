@@ -15,7 +15,7 @@ from hf_trainer import byte_level_tokenizer, choices, questions
 from transformers import GPT2Config, GPT2LMHeadModel
 
 from outlast.errors import EXIT_REFUSED
-from outlast.gradients.folding import Folder
+from outlast.gradients.exact.folding import Folder
 from outlast.hf import survive
 
 Small = functools.partial(Wide, 200)

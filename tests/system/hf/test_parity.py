@@ -27,7 +27,7 @@ from shown_evaluations import shown_evaluations
 import outlast
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.hf import survive
-from outlast.hf.data import HAS_SHORT_STEPS
+from outlast.hf.batches.step_loader import HAS_SHORT_STEPS
 from outlast.hf.state import LogHistory
 
 MAIN_PROGRAMS = ("tokens", "custom step", "hooks", "optimizer modes", "stream", "batch norm", "loss scaling")

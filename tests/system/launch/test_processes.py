@@ -23,15 +23,15 @@ import pytest
 from cases import in_release
 
 from outlast.config import FaultToleranceSettings
-from outlast.config.rank_plan import RankPlan
+from outlast.config.context.rank_plan import RankPlan
 from outlast.events import read_events
-from outlast.launch.console import Screen
+from outlast.launch.console.screen import Screen
 from outlast.launch.event_loop import EventLoop
-from outlast.launch.forkserver_client import ForkServerClient
-from outlast.launch.lighthouse import free_port
+from outlast.launch.helpers.lighthouse import free_port
+from outlast.launch.replicas.forkserver_client import ForkServerClient
 from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError
 from outlast.trainer.config import Config
-from outlast.utils.process_handle import ProcessHandle
+from outlast.utils.processes.process_handle import ProcessHandle
 
 STAND_IN = """
 import os, signal, socket, subprocess, sys, time
@@ -407,7 +407,7 @@ def test_ranks_are_never_forked_from_a_process_that_initialized_cuda(
 def test_lighthouse_port_is_unprivileged_and_avoids_the_ephemeral_range(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ephemeral: str | None, expected: range
 ) -> None:
-    monkeypatch.setattr("outlast.launch.lighthouse.EPHEMERAL_PORTS", tmp_path / "range")
+    monkeypatch.setattr("outlast.launch.helpers.lighthouse.EPHEMERAL_PORTS", tmp_path / "range")
     if ephemeral:
         (tmp_path / "range").write_text(ephemeral)
     assert free_port() in expected

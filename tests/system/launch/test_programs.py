@@ -11,7 +11,7 @@ from cases import in_release
 from forked import Forked, outlast
 
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
-from outlast.state.storage.checkpoint_files import done_marker
+from outlast.run_dir.checkpoint_files import done_marker
 from outlast.utils.user_program import Program, split_program
 
 TRAINING = """
@@ -233,6 +233,6 @@ with outlast.run("run", model, optimizer, steps=10) as run:
 
 
 def test_signal_relay_keeps_the_default_action_outside_a_run() -> None:
-    code = "import os, signal; from outlast.utils.signals import SignalRelay; SignalRelay().install(); "
+    code = "import os, signal; from outlast.utils.processes.signals import SignalRelay; SignalRelay().install(); "
     code += "os.kill(os.getpid(), signal.SIGTERM); print('survived')"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == -signal.SIGTERM

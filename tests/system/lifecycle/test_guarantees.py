@@ -5,7 +5,7 @@ from pathlib import Path
 from endings import ended, start
 from runs import eventually
 
-from outlast.state.storage.checkpoint_store import CheckpointStore
+from outlast.store.checkpoint_store import CheckpointStore
 
 
 def test_a_stop_that_misses_the_store_exits_with_3_and_the_same_command_continues(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 from lightning.pytorch.callbacks import ModelCheckpoint
 
-from outlast.lightning.checkpoint_files import CheckpointFiles
+from outlast.lightning.logs.checkpoint_files import CheckpointFiles
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,7 @@ from outlast.lightning.checkpoint_files import CheckpointFiles
 )
 def test_a_directory_that_stays_behind_gets_a_warning(monkeypatch, capsys, saved_dir, own_dir, old_cwd, warns):
     callback = ModelCheckpoint(own_dir)
-    monkeypatch.setattr("outlast.lightning.checkpoint_files.working_dir", lambda: "/b")
+    monkeypatch.setattr("outlast.lightning.logs.checkpoint_files.working_dir", lambda: "/b")
     files = CheckpointFiles(SimpleNamespace(checkpoint_callbacks=[callback], local_rank=0))
     files.note_locations()
     files.relocated({callback.state_key: {"dirpath": saved_dir}}, old_cwd)

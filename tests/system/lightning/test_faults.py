@@ -2,7 +2,7 @@
 
 import pytest
 
-from outlast.api.integrations.epochs import EpochLayout
+from outlast.frameworks.epochs import EpochLayout
 
 
 @pytest.mark.parametrize("length, units, first", [(27, 4, 0), (10, 4, 5), (3, 8, 0), (8, 4, 2)])

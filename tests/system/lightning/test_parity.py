@@ -23,11 +23,11 @@ from paths import PROGRAMS_DIR
 from shown_evaluations import shown_evaluations
 from torch.utils.data import DataLoader, default_collate
 
-from outlast.config.launch_context import launch_context
-from outlast.config.rank_plan import RankPlan
+from outlast.config.context.launch_context import launch_context
+from outlast.config.context.rank_plan import RankPlan
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.lightning import survive
-from outlast.lightning.leader import LeaderRole
+from outlast.lightning.logs.leader import LeaderRole
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 HEALED = (
@@ -183,8 +183,8 @@ def test_a_group_warns_until_the_leader_is_known(monkeypatch: pytest.MonkeyPatch
 def test_a_new_leader_logs_the_previous_step_only_for_a_lost_one(
     previous_leader: str, is_logged: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("outlast.lightning.leader.import_for", Mock())
-    monkeypatch.setattr("outlast.lightning.leader.package_of", Mock())
+    monkeypatch.setattr("outlast.lightning.logs.leader.import_for", Mock())
+    monkeypatch.setattr("outlast.lightning.logs.leader.package_of", Mock())
     role, log = LeaderRole(Mock(loggers=[], callbacks=[], checkpoint_callbacks=[])), Mock()
     role.update(Mock(leadership=(previous_leader, ()), is_leader=False))
     role._buffering(log)({"loss": 1.0}, 7)

@@ -5,7 +5,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from outlast.lightning import survive
-from tests.system.lightning.test_logger_history import Module
+from tests.system.lightning.logs.test_logger_history import Module
 
 
 class Surviving(L.Trainer):

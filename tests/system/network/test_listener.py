@@ -20,8 +20,8 @@ from outlast.network.connections import MAX_GREETING_BYTES, Dialer, Greeting, Un
 from outlast.network.keys import SERVER_NAME, JobKey
 from outlast.network.listener import Listener
 from outlast.network.tcp_info import delivery_rate, has_ended
-from outlast.utils.forking import fork
-from outlast.utils.sockets import listen
+from outlast.utils.host.sockets import listen
+from outlast.utils.processes.forking import fork
 
 WAIT_S = 60.0
 

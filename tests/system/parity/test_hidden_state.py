@@ -17,7 +17,7 @@ from parity.healing import InProcessHeal
 from parity.hidden_state import FRONTENDS, KINDS, STATELESS, STEPS, Script
 
 from outlast.errors import EXIT_STOPPED, UserError
-from outlast.utils.log import logger
+from outlast.utils.messages.log import logger
 
 NUM_SCRIPTS = by_check(1, release=30, full=1000)
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")  # of the frameworks, about su
 @pytest.fixture(autouse=True)
 def cheap_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip recording the test suite's source files and flushing to disk, which take much of such short runs."""
-    monkeypatch.setattr("outlast.state.storage.program_record.imported_user_files", list)
+    monkeypatch.setattr("outlast.run_dir.program_record.imported_user_files", list)
     monkeypatch.setattr(os, "fsync", lambda _: None)
 
 

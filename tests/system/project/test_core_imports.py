@@ -19,7 +19,7 @@ from outlast.events import read_events
 LIBRARIES = [Requirement(line).name for line in minimal_requirements()]
 UNUSED = re.compile(
     r"outlast\.(trainer|semisync|hf|lightning|titan\.trainer|tools|audit|sim)\b"
-    r"|outlast\.replication\.(bucket_recovery|round_log|transport\.bucket|lighthouse\.server)"
+    r"|outlast\.replication\.(healing\.(bucket_recovery|round_log)|transport\.bucket|lighthouse\.server)"
 )
 """The modules that a synchronous custom loop with direct links has no use for."""
 SCRIPT = """

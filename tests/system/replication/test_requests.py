@@ -11,7 +11,7 @@ from listeners import TIMEOUTS, address_at, address_of, open_network, peer_at, t
 
 from outlast.replication.transfer.requests import PeerRequests
 from outlast.replication.transport.rank_network import RankNetwork
-from outlast.utils.sockets import listen
+from outlast.utils.host.sockets import listen
 
 PATIENT = replace(TIMEOUTS, heartbeat=0.05, exchange=3600.0)
 

@@ -8,8 +8,8 @@ from scripted import ConstantStepTrainer
 from tiny_runs import tiny_config, tiny_trainer
 
 from outlast.lifecycle.commit_id import CommitId
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.checkpoint_store import CheckpointStore
+from outlast.run_dir import checkpoint_files
+from outlast.store.checkpoint_store import CheckpointStore
 from outlast.trainer.config import Config
 
 

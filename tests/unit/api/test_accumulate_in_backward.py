@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 import outlast
-from outlast.api import gradients
+from outlast.api.state import gradients
 
 Compute = Callable[[Any, nn.Sequential, Tensor], Any]
 

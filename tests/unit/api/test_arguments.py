@@ -6,11 +6,11 @@ import pytest
 import torch
 
 import outlast
-from outlast.config.launch_context import launch_context
-from outlast.config.precedence import Origin
-from outlast.config.rank_plan import RankPlan
+from outlast.config.context.launch_context import launch_context
+from outlast.config.context.rank_plan import RankPlan
 from outlast.config.settings import CheckpointSettings, Settings
-from outlast.state.storage import checkpoint_files
+from outlast.config.sources.precedence import Origin
+from outlast.run_dir import checkpoint_files
 
 
 def train(run_dir, torch_seed=0, **arguments):

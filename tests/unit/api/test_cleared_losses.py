@@ -4,8 +4,8 @@ import pytest
 import torch
 
 import outlast
-from outlast.api.loop_state import CustomLoopState
-from outlast.api.plain_backward import BackwardWatcher
+from outlast.api.microbatches.plain_backward import BackwardWatcher
+from outlast.api.state.loop_state import CustomLoopState
 
 CLEARS = {
     "to None": lambda optimizer: optimizer.zero_grad(),

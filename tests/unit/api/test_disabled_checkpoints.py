@@ -6,12 +6,12 @@ import pytest
 import torch
 
 import outlast
-from outlast.config.launch_context import launch_context
-from outlast.config.rank_plan import RankPlan
+from outlast.config.context.launch_context import launch_context
+from outlast.config.context.rank_plan import RankPlan
 from outlast.config.settings import CheckpointSettings, Settings
 from outlast.errors import EXIT_REFUSED
 from outlast.events import read_events
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 
 
 def train(run_dir, function=str, **settings):

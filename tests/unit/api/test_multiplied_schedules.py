@@ -12,7 +12,7 @@ from cases import by_check, in_release
 from torch.optim import lr_scheduler as lr
 
 import outlast
-from outlast.api import run_length
+from outlast.api.checks import run_length
 from outlast.errors import EXIT_REFUSED
 from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
 

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import outlast
-from outlast.api import loop_state
+from outlast.api.state import loop_state
 from outlast.state.tensor_inventory import ModuleTree
 
 

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from outlast.api.diagnostics import unused_seed_notices
-from outlast.config.launch_context import launch_context
+from outlast.api.checks.diagnostics import unused_seed_notices
+from outlast.config.context.launch_context import launch_context
 
 
 @pytest.mark.parametrize(("is_unmodified", "remedy"), [(False, "pass seed=7"), (True, "call seed_everything(7)")])

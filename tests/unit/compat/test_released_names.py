@@ -36,7 +36,7 @@ def test_an_old_path_is_the_module_that_replaced_it():
     from outlast.ranks import Ranks, devices
 
     from outlast import parallel
-    from outlast.gradients import accumulator
+    from outlast.gradients.exact import accumulator
 
     assert sums is accumulator and Sums is accumulator.GradientAccumulator
     assert Ranks is parallel.Ranks and devices is importlib.import_module("outlast.parallel.devices")
@@ -46,11 +46,11 @@ def test_an_old_path_is_the_module_that_replaced_it():
 
 
 def test_a_moved_package_keeps_the_modules_of_every_release():
-    from outlast.state.storage import checkpoint_files
+    from outlast.run_dir import checkpoint_files
 
     storage = importlib.import_module("outlast.storage")
     assert importlib.import_module("outlast.storage.checkpoint_files") is checkpoint_files
-    assert storage is sys.modules["outlast.state.storage"] and storage.saves is checkpoint_files
+    assert storage is sys.modules["outlast.store"] and storage.saves is checkpoint_files
     with pytest.raises(ModuleNotFoundError, match=r"outlast\.storage\.misspelled"):
         importlib.import_module("outlast.storage.misspelled")
 

@@ -14,8 +14,8 @@ from runs import corpus
 
 from outlast import cli
 from outlast.config import MAX_UNITS, host_and_port, kept_toml, lighthouse_address, to_toml, with_run_dir
-from outlast.config.parser import new_run_dir, take_config_file, with_long_names
 from outlast.config.reference import render_reference
+from outlast.config.sources.parser import new_run_dir, take_config_file, with_long_names
 from outlast.errors import ConfigError
 from outlast.trainer.config import (
     Config,

@@ -14,9 +14,9 @@ from torch.utils.data import ConcatDataset, Subset, get_worker_info
 
 from outlast.config import Settings
 from outlast.data.indexed_loader import batches
+from outlast.run_dir.run_identity import differences
 from outlast.state.fingerprint.custom_loop import experiment_fingerprint
 from outlast.state.fingerprint.entries import FingerprintEntries
-from outlast.state.storage.run_identity import differences
 
 KINDS: dict[str, Callable[..., Any]] = {
     "python": random.Random,

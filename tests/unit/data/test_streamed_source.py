@@ -32,7 +32,7 @@ from outlast.data.streams import worker as stream_worker
 from outlast.data.streams.replay_progress import announcing_replays, replaying
 from outlast.data.streams.state_encoding import decode_state, encode_state
 from outlast.errors import EXIT_FAILED, DataError
-from outlast.utils.log import logger
+from outlast.utils.messages.log import logger
 
 KINDS = [Numbers, Resumable, OffByOne, Unsavable, Noisy, CountsEpochs, Rewinding, SeedsItself, Shuffled]
 

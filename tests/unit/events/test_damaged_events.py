@@ -10,7 +10,7 @@ from fake_run import Event, FakeRun, killed_rounds, killed_run, pick, plain_run,
 
 from outlast.errors import error_line
 from outlast.events.checks import EventChecker
-from outlast.launch import console
+from outlast.launch.console import screen as console
 from outlast.launch.event_loop import EventLoop
 from outlast.tools.alerts.process import as_json
 from outlast.tools.alerts.rules import AlertRules
@@ -19,8 +19,8 @@ from outlast.tools.dashboard.event_reader import EventChunkReader
 from outlast.tools.dashboard.incidents import incidents_between
 from outlast.tools.dashboard.run_model import RunState
 from outlast.tools.dashboard.status import run_status
-from outlast.utils.log import logger
-from outlast.utils.plain_text import escape_controls
+from outlast.utils.messages.log import logger
+from outlast.utils.messages.plain_text import escape_controls
 
 MISSING = object()
 WRONG_VALUES = (

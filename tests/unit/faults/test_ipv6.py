@@ -6,7 +6,7 @@ import pytest
 
 from outlast.config import host_and_port, host_port
 from outlast.errors import ConfigError
-from outlast.utils.sockets import family_of, interfaces, is_loopback, listen
+from outlast.utils.host.sockets import family_of, interfaces, is_loopback, listen
 
 
 @pytest.mark.parametrize(("host", "written"), [("::1", "[::1]:5"), ("127.0.0.1", "127.0.0.1:5"), ("node1", "node1:5")])

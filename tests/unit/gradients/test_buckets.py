@@ -11,7 +11,7 @@ from cases import by_check
 from torch import Tensor, nn
 
 from outlast.gradients import norms as optimizer
-from outlast.gradients.accumulator import ExactAccumulator
+from outlast.gradients.exact.accumulator import ExactAccumulator
 from outlast.gradients.numerics import flat_gradients
 from outlast.gradients.numerics.fixed_point_ranges import GradientRanges, OutOfRangeError
 from outlast.gradients.numerics.tensor_hash import flat_bytes, tensor_bytes

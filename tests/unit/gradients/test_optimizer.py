@@ -16,7 +16,14 @@ from outlast.errors import ConfigError
 from outlast.gradients.norms import folded_row_norms, sum_of_squares
 from outlast.state.checkpoint.state_dict import named_state
 from outlast.trainer.config import Config, LRScheduler, Optimizer
-from outlast.trainer.optimizer import build_optimizer, clip_, init_optimizer_state, learning_rate, lr_factor, set_lr
+from outlast.trainer.optimizers.optimizer import (
+    build_optimizer,
+    clip_,
+    init_optimizer_state,
+    learning_rate,
+    lr_factor,
+    set_lr,
+)
 
 DECAYS: tuple[Literal["linear", "cosine", "sqrt", "constant"], ...] = ("linear", "cosine", "sqrt", "constant")
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from outlast.gradients.accumulator import ExactAccumulator
+from outlast.gradients.exact.accumulator import ExactAccumulator
 from outlast.gradients.numerics import sum_codec
 from outlast.gradients.numerics.sum_codec import Encoding
 

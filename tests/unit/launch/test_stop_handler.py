@@ -12,8 +12,8 @@ from outlast.launch import stop_handler
 from outlast.launch.shutdown import ShutdownController
 from outlast.launch.stop_handler import StopHandler
 from outlast.lifecycle.ending import LaunchResult
-from outlast.state.storage.stop_request import StopRequest
-from outlast.utils.stop_token import EXTRA_GRACE_S
+from outlast.store.stop_request import StopRequest
+from outlast.utils.processes.stop_token import EXTRA_GRACE_S
 
 STOP_S = 30.0
 

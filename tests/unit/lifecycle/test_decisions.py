@@ -8,21 +8,21 @@ import pytest
 from launch_options import read_script_options
 from remote_stores import write_checkpoint
 
-from outlast.config.placement import Local, RayCluster, SharedDirectory, SharedStore, StandaloneLighthouse
-from outlast.config.precedence import Origin
-from outlast.config.rank_plan import OutputLocation, RankPlan
-from outlast.config.script_options import ScriptOptions
+from outlast.config.context.placement import Local, RayCluster, SharedDirectory, SharedStore, StandaloneLighthouse
+from outlast.config.context.rank_plan import OutputLocation, RankPlan
 from outlast.config.settings import CheckpointSettings, Settings, config_from_dict
+from outlast.config.sources.precedence import Origin
+from outlast.config.sources.script_options import ScriptOptions
 from outlast.events import SILENCE_S
 from outlast.events.rollback_log import Rollback
-from outlast.launch.run_dir_choice import choose_run_dir
+from outlast.launch.command_line.run_dir_choice import choose_run_dir
 from outlast.lifecycle.ending import EndMarker, LastTraining
+from outlast.outputs.index import OutputIndex, OutputVersion
+from outlast.run_dir import checkpoint_files
 from outlast.state.checkpoint.interim import EvaluationForecast
 from outlast.state.checkpoint.schedule import CheckpointSchedule
-from outlast.state.outputs.index import OutputIndex, OutputVersion
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.store_ownership import is_abandoned
-from outlast.utils.file_lock import file_lock
+from outlast.store.store_ownership import is_abandoned
+from outlast.utils.files.file_lock import file_lock
 from outlast.utils.user_program import Program
 
 

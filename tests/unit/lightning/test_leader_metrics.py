@@ -8,10 +8,10 @@ import pytest
 import torch
 from lightning.pytorch.callbacks import EarlyStopping
 
-from outlast.api.leader_metrics import LeaderMetrics
+from outlast.api.steps.leader_metrics import LeaderMetrics
 from outlast.errors import StorageError, UserError
 from outlast.hf.main_metrics import MainMetrics
-from outlast.lightning.leader import LeaderRole
+from outlast.lightning.logs.leader import LeaderRole
 
 
 def run_without_leader(is_replay: bool = False) -> Any:

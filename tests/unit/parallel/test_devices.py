@@ -15,7 +15,7 @@ from tiny_runs import tiny_config, tiny_trainer
 from outlast import run
 from outlast.api.step import Unit
 from outlast.errors import ConfigError
-from outlast.launch.options import check_gpus
+from outlast.launch.command_line.options import check_gpus
 from outlast.parallel import Ranks
 from outlast.parallel.devices import (
     check_nccl,
@@ -54,7 +54,7 @@ def test_ranks_are_assigned_gpus_round_robin(two_gpus: list[torch.device]) -> No
 @pytest.fixture
 def driver(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Fake a driver's file on a host where torch sees no GPU."""
-    monkeypatch.setattr("outlast.utils.gpus._DRIVER_FILES", [__file__])
+    monkeypatch.setattr("outlast.utils.host.gpus._DRIVER_FILES", [__file__])
     monkeypatch.setattr("outlast.parallel.devices.count_gpus", lambda: 0)  # which a CUDA build would call
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
@@ -83,7 +83,7 @@ def test_a_healthy_host_gets_no_warning_about_its_gpu(
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "" if reason == "hidden" else "0")
     monkeypatch.setattr(torch.cuda, "is_available", lambda: reason == "seen")
     if reason == "no driver":
-        monkeypatch.setattr("outlast.utils.gpus._DRIVER_FILES", [f"{__file__}.missing"])
+        monkeypatch.setattr("outlast.utils.host.gpus._DRIVER_FILES", [f"{__file__}.missing"])
     warn_if_gpu_is_unseen()
     assert not capsys.readouterr().out
 
@@ -241,8 +241,8 @@ def test_a_launch_needs_gpus_for_all_its_groups(
     monkeypatch: pytest.MonkeyPatch, num_gpus: int, flags: str, message: str
 ) -> None:
     """Otherwise the groups that have a GPU would start, and wait forever for the others."""
-    monkeypatch.setattr("outlast.launch.options.has_driver", lambda: True)
-    monkeypatch.setattr("outlast.launch.options.count_gpus", lambda: num_gpus)
+    monkeypatch.setattr("outlast.launch.command_line.options.has_driver", lambda: True)
+    monkeypatch.setattr("outlast.launch.command_line.options.count_gpus", lambda: num_gpus)
     with pytest.raises(ConfigError, match=message) if message else nullcontext():
         check_gpus(read_options(flags.split()), shards=True)
 

@@ -12,7 +12,7 @@ from outlast import errors
 from outlast.cli import COMMANDS, main
 from outlast.events import EventLog
 from outlast.replication.protocol.member_info import PROTOCOL_VERSION
-from outlast.utils.signals import STOP_SIGNALS
+from outlast.utils.processes.signals import STOP_SIGNALS
 
 
 @pytest.mark.parametrize("name", ["architecture", "protocol", "gradients", "design", "patches", "benchmarks"])

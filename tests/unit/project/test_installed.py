@@ -9,9 +9,9 @@ from paths import ROOT
 
 from outlast.cli import main
 from outlast.config.bundled_files import bundled_configs, bundled_docs, resolve_config_file
-from outlast.config.parser import take_config_file
+from outlast.config.sources.parser import take_config_file
 from outlast.config.toml_writer import field_descriptions
-from outlast.launch.options import LaunchConfig
+from outlast.launch.command_line.options import LaunchConfig
 from outlast.trainer.config import Config
 
 

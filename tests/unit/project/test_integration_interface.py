@@ -7,10 +7,16 @@ from pathlib import Path
 import outlast
 
 SOURCE = Path(outlast.__file__).parent
-INTERFACE = SOURCE / "api/integrations/interface.py"
-CORE = ("api", "engine", "state/tracking")
+INTERFACE = SOURCE / "frameworks/interface.py"
+CORE = ("api", "frameworks", "engine", "state/tracking")
 """The packages whose objects an integration can reach from a run."""
-HIDDEN = ("outlast.engine", "outlast.replication", "outlast.semisync", "outlast.api.workload", "outlast.api.step_")
+HIDDEN = (
+    "outlast.engine",
+    "outlast.replication",
+    "outlast.semisync",
+    "outlast.api.state.workload",
+    "outlast.api.steps.step_",
+)
 FOREIGN = {"_results", "_version"}
 """The private names of frameworks and of torch that the core uses too, for something else."""
 
@@ -19,7 +25,7 @@ def files(*packages: str) -> set[Path]:
     return {file for package in packages for file in (SOURCE / package).rglob("*.py")}
 
 
-INTEGRATIONS = files("hf", "lightning", "titan", "api/integrations") - {INTERFACE}
+INTEGRATIONS = files("hf", "lightning", "titan", "frameworks") - files("frameworks/evaluation") - {INTERFACE}
 
 
 def is_private(name: str) -> bool:

@@ -15,17 +15,19 @@ from outlast.config import trainer_entry_points
 
 SOURCE = Path(outlast.__file__).parent
 LAYERS = (
-    ("utils.owner_death",),
-    ("utils.plain_text", "utils.file_heartbeat", "utils.credentials"),
-    ("utils.atomic_fs",),
+    ("utils.files.owner_death",),
+    ("utils.messages.plain_text", "utils.files.file_heartbeat", "utils.messages.credentials"),
+    ("utils.files.atomic_fs",),
     ("errors",),
     ("utils", "engine.tasks"),
     ("events", "lifecycle"),
     ("__init__",),
     ("config",),
     ("network",),
-    ("events.checks", "state.storage", "parallel", "trackers"),
-    ("gradients.numerics", "state.outputs"),
+    ("events.checks", "store.client", "parallel", "trackers"),
+    ("run_dir",),
+    ("store",),
+    ("gradients.numerics", "outputs"),
     ("state.value_encoding", "data.batch_contents", "state.tracking.objects", "state.tracking.ownership"),
     ("state.tracking.snapshot",),
     ("effects.watch",),
@@ -39,11 +41,10 @@ LAYERS = (
     ("replication",),
     ("engine.factory",),
     ("api",),
-    ("api.integrations",),
+    ("frameworks",),
     ("launch", "hf", "lightning", "titan"),
-    ("launch.unmodified",),
-    ("launch.script_rank",),
-    ("launch.rank", "launch.standalone"),
+    ("launch.rank.unmodified",),
+    ("launch.rank",),
     ("script", "torchrun", "sim", "audit"),
     ("tools",),
     ("trainer",),
@@ -210,8 +211,8 @@ def code_lines(file: Path) -> Iterator[tuple[int, str]]:
 
 def test_model_and_data_code_does_not_depend_on_fault_tolerance() -> None:
     words = re.compile("torchft|fault_tolerance|(?<!num_)replica", re.IGNORECASE)  # num_replicas is torch's
-    others = ("gradients/accumulator", "gradients/interface", "gradients/norms", "state/checkpoint/state_dict")
-    others += ("trainer/base", "trainer/metrics", "trainer/optimizer", "trainer/muon")
+    others = ("gradients/exact/accumulator", "gradients/interface", "gradients/norms", "state/checkpoint/state_dict")
+    others += ("trainer/base", "trainer/metrics", "trainer/optimizers/optimizer", "trainer/optimizers/muon")
     packages = [SOURCE / name for name in ("trainer/models", "trainer/corpus", "data")]
     files = [file for file in sources() if any(map(file.is_relative_to, packages))]
     files += [SOURCE / f"{name}.py" for name in others]

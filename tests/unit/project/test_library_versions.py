@@ -10,7 +10,7 @@ from packaging.requirements import Requirement
 from paths import ROOT
 
 import outlast
-from outlast.launch.forkserver import preload_modules
+from outlast.launch.replicas.forkserver import preload_modules
 from outlast.trainer.commands.launch import PRELOAD
 
 SOURCES = sorted(Path(outlast.__file__).parent.rglob("*.py"))
@@ -24,7 +24,7 @@ def test_the_fork_server_skips_a_module_that_fails_on_import(tmp_path: Path, mon
 
 
 def test_the_fork_server_fails_without_a_module_that_ranks_need(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "outlast.trainer.worker", None)  # as if it couldn't be imported
+    monkeypatch.setitem(sys.modules, "outlast.trainer.launching.worker", None)  # as if it couldn't be imported
     with pytest.raises(ImportError):
         preload_modules(PRELOAD)
 

@@ -6,17 +6,23 @@ from types import SimpleNamespace
 import pytest
 from fake_network import FakeNetwork
 
-from outlast.gradients import link_meter
-from outlast.gradients.exchange import AttemptInfo
-from outlast.gradients.link_meter import NUM_SAMPLES, REFRESH_REQUESTS, SAMPLE_INTERVAL, UNMEASURED_RATE, LinkMeter
+from outlast.gradients.exchange import link_meter
+from outlast.gradients.exchange.interface import AttemptInfo
+from outlast.gradients.exchange.link_meter import (
+    NUM_SAMPLES,
+    REFRESH_REQUESTS,
+    SAMPLE_INTERVAL,
+    UNMEASURED_RATE,
+    LinkMeter,
+)
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.replication import share_splitting
 from outlast.replication.protocol.decisions import Attempt
+from outlast.replication.protocol.division.splitting import divide_step
 from outlast.replication.protocol.effects import Compute
-from outlast.replication.protocol.splitting import divide_step
 from outlast.replication.share_splitting import IDLE_STEPS, ShareSplitting
 from outlast.replication.transport.packing import Packer
-from tests.unit.gradients.test_shares import Group, plain, small_chunks  # noqa: F401
+from tests.unit.gradients.float.test_shares import Group, plain, small_chunks  # noqa: F401
 from tests.unit.replication.transport.test_packing import autocast_gradient
 
 GRADIENT_BYTES = 160_000_000

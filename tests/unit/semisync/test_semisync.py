@@ -13,7 +13,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from outlast.errors import UserError
-from outlast.gradients.exchange import LocalExchange
+from outlast.gradients.exchange.interface import LocalExchange
 from outlast.gradients.numerics.codec import CODECS
 from outlast.semisync import average, diloco
 from outlast.semisync.diloco import DiLoCo

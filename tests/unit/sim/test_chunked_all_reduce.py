@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from cases import by_check
 
-from outlast.gradients.chunk_plan import ChunkPlan
+from outlast.gradients.exact.chunk_plan import ChunkPlan
 from outlast.replication.protocol.effects import Failed
 from outlast.replication.protocol.state_machine import StepStateMachine
 from outlast.sim import all_reduce

@@ -11,8 +11,9 @@ import pytest
 from cases import by_check, in_release
 
 from outlast.replication.lighthouse.quorum import QuorumRules, decide
-from outlast.replication.protocol import divergence, planning, splitting, state_machine
-from outlast.replication.protocol.assignment import assign_microbatches
+from outlast.replication.protocol import divergence, planning, state_machine
+from outlast.replication.protocol.division import splitting
+from outlast.replication.protocol.division.assignment import assign_microbatches
 from outlast.replication.protocol.effects import Failed, FetchState, Participant, QuorumResult
 from outlast.replication.protocol.leases import LeaseTable as WorkLedger
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules

@@ -5,20 +5,20 @@ from pathlib import Path
 
 import pytest
 
-from outlast.api.reopen import is_repeated_launch
-from outlast.config.launch_context import launch_context
-from outlast.config.rank_plan import RankPlan
+from outlast.api.resume.reopen import is_repeated_launch
+from outlast.config.context.launch_context import launch_context
+from outlast.config.context.rank_plan import RankPlan
 from outlast.config.settings import CheckpointSettings, Settings
 from outlast.errors import StorageError
-from outlast.launch.outputs import OutputCopier
-from outlast.state.outputs import finished
-from outlast.state.outputs.history import History
-from outlast.state.outputs.records import Leader, Sources, Start
-from outlast.state.storage import read_retries
-from outlast.state.storage.checkpoint_store import CheckpointStore
-from outlast.state.storage.script_arguments import changed_arguments, describe_arguments
+from outlast.launch.store.outputs import OutputCopier
+from outlast.outputs import finished
+from outlast.outputs.history import History
+from outlast.outputs.records import Leader, Sources, Start
+from outlast.store.checkpoint_store import CheckpointStore
+from outlast.store.client import read_retries
+from outlast.store.script_arguments import changed_arguments, describe_arguments
 from outlast.utils.user_program import Program
-from tests.unit.state.test_outputs import Host
+from tests.unit.outputs.test_outputs import Host
 
 LAST_STEP = 4
 

@@ -7,10 +7,10 @@ from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 from outlast.config import Settings
+from outlast.run_dir.run_identity import FROZEN, differences
 from outlast.state.fingerprint.custom_loop import experiment_fingerprint
 from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.state.fingerprint.initial_state import initial_digests, parameter_groups_digest
-from outlast.state.storage.run_identity import FROZEN, differences
 
 
 def build(wrapped: str) -> tuple[Any, Any]:

@@ -15,7 +15,7 @@ from torch.nn.utils import prune
 from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR
 
 import outlast
-from tests.unit.api.test_gradients import inputs, rejection
+from tests.unit.api.state.test_gradients import inputs, rejection
 
 STEPS, STOP = 5, 3
 

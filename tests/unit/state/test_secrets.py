@@ -12,14 +12,14 @@ from tracked_scripts import train, train_until
 import outlast
 from outlast.config import kept_toml
 from outlast.errors import EXIT_REFUSED, UserError
+from outlast.run_dir.checkpoint_files import check_changes
+from outlast.run_dir.run_identity import NOTES, differences
 from outlast.state.fingerprint.entries import FingerprintEntries
-from outlast.state.storage.checkpoint_files import check_changes
-from outlast.state.storage.run_identity import NOTES, differences
-from outlast.state.storage.store_ownership import ForeignStoreError, StoreClaim
+from outlast.store.store_ownership import ForeignStoreError, StoreClaim
 from outlast.trainer.config.sections import Config, trajectory_fields
-from outlast.utils import credentials
+from outlast.utils.messages import credentials
 from tests.unit.state.fingerprint.test_fingerprint import build, fingerprint
-from tests.unit.utils.test_credentials import forget_secrets, no_known_secrets  # noqa: F401
+from tests.unit.utils.messages.test_credentials import forget_secrets, no_known_secrets  # noqa: F401
 
 EVERYWHERE = {
     "setup": """

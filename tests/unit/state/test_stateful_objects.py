@@ -21,16 +21,16 @@ from torch.optim import lr_scheduler as schedulers
 from torch.optim.swa_utils import SWALR, AveragedModel
 
 import outlast
-from outlast.api.workload import CustomLoop
+from outlast.api.state.workload import CustomLoop
 from outlast.config import Settings, with_run_dir
 from outlast.config.settings import TrainingSettings
 from outlast.errors import DataError, UserError
 from outlast.events import NullEventLog
 from outlast.parallel import Ranks
+from outlast.run_dir import checkpoint_files
 from outlast.state.checkpoint.state_dict import SavedCheckpoint, StoredState
 from outlast.state.checkpoint.writer import error_message, write_checkpoint_files
 from outlast.state.stateful_objects import StatefulObjects
-from outlast.state.storage import checkpoint_files
 
 Program = tuple[nn.Module, list[Any], Callable[[int], object]]
 """The model, the other stateful objects, and the update of a step."""

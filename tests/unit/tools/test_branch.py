@@ -24,8 +24,8 @@ from outlast.tools.dashboard.run_model import RunState
 from outlast.tools.dashboard.status import run_status
 from outlast.tools.plot import plot_data
 from outlast.trainer.config import Config
-from outlast.trainer.loader import load_run_config, load_trainer
-from outlast.trainer.worker import new_incarnation_id
+from outlast.trainer.launching.loader import load_run_config, load_trainer
+from outlast.trainer.launching.worker import new_incarnation_id
 
 Capture = pytest.CaptureFixture[str]
 

@@ -13,7 +13,7 @@ from outlast.config import to_toml
 from outlast.errors import ConfigError
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config, load_config
-from outlast.trainer.loader import config_class, load_trainer
+from outlast.trainer.launching.loader import config_class, load_trainer
 
 MODULES = {
     "fine.py": "from outlast.trainer import Trainer\nclass Fine(Trainer): ...\n",

@@ -10,7 +10,7 @@ import pytest
 from tiny_runs import events_of, tiny_config, tiny_trainer, trained
 
 from outlast.errors import ConfigError
-from outlast.state.storage.run_id import read_run_id, share_run_id
+from outlast.store.run_id import read_run_id, share_run_id
 from outlast.trainer.backends import Backend, Backends
 from outlast.trainer.config import Metrics, check_config
 from outlast.trainer.corpus import prepare

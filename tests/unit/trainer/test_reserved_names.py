@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from outlast.errors import ConfigError
-from outlast.trainer.loader import load_trainer
+from outlast.trainer.launching.loader import load_trainer
 from outlast.trainer.reserved_names import shadowing_warnings
 
 HEADER = "from outlast.trainer import Trainer\ndef rate(step): return 0.1\nclass Mine(Trainer):\n"

@@ -24,7 +24,7 @@ from outlast.trainer.corpus import open_corpus
 from outlast.trainer.corpus.sampler import Samples, stack_samples
 from outlast.trainer.corpus.sequences import TokenWindows
 from outlast.trainer.models import build
-from outlast.trainer.optimizer import learning_rate
+from outlast.trainer.optimizers.optimizer import learning_rate
 
 
 class Shuffled(Trainer):

@@ -1,4 +1,7 @@
-"""Batch sources over data that can only be read in order."""
+"""Batch sources over data that can only be read in order.
+
+Start reading at `open_stream.py`.
+"""
 
 import sys
 from typing import Any

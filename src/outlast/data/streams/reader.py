@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.data.batch_loading import CPU, identity, isolated_rng
 from outlast.data.loader_workers import process_options, start_workers
 from outlast.data.streams import is_hf_stream, repeatability
@@ -29,9 +29,9 @@ from outlast.gradients.numerics.rng import (
     load_generator_states,
     seed_all,
 )
-from outlast.utils.log import logger
-from outlast.utils.rank_env import RankEnv
-from outlast.utils.signals import shield_loader_workers
+from outlast.utils.messages.log import logger
+from outlast.utils.processes.rank_env import RankEnv
+from outlast.utils.processes.signals import shield_loader_workers
 
 
 class StreamReader:

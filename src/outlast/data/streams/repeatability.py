@@ -18,10 +18,10 @@ from outlast.data.batch_contents import hash_batch
 from outlast.data.private_generators import reseed_unseeded
 from outlast.data.streams.worker import Stream, WorkerState, read_pass
 from outlast.gradients.numerics.rng import seed_all
-from outlast.utils import forking
-from outlast.utils.log import logger
-from outlast.utils.parent_death import die_with_parent
-from outlast.utils.signals import block_stop_signals
+from outlast.utils.messages.log import logger
+from outlast.utils.processes import forking
+from outlast.utils.processes.parent_death import die_with_parent
+from outlast.utils.processes.signals import block_stop_signals
 
 TIMEOUT_S = 300
 _DIFFERENT = 99

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
-from outlast.utils.log import logger
+from outlast.utils.messages.log import logger
 
 PEER_WAIT_S = 2.0
 """How long the other groups wait for a replay before they continue without this group."""

@@ -13,7 +13,7 @@ from outlast.data.streams.reader import StreamReader
 from outlast.data.streams.replay_progress import replaying
 from outlast.data.streams.state_encoding import decode_state, encode_state
 from outlast.data.streams.worker import STATE_INTERVAL
-from outlast.utils.atomic_fs import write_atomic
+from outlast.utils.files.atomic_fs import write_atomic
 
 
 class SavedPositions:

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from outlast.state import value_encoding
-from outlast.utils import credentials
+from outlast.utils.messages import credentials
 
 _NUMBERS = (bool, int, float, type(None))
 _COLLECTIONS = {"tuple": tuple, "set": set, "frozenset": frozenset}

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 
 from outlast.parallel import first_line
-from outlast.utils.log import STDERR, logger
-from outlast.utils.startup_notices import StartupNotice
+from outlast.utils.messages.log import STDERR, logger
+from outlast.utils.messages.startup_notices import StartupNotice
 
 _CHUNK = {"cpu": 1 << 18}  # elements converted at a time, few enough to stay in cache
 _ACCELERATOR_CHUNK = 1 << 24

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 import xxhash
 from torch import Tensor, nn
 
-from outlast.config import remedies
+from outlast.config.context import remedies
 from outlast.errors import UserError
 from outlast.gradients.numerics.flat_gradients import flatten_gradient
 from outlast.gradients.numerics.tensor_hash import digest_input, digest_inputs

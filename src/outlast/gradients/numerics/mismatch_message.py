@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
-from outlast.state.storage.run_identity import FROZEN, INITIAL_STATE, LIGHTNING_LOOP, describe_differences, display_name
+from outlast.run_dir.run_identity import FROZEN, INITIAL_STATE, LIGHTNING_LOOP, describe_differences, display_name
 
 ALL_REDUCE_PROBE = "all-reduce probe"
 IMPURE_UPDATE_MESSAGE = (

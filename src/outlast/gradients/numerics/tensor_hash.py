@@ -9,7 +9,7 @@ import xxhash
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, Shard
 
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.gradients.numerics.fixed_point import triton_kernels
 from outlast.gradients.numerics.flat_gradients import stacked
 from outlast.parallel import Ranks

@@ -40,10 +40,10 @@ from outlast.network.addresses import Endpoint
 from outlast.network.connections import Dialer
 from outlast.network.keys import JobKey
 from outlast.replication.lighthouse.gateway_client import GatewayAddress, GatewayClient
-from outlast.utils import bounded_json
-from outlast.utils.atomic_fs import unique_suffix
-from outlast.utils.log import logger
-from outlast.utils.sockets import address_towards, candidate_addresses, family_of
+from outlast.utils.files import bounded_json
+from outlast.utils.files.atomic_fs import unique_suffix
+from outlast.utils.host.sockets import address_towards, candidate_addresses, family_of
+from outlast.utils.messages.log import logger
 
 POLL_INTERVAL_S = 0.5
 """Seconds between checks of the shared files and of the lighthouse."""

@@ -10,7 +10,7 @@ from typing import Literal
 
 from outlast.config import host_port
 from outlast.network.addresses import Endpoint
-from outlast.utils.owner_death import OwnerTimeout, Silence, is_dead
+from outlast.utils.files.owner_death import OwnerTimeout, Silence, is_dead
 
 UNRESPONSIVE_S = 3.0
 """A lighthouse that is unresponsive for this many seconds is replaced by one on another host.

@@ -11,10 +11,10 @@ from pathlib import Path
 from outlast.config import host_and_port
 from outlast.config.timeouts import Timeouts
 from outlast.errors import StoppedError, StorageError
-from outlast.launch.bucket import share_settings
-from outlast.launch.host_ports import HostPorts
-from outlast.launch.lighthouse import LighthouseAddress
-from outlast.launch.lighthouse_monitor import LighthouseMonitor
+from outlast.launch.command_line.bucket import share_settings
+from outlast.launch.command_line.options import LaunchOptions
+from outlast.launch.helpers.lighthouse import LighthouseAddress
+from outlast.launch.helpers.lighthouse_monitor import LighthouseMonitor
 from outlast.launch.multinode.discovery import Discovery
 from outlast.launch.multinode.election import LighthouseRecord
 from outlast.launch.multinode.host_address import (
@@ -27,11 +27,11 @@ from outlast.launch.multinode.reachability import check_reachable
 from outlast.launch.multinode.registration import Registration, register
 from outlast.launch.multinode.relay import Relay
 from outlast.launch.multinode.shared_files import DirectoryFiles, StoreFiles
-from outlast.launch.options import LaunchOptions
+from outlast.launch.replicas.host_ports import HostPorts
 from outlast.launch.run_directory import RunDirectory
 from outlast.utils.background import run_cancellable
-from outlast.utils.log import logger
-from outlast.utils.sockets import LOOPBACK, address_towards
+from outlast.utils.host.sockets import LOOPBACK, address_towards
+from outlast.utils.messages.log import logger
 
 FIND_TIMEOUT_S = 60.0
 """Maximum wait for a lighthouse when a launcher starts."""

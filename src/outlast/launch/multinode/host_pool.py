@@ -8,19 +8,19 @@ import time
 from functools import partial
 
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, StorageError
-from outlast.launch import restart_policy
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.multinode import roster as transitions
 from outlast.launch.multinode.liveness import MIN_LOST_S, LivenessMonitor
 from outlast.launch.multinode.roster import Ending, Group, Host, HostExit, Layout, Roster
 from outlast.launch.multinode.roster_file import RosterFile
 from outlast.launch.multinode.shared_files import SharedFiles
-from outlast.launch.replica_pool import JobSpec, ReplicaPool
-from outlast.launch.replica_process import ReplicaGroup
+from outlast.launch.replicas import restart_policy
+from outlast.launch.replicas.replica_pool import JobSpec, ReplicaPool
+from outlast.launch.replicas.replica_process import ReplicaGroup
 from outlast.network.keys import JobKey
-from outlast.state.storage import checkpoint_files
-from outlast.utils.rank_env import RENDEZVOUS_ID, torchrun_variables
-from outlast.utils.sockets import address_of, listen
+from outlast.run_dir import checkpoint_files
+from outlast.utils.host.sockets import address_of, listen
+from outlast.utils.processes.rank_env import RENDEZVOUS_ID, torchrun_variables
 
 SYNC_INTERVAL_S = 0.1
 """Interval between reads of the roster."""

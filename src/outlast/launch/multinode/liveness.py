@@ -22,9 +22,9 @@ from outlast.network.addresses import Endpoint
 from outlast.network.connections import PROBE, Dialer
 from outlast.network.keys import JobKey
 from outlast.network.listener import Listener
-from outlast.utils import file_heartbeat
-from outlast.utils.owner_death import OwnerTimeout, Silence, is_dead
-from outlast.utils.sockets import listen
+from outlast.utils.files import file_heartbeat
+from outlast.utils.files.owner_death import OwnerTimeout, Silence, is_dead
+from outlast.utils.host.sockets import listen
 
 PROBE_INTERVAL_S = 0.25
 PROBE_TIMEOUT_S = 1.0

@@ -6,12 +6,12 @@ from contextlib import closing, suppress
 
 from outlast.config.ports import format_ports
 from outlast.errors import ConfigError, UnavailableError
-from outlast.launch.host_ports import HostPorts
+from outlast.launch.replicas.host_ports import HostPorts
 from outlast.network.addresses import Endpoint
 from outlast.network.listener import Listener
 from outlast.replication.lighthouse.gateway_client import GatewayClient
 from outlast.utils.background import DaemonThreadPool
-from outlast.utils.sockets import listen
+from outlast.utils.host.sockets import listen
 
 ATTEMPTS = 2
 

@@ -12,9 +12,9 @@ from pathlib import Path
 
 from outlast.config import job_token
 from outlast.errors import ConfigError, UnavailableError
-from outlast.utils import bounded_json
-from outlast.utils.atomic_fs import write_atomic
-from outlast.utils.log import logger
+from outlast.utils.files import bounded_json
+from outlast.utils.files.atomic_fs import write_atomic
+from outlast.utils.messages.log import logger
 
 NUMBERS_FILE = "numbers.json"
 """File in the run directory that lets a restarted launcher keep its group numbers."""

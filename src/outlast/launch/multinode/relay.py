@@ -13,8 +13,8 @@ from outlast.network.connections import shut_down
 from outlast.network.forwarding import forward
 from outlast.replication.lighthouse.gateway_client import GatewayClient
 from outlast.utils.background import DaemonThreadPool
-from outlast.utils.log import logger
-from outlast.utils.sockets import LOOPBACK
+from outlast.utils.host.sockets import LOOPBACK
+from outlast.utils.messages.log import logger
 
 CONNECT_TIMEOUT_S = 2.0
 """Maximum wait for the lighthouse to accept a connection."""

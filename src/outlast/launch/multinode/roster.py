@@ -14,8 +14,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_REFUSED, EXIT_UNSAVED, PEER_FAILED
-from outlast.launch import restart_policy
-from outlast.launch.restart_policy import FailureStreak, LaunchResult, RestartDecision
+from outlast.launch.replicas import restart_policy
+from outlast.launch.replicas.restart_policy import FailureStreak, LaunchResult, RestartDecision
 
 MAX_EJECTED_HOSTS = 2
 """If a group still fails after this many hosts have given up, no host is to blame, and the others give up too."""

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from outlast.errors import StorageError, UserError
 from outlast.launch.multinode.roster import Roster
 from outlast.launch.multinode.shared_files import SharedFiles
-from outlast.utils import bounded_json
+from outlast.utils.files import bounded_json
 
 KEPT_VERSIONS = 100
 """Number of versions whose contents are kept."""

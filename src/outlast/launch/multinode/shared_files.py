@@ -10,15 +10,15 @@ from typing import Protocol, TypeVar
 
 from outlast.config import job_token
 from outlast.errors import ConfigError
-from outlast.state.storage import signed_json
-from outlast.state.storage.remote_fs import RemoteFS, describe_error, is_permanent
-from outlast.state.storage.run_id import read_run_id, share_run_id
-from outlast.state.storage.run_lock import GONE_S
-from outlast.utils import file_heartbeat
-from outlast.utils.atomic_fs import PRIVATE, refresh, write_atomic
+from outlast.run_dir.run_lock import GONE_S
+from outlast.store import signed_json
+from outlast.store.client.remote_fs import RemoteFS, describe_error, is_permanent
+from outlast.store.run_id import read_run_id, share_run_id
 from outlast.utils.background import run_with_timeout
-from outlast.utils.exclusive_creation import create_exclusive
-from outlast.utils.owner_death import OwnerTimeout, is_dead
+from outlast.utils.files import file_heartbeat
+from outlast.utils.files.atomic_fs import PRIVATE, refresh, write_atomic
+from outlast.utils.files.exclusive_creation import create_exclusive
+from outlast.utils.files.owner_death import OwnerTimeout, is_dead
 
 REQUEST_TIMEOUT_S = 15.0
 """Maximum wait for a request to a store, including the driver's retries."""

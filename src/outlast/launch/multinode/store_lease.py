@@ -17,12 +17,12 @@ import threading
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 
-from outlast.config.placement import Local, Placement, RayCluster, SharedDirectory, SharedStore
+from outlast.config.context.placement import Local, Placement, RayCluster, SharedDirectory, SharedStore
 from outlast.config.store_urls import is_hub_bucket
-from outlast.state.storage.remote_fs import RemoteFS
-from outlast.utils import bounded_json
+from outlast.store.client.remote_fs import RemoteFS
 from outlast.utils.background import run_briefly, run_with_timeout
-from outlast.utils.owner_death import OwnerTimeout, Silence, is_dead
+from outlast.utils.files import bounded_json
+from outlast.utils.files.owner_death import OwnerTimeout, Silence, is_dead
 
 HOLDER = "holder.json"
 WAITING = "waiting.json"

@@ -16,11 +16,11 @@ from outlast.errors import EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING, EXIT_REFUSED
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.ray.actor import GroupActor, Message
 from outlast.launch.ray.driver import actor_spec
-from outlast.launch.replica_pool import JobSpec, ReplicaPool
-from outlast.launch.replica_process import MAX_CAUSE_CHARS, ReplicaGroup
-from outlast.launch.restart_policy import FailureStreak, LaunchResult, RestartDecision
+from outlast.launch.replicas.replica_pool import JobSpec, ReplicaPool
+from outlast.launch.replicas.replica_process import MAX_CAUSE_CHARS, ReplicaGroup
+from outlast.launch.replicas.restart_policy import FailureStreak, LaunchResult, RestartDecision
 from outlast.replication.lighthouse.gateway_client import GatewayAddress
-from outlast.utils.process_handle import ProcessHandle
+from outlast.utils.processes.process_handle import ProcessHandle
 
 PENDING_NOTICE_S = 20.0
 """How long a group waits for a node before the launcher says so."""

@@ -5,16 +5,16 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.step import Step
 from outlast.effects.batch_watch import BatchWatch, BatchWatcher
 from outlast.effects.buffers.batch_buffers import BatchBuffers
-from outlast.lightning.batch_effects import BatchEffects
-from outlast.lightning.batch_reader import BatchReader
-from outlast.lightning.batch_sharing import BatchSharingPolicy
-from outlast.lightning.data import TrainingData
+from outlast.frameworks.interface import IntegrationRun
+from outlast.lightning.data.batch_reader import BatchReader
+from outlast.lightning.data.training_data import TrainingData
 from outlast.lightning.hooks import BATCH_HOOKS, Phase, has_hook, reseed
 from outlast.lightning.shared_clock import SharedClock
+from outlast.lightning.step.batch_effects import BatchEffects
+from outlast.lightning.step.batch_sharing import BatchSharingPolicy
 from outlast.lightning.step.plan import StepPlan
 
 

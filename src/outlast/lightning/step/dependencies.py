@@ -3,7 +3,7 @@
 from contextlib import suppress
 from typing import Any
 
-from outlast.config import remedies
+from outlast.config.context import remedies
 from outlast.effects.batch_watch import BatchWatch
 from outlast.effects.record import describe
 from outlast.effects.training_watch import FLAGS
@@ -12,7 +12,7 @@ from outlast.gradients.gradient_hooks import unobserved_grad
 from outlast.lightning.hooks import has_hook
 from outlast.lightning.step.context import FitContext, Span
 from outlast.state.value_encoding import UnsupportedValue, encode
-from outlast.utils.log import logger
+from outlast.utils.messages.log import logger
 
 
 class DependencyDetector:

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from outlast.api.step import Microbatch
 from outlast.effects.weights import ParameterGuard, StagedWeights
-from outlast.lightning.data import UnreadBatch
+from outlast.lightning.data.training_data import UnreadBatch
 from outlast.lightning.step.context import StateReplaced, StepState
 from outlast.lightning.step.gradients import Gradients, assign_gradients, take_gradients
 from outlast.lightning.step.microbatches import serve

@@ -8,7 +8,7 @@ from typing import Any
 from outlast.api.step import Step
 from outlast.data.batch_contents import copy_batch
 from outlast.effects.weights import StagedWeights
-from outlast.lightning.data import UnreadBatch
+from outlast.lightning.data.training_data import UnreadBatch
 from outlast.lightning.hooks import Phase, has_hook
 from outlast.lightning.step.context import FitContext, Span, StepState
 from outlast.lightning.step.dependencies import DependencyDetector

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from outlast.lightning.hooks import has_hook
-from outlast.lightning.rank_gradients import RankGradients
+from outlast.lightning.ranks.rank_gradients import RankGradients
 from outlast.lightning.step.context import StepState
 from outlast.utils.patching import replaced
 

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from outlast.effects.record import Effect
 from outlast.errors import UserError
-from outlast.lightning.rank_gradients import RankGradients
+from outlast.lightning.ranks.rank_gradients import RankGradients
 from outlast.lightning.step.context import StepState
 from outlast.lightning.step.gradients import Gradients, add_gradients, all_parameters, take_gradients
 from outlast.lightning.step.out_of_turn import OutOfTurnRunner, without_after_backward

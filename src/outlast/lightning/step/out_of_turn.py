@@ -12,11 +12,11 @@ from torch import Tensor
 from outlast.data.batch_contents import copy_batch
 from outlast.effects.batch_watch import BatchWatch
 from outlast.effects.record import Output, Write
-from outlast.lightning.batch_effects import STEP_OUTPUT, Recording
-from outlast.lightning.data import UnreadBatch
+from outlast.lightning.data.training_data import UnreadBatch
 from outlast.lightning.hooks import Phase, has_hook
-from outlast.lightning.rank_hooks import RankBatch
-from outlast.lightning.rank_strategy import has_rank_loop
+from outlast.lightning.ranks.rank_hooks import RankBatch
+from outlast.lightning.ranks.rank_strategy import has_rank_loop
+from outlast.lightning.step.batch_effects import STEP_OUTPUT, Recording
 from outlast.lightning.step.context import StepState
 from outlast.lightning.step.weight_writes import WRITTEN_WEIGHTS, recording_weight_writes
 from outlast.utils.patching import replaced

@@ -10,12 +10,12 @@ from typing import Any
 
 from torch import Tensor
 
-from outlast.config import remedies
+from outlast.config.context import remedies
 from outlast.data.batch_contents import hash_batch
 from outlast.effects.obstacles import Obstacle
 from outlast.effects.record import decode_effects, outputs_in
 from outlast.errors import UserError
-from outlast.lightning.batch_effects import STEP_OUTPUT
+from outlast.lightning.step.batch_effects import STEP_OUTPUT
 from outlast.lightning.step.context import StepState
 from outlast.lightning.step.gradients import take_gradients
 from outlast.lightning.step.out_of_turn import OutOfTurnRunner, loss_repr

@@ -5,7 +5,7 @@ from itertools import chain
 from typing import Any
 
 from outlast.api.step import Microbatch
-from outlast.lightning.data import UnreadBatch
+from outlast.lightning.data.training_data import UnreadBatch
 from outlast.lightning.step.context import StepState
 from outlast.lightning.step.gradients import assign_gradients, take_gradients
 from outlast.lightning.step.microbatches import count_loss, folded, serve

@@ -10,8 +10,8 @@ from itertools import chain
 from torch import Tensor
 
 from outlast.effects.weights import recording_writes, sampled_contents, writable_parameters
-from outlast.lightning.batch_sharing import TRIAL_STEPS
-from outlast.lightning.rank_strategy import has_rank_loop
+from outlast.lightning.ranks.rank_strategy import has_rank_loop
+from outlast.lightning.step.batch_sharing import TRIAL_STEPS
 from outlast.lightning.step.context import StepState
 from outlast.lightning.step.gradients import optimized_parameters
 

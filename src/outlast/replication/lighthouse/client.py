@@ -17,7 +17,7 @@ from outlast.config import host_and_port, host_port, lighthouse_ca
 from outlast.errors import ConfigError, UserError
 from outlast.network.keys import job_key
 from outlast.replication.lighthouse import messages
-from outlast.utils.process_state import pid_namespace_id
+from outlast.utils.processes.process_state import pid_namespace_id
 
 KEEPALIVE_MS, KEEPALIVE_TIMEOUT_MS = 6_000, 8_000
 """Keepalive for long calls: a silent host is pinged after the first interval and dropped after the second.

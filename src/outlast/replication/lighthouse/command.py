@@ -16,10 +16,10 @@ from outlast.replication.lighthouse.gateway import Gateway
 from outlast.replication.lighthouse.persistence import StateStore
 from outlast.replication.lighthouse.quorum import QuorumRules
 from outlast.replication.lighthouse.server import LighthouseServer, ServerSettings
-from outlast.utils.cli_args import Parser
-from outlast.utils.log import STDERR, logger
-from outlast.utils.signals import handle_stop_signals
-from outlast.utils.sockets import is_loopback
+from outlast.utils.host.sockets import is_loopback
+from outlast.utils.messages.cli_args import Parser
+from outlast.utils.messages.log import STDERR, logger
+from outlast.utils.processes.signals import handle_stop_signals
 
 PORT = 29510
 

@@ -18,7 +18,7 @@ from outlast.network.keys import JobKey
 from outlast.network.listener import Listener
 from outlast.replication.lighthouse.gateway_client import CALL_BACK, CALL_BACK_S, CALLS, HEALTH, NO, YES, GatewayAddress
 from outlast.replication.lighthouse.grpc_server import Caller, GrpcServer
-from outlast.utils.sockets import listen
+from outlast.utils.host.sockets import listen
 
 
 class Gateway:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from outlast.config.timeouts import Timeouts
-from outlast.utils import bounded_json
+from outlast.utils.files import bounded_json
 
 SETTING = "fault_tolerance.microbatch_timeout_ms"
 GROWTH = 2.0

@@ -30,13 +30,13 @@ from outlast.replication.lighthouse import hang_limits
 from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
 from outlast.replication.lighthouse.compilations import CompilationTracker
 from outlast.replication.lighthouse.messages import COMPILING
-from outlast.utils import forking
 from outlast.utils.background import run_with_timeout
-from outlast.utils.parent_death import die_with_parent
-from outlast.utils.process_handle import ProcessHandle
-from outlast.utils.process_state import CpuWaitTimer, state
-from outlast.utils.signals import block_stop_signals
-from outlast.utils.stack_dump import print_stacks_on_request, request_stacks
+from outlast.utils.processes import forking
+from outlast.utils.processes.parent_death import die_with_parent
+from outlast.utils.processes.process_handle import ProcessHandle
+from outlast.utils.processes.process_state import CpuWaitTimer, state
+from outlast.utils.processes.signals import block_stop_signals
+from outlast.utils.processes.stack_dump import print_stacks_on_request, request_stacks
 
 STOPPED = "its process is stopped"
 LATE = "no progress within the expected time"

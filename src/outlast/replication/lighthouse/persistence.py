@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from outlast.errors import ConfigError, UnavailableError
-from outlast.utils.atomic_fs import claim
+from outlast.utils.files.atomic_fs import claim
 
 FORGET_S = 30 * 86400.0
 """Seconds after which a job whose state hasn't changed is deleted from the file, when the lighthouse next starts."""

@@ -19,8 +19,8 @@ from outlast.replication.lighthouse.job_state import JobState, PendingRequest, R
 from outlast.replication.lighthouse.persistence import JobRecord, StateStore
 from outlast.replication.lighthouse.port_probe import PortProbe, find_probe
 from outlast.replication.lighthouse.quorum import QuorumRules
-from outlast.utils.process_state import is_stopped, pid_namespace_id, state
-from outlast.utils.sockets import raise_open_file_limit
+from outlast.utils.host.sockets import raise_open_file_limit
+from outlast.utils.processes.process_state import is_stopped, pid_namespace_id, state
 
 MAX_WAITING = 256 << 20
 """Maximum total bytes of pending quorum requests."""

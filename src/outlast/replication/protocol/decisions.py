@@ -5,9 +5,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from outlast.events.suspect_steps import Suspects, UncheckedWork
-from outlast.replication.protocol.pace import SizeModel
+from outlast.replication.protocol.division.pace import SizeModel
+from outlast.replication.protocol.division.splitting import SplitLimit
 from outlast.replication.protocol.recheck import Recheck
-from outlast.replication.protocol.splitting import SplitLimit
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from outlast.events.suspect_steps import Suspects
-from outlast.gradients.shares import Transfer
+from outlast.gradients.float.shares import Transfer
 
 if TYPE_CHECKING:
     from outlast.replication.protocol.leases import LeaseTable

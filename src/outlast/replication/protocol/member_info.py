@@ -5,12 +5,12 @@ from dataclasses import MISSING, Field, dataclass, field, fields, replace
 from typing import Annotated, Any, get_args
 
 from outlast.events.suspect_steps import UncheckedWork
+from outlast.gradients.float.shares import Shares
 from outlast.gradients.numerics.rounding import Summary
-from outlast.gradients.shares import Shares
 from outlast.replication.protocol import wire_format as wire
+from outlast.replication.protocol.division.pace import SizeModel
+from outlast.replication.protocol.division.piece_costs import SplitInfo
 from outlast.replication.protocol.effects import Participant
-from outlast.replication.protocol.pace import SizeModel
-from outlast.replication.protocol.piece_costs import SplitInfo
 
 PROTOCOL_VERSION = 18  # raise when old and new code would plan differently; versions then reject each other
 LINEAGE_WINDOW = 8  # number of recent commits whose lineage a member reports

@@ -8,17 +8,17 @@ from statistics import median_high
 from typing import TYPE_CHECKING
 
 from outlast.events.suspect_steps import UncheckedWork, merge
-from outlast.gradients.shares import Transfer
-from outlast.replication.protocol.assignment import accept_held
-from outlast.replication.protocol.balancing import balance, computing_order, may_balance
+from outlast.gradients.float.shares import Transfer
 from outlast.replication.protocol.decisions import Attempt, Finish, Heal, Replay, process_group_id
+from outlast.replication.protocol.division.assignment import accept_held
+from outlast.replication.protocol.division.balancing import balance, computing_order, may_balance
+from outlast.replication.protocol.division.pace import SizeModel, common_model
+from outlast.replication.protocol.division.piece_costs import max_early_pieces
+from outlast.replication.protocol.division.piece_ranges import early_pieces, pieces_in_order
+from outlast.replication.protocol.division.splitting import Division, divide_step
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
-from outlast.replication.protocol.pace import SizeModel, common_model
-from outlast.replication.protocol.piece_costs import max_early_pieces
-from outlast.replication.protocol.piece_ranges import early_pieces, pieces_in_order
 from outlast.replication.protocol.quarantine import new_unchecked_work, typical_step_us
 from outlast.replication.protocol.recheck import GroupLoad, Recheck, heal_checks, plan_rechecks
-from outlast.replication.protocol.splitting import Division, divide_step
 
 if TYPE_CHECKING:
     from outlast.replication.protocol.leases import LeaseTable

@@ -12,7 +12,7 @@ from statistics import median_high
 from outlast.events.suspect_steps import ANY_HOST, StepRange, Suspects, UncheckedWork, merge, unchecked_range
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
 from outlast.replication.protocol.recheck import Recheck
-from outlast.utils.formatting import format_duration
+from outlast.utils.messages.formatting import format_duration
 
 
 @dataclass(frozen=True)

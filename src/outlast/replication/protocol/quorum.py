@@ -34,7 +34,7 @@ from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
 from outlast.replication.protocol.planning import RemainingGroups, plan_next_step
 from outlast.replication.protocol.quarantine import plan_quarantine
 from outlast.replication.protocol.recheck import RecheckVerdict, compare_hashes, compare_summaries, failed_heal_checks
-from outlast.state.storage.run_identity import (
+from outlast.run_dir.run_identity import (
     BATCH_KEYS,
     HARDWARE_ENTRIES,
     INITIAL_STATE,

@@ -21,7 +21,6 @@ from outlast.gradients.numerics.mismatch_message import IMPURE_UPDATE_MESSAGE, d
 from outlast.lifecycle.effects import JobState
 from outlast.lifecycle.takeover import may_claim
 from outlast.replication.protocol import effects
-from outlast.replication.protocol.assignment import pace_after_idle_round, pace_after_idle_step
 from outlast.replication.protocol.catch_up import CatchUp
 from outlast.replication.protocol.decisions import (
     Attempt,
@@ -34,8 +33,9 @@ from outlast.replication.protocol.decisions import (
     Undecidable,
     Verify,
 )
+from outlast.replication.protocol.division.assignment import pace_after_idle_round, pace_after_idle_step
+from outlast.replication.protocol.division.pace import PaceMeter
 from outlast.replication.protocol.effects import Failed
-from outlast.replication.protocol.pace import PaceMeter
 from outlast.replication.protocol.quorum import next_lineage
 from outlast.replication.protocol.state_machine import (
     LONG_PAUSE_S,

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 from outlast.events.suspect_steps import StepRange, merge
 from outlast.gradients.numerics.rounding import OTHER_ROUNDING
 from outlast.replication.protocol import effects
-from outlast.replication.protocol.balancing import computing_order
 from outlast.replication.protocol.decisions import (
     Attempt,
     Finish,
@@ -25,6 +24,9 @@ from outlast.replication.protocol.decisions import (
     process_group_id,
 )
 from outlast.replication.protocol.divergence import has_diverged_host
+from outlast.replication.protocol.division.balancing import computing_order
+from outlast.replication.protocol.division.pace import SizeModel
+from outlast.replication.protocol.division.piece_costs import SplitInfo
 from outlast.replication.protocol.history import ROOT_LINEAGE, History
 from outlast.replication.protocol.member_info import (
     LINEAGE_WINDOW,
@@ -35,8 +37,6 @@ from outlast.replication.protocol.member_info import (
     encode_member,
     parse_member,
 )
-from outlast.replication.protocol.pace import SizeModel
-from outlast.replication.protocol.piece_costs import SplitInfo
 from outlast.replication.protocol.planning import MAX_HEALS, balance_attempt, plan_transfers
 from outlast.replication.protocol.quarantine import retained_ranges, rollback_targets
 from outlast.replication.protocol.quorum import START_WAIT_QUORUMS, decide, next_lineage

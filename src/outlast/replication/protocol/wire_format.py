@@ -11,8 +11,8 @@ from outlast.config import MAX_LEASED
 from outlast.events import from_ranges, to_ranges
 from outlast.events.suspect_steps import parse_unchecked
 from outlast.gradients.numerics.rounding import Summary
-from outlast.replication.protocol.pace import SizeModel
-from outlast.replication.protocol.piece_costs import SplitInfo
+from outlast.replication.protocol.division.pace import SizeModel
+from outlast.replication.protocol.division.piece_costs import SplitInfo
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ from outlast.network.connections import UnreachableError, shut_down
 from outlast.replication.transfer.server import CHUNK, SERVICE
 from outlast.replication.transport.rank_network import Peer
 from outlast.state.checkpoint.host_buffer import allocate_buffer
-from outlast.utils.memory import physical_memory
+from outlast.utils.host.memory import physical_memory
 
 _MAX_MANIFEST = 64 << 20
 """Enough to list about 500,000 tensors. Large metadata doesn't count, because it is downloaded in chunks."""

@@ -13,7 +13,7 @@ from outlast.network.connections import receive_exactly
 from outlast.network.tcp_info import has_ended
 from outlast.replication.transport.rank_network import RankNetwork
 from outlast.utils.background import run_cancellable
-from outlast.utils.memory import physical_memory
+from outlast.utils.host.memory import physical_memory
 
 _LENGTH_BYTES = 8
 _BLOCK_BYTES = 1 << 20

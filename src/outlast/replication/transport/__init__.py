@@ -1,1 +1,4 @@
-"""Abortable process groups that connect replica groups."""
+"""Abortable process groups that connect replica groups.
+
+Start reading at `cross_group.py`.
+"""

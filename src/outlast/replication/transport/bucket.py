@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from outlast.config.timeouts import Timeouts
-from outlast.gradients.exchange import Exchange, Wait
+from outlast.gradients.exchange.interface import Exchange, Wait
 from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.transport.bucket_store import BucketStore, Part, RejectedObjectError, pause
 from outlast.replication.transport.errors import TransportError

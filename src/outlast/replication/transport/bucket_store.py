@@ -15,9 +15,9 @@ from typing import Any, NamedTuple, TypeVar
 
 from outlast.errors import ConfigError
 from outlast.replication.transport.errors import TransportError
-from outlast.state.storage.remote_fs import RemoteFS, describe_error, is_permanent, rejects_credentials
-from outlast.state.storage.retries import backoff, retry
-from outlast.state.storage.signed_json import SignatureError, sign, verify
+from outlast.store.client.remote_fs import RemoteFS, describe_error, is_permanent, rejects_credentials
+from outlast.store.client.retries import backoff, retry
+from outlast.store.signed_json import SignatureError, sign, verify
 from outlast.utils.background import run_cancellable
 
 ROOT = "rounds"

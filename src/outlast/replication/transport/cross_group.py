@@ -29,7 +29,7 @@ from torch.distributed import AllToAllOptions
 
 from outlast.config import host_and_port
 from outlast.config.timeouts import Timeouts
-from outlast.gradients.accumulator import Wait
+from outlast.gradients.exact.accumulator import Wait
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.parallel import first_line
 from outlast.parallel.devices import set_thread_device
@@ -41,7 +41,7 @@ from outlast.replication.transport.rank_network import RankNetwork
 from outlast.replication.transport.rendezvous import Rendezvous
 from outlast.replication.transport.tcp_group import ABORTED, CLOSED, TcpGroup
 from outlast.utils.background import DaemonThreadPool
-from outlast.utils.sockets import is_loopback
+from outlast.utils.host.sockets import is_loopback
 
 CONNECTIONS = 8
 """The TCP connections over which a rank spreads its data on a fast link. Clouds limit each to 5 or 10 Gbit/s."""

@@ -17,9 +17,9 @@ from typing import TypeVar
 import numpy as np
 import zstandard
 
-from outlast.gradients.link_meter import UNMEASURED_RATE
+from outlast.gradients.exchange.link_meter import UNMEASURED_RATE
 from outlast.utils.background import DaemonThreadPool
-from outlast.utils.cpu_cores import usable_cores
+from outlast.utils.host.cpu_cores import usable_cores
 
 BLOCK_BYTES = 1 << 20
 """How much of a message is packed at a time, while the kernel sends the previous block."""

@@ -1,1 +1,1 @@
-"""Writing, loading and synchronizing checkpoints."""
+"""Writing and loading checkpoints. Start reading at `manager.py`."""

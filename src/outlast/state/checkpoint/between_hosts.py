@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 
 from outlast.parallel import Ranks
-from outlast.state.storage.checkpoint_files import MANIFEST, checkpoint_path
-from outlast.utils.atomic_fs import staging_dir
-from outlast.utils.rank_env import RankEnv
+from outlast.run_dir.checkpoint_files import MANIFEST, checkpoint_path
+from outlast.utils.files.atomic_fs import staging_dir
+from outlast.utils.processes.rank_env import RankEnv
 
 CHUNK_BYTES = 16 << 20
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from outlast.config.settings import CheckpointSettings
+from outlast.run_dir import checkpoint_files
 from outlast.state.checkpoint.writer import free_bytes
-from outlast.state.storage import checkpoint_files
-from outlast.utils.formatting import format_duration
+from outlast.utils.messages.formatting import format_duration
 
 MAX_PAUSE_FRACTION = 0.01
 """The largest fraction of the time for which checkpoints by time may pause training."""

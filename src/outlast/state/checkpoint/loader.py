@@ -12,16 +12,16 @@ from torch.distributed.checkpoint.api import CheckpointException
 from outlast.errors import DataError, StorageError, UserError
 from outlast.events import rollback_log, seconds_since
 from outlast.parallel import Ranks
+from outlast.run_dir import checkpoint_files
+from outlast.run_dir.run_identity import describe_changes, without_secrets
 from outlast.state.checkpoint.resume import ResumeRequest
 from outlast.state.checkpoint.state_dict import SavedCheckpoint, StoredState
 from outlast.state.checkpoint.writer import error_message
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.run_identity import describe_changes, without_secrets
-from outlast.utils.atomic_fs import has_unfinished_write
-from outlast.utils.stop_token import StopToken
+from outlast.utils.files.atomic_fs import has_unfinished_write
+from outlast.utils.processes.stop_token import StopToken
 
 if TYPE_CHECKING:
-    from outlast.state.checkpoint.store_sync import StoreSync
+    from outlast.state.checkpoint.sync.store_sync import StoreSync
 
 
 class _UnreadableError(Exception):

@@ -17,6 +17,7 @@ from outlast.config import Settings
 from outlast.errors import UnsavedError
 from outlast.events import EventLog, kinds, last_commit, rollback_log
 from outlast.parallel import Ranks
+from outlast.run_dir import checkpoint_files, rollback
 from outlast.state.checkpoint.interim import CheckpointCost, InterimSchedule
 from outlast.state.checkpoint.loader import CheckpointLoader
 from outlast.state.checkpoint.resume import ResumeRequest
@@ -24,9 +25,8 @@ from outlast.state.checkpoint.schedule import CheckpointSchedule
 from outlast.state.checkpoint.state_dict import SavedCheckpoint, StoredState
 from outlast.state.checkpoint.suspect_log import SuspectLog
 from outlast.state.checkpoint.writer import CheckpointWriter, WriterThread, free_bytes
-from outlast.state.storage import checkpoint_files, rollback
-from outlast.utils.atomic_fs import staging_dir
-from outlast.utils.stop_token import StopToken
+from outlast.utils.files.atomic_fs import staging_dir
+from outlast.utils.processes.stop_token import StopToken
 
 MAX_POSTPONED_S = 60.0
 """Seconds for which a checkpoint waits for heals to free the host buffer, before it allocates a second one."""
@@ -89,7 +89,7 @@ class CheckpointManager:
         damaged = set[int]()
         self.store = None
         if self.settings.store and ranks.rank == 0:
-            from outlast.state.checkpoint.store_sync import StoreSync  # only a run with a store loads its code
+            from outlast.state.checkpoint.sync.store_sync import StoreSync  # only a run with a store loads its code
 
             self.store = StoreSync(config(), damaged, self.emit_event, log, lambda: events.is_closed)
         self.schedule = CheckpointSchedule(interval)

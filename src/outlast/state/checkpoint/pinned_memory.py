@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from outlast.utils.memory import MADV_HUGEPAGE
+from outlast.utils.host.memory import MADV_HUGEPAGE
 
 _unforked = weakref.WeakSet[mmap.mmap]()
 """The mappings that a forked child lacks."""

@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from outlast.config import Settings
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.config.skipped_batches import check_skip_change
 from outlast.errors import UserError
 from outlast.events import EventLog, rollback_log
 from outlast.gradients.numerics.host_description import gpu_differences
-from outlast.state.storage import checkpoint_files, rollback
-from outlast.state.storage.run_identity import (
+from outlast.run_dir import checkpoint_files, rollback
+from outlast.run_dir.run_identity import (
     BATCH_SIZE_ENTRIES,
     NUMERICS_KEY,
     Metadata,
@@ -25,7 +25,7 @@ from outlast.state.storage.run_identity import (
 from outlast.utils.background import run_briefly
 
 if TYPE_CHECKING:
-    from outlast.state.checkpoint.store_sync import StoreSync
+    from outlast.state.checkpoint.sync.store_sync import StoreSync
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,7 @@ from outlast.errors import DataError, UserError
 from outlast.gradients.numerics.tensor_hash import dtype_named
 from outlast.parallel.shards import local
 from outlast.state.checkpoint.encoding_cache import BLOCK, EncodingCache
-from outlast.utils import credentials
+from outlast.utils.messages import credentials
 from outlast.utils.stored_types import SCALARS, TEXT_PARSERS, TEXT_TYPES, class_path, defined_classes, find_class
 
 _COLLECTIONS = (list, tuple, set, frozenset, dict, OrderedDict, Counter, deque, bytes, bytearray)
@@ -76,7 +76,10 @@ class References:
         return class_path(value)
 
     def conceal(self, text: str, path: str) -> str:
-        """Return a string of the training state with a placeholder for each secret; see `utils.credentials`."""
+        """Return a string of the training state with a placeholder for each secret.
+
+        `utils.messages.credentials` decides what is secret.
+        """
         if not self._is_stored:
             return text
         if credentials.lacks_secret(text):

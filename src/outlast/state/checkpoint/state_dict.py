@@ -23,7 +23,7 @@ from outlast.errors import DataError
 from outlast.gradients.numerics.tensor_hash import byte_chunks, flat_bytes, host_bytes, state_inputs
 from outlast.parallel import Ranks
 from outlast.parallel.shards import full_tensor, local
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 
 warnings.filterwarnings("ignore", "torch.distributed is disabled")  # raised when a single process reads or writes
 

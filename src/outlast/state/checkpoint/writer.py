@@ -19,10 +19,10 @@ from outlast.events import seconds_since
 from outlast.lifecycle.commit_id import CommitId
 from outlast.parallel import Ranks, first_line
 from outlast.parallel.devices import set_thread_device
+from outlast.run_dir import checkpoint_files
 from outlast.state.checkpoint.host_buffer import HostBuffer
 from outlast.state.checkpoint.tensor_files import CheckpointTensors
-from outlast.state.storage import checkpoint_files
-from outlast.utils.atomic_fs import staging_dir, writer_progress
+from outlast.utils.files.atomic_fs import staging_dir, writer_progress
 
 STALLED_S = 600.0
 """Seconds for which a checkpoint's files may fail to grow before nothing waits for the write. That includes reading

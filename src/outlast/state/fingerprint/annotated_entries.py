@@ -4,9 +4,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Self
 
+from outlast.run_dir.run_identity import EntryNotes
 from outlast.state.fingerprint.hyperparameters import View, loosely, with_secrets, without_secrets
-from outlast.state.storage.run_identity import EntryNotes
-from outlast.utils.credentials import remember_process
+from outlast.utils.messages.credentials import remember_process
 
 
 @dataclass

@@ -17,6 +17,18 @@ from outlast.config.settings import marked_values
 from outlast.data.private_generators import PrivateGenerators
 from outlast.parallel import Ranks
 from outlast.parallel.shards import is_sharded
+from outlast.run_dir.run_identity import (
+    BATCH_KEYS,
+    FROZEN,
+    FUSED_RANKS,
+    HARDWARE_ENTRIES,
+    INITIAL_STATE,
+    NOTES,
+    NUMERICS_KEY,
+    ON_GPU,
+    REDEFINED,
+    ScriptVersion,
+)
 from outlast.state.checkpoint.numerics_version import SCRIPT_NUMERICS
 from outlast.state.fingerprint.annotated_entries import AnnotatedEntries
 from outlast.state.fingerprint.entries import FingerprintEntries
@@ -36,18 +48,6 @@ from outlast.state.fingerprint.initial_state import initial_digests, leaves, par
 from outlast.state.front_end import CUSTOM_LOOP, FrontEnd
 from outlast.state.object_keys import object_label, unique_labels
 from outlast.state.stateful_objects import StatefulObjects
-from outlast.state.storage.run_identity import (
-    BATCH_KEYS,
-    FROZEN,
-    FUSED_RANKS,
-    HARDWARE_ENTRIES,
-    INITIAL_STATE,
-    NOTES,
-    NUMERICS_KEY,
-    ON_GPU,
-    REDEFINED,
-    ScriptVersion,
-)
 from outlast.utils.module_wrappers import unwrap, unwrapped_name
 
 HOST_ENTRIES = ("threads", "torch", FUSED_RANKS)

@@ -14,6 +14,7 @@ import xxhash
 from torch import Tensor, nn
 
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
+from outlast.run_dir.run_identity import BATCH_KEYS, NUM_SAMPLES, ROUNDED_BATCHES, STORED_SAMPLES, EntryNotes
 from outlast.state.fingerprint.annotated_entries import AnnotatedEntries
 from outlast.state.fingerprint.dataset import DatasetDigest
 from outlast.state.fingerprint.defaults import SettingsOf
@@ -32,9 +33,8 @@ from outlast.state.fingerprint.hyperparameters import (
     without_secrets,
 )
 from outlast.state.fingerprint.initial_state import leaves
-from outlast.state.storage.run_identity import BATCH_KEYS, NUM_SAMPLES, ROUNDED_BATCHES, STORED_SAMPLES, EntryNotes
+from outlast.utils.messages.startup_notices import StartupNotice
 from outlast.utils.module_wrappers import unwrapped_repr
-from outlast.utils.startup_notices import StartupNotice
 
 _RELEASED = ("the model", "the module", "the first batch")
 """The names of the fingerprint entries that runs with numerics version 0.1.0 stored as hashes."""

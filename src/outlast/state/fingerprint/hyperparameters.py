@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.state.fingerprint.defaults import defaults_for
-from outlast.utils import credentials
+from outlast.utils.messages import credentials
 from outlast.utils.module_wrappers import unwrap, unwrapped_name
 from outlast.utils.user_sources import is_user_module
 

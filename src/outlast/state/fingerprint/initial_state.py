@@ -12,9 +12,9 @@ from torch import Tensor, nn
 
 from outlast.gradients.numerics.tensor_hash import digest_inputs
 from outlast.parallel.shards import full_tensor, local
+from outlast.run_dir.run_identity import FROZEN, INITIAL_STATE, ON_GPU
 from outlast.state.fingerprint.hyperparameters import short_hash
 from outlast.state.object_keys import object_key, object_label
-from outlast.state.storage.run_identity import FROZEN, INITIAL_STATE, ON_GPU
 
 MAX_LOGGED_VALUES = 1024
 """The largest number of logged values per run for which `wrapped_digests` reproduces the hashes of version 0.1.0."""

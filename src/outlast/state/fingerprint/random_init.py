@@ -21,14 +21,14 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from outlast.config.launch_context import launch_context
-from outlast.config.script_options import MIN_RANDOM_SEED
+from outlast.config.context.launch_context import launch_context
+from outlast.config.sources.script_options import MIN_RANDOM_SEED
 from outlast.parallel.shards import is_sharded
+from outlast.run_dir.checkpoint_files import done_marker
+from outlast.run_dir.run_identity import INITIAL_STATE
 from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.state.fingerprint.hyperparameters import short_hash
-from outlast.state.storage.checkpoint_files import done_marker
-from outlast.state.storage.run_identity import INITIAL_STATE
-from outlast.utils.atomic_fs import sync
+from outlast.utils.files.atomic_fs import sync
 from outlast.utils.script_seeds import ScriptSeeds
 from outlast.utils.user_program import script_text
 

@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 
 _FORK_SERVER_FUNCTIONS = ("main", "serve", "_handle_request", "_run_rank")
 """The functions through which `outlast launch` started a program up to 0.3.0."""

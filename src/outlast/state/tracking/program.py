@@ -23,7 +23,7 @@ from outlast.state.tracking.objects import MISSING, Kind, Scope, fill, holds_res
 from outlast.state.tracking.ownership import ClockReadings, is_listed, prefixes
 from outlast.state.tracking.records import ITERATOR, Record, RecordReader, RecordWriter, secret_members
 from outlast.state.tracking.snapshot import Change, Entry, Limits, Snapshot, array_hash, is_readable
-from outlast.utils import credentials
+from outlast.utils.messages import credentials
 from outlast.utils.module_wrappers import unwrap, unwrapped_name
 
 MAX_DATASET_BYTES = 256 << 20

@@ -23,7 +23,7 @@ from outlast.state.tracking.objects import MISSING, Kind, LoopNumber, assign, at
 from outlast.state.tracking.ownership import CLOCKS
 from outlast.state.tracking.snapshot import Snapshot, is_equal_array
 from outlast.state.value_encoding import Encoder, UnsupportedValue
-from outlast.utils import credentials
+from outlast.utils.messages import credentials
 from outlast.utils.stored_types import SCALARS, class_path, find_class
 
 KEEP = ["keep"]

@@ -58,7 +58,7 @@ from outlast.state.value_encoding import (
     assemble,
     split,
 )
-from outlast.utils import credentials
+from outlast.utils.messages import credentials
 from outlast.utils.stored_types import SCALARS
 
 MAX_VALUES = 1_000_000

@@ -15,7 +15,7 @@ from outlast.data.streams.hidden_state import find_generators
 from outlast.state.tracking.objects import MISSING, Kind
 from outlast.state.tracking.snapshot import Change, Limits, Snapshot, is_own_iterator
 from outlast.state.tracking.tracker import PER_STEP, StateTracker
-from outlast.utils.signals import in_main_thread
+from outlast.utils.processes.signals import in_main_thread
 
 LOADING = "loading data changes it"
 _LOADER_PARTS = ("dataset", "collate_fn", "sampler", "batch_sampler")
@@ -107,4 +107,5 @@ def container_of(change: Change) -> str:
 def _forwards_loop(value: Any) -> bool:
     """Return whether a value is a running generator that holds a run or one of its loops, as a progress bar's does."""
     variables = inspect.getgeneratorlocals(value) if inspect.isgenerator(value) and value.gi_running else {}
-    return any(str(type(each).__module__).startswith("outlast.api.") for each in variables.values())
+    modules = [str(type(each).__module__) for each in variables.values()]
+    return any(module.startswith(("outlast.api.", "outlast.frameworks.")) for module in modules)

@@ -604,4 +604,4 @@ def is_exhausted(value: Any) -> bool:
 def is_own_iterator(value: Any) -> bool:
     """Return whether a value is one of outlast's iterators, such as `iter(run)`, whose position is the run's."""
     frame = value.gi_frame if type(value) is types.GeneratorType else None
-    return bool(frame and frame.f_globals.get("__package__") == "outlast.api")
+    return bool(frame and str(frame.f_globals.get("__name__")).startswith("outlast.api."))

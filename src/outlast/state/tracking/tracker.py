@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from outlast.config import remedies
+from outlast.config.context import remedies
 from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.earlier_attributes import EarlierFormat
 from outlast.state.stateful_objects import StatefulObjects, display_name
@@ -29,7 +29,7 @@ from outlast.state.tracking.program import TrackedProgram
 from outlast.state.tracking.records import ITERATOR, SECRET, Record
 from outlast.state.tracking.snapshot import Change, Entry, Limits, Snapshot, is_exhausted, is_same
 from outlast.state.tracking.stored import TrackedState
-from outlast.utils.startup_notices import SEE_STATE, NoticeCode, StartupNotice
+from outlast.utils.messages.startup_notices import SEE_STATE, NoticeCode, StartupNotice
 
 PER_STEP = Limits(objects=200, items=4, length=10_000, elements=256, hashed_bytes=None)
 """The limits of the snapshots that are taken in every step."""

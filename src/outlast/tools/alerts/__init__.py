@@ -1,1 +1,4 @@
-"""Alerts that are sent when a run needs attention, recovers or finishes."""
+"""Alerts that are sent when a run needs attention, recovers or finishes.
+
+Start reading at `rules.py`.
+"""

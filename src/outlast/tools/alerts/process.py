@@ -17,14 +17,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, cast
 
-from outlast.config.launch_context import training_location
+from outlast.config.context.launch_context import training_location
 from outlast.events import EventTail, event_files, kinds
 from outlast.events.checks import DamageReporter, EventChecker
 from outlast.tools.alerts.deduplication import AlertMarkers
 from outlast.tools.alerts.delivery import Outbox
 from outlast.tools.alerts.rules import Alert, AlertRules
-from outlast.utils.log import STDERR, logger
-from outlast.utils.plain_text import single_line
+from outlast.utils.messages.log import STDERR, logger
+from outlast.utils.messages.plain_text import single_line
 
 SHUTDOWN_TIMEOUT_S = 15
 """The time limit for the final alerts after the launcher exits cleanly."""

@@ -4,13 +4,13 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from outlast.config.launch_context import training_location
+from outlast.config.context.launch_context import training_location
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_HALTED, EXIT_OK, EXIT_STOPPED
 from outlast.events import describe_exclusion, describe_outage, kinds, known_steps
 from outlast.events.skipped_updates import SkippedUpdates, are_most_skipped, describe_skipped
 from outlast.events.suspect_steps import SuspectTracker
-from outlast.state.storage.store_outage import SETTLE_S, StoreOutage, is_store_failure
-from outlast.utils.formatting import format_duration
+from outlast.store.store_outage import SETTLE_S, StoreOutage, is_store_failure
+from outlast.utils.messages.formatting import format_duration
 
 MAX_NONFINITE_STEPS = 5
 """The number of consecutive non-finite losses that triggers an alert. An isolated one only skips an update."""

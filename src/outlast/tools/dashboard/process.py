@@ -8,8 +8,8 @@ import socket
 import sys
 from pathlib import Path
 
-from outlast.launch.dashboard import TOKEN_ENV
-from outlast.utils.parent_death import die_with_parent
+from outlast.launch.helpers.dashboard import TOKEN_ENV
+from outlast.utils.processes.parent_death import die_with_parent
 
 
 def main(args: list[str]) -> None:

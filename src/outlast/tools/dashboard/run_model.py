@@ -11,7 +11,7 @@ from typing import Any, cast
 
 from outlast.audit.incident_causes import Disruption
 from outlast.audit.labels import Labels
-from outlast.config.launch_context import training_location
+from outlast.config.context.launch_context import training_location
 from outlast.errors import EXIT_STOPPED
 from outlast.events import SCRIPT_TRAINER, is_silent, kinds, parse_events
 from outlast.events.checks import (
@@ -24,11 +24,11 @@ from outlast.events.checks import (
     string,
 )
 from outlast.events.launch_ends import Attempt, LaunchEnd, deciding_end
-from outlast.launch.run_summary import RunSummary
-from outlast.state.outputs.finished import read_finished_step
-from outlast.state.storage.checkpoint_store import CheckpointStore
-from outlast.state.storage.stop_request import StopRequest, read_stop_request
-from outlast.state.storage.store_outage import is_store_failure
+from outlast.launch.console.run_summary import RunSummary
+from outlast.outputs.finished import read_finished_step
+from outlast.store.checkpoint_store import CheckpointStore
+from outlast.store.stop_request import StopRequest, read_stop_request
+from outlast.store.store_outage import is_store_failure
 from outlast.tools.dashboard import other_sites
 from outlast.tools.dashboard.attempts import list_attempts, unlaunched_groups
 from outlast.tools.dashboard.evaluations import Evaluations

@@ -8,17 +8,17 @@ from typing import Any
 
 import numpy as np
 
-from outlast.config.launch_context import training_location
+from outlast.config.context.launch_context import training_location
 from outlast.events import HEARTBEAT_S, SILENCE_S, describe_outage
 from outlast.events.launch_ends import is_finished, last_failure
 from outlast.events.skipped_updates import describe_skipped
-from outlast.launch.console import round_status
-from outlast.launch.throughput import ETA_COMMITS, estimate_remaining_s
-from outlast.state.storage.store_outage import SILENT_S
+from outlast.launch.console.screen import round_status
+from outlast.launch.console.throughput import ETA_COMMITS, estimate_remaining_s
+from outlast.store.store_outage import SILENT_S
 from outlast.tools.dashboard.run_model import Event, RunState
 from outlast.tools.dashboard.step_series import Column
 from outlast.tools.dashboard.timeline import STATES, GroupTimeline
-from outlast.utils.formatting import format_duration, pluralize
+from outlast.utils.messages.formatting import format_duration, pluralize
 
 WINDOW_S = 20.0
 """The window for rates. It is short enough that a loss of groups is visible."""

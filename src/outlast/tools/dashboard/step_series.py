@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from outlast.launch.lost_time import StepCommit
-from outlast.launch.throughput import STALL_FACTOR
+from outlast.launch.console.lost_time import StepCommit
+from outlast.launch.console.throughput import STALL_FACTOR
 
 Column = np.ndarray[Any, np.dtype[Any]]
 

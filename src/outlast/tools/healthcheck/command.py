@@ -17,8 +17,8 @@ from rich.table import Table
 from outlast.errors import EXIT_CORRUPTION, EXIT_FAILED, EXIT_OK
 from outlast.tools.healthcheck.results import CheckResult, Component, WorkerFailure
 from outlast.tools.healthcheck.verdict import Verdict, format_components, judge
-from outlast.utils.cli_args import Parser
-from outlast.utils.log import logger
+from outlast.utils.messages.cli_args import Parser
+from outlast.utils.messages.log import logger
 
 DESCRIPTION = (
     "Test this host for silent data corruption: repeated training computations must give bitwise identical results "

@@ -12,8 +12,8 @@ from outlast.tools.healthcheck.cpu_topology import core_kinds
 from outlast.tools.healthcheck.results import MULTI_CORE, CheckResult, Component, WorkerFailure
 from outlast.tools.healthcheck.worker_processes import run_in_forks
 from outlast.tools.healthcheck.workload import check_memory, make_workloads, repeat_workloads
-from outlast.utils.cpu_cores import usable_cores
-from outlast.utils.memory import available_memory
+from outlast.utils.host.cpu_cores import usable_cores
+from outlast.utils.host.memory import available_memory
 
 MAX_MEMORY_FRACTION = 0.75
 """The maximum fraction of free memory to test, leaving some for other processes."""

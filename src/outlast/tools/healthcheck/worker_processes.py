@@ -10,12 +10,12 @@ from multiprocessing.connection import Connection, Pipe, wait
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
-from outlast.launch.restart_policy import describe_exit
+from outlast.launch.replicas.restart_policy import describe_exit
 from outlast.tools.healthcheck.results import WorkerFailure
-from outlast.utils import forking
-from outlast.utils.parent_death import die_with_parent
-from outlast.utils.process_handle import ProcessHandle
-from outlast.utils.signals import block_stop_signals
+from outlast.utils.processes import forking
+from outlast.utils.processes.parent_death import die_with_parent
+from outlast.utils.processes.process_handle import ProcessHandle
+from outlast.utils.processes.signals import block_stop_signals
 
 Name = TypeVar("Name")
 T = TypeVar("T")

@@ -11,18 +11,18 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config import DEFAULT_TRAINER
-from outlast.config.parser import Sources
+from outlast.config.sources.parser import Sources
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, ConfigError, UserError
 from outlast.events import read_events
-from outlast.launch import torchrun_flags
+from outlast.launch.command_line import torchrun_flags
 from outlast.tools.rehearse.launcher import launch
 from outlast.tools.rehearse.original import compare_steps, read_records
 from outlast.tools.rehearse.report import epoch_ends, format_report, to_json
 from outlast.tools.rehearse.request import STATE, RehearsalRequest
 from outlast.tools.rehearse.verdict import Verdict, judge, select
 from outlast.tools.replay.command import add_sandbox_arguments, interrupt
-from outlast.utils.cli_args import Parser
-from outlast.utils.signals import handle_stop_signals, ignore_stop_signals
+from outlast.utils.messages.cli_args import Parser
+from outlast.utils.processes.signals import handle_stop_signals, ignore_stop_signals
 from outlast.utils.user_program import Program, split_program
 
 MIN_STEPS = 6

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from outlast.api.loop_state import CustomLoopState
+from outlast.api.state.loop_state import CustomLoopState
 from outlast.engine.core import Engine
 from outlast.errors import EXIT_STOPPED
 from outlast.replication.coordinator import ReplicatedCoordinator

@@ -48,7 +48,7 @@ class EpochShortener:
             return count
 
         IndexedSource.available = available_early  # pyright: ignore[reportAttributeAccessIssue]
-        when_imported("outlast.lightning.data", self._limit_lightning)
+        when_imported("outlast.lightning.data.training_data", self._limit_lightning)
 
     def _choose(self, length: float, microbatches: int) -> int:
         if self.batches is None and self._context.sync.is_synchronous:
@@ -57,7 +57,7 @@ class EpochShortener:
 
     def _limit_lightning(self, module: ModuleType) -> None:
         """Shorten Lightning's epochs as `limit_train_batches` does, since it validates only at the declared end."""
-        from outlast.lightning.multiplied_batches import device_multiplier
+        from outlast.lightning.ranks.multiplied_batches import device_multiplier
 
         enter = module.TrainingData.enter
 

@@ -12,10 +12,10 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from outlast.config.launch_context import launch_context
+from outlast.config.context.launch_context import launch_context
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.events import EventTail
-from outlast.launch.helper_process import module_command
+from outlast.launch.helpers.helper_process import module_command
 from outlast.launch.script import launch_command
 from outlast.tools.rehearse.observations import Observer
 from outlast.tools.rehearse.request import REQUEST, STATE, VICTIM, RehearsalRequest
@@ -24,9 +24,9 @@ from outlast.tools.replay import sandbox
 from outlast.tools.replay.mirror_tree import MirrorTree
 from outlast.tools.replay.processes import POLL_S
 from outlast.tools.replay.session import MIN_STALL_S
-from outlast.utils.entry_point import run_command
-from outlast.utils.formatting import format_duration
-from outlast.utils.parent_death import die_with_parent
+from outlast.utils.messages.formatting import format_duration
+from outlast.utils.processes.entry_point import run_command
+from outlast.utils.processes.parent_death import die_with_parent
 
 _ABORT = signal.SIGRTMIN
 """The signal that makes the launcher kill its processes and exit."""

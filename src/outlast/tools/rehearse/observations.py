@@ -11,8 +11,8 @@ from typing import Any
 
 from outlast.events import EventLog
 from outlast.tools.rehearse.request import CLOCK, MESSAGE
-from outlast.utils.log import logger
-from outlast.utils.startup_notices import StartupNotice
+from outlast.utils.messages.log import logger
+from outlast.utils.messages.startup_notices import StartupNotice
 from outlast.utils.user_sources import is_user_module
 
 _CLOCKS = {"time", "time_ns", "monotonic", "perf_counter", "datetime.now", "datetime.utcnow"}

@@ -9,17 +9,17 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from outlast.config.launch_context import launch_context
-from outlast.config.precedence import Origin
-from outlast.launch import rank
+from outlast.config.context.launch_context import launch_context
+from outlast.config.sources.precedence import Origin
+from outlast.launch.rank import main as rank
 from outlast.tools.rehearse.coordinator import RehearsalCoordinator
 from outlast.tools.rehearse.observations import Observer
 from outlast.tools.rehearse.recording import StepRecorder, disable_dropout, tie_randomness
 from outlast.tools.rehearse.request import REQUEST, RehearsalRequest
 from outlast.tools.replay.mirror import Mirror
 from outlast.tools.replay.mirror_tree import MirrorTree
+from outlast.utils.host.sockets import is_loopback
 from outlast.utils.import_hooks import when_imported
-from outlast.utils.sockets import is_loopback
 from outlast.utils.user_program import Program
 
 

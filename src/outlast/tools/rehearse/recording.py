@@ -23,7 +23,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler
 
 from outlast.api import step
-from outlast.api.workload import CustomLoop
+from outlast.api.state.workload import CustomLoop
 from outlast.data.batch_contents import hash_batch
 from outlast.data.batch_loading import isolated_rng
 from outlast.data.loader_workers import READER_THREAD_NAME
@@ -33,8 +33,8 @@ from outlast.gradients.numerics.rng import RngState, generator_states, global_ge
 from outlast.parallel.shards import local
 from outlast.tools.rehearse.request import RehearsalRequest
 from outlast.utils.import_hooks import when_imported
-from outlast.utils.rank_env import RankEnv
-from outlast.utils.signals import in_main_thread
+from outlast.utils.processes.rank_env import RankEnv
+from outlast.utils.processes.signals import in_main_thread
 from outlast.utils.stored_types import all_subclasses
 
 _SAMPLED_ELEMENTS = 4096

@@ -14,9 +14,9 @@ from outlast.events import known_steps
 from outlast.state.tracking.ownership import summarize
 from outlast.tools.rehearse.request import CLOCK, MESSAGE, STATE, VICTIM
 from outlast.tools.rehearse.verdict import Events, Verdict, differing_variables, find_faults, select
-from outlast.utils.formatting import pluralize
-from outlast.utils.log import split_label
-from outlast.utils.startup_notices import SEE_STATE, NoticeCode
+from outlast.utils.messages.formatting import pluralize
+from outlast.utils.messages.log import split_label
+from outlast.utils.messages.startup_notices import SEE_STATE, NoticeCode
 
 _WIDTH = 110
 _INDENT = 11

@@ -12,16 +12,16 @@ from types import FrameType
 from typing import NoReturn
 
 from outlast.errors import EXIT_CORRUPTION, EXIT_OK, ConfigError, StorageError, UserError
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.checkpoint_files import CONFIG
-from outlast.state.storage.new_run import check_new_run_dir
+from outlast.run_dir import checkpoint_files
+from outlast.run_dir.checkpoint_files import CONFIG
+from outlast.run_dir.new_run import check_new_run_dir
 from outlast.tools.replay import report
 from outlast.tools.replay.outcome import Outcome
 from outlast.tools.replay.segment_setup import ReplayOptions
 from outlast.tools.replay.session import Replay
-from outlast.utils.atomic_fs import move, staging_dir
-from outlast.utils.cli_args import Parser
-from outlast.utils.signals import handle_stop_signals
+from outlast.utils.files.atomic_fs import move, staging_dir
+from outlast.utils.messages.cli_args import Parser
+from outlast.utils.processes.signals import handle_stop_signals
 from outlast.utils.user_program import split_program
 
 MAX_RANKS = 1000

@@ -10,7 +10,7 @@ from typing import NoReturn
 
 import torch
 
-from outlast.api.resume_verification import DATA
+from outlast.api.resume.resume_verification import DATA
 from outlast.config import Settings
 from outlast.config.settings import S
 from outlast.engine.core import Engine
@@ -20,9 +20,9 @@ from outlast.engine.step_plan import StepPlan
 from outlast.engine.tasks import Task
 from outlast.errors import EXIT_OK, UserError
 from outlast.gradients.interface import mean_gradient_hash
+from outlast.run_dir import checkpoint_files
+from outlast.run_dir.run_identity import CODE, CODEC
 from outlast.state.checkpoint.writer import write_checkpoint_files
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.run_identity import CODE, CODEC
 from outlast.state.tracking.ownership import summarize
 from outlast.tools.replay.inspection import StepInspector
 from outlast.tools.replay.request import DONE, READY, ReplayRequest

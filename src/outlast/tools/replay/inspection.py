@@ -11,14 +11,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from outlast.api.loss_scaling import LossScaling
+from outlast.api.adapters.loss_scaling import LossScaling
+from outlast.api.state.workload import CustomLoop
 from outlast.api.step import OWN_MEAN
-from outlast.api.workload import CustomLoop
 from outlast.engine.core import Engine
 from outlast.engine.tasks import Task, TaskKind
 from outlast.gradients import side_values
-from outlast.gradients.accumulator import Totals
-from outlast.gradients.microbatch_stats import TOKENS
+from outlast.gradients.exact.accumulator import Totals
+from outlast.gradients.exchange.microbatch_stats import TOKENS
 from outlast.gradients.norms import norm_by_rows, sum_of_squares
 from outlast.tools.replay.module_trace import ModuleTrace
 from outlast.tools.replay.samples import Decoder, Sample, describe_inputs, find_decoder

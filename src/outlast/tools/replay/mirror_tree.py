@@ -15,7 +15,7 @@ from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 
-from outlast.utils.download_caches import download_caches
+from outlast.utils.files.download_caches import download_caches
 from outlast.utils.user_program import Program
 
 MAX_SEARCHED_FILES = 20_000

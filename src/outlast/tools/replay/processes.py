@@ -11,8 +11,8 @@ from typing import Any
 from outlast.errors import UserError
 from outlast.events import EventTail
 from outlast.tools.replay.request import DONE, ReplayRequest
-from outlast.utils.formatting import format_duration
-from outlast.utils.rank_env import RENDEZVOUS_ID, STORE, STORE_FD, UNDER_TORCHRUN
+from outlast.utils.messages.formatting import format_duration
+from outlast.utils.processes.rank_env import RENDEZVOUS_ID, STORE, STORE_FD, UNDER_TORCHRUN
 
 POLL_S = 0.05
 _INHERITED_JOB = (UNDER_TORCHRUN, RENDEZVOUS_ID, STORE, STORE_FD, "TORCHELASTIC_ERROR_FILE")

@@ -20,23 +20,23 @@ from typing import Any
 
 import torch
 
-from outlast.config.launch_context import launch_context
-from outlast.config.rank_plan import RankPlan
-from outlast.config.script_options import ScriptOptions
-from outlast.config.script_settings import load_script_settings
+from outlast.config.context.launch_context import launch_context
+from outlast.config.context.rank_plan import RankPlan
 from outlast.config.settings import Settings
+from outlast.config.sources.script_options import ScriptOptions
+from outlast.config.sources.script_settings import load_script_settings
 from outlast.config.trainer_entry_points import REPLAY_RANK
-from outlast.launch.script_rank import run_program
-from outlast.launch.unmodified.after_training import AfterTraining
-from outlast.launch.unmodified.supervision import prepare_script
+from outlast.launch.rank.script_rank import run_program
+from outlast.launch.rank.unmodified.after_training import AfterTraining
+from outlast.launch.rank.unmodified.supervision import prepare_script
 from outlast.state.fingerprint.random_init import first_seed
 from outlast.tools.replay.coordinator import INCARNATION, ReplayCoordinator, on_this_host, recorded_fault_tolerance
 from outlast.tools.replay.inspection import ScriptInspector
 from outlast.tools.replay.mirror import Mirror
 from outlast.tools.replay.request import ReplayRequest
-from outlast.utils.entry_point import run_command
-from outlast.utils.parent_death import die_with_parent
-from outlast.utils.safe_stdout import fast_exit
+from outlast.utils.processes.entry_point import run_command
+from outlast.utils.processes.parent_death import die_with_parent
+from outlast.utils.processes.safe_stdout import fast_exit
 from outlast.utils.user_program import Program
 
 _MAX_NOTED_INPUTS = 10

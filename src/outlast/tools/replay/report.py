@@ -10,8 +10,8 @@ from typing import Any
 from outlast.events import to_ranges
 from outlast.tools.replay.comparison import Difference
 from outlast.tools.replay.outcome import Contributor, Outcome
-from outlast.utils.formatting import format_duration, pluralize, to_jsonable
-from outlast.utils.plain_text import escape_controls, single_line
+from outlast.utils.messages.formatting import format_duration, pluralize, to_jsonable
+from outlast.utils.messages.plain_text import escape_controls, single_line
 
 MAX_MICROBATCH_ROWS = 32
 NUM_LAYERS = 5

@@ -11,8 +11,8 @@ import struct
 from collections.abc import Sequence
 from pathlib import Path
 
-from outlast.utils import forking
-from outlast.utils.log import STDERR, logger
+from outlast.utils.messages.log import STDERR, logger
+from outlast.utils.processes import forking
 
 SYSTEM_DIRS = ("/dev", "/proc")
 """Always writable, for GPUs, shared memory and the names of CUDA's threads."""

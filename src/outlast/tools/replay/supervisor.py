@@ -12,10 +12,10 @@ from outlast.config import FaultToleranceSettings
 from outlast.tools.replay import sandbox
 from outlast.tools.replay.processes import POLL_S
 from outlast.tools.replay.request import ReplayRequest
-from outlast.utils.parent_death import die_with_parent
-from outlast.utils.rank_env import STORE_FD, torchrun_variables
-from outlast.utils.signals import handle_stop_signals
-from outlast.utils.sockets import listen
+from outlast.utils.host.sockets import listen
+from outlast.utils.processes.parent_death import die_with_parent
+from outlast.utils.processes.rank_env import STORE_FD, torchrun_variables
+from outlast.utils.processes.signals import handle_stop_signals
 
 _TAIL_BYTES = 1 << 14
 

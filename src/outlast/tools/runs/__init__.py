@@ -1,1 +1,4 @@
-"""The commands that manage runs from any machine: `outlast ls`, `status`, `logs`, `stop` and `rm`. None imports torch."""
+"""The commands that manage runs from any machine: `outlast ls`, `status`, `logs`, `stop` and `rm`. None imports torch.
+
+Start reading at `report.py`.
+"""

@@ -10,9 +10,9 @@ from typing import TypeVar
 
 from outlast.config.store_urls import absolute_location, check_store, is_folder
 from outlast.errors import DataError
-from outlast.state.storage.event_sync import source_of
-from outlast.state.storage.remote_fs import RemoteFS, explain_read_errors
-from outlast.utils.cli_args import Parser
+from outlast.store.event_sync import source_of
+from outlast.store.client.remote_fs import RemoteFS, explain_read_errors
+from outlast.utils.messages.cli_args import Parser
 
 MAX_PARALLEL_REQUESTS = 16
 EVENT_FILE = re.compile(r"(?:trainings/(\d+)/)?events/((?:g\d+|launch|branch)(?:\.[\w-]+)*)\.jsonl")

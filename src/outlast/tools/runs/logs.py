@@ -10,15 +10,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from outlast.errors import EXIT_OK, DataError
-from outlast.launch import launch_log
-from outlast.launch.launch_log import LAUNCHER, LogLine, parse_lines
-from outlast.state.storage.event_sync import PART
-from outlast.state.storage.read_retries import read_with_retries
-from outlast.state.storage.remote_fs import RemoteFS, explain_read_errors
+from outlast.launch.store import launch_log
+from outlast.launch.store.launch_log import LAUNCHER, LogLine, parse_lines
+from outlast.store.event_sync import PART
+from outlast.store.client.read_retries import read_with_retries
+from outlast.store.client.remote_fs import RemoteFS, explain_read_errors
 from outlast.tools.dashboard.status import RUNNING_STATES
 from outlast.tools.runs.location import RunLocation, add_json_option, find_run, in_parallel, make_parser
 from outlast.tools.runs.reader import read_status
-from outlast.utils.plain_text import single_line
+from outlast.utils.messages.plain_text import single_line
 
 DEFAULT_TAIL = 1000
 FOLLOW_INTERVAL_S = 3.0

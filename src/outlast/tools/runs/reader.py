@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config.store_urls import is_folder
-from outlast.state.checkpoint.download import cached_run_dir
-from outlast.state.storage import stop_request
-from outlast.state.storage.event_sync import chunk_ranges, source_of
-from outlast.state.storage.remote_fs import explain_read_errors
+from outlast.state.checkpoint.sync.download import cached_run_dir
+from outlast.store import stop_request
+from outlast.store.event_sync import chunk_ranges, source_of
+from outlast.store.client.remote_fs import explain_read_errors
 from outlast.tools.dashboard.run_model import SKIPPED_MARKER, RunState
 from outlast.tools.dashboard.status import run_status
 from outlast.tools.runs.location import EVENT_FILE, RunLocation, in_parallel
-from outlast.utils.atomic_fs import write_atomic
+from outlast.utils.files.atomic_fs import write_atomic
 
 KEPT_OF_EACH_KIND = 10
 _KIND = re.compile(rb'"kind":"(?:(checkpoint)"[^\n]*?"action":")?(\w+)"')

@@ -11,18 +11,18 @@ from pathlib import Path
 from outlast.config.store_urls import is_folder
 from outlast.errors import EXIT_FAILED, EXIT_OK, StorageError, UserError
 from outlast.events import HEARTBEAT_S, SILENCE_S
-from outlast.state.outputs.index import OutputIndex
-from outlast.state.outputs.names import root_of
-from outlast.state.storage.remote_fs import describe_error, explain_read_errors
-from outlast.state.storage.run_lock import find_lock_holders
+from outlast.outputs.index import OutputIndex
+from outlast.outputs.names import root_of
+from outlast.store.client.remote_fs import describe_error, explain_read_errors
+from outlast.run_dir.run_lock import find_lock_holders
 from outlast.tools.dashboard.run_model import RunState
 from outlast.tools.dashboard.status import RUNNING_STATES
 from outlast.tools.runs.location import RunLocation, find_run, in_parallel, make_parser
 from outlast.tools.runs.own_files import CHECKPOINT_PARTS, Part, last_checkpoints, parts_of_run_dir, parts_of_store
 from outlast.tools.runs.reader import read_status
 from outlast.tools.runs.report import print_table
-from outlast.utils.formatting import format_age, format_bytes, join_some, pluralize
-from outlast.utils.plain_text import single_line
+from outlast.utils.messages.formatting import format_age, format_bytes, join_some, pluralize
+from outlast.utils.messages.plain_text import single_line
 
 WATCH_S = 2 * HEARTBEAT_S
 """How long a store must stay unchanged if the end of a launch is unknown. The hosts' clocks may differ from this one."""

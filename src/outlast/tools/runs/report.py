@@ -17,9 +17,9 @@ from outlast.tools.runs.location import (
     normalize,
 )
 from outlast.tools.runs.reader import read_status
-from outlast.utils.cli_args import Parser
-from outlast.utils.formatting import format_age, format_bytes, format_time, join_some, to_jsonable
-from outlast.utils.plain_text import single_line
+from outlast.utils.messages.cli_args import Parser
+from outlast.utils.messages.formatting import format_age, format_bytes, format_time, join_some, to_jsonable
+from outlast.utils.messages.plain_text import single_line
 
 EXIT_UNFINISHED = 7
 """The exit code of `outlast status` for a run that is in progress, or that a launch would continue."""

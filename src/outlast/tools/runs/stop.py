@@ -6,14 +6,14 @@ from pathlib import Path
 
 from outlast.config.store_urls import check_store
 from outlast.errors import EXIT_HALTED, EXIT_OK, StorageError, UserError
-from outlast.launch.stop_watcher import INTERVAL_S
-from outlast.state.storage.remote_fs import describe_error, explain_read_errors
-from outlast.state.storage.run_id import read_run_id, stored_run_id
-from outlast.state.storage.stop_request import lift_command, lift_stop, read_stop_request, request_stop
+from outlast.launch.store.stop_watcher import INTERVAL_S
+from outlast.store.client.remote_fs import describe_error, explain_read_errors
+from outlast.store.run_id import read_run_id, stored_run_id
+from outlast.store.stop_request import lift_command, lift_stop, read_stop_request, request_stop
 from outlast.tools.dashboard.status import RUNNING_STATES
 from outlast.tools.runs.location import find_run, make_parser
 from outlast.tools.runs.reader import read_status
-from outlast.utils.plain_text import single_line
+from outlast.utils.messages.plain_text import single_line
 
 
 def stop_command(args: Sequence[str]) -> int:

@@ -5,16 +5,16 @@ from pathlib import Path
 
 from outlast.config import DEFAULT_TRAINER
 from outlast.config.bundled_files import bundled_configs, resolve_config_file
-from outlast.config.parser import asked_trainer, take_config_file, with_long_names
+from outlast.config.sources.parser import asked_trainer, take_config_file, with_long_names
 from outlast.config.toml_writer import to_toml
 from outlast.errors import DataError
 from outlast.trainer.config import default_lr, load_config
 from outlast.trainer.config.hub_ids import is_hub_id
 from outlast.trainer.config.sections import Config
 from outlast.trainer.config.validation import check_config
-from outlast.trainer.loader import load_config_class
-from outlast.utils.formatting import pluralize
-from outlast.utils.os_support import require_posix
+from outlast.trainer.launching.loader import load_config_class
+from outlast.utils.host.os_support import require_posix
+from outlast.utils.messages.formatting import pluralize
 
 USAGE = """usage: outlast config [FILE] [--print] [--section.key=value …]
 

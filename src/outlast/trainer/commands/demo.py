@@ -14,13 +14,13 @@ from typing import Any
 from rich.console import Console
 
 from outlast.audit import Audit, audit, compare, incident_table
-from outlast.config.parser import new_run_dir
+from outlast.config.sources.parser import new_run_dir
 from outlast.errors import EXIT_FAILED, EXIT_OK, ConfigError
 from outlast.events import read_events
 from outlast.trainer.commands.terminal_plot import loss_curve
-from outlast.utils.cli_args import Parser
-from outlast.utils.cpu_cores import usable_cores
+from outlast.utils.host.cpu_cores import usable_cores
 from outlast.utils.libraries import require_library
+from outlast.utils.messages.cli_args import Parser
 
 CONFIG = Path(__file__).with_name("demo.toml")
 GROUPS = 3

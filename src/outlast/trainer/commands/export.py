@@ -21,9 +21,9 @@ from outlast.trainer.models import Adapted, Llama, num_parameters
 from outlast.trainer.models.hf import Transformers
 from outlast.trainer.models.hf_weights import CONFIG_FILE, HFWeights, read_json
 from outlast.trainer.models.state_dict_adapter import PretrainedWeights, args_from_hf, to_hf_config, to_hf_state_dict
-from outlast.utils.atomic_fs import staging_dir, sync
-from outlast.utils.cli_args import Parser
+from outlast.utils.files.atomic_fs import staging_dir, sync
 from outlast.utils.libraries import require_library
+from outlast.utils.messages.cli_args import Parser
 
 ADAPTER_CONFIG = "adapter_config.json"
 """The config file that peft stores beside an adapter's weights."""

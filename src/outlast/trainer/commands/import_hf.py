@@ -12,8 +12,8 @@ from outlast.trainer.corpus.tokenizer.special_tokens import TOKENIZER_CONFIG
 from outlast.trainer.hf_hub import local_path
 from outlast.trainer.models.hf_weights import HFWeights
 from outlast.trainer.models.state_dict_adapter import args_from_hf, check_tensors
-from outlast.utils.atomic_fs import write_atomic
-from outlast.utils.cli_args import Parser
+from outlast.utils.files.atomic_fs import write_atomic
+from outlast.utils.messages.cli_args import Parser
 
 _SEQ_LEN = 2048
 

@@ -7,33 +7,33 @@ import shutil
 from collections.abc import Callable, Sequence
 
 from outlast.config import DEFAULT_TRAINER
-from outlast.config.flags import UnknownArgumentError
-from outlast.config.parser import Sources
+from outlast.config.sources.flags import UnknownArgumentError
+from outlast.config.sources.parser import Sources
 from outlast.errors import EXIT_OK, ConfigError
-from outlast.launch import forkserver_client
-from outlast.launch.failed_start import reporting_failed_start
-from outlast.launch.help_text import HELP_FLAGS, exit_if_help
-from outlast.launch.inspector import Inspector
-from outlast.launch.lighthouse import choose_address
-from outlast.launch.options import LaunchOptions, build_options, check_gpus
-from outlast.launch.run_dir_choice import choose_run_dir
+from outlast.launch.command_line.help_text import HELP_FLAGS, exit_if_help
+from outlast.launch.command_line.options import LaunchOptions, build_options, check_gpus
+from outlast.launch.command_line.run_dir_choice import choose_run_dir
+from outlast.launch.command_line.setting_sources import with_stored_run
+from outlast.launch.helpers.inspector import Inspector
+from outlast.launch.helpers.lighthouse import choose_address
+from outlast.launch.replicas import forkserver_client
 from outlast.launch.run_directory import RunDirectory
-from outlast.launch.setting_sources import with_stored_run
-from outlast.launch.stop_watcher import check_not_stopped
+from outlast.launch.store.failed_start import reporting_failed_start
+from outlast.launch.store.stop_watcher import check_not_stopped
 from outlast.launch.supervisor import Supervisor
-from outlast.state.storage import checkpoint_files, rollback
+from outlast.run_dir import checkpoint_files, rollback
 from outlast.trainer.config import Config
 from outlast.trainer.config.stored import check_stored_config
-from outlast.trainer.front_end import TrainerFrontEnd
 from outlast.trainer.hf_hub import with_downloads
-from outlast.trainer.loader import load_config_class
-from outlast.utils.plain_text import single_line
-from outlast.utils.safe_stdout import ignore_output_errors
-from outlast.utils.signals import exit_on_stop_signal, ignore_stop_signals
-from outlast.utils.sockets import listen
+from outlast.trainer.launching.front_end import TrainerFrontEnd
+from outlast.trainer.launching.loader import load_config_class
+from outlast.utils.host.sockets import listen
+from outlast.utils.messages.plain_text import single_line
+from outlast.utils.processes.safe_stdout import ignore_output_errors
+from outlast.utils.processes.signals import exit_on_stop_signal, ignore_stop_signals
 
 PRELOAD: tuple[str, ...] = (
-    "outlast.trainer.worker",
+    "outlast.trainer.launching.worker",
     "outlast.trainer.corpus.grain_shuffle",
     *forkserver_client.PRELOAD,
 )

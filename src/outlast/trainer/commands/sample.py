@@ -9,10 +9,10 @@ import torch
 from outlast.config import is_folder
 from outlast.errors import ConfigError, UserError
 from outlast.events import SCRIPT_TRAINER, event_files, newest_event
+from outlast.run_dir import checkpoint_files
+from outlast.run_dir.checkpoint_files import CONFIG, trained_config_file
 from outlast.state.checkpoint import state_dict
-from outlast.state.checkpoint.download import SCRIPT_RUN_MESSAGE, download_checkpoint
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.checkpoint_files import CONFIG, trained_config_file
+from outlast.state.checkpoint.sync.download import SCRIPT_RUN_MESSAGE, download_checkpoint
 from outlast.trainer.callbacks import preserve_global_state
 from outlast.trainer.config import Config
 from outlast.trainer.config.stored import with_moved_inputs
@@ -20,10 +20,10 @@ from outlast.trainer.corpus import Corpus, open_corpus
 from outlast.trainer.corpus.chat_prompt import build_chat_prompt
 from outlast.trainer.corpus.token_writer import log_note
 from outlast.trainer.generation import continue_text, decode_continuation, generate, has_redundant_trailing_space
-from outlast.trainer.loader import load_run_config, load_trainer, replaces_hook
+from outlast.trainer.launching.loader import load_run_config, load_trainer, replaces_hook
 from outlast.trainer.models import Adapted, Llama, from_seed, make_model
 from outlast.trainer.reserved_names import mentions_super
-from outlast.utils.cli_args import Parser
+from outlast.utils.messages.cli_args import Parser
 
 _SINGLE_THREAD_PARAMETERS = 50_000_000
 """Models below this size generate text with one CPU thread.

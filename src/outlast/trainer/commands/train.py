@@ -9,25 +9,25 @@ from collections.abc import Sequence
 from contextlib import nullcontext
 
 from outlast.config import DEFAULT_TRAINER, with_run_dir
-from outlast.config.conflicts import log_conflicts
-from outlast.config.parser import Sources, exit_if_settings_help, new_run_dir, text_candidates
-from outlast.config.precedence import Origin, decide
-from outlast.config.setting_types import types_of
+from outlast.config.sources.conflicts import log_conflicts
+from outlast.config.sources.parser import Sources, exit_if_settings_help, new_run_dir, text_candidates
+from outlast.config.sources.precedence import Origin, decide
+from outlast.config.sources.setting_types import types_of
 from outlast.errors import EXIT_STOPPED, EXIT_UNSAVED
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.run_lock import RunLock, lock_holder_for
+from outlast.run_dir import checkpoint_files
+from outlast.run_dir.run_lock import RunLock, lock_holder_for
 from outlast.trainer.backends import load_backends
 from outlast.trainer.config import Config, check_config
 from outlast.trainer.config.debug_batch import fit_debug_batch
 from outlast.trainer.config.parser import build_config
 from outlast.trainer.hf_hub import with_downloads
-from outlast.trainer.loader import config_class, load_trainer, replaces_hook
+from outlast.trainer.launching.loader import config_class, load_trainer, replaces_hook
 from outlast.trainer.reserved_names import shadowing_warnings
-from outlast.utils.log import STDERR, logger
-from outlast.utils.parent_death import die_with_torchrun
-from outlast.utils.rank_env import GROUP_ENV, UNDER_TORCHRUN, RankEnv, SchedulerTask
-from outlast.utils.safe_stdout import ignore_output_errors
-from outlast.utils.signals import exit_on_stop_signal, ignore_stop_signals
+from outlast.utils.messages.log import STDERR, logger
+from outlast.utils.processes.parent_death import die_with_torchrun
+from outlast.utils.processes.rank_env import GROUP_ENV, UNDER_TORCHRUN, RankEnv, SchedulerTask
+from outlast.utils.processes.safe_stdout import ignore_output_errors
+from outlast.utils.processes.signals import exit_on_stop_signal, ignore_stop_signals
 
 
 def train_command(args: Sequence[str]) -> int:
@@ -83,7 +83,7 @@ def train_command(args: Sequence[str]) -> int:
                 logger.info(batch_notice)
 
         with lock.heartbeat if lock else nullcontext():  # importing torch from a network disk can take a minute
-            from outlast.trainer.worker import new_incarnation_id, run_rank
+            from outlast.trainer.launching.worker import new_incarnation_id, run_rank
 
         code = run_rank(config, new_incarnation_id(), lock.start_heartbeat if lock else lambda: None)
         ignore_stop_signals()

@@ -1,4 +1,7 @@
-"""The built-in trainer's config: its sections, parsing and validation. Imports no torch."""
+"""The built-in trainer's config: its sections, parsing and validation. Imports no torch.
+
+Start reading at `sections.py`.
+"""
 
 from outlast.trainer.config.parser import load_config
 from outlast.trainer.config.sections import (

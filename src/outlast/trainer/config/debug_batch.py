@@ -7,8 +7,8 @@ import filecmp
 import math
 
 from outlast.config.bundled_files import bundled_configs
-from outlast.config.precedence import Decision, Origin
 from outlast.config.settings import with_values
+from outlast.config.sources.precedence import Decision, Origin
 from outlast.trainer.config.sections import Config
 
 _DEBUG_CONFIGS = ("llama3_debug", "llama3_ft_debug", "llama3_diloco_debug")

@@ -4,11 +4,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from outlast.config.flags import split_flags
-from outlast.config.parser import Sources, exit_if_settings_help, value_in_file
-from outlast.config.precedence import Decision, Origin, decide
-from outlast.config.setting_types import types_of
 from outlast.config.settings import from_values
+from outlast.config.sources.flags import split_flags
+from outlast.config.sources.parser import Sources, exit_if_settings_help, value_in_file
+from outlast.config.sources.precedence import Decision, Origin, decide
+from outlast.config.sources.setting_types import types_of
 from outlast.trainer.config.default_lr import with_default_lr
 from outlast.trainer.config.sections import Config
 from outlast.trainer.config.validation import check_config

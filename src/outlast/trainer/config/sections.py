@@ -23,7 +23,7 @@ from outlast.config.settings import (
 from outlast.config.store_urls import absolute_location
 from outlast.config.trainer_entry_points import DEFAULT_TRAINER
 from outlast.trainer.config.hub_ids import absolute_or_hub_id
-from outlast.utils.credentials import has_credential_name, is_secret
+from outlast.utils.messages.credentials import has_credential_name, is_secret
 
 
 def lora(default: Any) -> Any:

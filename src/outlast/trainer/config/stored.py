@@ -9,14 +9,15 @@ import tomllib
 from pathlib import Path
 from typing import Any, TypeVar
 
-from outlast.config import bounded_toml, kept_toml
-from outlast.config.parser import asked_trainer
+from outlast.config import kept_toml
+from outlast.config.sources import bounded_toml
+from outlast.config.sources.parser import asked_trainer
 from outlast.events import last_commit
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.checkpoint_files import CONFIG
-from outlast.state.storage.run_identity import UNSAID
+from outlast.run_dir import checkpoint_files
+from outlast.run_dir.checkpoint_files import CONFIG
+from outlast.run_dir.run_identity import UNSAID
 from outlast.trainer.config import Config, load_config, trajectory_fields
-from outlast.utils.atomic_fs import write_atomic
+from outlast.utils.files.atomic_fs import write_atomic
 
 _INPUTS = {"model": ("path", "weights"), "data": ("path", "mix", "tokenizer")}
 """Section -> the settings that name files which may be moved after training."""

@@ -20,7 +20,7 @@ from outlast.config.validation import (
     check_settings,
 )
 from outlast.errors import ConfigError, UserError
-from outlast.state.storage.run_identity import is_fixed
+from outlast.run_dir.run_identity import is_fixed
 from outlast.trainer.config.default_lr import starts_from_weights
 from outlast.trainer.config.sections import Config, LoRA, Model, trajectory_fields
 from outlast.utils.libraries import require_library

@@ -33,9 +33,9 @@ from outlast.trainer.corpus.tokenizer.vocabulary import (
     train_tokenizer,
 )
 from outlast.trainer.marks import LAST, is_last
-from outlast.utils import bounded_json
-from outlast.utils.atomic_fs import staging_dir
-from outlast.utils.cli_args import Parser
+from outlast.utils.files import bounded_json
+from outlast.utils.files.atomic_fs import staging_dir
+from outlast.utils.messages.cli_args import Parser
 
 _SCAN_TOKENS = 1 << 22
 """Number of tokens scanned at a time when locating document boundaries."""

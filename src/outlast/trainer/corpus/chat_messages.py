@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from outlast.errors import DataError
-from outlast.utils import bounded_json
+from outlast.utils.files import bounded_json
 
 Message = dict[str, Any]
 

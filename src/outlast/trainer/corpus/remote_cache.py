@@ -8,13 +8,13 @@ from pathlib import Path
 
 from outlast.config import is_folder
 from outlast.errors import DataError, StorageError
-from outlast.state.storage.local_cache import cache_dir
-from outlast.state.storage.remote_fs import RemoteFS, describe_error
+from outlast.store.client.remote_fs import RemoteFS, describe_error
+from outlast.store.local_cache import cache_dir
 from outlast.trainer.corpus import token_store
 from outlast.trainer.corpus.token_store import Manifest
 from outlast.trainer.corpus.token_writer import log_note
-from outlast.utils import bounded_json
-from outlast.utils.atomic_fs import staging_dir
+from outlast.utils.files import bounded_json
+from outlast.utils.files.atomic_fs import staging_dir
 
 
 def local_corpus_dir(path: str) -> Path:

@@ -18,8 +18,8 @@ import numpy as np
 import xxhash
 
 from outlast.errors import DataError, StorageError, UserError
-from outlast.utils import bounded_json
-from outlast.utils.atomic_fs import move, remove
+from outlast.utils.files import bounded_json
+from outlast.utils.files.atomic_fs import move, remove
 
 VERSION = 1
 TOKENS = "tokens.bin"

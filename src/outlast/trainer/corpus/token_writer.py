@@ -18,7 +18,7 @@ from outlast.trainer.corpus.sft import ExampleEncoder
 from outlast.trainer.corpus.token_store import Manifest
 from outlast.trainer.corpus.tokenizer.vocabulary import Vocabulary, encode_documents
 from outlast.trainer.marks import is_last
-from outlast.utils.log import STDERR, logger
+from outlast.utils.messages.log import STDERR, logger
 
 _LOG_INTERVAL_S = 5.0
 _MAX_LISTED_FILES = 3

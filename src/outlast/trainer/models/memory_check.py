@@ -14,7 +14,7 @@ from torch import nn
 from outlast.errors import ConfigError
 from outlast.trainer.config import Config
 from outlast.trainer.models.llama import Llama
-from outlast.utils.cpu_cores import cgroup_dirs
+from outlast.utils.host.cpu_cores import cgroup_dirs
 
 MAX_LAYERS = 10_000
 """Maximum number of transformer blocks. Modules take time and memory to create even on the meta device."""

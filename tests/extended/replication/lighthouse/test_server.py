@@ -15,7 +15,7 @@ from lighthouse_helpers import HELLO, request
 
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
 from outlast.errors import ConfigError
-from outlast.launch.lighthouse import choose_address
+from outlast.launch.helpers.lighthouse import choose_address
 from outlast.replication.lighthouse import messages
 from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError
 from outlast.replication.lighthouse.http2_frames import (

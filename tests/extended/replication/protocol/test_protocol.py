@@ -6,8 +6,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from outlast.config import MAX_UNITS
-from outlast.replication.protocol.assignment import accept_held, assign_microbatches
 from outlast.replication.protocol.decisions import Attempt, Finish, Heal, Leave
+from outlast.replication.protocol.division.assignment import accept_held, assign_microbatches
 from outlast.replication.protocol.effects import Participant
 from outlast.replication.protocol.member_info import LINEAGE_WINDOW, MemberInfo, parse_member
 from tests.system.replication.protocol.test_protocol import quorums

@@ -19,13 +19,13 @@ from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 from outlast.audit import audit
 from outlast.config import to_toml
 from outlast.events import EventTail, read_events
+from outlast.run_dir import checkpoint_files
 from outlast.state.checkpoint import state_dict
 from outlast.state.checkpoint import writer as write
-from outlast.state.storage import checkpoint_files
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config, load_config
-from outlast.trainer.worker import run_rank
-from outlast.utils import atomic_fs
+from outlast.trainer.launching.worker import run_rank
+from outlast.utils.files import atomic_fs
 from tests.unit.state.checkpoint.test_checkpoint import FILES, flip, make_state, save, stop_after
 from tests.unit.state.checkpoint.test_checkpoint import handlers as handlers
 from tests.unit.state.checkpoint.test_checkpoint import reference_digests as reference_digests

@@ -15,7 +15,7 @@ from transformers import AutoModelForCausalLM
 from outlast.audit import audit
 from outlast.errors import UserError
 from outlast.events import read_events
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 from outlast.trainer.commands.export import export
 from outlast.trainer.commands.sample import RunModel
 from outlast.trainer.config import Config, load_config

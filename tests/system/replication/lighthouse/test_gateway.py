@@ -22,7 +22,7 @@ from outlast.replication.lighthouse import messages
 from outlast.replication.lighthouse.client import LighthouseClient
 from outlast.replication.lighthouse.gateway_client import GatewayClient
 from outlast.replication.lighthouse.port_probe import find_probe
-from outlast.utils.sockets import LOOPBACK, listen
+from outlast.utils.host.sockets import LOOPBACK, listen
 
 TOKEN = "secret"
 TIMEOUT_S = 30.0

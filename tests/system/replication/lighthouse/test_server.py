@@ -27,7 +27,7 @@ from lighthouse_helpers import HELLO, request
 
 from outlast.cli import main
 from outlast.errors import ConfigError
-from outlast.launch.lighthouse import choose_address
+from outlast.launch.helpers.lighthouse import choose_address
 from outlast.network.keys import job_key
 from outlast.replication.lighthouse import messages
 from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError
@@ -38,7 +38,7 @@ from outlast.replication.lighthouse.http2_frames import (
 )
 from outlast.replication.lighthouse.membership import MembershipWatcher
 from outlast.replication.lighthouse.persistence import StateStore
-from outlast.utils.parent_death import die_with_parent
+from outlast.utils.processes.parent_death import die_with_parent
 
 
 class Server:

@@ -10,7 +10,7 @@ from runs import eventually
 
 from outlast.replication.transport.bucket_store import ROOT, BucketStore, RejectedObjectError
 from outlast.replication.transport.errors import TransportError
-from outlast.state.storage.remote_fs import RemoteFS
+from outlast.store.client.remote_fs import RemoteFS
 from tests.unit.replication.transport.test_bucket import never, open_store
 
 DAMAGE: dict[str, Callable[[bytes], bytes]] = {

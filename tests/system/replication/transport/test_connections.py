@@ -14,7 +14,7 @@ from outlast.network import tcp_info
 from outlast.network.connections import shut_down
 from outlast.replication.transport.cross_group import CrossGroupTransport
 from outlast.replication.transport.errors import TransportError
-from outlast.utils.process_state import is_stopped
+from outlast.utils.processes.process_state import is_stopped
 from tests.unit.replication.transport.test_connections import STRIPE, begin_swap, outgoing
 
 

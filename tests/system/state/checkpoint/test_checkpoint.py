@@ -12,11 +12,11 @@ from forked import Forked
 from tiny_runs import events_of, tiny_config, tiny_trainer
 
 from outlast.config import to_toml
+from outlast.run_dir import checkpoint_files
 from outlast.state.checkpoint import writer as write
 from outlast.state.checkpoint.writer import write_checkpoint_files
-from outlast.state.storage import checkpoint_files
-from outlast.trainer.worker import run_rank
-from outlast.utils import atomic_fs
+from outlast.trainer.launching.worker import run_rank
+from outlast.utils.files import atomic_fs
 from tests.unit.state.checkpoint.test_checkpoint import Signalled
 from tests.unit.state.checkpoint.test_checkpoint import handlers as handlers
 

@@ -3,8 +3,8 @@
 from runs import eventually
 
 from outlast.events import read_events
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.checkpoint_store import CheckpointStore
+from outlast.run_dir import checkpoint_files
+from outlast.store.checkpoint_store import CheckpointStore
 from tests.unit.state.checkpoint.test_interim import always_late as always_late
 from tests.unit.state.checkpoint.test_interim import start, wait_for_writes
 

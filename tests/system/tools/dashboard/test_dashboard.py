@@ -11,14 +11,14 @@ from runs import eventually
 from werkzeug.test import Client
 
 from outlast.audit import audit
-from outlast.config.launch_context import training_suffix
+from outlast.config.context.launch_context import training_suffix
 from outlast.events import OPEN_ENDED_STEPS, EventLog
-from outlast.launch.console import Progress
-from outlast.launch.launch_log import LaunchLog
-from outlast.launch.store_reports import StoreReporter
-from outlast.state.storage import event_sync
-from outlast.state.storage.checkpoint_store import CheckpointStore
-from outlast.state.storage.event_sync import upload_events
+from outlast.launch.console.screen import Progress
+from outlast.launch.store.launch_log import LaunchLog
+from outlast.launch.store.store_reports import StoreReporter
+from outlast.store import event_sync
+from outlast.store.checkpoint_store import CheckpointStore
+from outlast.store.event_sync import upload_events
 from outlast.tools.dashboard.chart_data import RunView, StepRange
 from outlast.tools.dashboard.command import StatusLine
 from outlast.tools.dashboard.other_sites import download_new_events

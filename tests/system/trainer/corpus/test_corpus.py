@@ -14,7 +14,7 @@ from outlast.trainer.config import Data
 from outlast.trainer.corpus import Corpus, open_corpus, prepare
 from outlast.trainer.corpus.sampler import Samples
 from outlast.trainer.corpus.sequences import TokenWindows
-from outlast.utils.atomic_fs import staging_dir
+from outlast.utils.files.atomic_fs import staging_dir
 from tests.unit.trainer.corpus.test_corpus import END, flip_bit
 from tests.unit.trainer.corpus.test_corpus import corpus_dir as corpus_dir
 from tests.unit.trainer.corpus.test_corpus import text as text

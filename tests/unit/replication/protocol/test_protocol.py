@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from outlast.events import to_ranges
 from outlast.replication.protocol import quorum, state_machine
-from outlast.replication.protocol.assignment import assign_microbatches, pace_after_idle_step, smoothed_pace
 from outlast.replication.protocol.decisions import Attempt, Decision, Finish, Heal, Leave, Wait, process_group_id
+from outlast.replication.protocol.division.assignment import assign_microbatches, pace_after_idle_step, smoothed_pace
 from outlast.replication.protocol.effects import AllReduce, ApplyUpdate, Compute, Connect, Participant, QuorumResult
 from outlast.replication.protocol.leases import LeaseTable
 from outlast.replication.protocol.member_info import CODECS, LINEAGE_WINDOW, MemberInfo, ProtocolRules, parse_member

@@ -14,7 +14,7 @@ from outlast.replication.protocol.decisions import Attempt, Decision, Faulty, Ro
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
 from outlast.replication.protocol.quarantine import retained_ranges, rollback_targets
 from outlast.replication.protocol.quorum import decide
-from outlast.state.storage.checkpoint_files import superseded
+from outlast.run_dir.checkpoint_files import superseded
 from tests.unit.replication.protocol.test_protocol import make_member
 
 STEP = 100

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outlast.replication.protocol.assignment import assign_microbatches
+from outlast.replication.protocol.division.assignment import assign_microbatches
 from outlast.replication.protocol.recheck import GroupLoad, Recheck, plan_rechecks
 from tests.unit.replication.protocol.test_protocol import UNITS, decide_all, make_member
 

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outlast.gradients.shares import Shares
-from outlast.replication.protocol.assignment import assign_microbatches, pace_after_idle_step, smoothed_pace
+from outlast.gradients.float.shares import Shares
 from outlast.replication.protocol.decisions import Attempt, Decision, Heal, RollBack
+from outlast.replication.protocol.division.assignment import assign_microbatches, pace_after_idle_step, smoothed_pace
 from outlast.replication.protocol.member_info import MemberInfo
 from outlast.replication.protocol.quorum import decide
 from tests.unit.replication.protocol.test_protocol import NAMES, make_member, make_rules

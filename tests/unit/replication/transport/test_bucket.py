@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from outlast.config.timeouts import Timeouts
 from outlast.gradients.numerics.codec import CODECS
-from outlast.replication import round_log
-from outlast.replication.round_log import Commit
+from outlast.replication.healing import round_log
+from outlast.replication.healing.round_log import Commit
 from outlast.replication.transport.bucket import BucketExchange, BucketTransport
 from outlast.replication.transport.bucket_store import BucketStore
 from outlast.replication.transport.errors import TransportError

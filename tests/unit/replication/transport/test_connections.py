@@ -20,7 +20,7 @@ from listeners import (
 )
 from torch import Tensor
 
-from outlast.gradients.exchange import Wait
+from outlast.gradients.exchange.interface import Wait
 from outlast.network import tcp_info
 from outlast.replication.transport.cross_group import FAST_RATE, MAX_DIRECT_BYTES, CrossGroupTransport
 from outlast.replication.transport.errors import TransportError

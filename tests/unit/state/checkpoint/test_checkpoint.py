@@ -23,15 +23,16 @@ from outlast.errors import DataError, UnsavedError, UserError
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.lifecycle import takeover
 from outlast.parallel import Ranks
+from outlast.run_dir import checkpoint_files
 from outlast.state.checkpoint import manager, state_dict
 from outlast.state.checkpoint.writer import write_checkpoint_files
-from outlast.state.storage import checkpoint_files
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config
 from outlast.trainer.corpus import prepare
 from outlast.trainer.evaluation import Evaluator
-from outlast.trainer.worker import run_rank
-from outlast.utils import atomic_fs, signals
+from outlast.trainer.launching.worker import run_rank
+from outlast.utils.files import atomic_fs
+from outlast.utils.processes import signals
 
 TENSORS = "shard-00001-model-00001-of-00001.safetensors"
 FILES = (TENSORS, "state.json", "config.toml", "manifest.json")

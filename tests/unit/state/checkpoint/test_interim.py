@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 from tiny_runs import events_of, tiny_config, tiny_trainer
 
 from outlast.config.settings import CheckpointSettings
+from outlast.run_dir import checkpoint_files
 from outlast.state.checkpoint import interim
 from outlast.state.checkpoint.interim import CheckpointCost, describe_schedule, is_due_by_time
 from outlast.state.checkpoint.writer import WriterThread
-from outlast.state.storage import checkpoint_files
 
 seconds = st.floats(0.01, 600)
 

@@ -15,10 +15,10 @@ from outlast.events import EventLog, read_events
 from outlast.replication.protocol.decisions import Leave
 from outlast.replication.protocol.effects import QuorumResult
 from outlast.replication.protocol.member_info import PROTOCOL_VERSION
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 from outlast.trainer import Trainer
 from outlast.trainer.data_order import REFERENCE_DATA_ORDER, data_order_hash
-from outlast.trainer.trial_passes import probe_gradients
+from outlast.trainer.step.trial_passes import probe_gradients
 from tests.unit.replication.protocol.test_protocol import make_machine, wire_request
 
 ANY_CPU = {
@@ -53,7 +53,7 @@ def test_older_numerics_continue_and_newer_ones_are_rejected(
     trained(config)
     checkpoint_files.remove_checkpoint(tmp_path, 2)
     with monkeypatch.context() as patch:
-        patch.setattr("outlast.trainer.workload.NUMERICS", "0.10.0")
+        patch.setattr("outlast.trainer.step.workload.NUMERICS", "0.10.0")
         Trainer(config, EventLog(tmp_path, "g0.later", group=0, life="later", rank=0)).train()
     assert capsys.readouterr().out.count("numerics 0.1.0 up to step 1") == 1
     verdict = audit(read_events(tmp_path))

@@ -14,10 +14,10 @@ from outlast.audit import audit
 from outlast.data.open_source import was_read_by_index
 from outlast.events import read_events
 from outlast.events.rollback_log import Rollback
+from outlast.run_dir.rollback import load_step_key
+from outlast.run_dir.run_identity import DATASET_ENTRIES
 from outlast.state.fingerprint import dataset as hashing
 from outlast.state.fingerprint.dataset import HAS_ABSOLUTE_PATHS, TOO_LARGE, digest_datasets
-from outlast.state.storage.rollback import load_step_key
-from outlast.state.storage.run_identity import DATASET_ENTRIES
 
 LENGTH = 1100
 KINDS: dict[str, Callable[[torch.Tensor], Any]] = {
@@ -100,7 +100,7 @@ def test_a_finished_run_rejects_an_edited_sample_unless_that_is_allowed(tmp_path
 
 def test_a_run_without_the_digest_resumes(tmp_path: Path, monkeypatch: Any) -> None:
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr("outlast.api.built_in_objects.digest_datasets", lambda _: None)
+        earlier_release.setattr("outlast.api.state.built_in_objects.digest_datasets", lambda _: None)
         train(tmp_path, ones())
     train(tmp_path, ones())
     assert not audit(read_events(tmp_path)).broken

@@ -21,18 +21,18 @@ from torch import nn
 from torch.optim import lr_scheduler
 
 import outlast
-from outlast.api.integrations.resume_check import Experiment
 from outlast.api.run import RUN_CLASS
 from outlast.api.training_run import Run
 from outlast.audit import audit, compare
 from outlast.config import FaultToleranceSettings, Settings
 from outlast.config.settings import TrainingSettings
 from outlast.events import read_events
+from outlast.frameworks.resume_check import Experiment
+from outlast.run_dir import checkpoint_files
+from outlast.run_dir.run_identity import FROZEN, INITIAL_STATE, differences
 from outlast.state.fingerprint.custom_loop import experiment_fingerprint
 from outlast.state.fingerprint.entries import FingerprintEntries, omitted_settings
 from outlast.state.front_end import INTEGRATION
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.run_identity import FROZEN, INITIAL_STATE, differences
 
 RELEASED: dict[str, Any] = {
     "steps": 6,
@@ -279,7 +279,7 @@ def test_a_released_store_is_usable_only_by_its_run(tmp_path: Path, capsys: pyte
 @pytest.mark.parametrize("recomputes", [False, True])
 def test_audit_accepts_a_range_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, recomputes: bool) -> None:
     if recomputes:
-        monkeypatch.setattr("outlast.api.gradients.RETAINED_BYTES", 0)
+        monkeypatch.setattr("outlast.api.state.gradients.RETAINED_BYTES", 0)
     model, optimizer = build(lr=0.0)
     with outlast.run(str(tmp_path), model, optimizer, steps=3, microbatches=2) as run:
         for step in run:

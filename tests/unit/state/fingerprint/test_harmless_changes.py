@@ -15,13 +15,13 @@ from torch import nn
 
 import outlast
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
+from outlast.run_dir.harmless_changes import adopted, harmless_differences
+from outlast.run_dir.run_identity import NOTES, differences, shared_entries
 from outlast.state.fingerprint.dataset import digest_datasets
 from outlast.state.fingerprint.defaults import SettingsOf
 from outlast.state.fingerprint.entries import FingerprintEntries
-from outlast.state.storage.harmless_changes import adopted, harmless_differences
-from outlast.state.storage.run_identity import NOTES, differences, shared_entries
 from tests.unit.state.fingerprint.test_fingerprint import build, fingerprint
-from tests.unit.utils.test_credentials import no_known_secrets  # noqa: F401
+from tests.unit.utils.messages.test_credentials import no_known_secrets  # noqa: F401
 
 DEFAULTS = [None, False, True, 0, 0.5, "linear", (), ("q", "v")]
 DIRECTORIES = ["data", "my data", "./other/place", "{root}/data", "{root}/my data/v 2"]

@@ -4,15 +4,15 @@ import pytest
 import torch
 
 from outlast.events.rollback_log import Rollback
-from outlast.state.fingerprint.entries import FingerprintEntries
-from outlast.state.storage.rollback import load_step_key
-from outlast.state.storage.run_identity import (
+from outlast.run_dir.rollback import load_step_key
+from outlast.run_dir.run_identity import (
     MIXED_HARDWARE,
     ROUNDED_BATCHES,
     SEMI_SYNC_METHOD,
     differences,
     shared_entries,
 )
+from outlast.state.fingerprint.entries import FingerprintEntries
 
 MODES = [{MIXED_HARDWARE: True}, {SEMI_SYNC_METHOD: "diloco"}]
 

@@ -12,9 +12,9 @@ from fake_run import FakeRun, with_trainer, write_run
 from runs import end_all
 
 from outlast.config import kept_toml
-from outlast.config.launch_context import training_location
+from outlast.config.context.launch_context import training_location
 from outlast.errors import ConfigError
-from outlast.state.storage.store_outage import SETTLE_S, SILENT_S
+from outlast.store.store_outage import SETTLE_S, SILENT_S
 from outlast.tools.alerts import payloads
 from outlast.tools.alerts.deduplication import AlertMarkers
 from outlast.tools.alerts.delivery import Outbox, send

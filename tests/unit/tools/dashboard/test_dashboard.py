@@ -14,7 +14,7 @@ from werkzeug.test import Client
 from outlast.audit import audit
 from outlast.errors import ConfigError
 from outlast.events import read_events, to_line
-from outlast.launch.dashboard import DEFAULT_ADDRESS, listen_at, parse_address
+from outlast.launch.helpers.dashboard import DEFAULT_ADDRESS, listen_at, parse_address
 from outlast.tools.dashboard.chart_data import StepRange, build_charts
 from outlast.tools.dashboard.event_reader import EventChunkReader
 from outlast.tools.dashboard.incidents import incidents_between

@@ -13,7 +13,7 @@ from outlast.tools.healthcheck.cpu_topology import core_kinds
 from outlast.tools.healthcheck.results import MULTI_CORE, CheckResult, Component, MemoryResult, WorkerFailure
 from outlast.tools.healthcheck.verdict import judge
 from outlast.tools.healthcheck.workload import BLOCK, check_memory
-from outlast.utils.memory import available_memory
+from outlast.utils.host.memory import available_memory
 
 
 def test_a_stuck_memory_bit_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,9 +12,9 @@ from outlast.audit import audit, audit_command
 from outlast.cli import main
 from outlast.errors import EXIT_HALTED, EXIT_REFUSED
 from outlast.events import read_events, to_line
-from outlast.launch.launch_log import LAUNCHER, LaunchLog
-from outlast.state.storage import event_sync
-from outlast.state.storage.event_sync import upload_events
+from outlast.launch.store.launch_log import LAUNCHER, LaunchLog
+from outlast.store import event_sync
+from outlast.store.event_sync import upload_events
 from outlast.tools.dashboard.status import run_status
 from outlast.tools.runs import logs
 from outlast.tools.runs.location import RunLocation

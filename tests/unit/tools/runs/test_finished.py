@@ -12,8 +12,8 @@ from outlast.audit import audit_command
 from outlast.cli import main
 from outlast.errors import EXIT_HALTED, EXIT_REFUSED
 from outlast.events import to_line
-from outlast.state.storage.checkpoint_files import checkpoint_path
-from outlast.state.storage.checkpoint_store import CheckpointStore
+from outlast.run_dir.checkpoint_files import checkpoint_path
+from outlast.store.checkpoint_store import CheckpointStore
 from outlast.tools.dashboard.run_model import RunState
 from outlast.tools.runs.report import EXIT_RUN_FAILED, EXIT_UNFINISHED
 from tests.unit.tools.runs.test_commands import Capture, add_launch, launched, status, stored

@@ -12,8 +12,8 @@ from paths import DATA_DIR
 
 from outlast.cli import main
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED
-from outlast.state.storage.remote_fs import RemoteFS
-from outlast.state.storage.run_lock import LockHolder
+from outlast.store.client.remote_fs import RemoteFS
+from outlast.run_dir.run_lock import LockHolder
 from outlast.tools.runs import own_files, remove
 from tests.unit.tools.runs.test_commands import Capture, add_launch, launched, stored
 

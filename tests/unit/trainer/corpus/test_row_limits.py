@@ -17,7 +17,7 @@ from outlast.errors import DataError
 from outlast.trainer.corpus import chat_messages, prepare
 from outlast.trainer.corpus.readers import expansion, json_csv
 from outlast.trainer.corpus.readers.sources import Sources
-from outlast.utils import bounded_json
+from outlast.utils.files import bounded_json
 
 
 def rows_of(text: str, name: str = "a.json") -> list[Any]:

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from outlast.errors import UserError
-from outlast.state.storage import checkpoint_files
+from outlast.run_dir import checkpoint_files
 from outlast.trainer.config import Config, LoRA, Model, default_lr, load_config, trajectory_fields
 from outlast.trainer.models import make_model, num_parameters
 from outlast.trainer.models.hf import Transformers

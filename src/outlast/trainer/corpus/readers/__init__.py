@@ -1,1 +1,4 @@
-"""Readers for source data: text files, JSON, CSV, Parquet and Arrow."""
+"""Readers for source data: text files, JSON, CSV, Parquet and Arrow.
+
+Start reading at `sources.py`.
+"""

@@ -11,8 +11,8 @@ from outlast.errors import DataError
 from outlast.trainer.corpus.readers.expansion import MAX_RATIO, check_ratio
 from outlast.trainer.corpus.readers.json_csv import format_extension
 from outlast.trainer.corpus.readers.row_schemas import EXPECTED_COLUMNS, Row, wanted_columns
+from outlast.utils.files.text_io import open_bytes
 from outlast.utils.libraries import require_library
-from outlast.utils.text_io import open_bytes
 
 _BUFFER_BYTES = 1 << 20
 _BATCH_LIMITS = 256, 1 << 25

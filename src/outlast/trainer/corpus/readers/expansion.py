@@ -4,7 +4,7 @@ import contextlib
 from pathlib import Path
 
 from outlast.errors import DataError
-from outlast.utils.text_io import NotTextError, open_bytes
+from outlast.utils.files.text_io import NotTextError, open_bytes
 
 MAX_RATIO = 256
 """Maximum compression ratio of data that expands beyond `MAX_UNCHECKED_BYTES`. Text compresses 3 to 20 times."""

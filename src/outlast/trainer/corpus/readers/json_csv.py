@@ -20,8 +20,8 @@ from outlast.trainer.corpus.readers.row_schemas import (
     split_column_option,
     wanted_columns,
 )
-from outlast.utils import bounded_json
-from outlast.utils.text_io import COMPRESSION_EXTENSIONS, zip_member_name
+from outlast.utils.files import bounded_json
+from outlast.utils.files.text_io import COMPRESSION_EXTENSIONS, zip_member_name
 
 JSONL_EXTENSIONS = {".jsonl", ".ndjson"}
 CSV_EXTENSIONS = {".csv", ".tsv"}

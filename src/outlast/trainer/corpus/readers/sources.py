@@ -30,7 +30,7 @@ from outlast.trainer.corpus.readers.json_csv import (
 )
 from outlast.trainer.corpus.readers.row_schemas import Example, Row, SkippedRow, parse_row
 from outlast.trainer.corpus.readers.splits import CODE_EXTENSION, find_split
-from outlast.utils.text_io import NotTextError, find_encoding, open_text
+from outlast.utils.files.text_io import NotTextError, find_encoding, open_text
 
 PIECE_CHARS = 1 << 20
 """Longer documents are tokenized in pieces of about this many characters, split at line ends."""

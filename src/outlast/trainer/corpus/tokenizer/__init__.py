@@ -1,1 +1,4 @@
-"""Loading, training and exporting tokenizers."""
+"""Loading, training and exporting tokenizers.
+
+Start reading at `load.py`.
+"""

@@ -19,7 +19,7 @@ from outlast.trainer.corpus.tokenizer.special_tokens import (
 )
 from outlast.trainer.corpus.tokenizer.vocabulary import HFVocabulary, read_tokenizer
 from outlast.trainer.hf_hub import local_path
-from outlast.utils import bounded_json
+from outlast.utils.files import bounded_json
 
 _LEGACY_FILES = (
     "vocab.json",

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from outlast.errors import DataError
-from outlast.utils import bounded_json
+from outlast.utils.files import bounded_json
 
 if TYPE_CHECKING:
     from tokenizers import Tokenizer

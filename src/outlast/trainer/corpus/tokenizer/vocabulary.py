@@ -22,7 +22,7 @@ from outlast.trainer.corpus.tokenizer.special_tokens import (
     make_tokenizer_config,
     resolve_special_tokens,
 )
-from outlast.utils import bounded_json
+from outlast.utils.files import bounded_json
 from outlast.utils.libraries import require_library
 
 MAX_VOCAB_SIZE = 1 << 20

@@ -1,1 +1,0 @@
-"""Code that the transformers, Lightning and torchtitan integrations share."""

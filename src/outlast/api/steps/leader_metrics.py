@@ -1,0 +1,92 @@
+"""Gives every process the metrics that an evaluation computes only in the main process."""
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from outlast.api.state.workload import CustomLoop
+from outlast.api.steps.step_sequence import StepSequence
+from outlast.errors import StorageError, UserError
+from outlast.gradients import side_values
+
+
+class LeaderMetrics:
+    """Sends the main process's metrics, on which early stopping, schedulers and the best checkpoint may depend.
+
+    Args:
+        loop: The run's workload.
+        sequence: Knows the open step.
+
+    Attributes:
+        received: The names of the metrics that this process has got from the main process so far.
+    """
+
+    def __init__(self, loop: CustomLoop, sequence: StepSequence) -> None:
+        self._loop = loop
+        self._sequence = sequence
+        self.received = set[str]()
+
+    def from_main_process(self, label: str, values: Mapping[str, Any]) -> dict[str, Any] | None:
+        """Return the main process's `values`, or None if there is none. Every process calls this in turn.
+
+        Args:
+            label: Tells this kind of call from the others in a step.
+            values: This process's values. Those that can't be sent are left out.
+        """
+        engine = self._loop.engine
+        step = self._sequence.current
+        is_shared = engine.sync.is_synchronous and not self._sequence.is_stopping
+        if step is None or not is_shared:  # semi-synchronous groups evaluate at different times
+            return dict(values)
+        name = f"{label} {step._count_call(label)}"
+        result = engine.coordinator.result_of_leader(name, _encode(values))
+        return None if result is None else _decode(result)
+
+    def missing(self, label: str, metrics: Mapping[str, Any], monitored: Collection[str]) -> dict[str, Any]:
+        """Return the metrics that the main process has besides this process's.
+
+        Args:
+            label: See `from_main_process`.
+            metrics: What an evaluation has computed in this process.
+            monitored: The names of the metrics by which the trainer makes decisions, and that must exist by now.
+
+        Raises:
+            StorageError: The leader was lost with such a metric, so the evaluation has to be repeated after a restart.
+            UserError: A replay, which has no main process, lacks such a metric.
+        """
+        theirs = self.from_main_process(label, metrics)
+        if theirs is not None:
+            found = {name: value for name, value in theirs.items() if name not in metrics}
+            self.received |= found.keys()
+            return found
+        needed = ", ".join(sorted({*monitored} - metrics.keys()))
+        if needed and self._loop.engine.is_replay:
+            raise UserError(
+                f"the evaluation in step {self._sequence.current} lacks {needed}, and a replay has no main process to "
+                "compute that: choose a step with no evaluation since the last checkpoint, or compute the metric in "
+                "every process"
+            )
+        if needed:
+            raise StorageError(
+                f"the leader was lost before it sent {needed}, which this process's evaluation lacks: this group "
+                "restarts. To train on in such a case, compute the metric in every process"
+            )
+        if lost := sorted(self.received - metrics.keys()):
+            self._loop.log_once(
+                f"warning: the leader was lost before it sent {', '.join(lost)}, which only the main process computes, "
+                f"so the evaluation in step {self._sequence.current} lacks that"
+            )
+        return {}
+
+
+def _encode(values: Mapping[str, Any]) -> bytes:
+    parts = list[bytes]()
+    for name, value in values.items():
+        try:
+            parts.append(side_values.encode({name: value}))
+        except UserError:  # such as a figure
+            continue
+    return side_values.join(parts)
+
+
+def _decode(encoded: bytes) -> dict[str, Any]:
+    return {name: value for part in side_values.split(encoded) for name, value in side_values.decode(part).items()}

@@ -1,0 +1,169 @@
+"""What a launcher has set up in this process, and how far the process's run has come. Imports no torch."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Protocol
+
+from outlast.config.context.rank_plan import RankPlan
+from outlast.config.context.training_context import TrainingContext
+from outlast.config.settings import Settings, leaf_values
+from outlast.config.sources.precedence import Candidate, Decision, Origin, decide
+from outlast.config.sources.run_arguments import argument_candidates
+from outlast.utils.batch_multiplier import data_parallel
+
+
+def training_location(first: str | Path, number: int) -> str:
+    """Return the run directory or store of a program's training, given that of its first. No store stays ""."""
+    return f"{str(first).rstrip('/')}/trainings/{number}" if first and number > 1 else str(first)
+
+
+def training_suffix(number: int) -> str:
+    """Return what a training adds to a process's incarnation id, by which the lighthouse keeps trainings apart."""
+    return f"-{number}" if number > 1 else ""
+
+
+class ScriptEnd(Protocol):
+    """Decides which groups run the part of a launched program that follows a training."""
+
+    def choose(self, context: Any, is_leader: bool) -> bool:
+        """Return whether this group leads the rest of the program, given whether it led the finished run."""
+        ...
+
+    def begin_next(self) -> None:
+        """Note that the program calls `outlast.run` again."""
+        ...
+
+
+@dataclass
+class LaunchContext:
+    """The context in which this process trains. The defaults describe a process that plain `python` has started.
+
+    The code around a user's program sets the fields: the launcher's ranks, `outlast replay` and `outlast rehearse`.
+    Nothing can be passed through that program, so `outlast.run` and the integrations read them from `launch_context`.
+    """
+
+    plan: RankPlan = field(default_factory=RankPlan)
+    """What this process was told to run."""
+    holds_run_lock: bool = False
+    """Whether the launcher or a replay holds the lock on the run directory for this process."""
+    is_unmodified: bool = False
+    """Whether outlast has called `survive` for the script, which therefore has no call to add an argument to."""
+    shares: tuple[int, int] | None = None
+    """In a replay: the terms and the shares per term of the run's float accumulation, if their order is fixed."""
+    digest_version: int = 2
+    """In a replay: how the run hashed its state. Version 1 hashed a GPU run's CPU tensors differently from the rest."""
+    rank_entry: str = ""
+    """In a launcher's own process: the `module:function` that its ranks run instead of the usual entry point."""
+    make_coordinator: Callable[[Any], Any] | None = None
+    """Given an engine of any front end, returns the coordinator that replaces the one that the settings select."""
+    before_run: Callable[[], None] | None = None
+    """Called first by `outlast.run`, so that a rank can reject a run in its child process."""
+    place_training: Callable[..., None] = lambda own_dir, is_custom_loop: None
+    """Called with the directory that the program has chosen for a training, before its location is read from `plan`."""
+    take_warnings: Callable[[], list[str]] = list
+    """Returns the warnings about the command line that had to wait until the program has parsed its arguments."""
+    script_end: ScriptEnd | None = None
+    """Chooses the group that continues a launched program after a training."""
+    has_begun: bool = False
+    """Whether this process has called `outlast.run`."""
+    diverts_writes: bool = False
+    """Whether the files that the program saves are temporary copies, because its code runs only as a check."""
+    has_finished: bool = False
+    """Whether the last call has finished the program's training, as far as is known."""
+    run_exit_code: int = 0
+    """The exit code of the last run that has ended, even if the program has caught its exception."""
+    training: int = 1
+    """The number of a launched program's current training, or between two, of the next."""
+    is_between_trainings: bool = False
+    """Whether a launched program has finished a training, and may begin another."""
+    finished_dirs: set[Path] = field(default_factory=set)
+    """The resolved directories of the runs that this process has finished, or has found finished."""
+
+    def adopt(self, plan: RankPlan) -> None:
+        """Make this process follow a plan."""
+        self.plan = plan
+        self.holds_run_lock = self.holds_run_lock or plan.placement is not None
+        if plan.program:
+            plan.options.export()
+
+    def decide_training(self, arguments: Mapping[str, Any]) -> Decision:
+        """Decide the settings of the current training, from the plan and the arguments of `outlast.run`."""
+        values = dict(leaf_values(self.config))
+        origins = dict(self.plan.origins)
+        if self.run_dir:
+            values["job.run_dir"] = str(self.run_dir)
+            origins["job.run_dir"] = Origin.LAUNCHER
+        if self.training > 1:  # the flag names a step of the first
+            values["checkpoint.load_step"] = -1
+            origins["checkpoint.load_step"] = Origin.DEFAULT
+        planned = [Candidate(key, value, origins.get(key, Origin.DEFAULT)) for key, value in values.items()]
+        return decide([*(each for each in planned if each.value is not None), *argument_candidates(arguments)])
+
+    def store_for(self, arguments: Mapping[str, Any]) -> str:
+        """Return the store of the current training, or "", given the arguments of `outlast.run`."""
+        return training_location(self.decide_training(arguments).get("checkpoint.store"), self.training)
+
+    def training_context(self, arguments: Mapping[str, Any]) -> TrainingContext:
+        """Return what applies to the current or next training, given the arguments of `survive`."""
+        return TrainingContext(
+            plan=self.plan,
+            number=self.training,
+            run_dir=self.run_dir,
+            store=self.store_for(arguments),
+            ddp_ranks=self.ddp_ranks,
+            is_launched=self.is_launched,
+            is_semi_sync=self.is_semi_sync,
+            is_unmodified=self.is_unmodified,
+            is_replay=self.make_coordinator is not None,
+            has_finished_runs=bool(self.finished_dirs),
+        )
+
+    @property
+    def config(self) -> Settings:
+        """The settings that the launcher was given."""
+        return self.plan.config
+
+    @property
+    def incarnation(self) -> str:
+        """The id that the launcher has given this process, or ""."""
+        return self.plan.incarnation
+
+    @property
+    def is_launched(self) -> bool:
+        """Whether a launcher has started this process's program as a rank of a replica group."""
+        return bool(self.incarnation)
+
+    @property
+    def decides_exit_code(self) -> bool:
+        """Whether outlast has started the program, and so must check that its run is finished before exiting with 0."""
+        return self.is_launched or self.plan.program is not None
+
+    @property
+    def run_dir(self) -> Path | None:
+        """The run directory of the current or next training, if the launcher has named one."""
+        return Path(training_location(self.config.job.run_dir, self.training)) if self.config.job.run_dir else None
+
+    @property
+    def group(self) -> int:
+        """The id of this process's replica group."""
+        return self.config.fault_tolerance.replica_id
+
+    @property
+    def num_groups(self) -> int:
+        """The number of replica groups that were launched."""
+        return self.config.fault_tolerance.group_size if self.is_launched else 1
+
+    @property
+    def ddp_ranks(self) -> int | None:
+        """The number of DDP ranks whose result a framework's trainer must compute, if `--data-parallel` promises it."""
+        return None if self.is_semi_sync else data_parallel()
+
+    @property
+    def is_semi_sync(self) -> bool:
+        """Whether training is semi-synchronous, so that step numbers measure progress and don't select batches."""
+        return bool(self.config.fault_tolerance.semi_sync_method)
+
+
+launch_context = LaunchContext()
+"""The context of this process."""

@@ -1,0 +1,20 @@
+"""Spells the options in a message as the program takes them: as flags, or as arguments. Imports no torch."""
+
+import shlex
+from collections.abc import Iterable
+
+from outlast.config.context.launch_context import launch_context
+
+
+def option(name: str, value: int | list[str]) -> str:
+    """Return how to pass an argument of `outlast.run` or `survive`, such as `check=False`."""
+    if not launch_context.is_unmodified:
+        return f"{name}={value!r}"
+    values = value if isinstance(value, list) else [str(value).lower()]
+    return f"--survive {','.join(f'{name}={each}' for each in values)}"
+
+
+def allow_change(names: Iterable[str]) -> str:
+    """Return how a script resumes although these entries of its fingerprint differ."""
+    names = [*dict.fromkeys(names)]
+    return f"--allow-change {shlex.quote(','.join(names))}" if launch_context.is_launched else f"allow_change={names}"

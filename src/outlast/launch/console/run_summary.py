@@ -1,0 +1,35 @@
+"""The part of a run's model that the launcher's console and the dashboard share."""
+
+import math
+
+from outlast.events import kinds, known_steps
+from outlast.events.skipped_updates import SkippedUpdates
+from outlast.events.suspect_steps import SuspectTracker
+from outlast.launch.console.lost_time import Interruptions
+from outlast.launch.console.phase_times import PhaseTimes
+from outlast.launch.console.throughput import StepShape
+
+
+class RunSummary:
+    """What a run's events say about it as a whole. Each incarnation's events must be added in order."""
+
+    def __init__(self) -> None:
+        self.total_steps = 0
+        """The run's number of steps, or 0 if that is unknown."""
+        self._started_at = -math.inf
+        self.shape = StepShape()
+        self.interruptions = Interruptions()
+        self.phase_times = PhaseTimes()
+        self.skipped_updates = SkippedUpdates()
+        self.suspect_steps = SuspectTracker()
+
+    def add(self, event: kinds.Event) -> None:
+        """Record an event of any kind."""
+        if event["kind"] == "start" and event["t"] >= self._started_at:  # incarnations are added in any order
+            self._started_at = event["t"]
+            self.total_steps = known_steps(event["steps"])
+        self.shape.add(event)
+        self.interruptions.add(event)
+        self.phase_times.add(event)
+        self.skipped_updates.add(event)
+        self.suspect_steps.add(event)

@@ -1,0 +1,4 @@
+"""Support for scripts that don't call outlast themselves, which `outlast launch` runs as they are.
+
+Start reading at `supervision.py`.
+"""

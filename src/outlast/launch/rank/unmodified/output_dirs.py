@@ -1,0 +1,155 @@
+"""Keeps a script's output in the run's first directories, if each process names others, as with a timestamp.
+
+RUN/start/output-COMMAND/     the names that the first process of a command chose
+RUN/start/output-dirs/        an empty file for each directory that a process created before training
+"""
+
+import json
+import os
+import sys
+import uuid
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import xxhash
+
+from outlast.config.context.launch_context import launch_context, training_suffix
+from outlast.launch.rank.unmodified.detection import imports_outlast
+from outlast.run_dir.script_start import first_value
+from outlast.utils.messages.log import logger
+from outlast.utils.user_sources import is_installed
+
+RESTARTS = "_restarts"
+"""The subdirectory for the files that later processes wrote before training, under names that were taken."""
+
+
+class OutputDirs:
+    """Replaces this process's output directories with links to the first one's. Construct it before the script runs."""
+
+    def __init__(self, run_dir: Path) -> None:
+        self._records = run_dir / "start"
+        self._cwd = Path.cwd()
+        with suppress(OSError):
+            (self._records / "output-dirs").mkdir()
+        self._mkdir, os.mkdir = os.mkdir, self._recording_mkdir
+
+    def share(self, trainer: Any) -> None:
+        """Point a trainer, its loggers and checkpoint callbacks, and the script's paths to the first directories."""
+        places = [(owner, name) for owner, name in _places(trainer) if isinstance(getattr(owner, name, 0), str | Path)]
+        # Other arguments or an edited script may name another directory on purpose.
+        command = xxhash.xxh3_64(json.dumps([sys.argv, str(self._cwd), [name for _, name in places]]).encode())
+        with suppress(OSError):
+            command.update((self._cwd / sys.argv[0]).read_bytes())
+        key = f"output-{command.hexdigest()}{training_suffix(launch_context.training)}"
+        own = [*_directories(trainer)]
+        values = [str(getattr(owner, name)) for owner, name in places]
+        callbacks = [each for each in getattr(trainer, "checkpoint_callbacks", ()) if getattr(each, "filename", None)]
+        # One record, so that all names come from one process. Earlier versions stored only the values.
+        first: Any = first_value(self._records, key, [*values, str(Path.cwd()), *(c.filename for c in callbacks)])
+        cwd, *filenames = first[len(places) :] or [Path.cwd()]
+        for (owner, name), mine, shared in zip(places, values, first, strict=False):
+            if mine != shared:
+                setattr(owner, name, shared)
+        for callback, filename in zip(callbacks, filenames, strict=False):
+            callback.filename = filename
+        pairs = {Path.cwd() / mine: cwd / shared for mine, shared in zip(own, _directories(trainer), strict=True)}
+        for mine, shared in sorted(pairs.items()):
+            self._link(mine, shared)
+            sys.audit("outlast.output_dir", shared)  # for `output_watch`
+        if RESTARTS in Path.cwd().parts:  # the script had entered its output directory, as Hydra can
+            os.chdir(cwd)
+
+    def _link(self, mine: Path, shared: Path) -> None:
+        """Make one path lead to another, with a link at the last component in which they differ."""
+        levels = zip((mine, *mine.parents), (shared, *shared.parents), strict=False)
+        differing = [(new, old) for new, old in levels if new.name != old.name]
+        try:
+            for new, old in reversed(differing):
+                # The parent in TIME/model-TIME is this run's too, but that in DATE/TIME holds other runs.
+                is_own = new.name in differing[0][0].name and (not new.exists() or self._marker(new).exists())
+                if is_own and len(mine.parts) == len(shared.parts):
+                    _replace_with_link(new, old)
+        except OSError as e:
+            logger.warning(f"warning: cannot link {mine} to {shared}: {e}")
+        if mine.resolve() != shared.resolve() and RESTARTS not in mine.parts:
+            logger.warning(
+                f"warning: the script chose {mine}, but the run began with {shared}, which the trainer keeps using; "
+                "the script's own variables still have the new name"
+            )
+
+    def _marker(self, directory: Path) -> Path:
+        return self._records / "output-dirs" / xxhash.xxh3_64_hexdigest(bytes(directory.absolute()))
+
+    def _recording_mkdir(self, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
+        """Call `os.mkdir`, but let the script create a directory that another process of the run has created."""
+        caller = sys._getframe(1)
+        directory = Path(os.fsdecode(path))
+        may_exist = False
+        while caller.f_back and caller.f_globals.get("__name__", "").partition(".")[0] in ("os", "pathlib"):
+            may_exist = may_exist or caller.f_locals.get("exist_ok")
+            caller = caller.f_back
+        is_temporary = caller.f_globals.get("__name__") == "tempfile"  # which can't remove a link
+        is_training = launch_context.has_begun and not launch_context.is_between_trainings
+        if is_training or dir_fd is not None or is_temporary:
+            return self._mkdir(path, mode, dir_fd=dir_fd)
+        with suppress(OSError):
+            if not directory.exists():
+                self._marker(directory).touch()
+        try:
+            return self._mkdir(path, mode)
+        except FileExistsError:
+            is_library = is_installed(Path(caller.f_code.co_filename).absolute())
+            is_own = self._marker(directory).exists() and (launch_context.is_unmodified or not imports_outlast())
+            if may_exist or is_library or not is_own:
+                raise
+            logger.info(f"outlast: {directory} exists, because another process of this run has created it; continuing")
+
+
+def _replace_with_link(new: Path, old: Path) -> None:
+    """Move a directory's files into another, without replacing any, and leave a link. Peers may do so at once."""
+    while new.resolve() != old.resolve() and not new.is_symlink():
+        for directory in (old, new.parent):
+            directory.mkdir(parents=True, exist_ok=True)
+        moved = old / RESTARTS / f"{new.name}.{uuid.uuid4().hex[:8]}"
+        with suppress(FileNotFoundError, NotADirectoryError):
+            if any(new.iterdir()) or new.samefile("."):
+                moved.parent.mkdir(exist_ok=True)
+                os.rename(f"{new}/", moved)  # noqa: PTH104 (with the slash, it fails on a peer's link)
+            else:
+                new.rmdir()
+        with suppress(FileExistsError):
+            new.symlink_to(os.path.relpath(old.resolve(), new.parent.resolve()))
+            logger.info(f"outlast: {new} is now a link to {old}, with which the run began")
+        for source in sorted(moved.rglob("*")):
+            with suppress(FileExistsError, NotADirectoryError):
+                if source.is_dir() and not source.is_symlink():
+                    (old / source.relative_to(moved)).mkdir()
+                else:
+                    os.link(source, old / source.relative_to(moved), follow_symlinks=False)
+                    source.unlink()
+        if not new.is_dir():
+            return
+
+
+def _places(trainer: Any) -> Iterator[tuple[Any, str]]:
+    """Yield the objects and attributes that determine where a trainer writes."""
+    if not hasattr(trainer, "fit_loop"):
+        yield (trainer.args, "output_dir") if hasattr(trainer, "args") else (trainer.config, "dump_folder")
+        return
+    yield trainer, "_default_root_dir"
+    for each in trainer.loggers:
+        yield from ((each, name) for name in ("_root_dir", "_save_dir", "_name", "_version"))
+    yield from ((callback, "dirpath") for callback in trainer.checkpoint_callbacks)
+
+
+def _directories(trainer: Any) -> Iterator[Path]:
+    """Yield the local directories that `_places` name."""
+    for owner, name in _places(trainer):
+        value = getattr(owner, name, None)
+        if isinstance(value, str | Path) and name not in ("_name", "_version") and "://" not in str(value):
+            yield (path := Path(value))
+            if name == "_root_dir":  # of a CSV or TensorBoard logger
+                for part in (vars(owner).get("_name"), vars(owner).get("_version")):
+                    yield (path := path / (part if isinstance(part, str) else ""))

@@ -1,0 +1,255 @@
+"""Observation of the files that a script's process writes. Python's audit events show all but those of native code."""
+
+import atexit
+import functools
+import inspect
+import os
+import re
+import sys
+import tempfile
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from outlast.config.context.launch_context import launch_context
+from outlast.outputs.hooks import note_sources, on_process_start
+from outlast.outputs.journal import Journal, note
+from outlast.outputs.names import SHARED_MEMORY, parent_of, root_of
+from outlast.outputs.records import Checkpoint, Delete, Directory, Write, WriteKind
+from outlast.utils.import_hooks import when_imported
+
+_EVENTS = {"open", "os.mkdir", "os.rename", "os.link", "os.symlink", "os.remove", "shutil.rmtree"}
+_EVENTS |= {"tempfile.mkstemp", "tempfile.mkdtemp", "outlast.output_dir"}
+_CACHE_VARIABLE = re.compile(r".*CACHE.*|(HF|TORCH)_HOME")
+
+_kinds = dict[str, WriteKind]()
+"""The kind of each file that holds tensors, which it keeps if it is renamed."""
+_unique = set[str]()
+"""The paths that `tempfile` has chosen among the program's own files, as for an atomic write."""
+
+
+def _on_torch_save(obj: Any, f: Any, *_: Any, **__: Any) -> None:
+    _note_save(f, "model" if _has_model(obj) else "tensors")
+
+
+def _has_model(value: Any, depth: int = 2) -> bool:
+    """Return whether a value is a module or its state dict, or a dictionary that contains one. Runs no user code."""
+    if issubclass(type(value), sys.modules["torch"].nn.Module):
+        return True
+    if not issubclass(type(value), dict):
+        return False
+    if inspect.getattr_static(value, "_metadata", None) is not None:
+        return True
+    return depth > 0 and any(_has_model(each, depth - 1) for each in dict.values(value))
+
+
+def _on_transformers_checkpoint(trainer: Any, *_: Any, **__: Any) -> None:
+    step = trainer.state.global_step
+    path = _absolute(f"{trainer.args.output_dir}/checkpoint-{step}")
+    note(Checkpoint(path, "only weights") if trainer.args.save_only_model else Checkpoint(path, "resumable", step))
+
+
+def _on_lightning_checkpoint(callback: Any, trainer: Any, filepath: str) -> None:
+    _note_write(path := _absolute(filepath), "tensors")
+    is_result = callback.save_weights_only or (callback.monitor and filepath != callback.last_model_path)
+    if not is_result:
+        note(Checkpoint(path, "resumable", trainer.global_step))
+
+
+_CALLS: dict[str, Callable[..., object]] = {
+    "torch:save": _on_torch_save,
+    "torch.jit:RecursiveScriptModule.save": lambda module, f, **_: _note_save(f, "model"),
+    "safetensors.torch:serialize_file": lambda data, filename, *_, **__: _note_save(filename, "model"),
+    "tokenizers:Tokenizer.save": lambda tokenizer, path, *_, **__: _note_save(path),
+    "transformers.trainer:Trainer._save_checkpoint": _on_transformers_checkpoint,
+}
+"""A function -> what records a call of it, given the call's arguments."""
+for _package in ("lightning.pytorch", "pytorch_lightning"):
+    _CALLS[f"{_package}.callbacks:ModelCheckpoint._save_checkpoint"] = _on_lightning_checkpoint
+    # Lightning itself deletes only what is on this host's disk.
+    _CALLS[f"{_package}.callbacks:ModelCheckpoint._remove_checkpoint"] = lambda _, __, filepath: note(
+        Delete(_absolute(filepath))
+    )
+
+
+def watch_outputs() -> None:
+    """Record the files that this process and its forks write from now on, and finally the modules that it has added."""
+    for target, record in _CALLS.items():
+        module, _, name = target.partition(":")
+        when_imported(module, functools.partial(_wrap, name, record))
+    journal = Journal.of_this_rank()
+    assert journal
+    on_process_start()
+    temporary = _TemporaryFiles()
+    atexit.register(temporary.note_remaining)
+    atexit.register(note_sources)
+
+    def on_event(event: str, args: tuple[Any, ...]) -> None:
+        if event not in _EVENTS or (event == "open" and not args[2] & (os.O_WRONLY | os.O_RDWR)):
+            return
+        with suppress(Exception):  # as for a descriptor. An error here would make the script's own call fail
+            if event == "outlast.output_dir":
+                note(Directory(_absolute(args[0])))
+            elif event.startswith("tempfile."):
+                temporary.add(_absolute(args[0]), _is_called_by_outlast())
+            elif not _is_called_by_outlast():
+                on_operation(event, _path_of_event(event, args), args)
+
+    def on_operation(event: str, path: str, args: tuple[Any, ...]) -> None:
+        if temporary.is_unlisted(path) or _belongs_to_system(journal, path):
+            return
+        if cache := temporary.root_of(path) or _cache_of(journal, path):
+            if launch_context.has_begun and event in ("open", "os.rename"):
+                note(Directory(cache, "cache"))
+        elif event in ("os.rename", "os.link"):
+            source = _absolute(args[0])
+            _record_move(Path(source), Path(path), deletes=event == "os.rename" and not temporary.root_of(source))
+        else:
+            _record(event, path, args)
+
+    sys.addaudithook(on_event)
+
+
+class _TemporaryFiles:
+    """What `tempfile` has created in the system's directory, or for outlast. Elsewhere, it may hold a result."""
+
+    def __init__(self) -> None:
+        self._roots = set[str]()
+        self._from_before_training = set[str]()
+        self._from_training = set[str]()
+
+    def add(self, path: str, is_outlasts: bool) -> None:
+        """Take note of a file or directory that is about to be created."""
+        if is_outlasts:
+            self._roots.add(path)
+        elif parent_of(path) == tempfile.tempdir:
+            self._roots.add(path)
+            (self._from_training if launch_context.has_begun else self._from_before_training).add(path)
+        else:
+            _unique.add(path)
+
+    def root_of(self, path: str) -> str | None:
+        """Return the temporary file or directory that a path is or lies in, if any."""
+        return root_of(path, self._roots)
+
+    def is_unlisted(self, path: str) -> bool:
+        """Return whether a path is temporary and a write to it needs no record now; see `note_remaining`."""
+        root = self.root_of(path)
+        return root is not None and root not in self._from_before_training
+
+    def note_remaining(self) -> None:
+        """Record those from training that remain. Recording each at once would bloat the journal."""
+        for path in filter(os.path.lexists, [*self._from_training]):
+            note(Directory(path, "cache"))
+
+
+def _path_of_event(event: str, args: tuple[Any, ...]) -> str:
+    if event == "open":
+        return _target(args[0])
+    return _absolute(args[1] if event in ("os.rename", "os.link", "os.symlink") else args[0])
+
+
+def _record(event: str, path: str, args: tuple[Any, ...]) -> None:
+    """Note an operation that is about to happen."""
+    if event == "open":
+        replaces = bool(args[2] & os.O_TRUNC) or not os.path.lexists(path)
+        _note_write(path, "log" if args[2] & os.O_APPEND else "file", replaces)
+    elif event == "os.mkdir":
+        is_new = not (Path(path).is_dir() and any(Path(path).iterdir()))
+        note(Directory(path, "new" if is_new else "named"), may_be_forgotten=_is_unique(path))
+    elif event == "os.symlink":
+        _note_write(path, replaces=not os.path.lexists(path))
+    elif launch_context.has_begun and args[1] in (None, -1):  # otherwise the path is relative to a descriptor
+        _note_delete(path)
+
+
+def _record_move(source: Path, path: Path, deletes: bool) -> None:
+    """Note that a file or directory is about to get another path, which `deletes` the earlier one."""
+    files = [each for each in source.rglob("*") if not _is_directory(each)] if _is_directory(source) else [source]
+    for file in files:
+        _note_write(str(path / file.relative_to(source)), _kinds.get(str(file), "file"))
+    if deletes and launch_context.has_begun:
+        # The store may have further files of a directory, which this host can't give their new names.
+        for deleted in [source] if _is_unique(str(source)) else files:
+            _note_delete(str(deleted))
+
+
+def _is_directory(path: Path) -> bool:
+    return path.is_dir() and not path.is_symlink()
+
+
+def _note_save(file: Any, kind: WriteKind = "file") -> None:
+    """Note a file that native code is about to write. Even in a cache, such a file may be the model."""
+    journal = Journal.of_this_rank()
+    if journal and not launch_context.diverts_writes and not _belongs_to_system(journal, path := _target(file)):
+        _note_write(path, kind)
+
+
+def _note_write(path: str, kind: WriteKind = "file", replaces: bool = True) -> None:
+    if kind in ("tensors", "model"):
+        _kinds[path] = kind
+    note(Write(path, kind, launch_context.has_begun, replaces), may_be_forgotten=_is_unique(path))
+
+
+def _note_delete(path: str) -> None:
+    is_unique = _is_unique(path)
+    note(Delete(path, is_unique), may_be_forgotten=is_unique)
+
+
+def _is_unique(path: str) -> bool:
+    return root_of(path, _unique) is not None
+
+
+def _is_called_by_outlast() -> bool:
+    """Return whether outlast itself has caused the audit event that the caller is handling."""
+    frame = sys._getframe(3 if sys._getframe(2).f_code.co_name == "_recording_mkdir" else 2)  # see `output_dirs`
+    while frame.f_back and str(frame.f_globals.get("__name__")).partition(".")[0] in sys.stdlib_module_names:
+        frame = frame.f_back
+    return bool(re.match(r"outlast\.(?!examples)", str(frame.f_globals.get("__name__"))))
+
+
+def _belongs_to_system(journal: Journal, path: str) -> bool:
+    """Return whether a path is a device or compiled code, is in the store, or is outlast's own."""
+    run_dir = _absolute(launch_context.run_dir or journal.run_dir)
+    checkpoints = f"{run_dir}/checkpoints"
+    if path == checkpoints or path.startswith((f"{checkpoints}/step-", f"{checkpoints}/.", f"{run_dir}/.random_init")):
+        return True
+    devices = [] if root_of(path, [SHARED_MEMORY]) else ["/dev", "/proc", "/sys"]
+    return "/__pycache__/" in f"{path}/" or bool(_root_among(journal, path, [*devices, journal.store]))
+
+
+def _cache_of(journal: Journal, path: str) -> str | None:
+    """Return the cache in which a path is, if any."""
+    roots = [value for name, value in os.environ.items() if value and _CACHE_VARIABLE.fullmatch(name)]
+    home = os.path.expanduser("~")  # noqa: PTH111 (never raises)
+    if path.startswith(f"{home}/."):
+        roots.append(f"{home}/{path.removeprefix(f'{home}/').partition('/')[0]}")
+    return _root_among(journal, path, [*roots, sys.prefix, SHARED_MEMORY])
+
+
+def _root_among(journal: Journal, path: str, roots: list[str]) -> str | None:
+    """Return one of some directories that contains a path, but not the working directory."""
+    return root_of(path, {root for root in map(_absolute, roots) if not f"{journal.cwd}/".startswith(f"{root}/")})
+
+
+def _wrap(name: str, record: Callable[..., object], module: Any) -> None:
+    def noting(*args: Any, **kwargs: Any) -> Any:
+        with suppress(Exception):  # as for a file object. An error here would make the script's own call fail
+            record(*args, **kwargs)
+        return function(*args, **kwargs)
+
+    with suppress(AttributeError, TypeError):  # with another version, the launcher names the file as left out
+        owner_name, _, attribute = name.rpartition(".")
+        function = getattr(owner := getattr(module, owner_name) if owner_name else module, attribute)
+        setattr(owner, attribute, functools.wraps(function)(noting))
+
+
+def _target(file: Any) -> str:
+    """Return the absolute path of the file that a write changes, which may be at the end of a symbolic link."""
+    path = _absolute(file)
+    return os.path.realpath(path) if os.path.islink(path) else path  # noqa: PTH114 (this runs for each write)
+
+
+def _absolute(path: Any) -> str:
+    return os.path.abspath(os.fsdecode(path))  # noqa: PTH100 (`resolve` would follow links)

@@ -1,0 +1,165 @@
+"""Detects training that outlast doesn't manage, in a rank or its descendants, and lets the rank warn or reject.
+
+Imports no torch, because every Python process that a rank starts imports this module.
+"""
+
+import functools
+import os
+import shlex
+import socket
+import struct
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Literal, NoReturn
+
+from outlast.errors import EXIT_REFUSED, report_exit
+from outlast.utils.import_hooks import when_imported
+from outlast.utils.messages.log import logger
+from outlast.utils.messages.startup_notices import StartupNotice
+from outlast.utils.processes.rank_env import STORE, UNDER_TORCHRUN
+from outlast.utils.user_program import running_program
+
+RANK_SOCKET = "OUTLAST_RANK_SOCKET"
+"""Environment variable with the name of the abstract socket on which a rank takes reports. It starts with the pid."""
+TRAINER_MODULES = {
+    "transformers.trainer": "outlast.hf",
+    "lightning.pytorch.trainer.trainer": "outlast.lightning",
+    "pytorch_lightning.trainer.trainer": "outlast.lightning",
+    "torchtitan.trainer": "outlast.titan",
+}
+"""A module that defines a class `Trainer` -> the package whose `survive` supports it."""
+_CONTEXT_MODULE = "outlast.config.context.launch_context"
+"""Importing it would slow down the processes that never train."""
+_FABRIC_OPTIMIZERS = {"lightning.fabric.wrappers", "lightning_fabric.wrappers"}
+_TUNERS = {
+    f"{package}.tuner.{module}"
+    for package in ("lightning.pytorch", "pytorch_lightning")
+    for module in ("lr_finder", "batch_size_scaling")
+}
+"""Modules that undo the steps of their trials."""
+_WRAP = "wrap the loop in `with outlast.run(…) as run:`, as `outlast docs own-loop` shows"
+_TIMEOUT_S = 30.0
+_rank_pid = 0
+"""The rank's process id, in the rank and its forks."""
+
+Evidence = Literal["step", "framework", "run", "hang"]
+"""What a process has observed: an optimizer step, one of a framework, `outlast.run`, or a futile rendezvous."""
+
+
+def supervise_training(may_warm_up: Callable[[], bool]) -> None:
+    """Watch this rank and its descendants. `may_warm_up` tells whether a run may follow a framework's step."""
+    global _rank_pid
+    _rank_pid = os.getpid()
+    site = str(Path(__file__).with_name("child_site"))
+    os.environ[RANK_SOCKET] = f"{_rank_pid}.outlast.{os.urandom(8).hex()}"
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (site, os.environ.get("PYTHONPATH"))))
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    listener.bind(f"\0{os.environ[RANK_SOCKET]}")
+    listener.listen()
+    threading.Thread(target=_serve, args=(listener, may_warm_up), name="plain loops", daemon=True).start()
+    watch_training()
+
+
+def watch_training() -> None:
+    """Report this process's optimizer steps, runs and rendezvous to its rank, once it has imported torch."""
+    when_imported("torch.optim.optimizer", lambda module: module.register_optimizer_step_pre_hook(_on_step))
+    when_imported("torch.distributed.rendezvous", _watch_rendezvous)
+    when_imported(_CONTEXT_MODULE, lambda module: setattr(module.launch_context, "before_run", _on_run))
+
+
+def _serve(listener: socket.socket, may_warm_up: Callable[[], bool]) -> None:
+    while True:
+        with listener.accept()[0] as peer, suppress(OSError):
+            if struct.unpack("3I", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[1] != os.geteuid():
+                continue
+            peer.settimeout(_TIMEOUT_S)
+            evidence, _, message = os.fsdecode(peer.recv(1 << 16)).partition(" ")
+            is_training = evidence == "run" or (evidence == "framework" and not may_warm_up())
+            if evidence == "hang" or (is_training and not _has_run()):
+                _reject(message)
+            if not _has_run():
+                warning = (
+                    "warning: the script made an optimizer step outside outlast.run, so each group trains its own "
+                    f"model. Unless this is a warm-up, {_WRAP}, in the launched process; --ranks-per-group replaces "
+                    "torch.multiprocessing.spawn. A script that imports outlast must call survive on its trainer "
+                    "itself"
+                )
+                logger.warning(StartupNotice("plain_loop", warning))
+            peer.send(b".")
+
+
+def _reject(message: str) -> NoReturn:
+    report_exit(message, EXIT_REFUSED)
+    os._exit(EXIT_REFUSED)  # the program may catch an exception, or wait for its child forever
+
+
+def _has_run() -> bool:
+    return (
+        context := getattr(sys.modules.get(_CONTEXT_MODULE), "launch_context", None)
+    ) is not None and context.has_begun
+
+
+def _on_run() -> None:
+    if os.getpid() != _rank_pid:
+        _report_child("run")
+
+
+def _on_step(*_: object) -> None:
+    if _has_run():
+        return
+    callers = {frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe())}
+    if os.getpid() != _rank_pid and callers & TRAINER_MODULES.keys():
+        _report_child("framework")
+    elif callers & _FABRIC_OPTIMIZERS:
+        _report("framework", f"a Fabric optimizer made a step, so each group would train its own model: {_WRAP}")
+    elif not callers & _TUNERS:
+        _report("step", "")
+
+
+def _report_child(evidence: Evidence) -> None:
+    program, _ = running_program()
+    remedy = "call the training function directly, and set the number of ranks with --ranks-per-group"
+    if program and not (_rank_pid or sys.modules["multiprocessing"].parent_process()):
+        ranks = os.environ.get("WORLD_SIZE", "1")
+        words = ["-m", program.target] if program.module_root else [program.target]
+        words.append(f"--ranks-per-group={ranks}")
+        if program.args:
+            words += ["--", *program.args]
+        remedy = f"use `outlast launch {shlex.join(words)}`"
+    _report(evidence, f"the program trains in a child process, but only the launched one is fault-tolerant: {remedy}")
+
+
+def _watch_rendezvous(module: Any) -> None:
+    create_store = module._create_c10d_store
+
+    def create_known_store(hostname: str, port: int, *args: Any, **kwargs: Any) -> Any:
+        # As under torchrun, all ranks are clients of an existing store, so nothing would listen on another port.
+        is_launchers = module._torchelastic_use_agent_store() and UNDER_TORCHRUN not in os.environ
+        if is_launchers and not os.environ.get(STORE, "").endswith(f":{port}"):
+            _report(
+                "hang",
+                f"the program sets up its own ranks on port {port}, as with torch.multiprocessing.spawn: expected "
+                "those of --ranks-per-group; call the training function directly, with the RANK, WORLD_SIZE and "
+                "MASTER_PORT that are in the environment",
+            )
+        return create_store(hostname, port, *args, **kwargs)
+
+    module._create_c10d_store = create_known_store
+
+
+@functools.cache
+def _report(evidence: Evidence, message: str) -> None:
+    """Report to the rank once, and return unless it rejects the program with the message."""
+    name = os.environ.get(RANK_SOCKET, "")
+    if not _rank_pid and name.startswith(f"{os.getpid()}.") and evidence != "step":  # `exec` has replaced the rank
+        _reject(message)
+    with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as rank:
+        rank.settimeout(_TIMEOUT_S)
+        rank.connect(f"\0{name}")
+        rank.send(os.fsencode(f"{evidence} {message}"))
+        if not rank.recv(1):  # the rank has exited
+            os._exit(EXIT_REFUSED)

@@ -1,0 +1,84 @@
+"""Everything that a rank does around a script so that the script needs no changes."""
+
+import os
+import time
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from outlast.api.adapters.wandb_runs import share_runs
+from outlast.api.checks.collectives import watch_collectives
+from outlast.config.context.launch_context import launch_context
+from outlast.config.context.rank_plan import RankPlan
+from outlast.config.sources.torchtitan_args import is_torchtitan_train
+from outlast.frameworks.callback_setup import RECORDS, initialize_once
+from outlast.launch.rank.unmodified.after_training import AfterTraining
+from outlast.launch.rank.unmodified.default_seed import RandomSeeds, use_default_seed
+from outlast.launch.rank.unmodified.detection import imports_outlast
+from outlast.launch.rank.unmodified.output_dirs import OutputDirs
+from outlast.launch.rank.unmodified.plain_loop import supervise_training
+from outlast.launch.rank.unmodified.torchft_scripts import reject_managers
+from outlast.launch.rank.unmodified.trainer_hooks import TrainerHooks
+from outlast.trackers.mlflow_callback import defer_during_outages
+from outlast.trackers.tensorboard_files import order_event_files
+from outlast.utils.import_hooks import when_imported
+from outlast.utils.messages.log import logger
+from outlast.utils.processes.rank_env import UNDER_TORCHRUN, RankEnv
+
+
+def prepare_script(plan: RankPlan) -> AfterTraining:
+    """Seed this process, and install the hooks for a program that doesn't call outlast itself.
+
+    Returns:
+        The object to notify when the program has ended.
+    """
+    config = plan.config
+    options = plan.options
+    program = plan.program
+    assert program
+    launch_context.script_end = after_training = AfterTraining(plan.launched_at or time.time())
+    is_first_rank = RankEnv.from_env().rank == 0
+    is_replicated = config.fault_tolerance.enable
+    if options.default_seed is not None:
+        use_default_seed(options.default_seed, announces=is_first_rank)
+        RandomSeeds(options.default_seed, announces=is_first_rank).install()
+    if (options.data_parallel or 1) > 1 and not config.fault_tolerance.semi_sync_method:
+        watch_collectives()
+    when_imported("torchft.manager", reject_managers)
+    order_event_files()
+    arguments = options.survive_arguments()
+    if arguments is None:
+        return after_training
+    output_dirs = OutputDirs(Path(config.job.run_dir).absolute()) if is_replicated and config.job.run_dir else None
+    records = Path(config.job.run_dir, RECORDS).absolute() if output_dirs else None
+    if is_replicated:
+        when_imported("wandb", partial(share_runs, records, config.checkpoint.store, os.environ.get("WANDB_RUN_ID")))
+        when_imported("transformers.integrations.integration_utils", defer_during_outages)
+    if records:
+        when_imported("transformers.trainer_callback", partial(initialize_once, records))
+
+    # The notices name options that the drop-in's command line doesn't have.
+    announces = is_first_rank and not (is_torchtitan_train(program) and UNDER_TORCHRUN in os.environ)
+
+    def before_training(trainer: Any) -> None:
+        if output_dirs:
+            output_dirs.share(trainer)
+        elif is_replicated and announces:
+            logger.info(
+                "outlast: without --job.run_dir, the run is kept in the trainer's output directory, whose name must "
+                "not change between starts"
+            )
+        after_training.is_exclusive = is_replicated
+
+    TrainerHooks(config, arguments, announces, before_training).install()
+    if launch_context.config.fault_tolerance.enable:  # not in a replay
+        run_dir = Path(config.job.run_dir).absolute()
+        supervise_training(may_warm_up=lambda: imports_outlast() or has_started(run_dir))
+    return after_training
+
+
+def has_started(run_dir: Path) -> bool:
+    """Return whether any process has begun to train in a run directory."""
+    from outlast.api.resume.adopted_entries import stored_fingerprint  # it imports the engine
+
+    return bool(stored_fingerprint(run_dir))

@@ -1,0 +1,276 @@
+"""Copying of a host's outputs to the store, by the process that outlives its ranks: a launcher or a Ray actor."""
+
+import math
+import os
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from outlast.events import rollback_log
+from outlast.launch.multinode.pool_end import EndWatcher
+from outlast.lifecycle import effects
+from outlast.lifecycle.effects import drive
+from outlast.lifecycle.ending import store_outputs
+from outlast.outputs import copy_requests
+from outlast.outputs.copy_requests import CopyRequest
+from outlast.outputs.disk import scan, traceless_paths, version_of
+from outlast.outputs.finished import differs_from_results, finishing_launches, is_edited
+from outlast.outputs.finished import is_finished as is_store_finished
+from outlast.outputs.hooks import lost_outputs
+from outlast.outputs.index import OutputIndex, by_reason
+from outlast.outputs.journal import HEARTBEAT_S, Journal
+from outlast.outputs.log_transfer import MAX_CHUNK_BYTES, copy_logs, join_chunks
+from outlast.outputs.names import FINISHED, path_of, upwards
+from outlast.outputs.records import OutputVersion, Overtaken, Sources, Transfer
+from outlast.outputs.selection import UNEXPECTED, Selection, is_in_lost_model
+from outlast.outputs.transfer import FileUploader
+from outlast.store.checkpoint_store import CheckpointStore
+from outlast.store.client.remote_fs import RemoteFS, describe_error
+from outlast.store.client.retries import backoff, retry
+from outlast.store.run_id import check_run_id
+from outlast.utils.background import run_briefly, run_cancellable
+from outlast.utils.files.file_lock import file_lock
+from outlast.utils.messages.formatting import join_some, pluralize
+
+INTERVAL_S = 30.0
+"""Interval between copies while the program runs."""
+CHECKPOINT_TURN_S = 600.0
+"""The longest time for which such a copy leaves the link to a checkpoint's upload."""
+RETRY_DELAYS_S = tuple(backoff(patience_s=15))
+"""Delays between the attempts at the last copy."""
+SMALL_FILE_BYTES = 16 << 20
+"""A checkpoint doesn't wait for a larger file in a trainer's own checkpoint, which is uploaded after it."""
+JOURNAL_SLACK_BYTES = 64 << 10
+"""The journal is compacted once it has doubled in size, and gained this much more."""
+
+
+class OutputCopier:
+    """Copies the outputs that a journal records from now on: before each checkpoint, periodically and at the end.
+
+    Args:
+        journal: This host's journal.
+        log: Prints a line. Any thread may call it.
+
+    Attributes:
+        is_paused: Set it to abandon the periodic copies, which leaves the link to the checkpoint of a stop.
+        has_waited: Set it if the groups were stopped while another launch trained the run.
+        end: In a pool, knows whether another host has finished the run.
+        summary: A line about the last copy, once that has succeeded.
+        lost: The outputs of a finished run whose newest version another host has failed to upload.
+        model_error: The error if they include the run's best or only model, or "".
+    """
+
+    def __init__(self, journal: Journal, log: Callable[[str], object]) -> None:
+        self.journal = journal
+        self.is_paused = self.has_waited = False
+        self.end: EndWatcher | None = None
+        self.summary = self.model_error = ""
+        self.lost = list[str]()
+        self._address = f"{journal.store}/outputs"
+        self._uploader = FileUploader(journal, log)
+        self._lock = threading.Lock()
+        self._is_due = threading.Event()
+        self._compacted_bytes = 0
+        self._known_request = copy_requests.pending_request(journal)
+        """The last request that needs no further answer. At first, that is one of an earlier launch."""
+        journal.note_launch()
+        threading.Thread(target=self._maintain_journal, name="journal", daemon=True).start()
+        threading.Thread(target=self._answer_requests, name="output requests", daemon=True).start()
+        threading.Thread(target=self._copy_periodically, name="outputs", daemon=True).start()
+
+    def finish(self, has_ended: bool, is_finished: bool, is_late: Callable[[], bool]) -> tuple[bool, str]:
+        """Copy the rest and publish a finished run, once the ranks have exited. Return whether that worked, and a line.
+
+        Args:
+            has_ended: Whether the run is trained. Otherwise it must have made a step: a rejected one adds nothing.
+            is_finished: Whether the rest of the program has succeeded too.
+            is_late: Returns whether to give up.
+        """
+        if not self.has_outputs(has_ended):
+            return True, ""
+        error = drive(store_outputs(is_finished), lambda effect: self.perform(effect, is_late))
+        return not error, error or self.summary
+
+    def has_outputs(self, has_ended: bool) -> bool:
+        """End the periodic copies, and return whether there is a last one. See `finish` for the argument."""
+        self.is_paused = True
+        return has_ended or bool(self.journal.read().launch.leaders)
+
+    def perform(self, effect: effects.Effect, is_late: Callable[[], bool]) -> str:
+        """Perform `CopyOutputs` or `Publish`, with retries, until `is_late` says to give up. Return an error or ""."""
+        call = (
+            partial(self._copy_last, effect.is_complete) if isinstance(effect, effects.CopyOutputs) else self._publish
+        )
+        try:
+            run_cancellable(
+                lambda: retry(call, RETRY_DELAYS_S), lambda: TimeoutError("time ran out") if is_late() else None
+            )
+        except Exception as e:  # each driver has its own types
+            return f"the outputs can't all be copied to {self._address}: {describe_error(e)}"
+        return self.model_error if isinstance(effect, effects.Publish) else ""
+
+    def _maintain_journal(self) -> None:
+        """Keep showing that this launcher is running, and rewrite the journal if it is bloated or lacks records."""
+        journal = self.journal
+        while True:
+            time.sleep(HEARTBEAT_S)
+            with suppress(OSError):
+                os.utime(journal.file)
+            with suppress(OSError):  # the disk may still be full
+                if (
+                    journal.has_overflowed
+                    or journal.file.stat().st_size > 2 * self._compacted_bytes + JOURNAL_SLACK_BYTES
+                ):
+                    history = journal.read()
+                    disk = scan(journal, history)
+                    ctimes_ns = [file.ctime_ns for file in (*disk.files, *disk.run_files)]
+                    journal.rewrite(ctimes_ns, traceless_paths(history, disk))
+                    self._compacted_bytes = journal.file.stat().st_size
+
+    def _answer_requests(self) -> None:
+        while True:
+            time.sleep(copy_requests.POLL_S)
+            if (request := copy_requests.pending_request(self.journal)) and request != self._known_request:
+                self._known_request = request
+                with suppress(Exception):  # without an answer, the rank meets the error itself
+                    self._copy_before_checkpoint(request)
+                    copy_requests.answer(self.journal, request)
+
+    def _copy_before_checkpoint(self, request: CopyRequest) -> None:
+        """Upload logs and other outputs side by side until a request's time is up, and list the rest in the store."""
+        deadline = time.monotonic() + request.timeout_s
+
+        def is_late() -> bool:
+            return time.monotonic() > deadline
+
+        def send_logs() -> None:
+            with suppress(Exception):  # each driver has its own types
+                copy_logs(self.journal, is_late, MAX_CHUNK_BYTES if request.is_urgent else math.inf)
+
+        def send_files() -> Selection:
+            return self._uploader.copy(
+                RemoteFS(self._address, is_late),
+                is_last=False,
+                is_finished=False,
+                timeout_s=request.timeout_s,
+                max_checkpoint_bytes=SMALL_FILE_BYTES,
+            )
+
+        logs = threading.Thread(target=send_logs, name="log upload", daemon=True)
+        logs.start()
+        if run_briefly(send_files, request.timeout_s) is None:
+            self._uploader.update_index()
+        if self._uploader.has_awaited:
+            self._is_due.set()
+        logs.join(max(0.0, deadline - time.monotonic()))
+
+    def _copy_periodically(self) -> None:
+        while True:
+            self._is_due.wait(INTERVAL_S)
+            with suppress(OSError), file_lock(self.journal.lock_file("checkpoint"), CHECKPOINT_TURN_S):
+                pass
+            self._is_due.clear()
+            with suppress(Exception):  # the ranks report an outage, and the last copy anything else
+                if not self.is_paused and self.journal.read().launch.leaders and not self._has_come_too_late():
+                    self._copy(lambda: self.is_paused, is_last=False, is_finished=False)
+
+    def _has_come_too_late(self) -> bool:
+        """Return whether this host has only waited for the launch that finished the run, or joined its pool later."""
+        if self.end and self.end.is_latecomer:
+            return True
+        return self.has_waited and is_store_finished(self.journal.store)
+
+    def _copy(self, is_cancelled: Callable[[], bool], is_last: bool, is_finished: bool) -> Selection:
+        with self._lock:
+            check_run_id(self.journal.store, Path(self.journal.run_dir))  # this host may have been paused for long
+            if self.end:
+                self.end.poll()
+            # If the time runs out, a model matters more than a large log.
+            has_all_logs = copy_logs(self.journal, is_cancelled, MAX_CHUNK_BYTES, is_last)
+            remote = RemoteFS(self._address, is_cancelled)
+            selection = self._uploader.copy(remote, is_last=is_last, is_finished=is_finished)
+            if not has_all_logs:
+                copy_logs(self.journal, is_cancelled, is_last=is_last)
+            if is_finished or (is_last and self.journal.read().launch.is_superseded):
+                join_chunks(self.journal)
+            return selection
+
+    def _copy_last(self, is_finished: bool) -> None:
+        journal = self.journal
+        is_earlier_version = False
+        if self._has_come_too_late():
+            hashes = sources.hashes if (sources := journal.read().sources) else {}
+            launches = finishing_launches(journal.store)
+            if not is_edited(hashes, launches):
+                journal.note(Overtaken(time.time_ns(), has_finished=True))
+                is_earlier_version = differs_from_results(hashes, launches)
+        selection = self._copy(lambda: False, is_last=True, is_finished=is_finished)
+        history = journal.read()
+        if history.launch.is_superseded:
+            remedy = (
+                "they are from a later version of the script; to go back to this one, add a comment to it and repeat "
+                "the command"
+                if is_earlier_version
+                else "see `outlast docs machines`"
+            )
+            self.summary = (
+                f"the run had finished, so none of the script's files in {self._address} is replaced; {remedy}"
+            )
+            return
+        index = OutputIndex.read(journal.store)
+        self.summary = f"copied {pluralize(len(selection.outputs), 'file')} to {self._address}"
+        if history.leads:
+            self.summary += self._describe_unexpected(selection, index)
+        if is_finished and history.leads:
+            self.lost = lost_outputs(journal, index, math.inf)
+            if names := [name for name in self.lost if is_in_lost_model(str(path_of(journal, name)), history)]:
+                self.model_error = (
+                    f"the run's best or only saved model was lost with a host ({join_some(names)}): fetch a "
+                    "checkpoint's weights with `outlast download --weights`, or repeat the step that saved the model "
+                    "with an earlier --checkpoint.load_step"
+                )
+
+    def _describe_unexpected(self, selection: Selection, index: OutputIndex) -> str:
+        """Return the summary's part about the left-out files that may be results, or "" if there are none."""
+        unexpected = {name: reason for name, reason in selection.left_out.items() if reason in UNEXPECTED}
+        if unexpected:  # another host with the same disk may have written and uploaded them
+            stored_names = {each for name in RemoteFS(self._address).files() for each in upwards(name)}
+            for name in unexpected.keys() & stored_names:
+                stored = index.stored(name)
+                if not stored or version_of(path_of(self.journal, name)) in (stored.file_version, None):
+                    del unexpected[name]
+        return "".join(
+            f"; not copied ({reason}): {join_some(names)}" for reason, names in by_reason(unexpected).items()
+        )
+
+    def _publish(self) -> None:
+        journal = self.journal
+        history = journal.read()
+        has_results = history.leads and any(start.rank == 0 for start in history.starts)  # a spare host has none
+        step = self.end.finished_step if self.end else 0  # that host may have been lost before the last write
+        if not step:
+            if not has_results:
+                return
+            step = max(CheckpointStore(journal.store).valid_steps(), default=0)
+            if self.end:
+                self.end.mark_finished()
+        if has_results and history.sources:
+            self._note_publication(history.sources, has_trained=history.last_start.step < step)
+        # The marker belongs to the last step, so a rollback to an earlier one withdraws it.
+        rollbacks = [each.machine for each in rollback_log.read_all(journal.run_dir)]
+        journal.note(Transfer(f"{FINISHED}{step}", None, uploaded=OutputVersion(time.time(), step - 1, rollbacks)))
+        self._uploader.update_index(is_finished=True)
+        RemoteFS(self._address).write(f"{FINISHED}{step}", b"")
+
+    def _note_publication(self, sources: Sources, has_trained: bool) -> None:
+        """Record that this launch's code has written the results, and so supersedes the code that trained the run."""
+        now_s = time.time()
+        if not has_trained:
+            for trained in (each for each in finishing_launches(self.journal.store) if not each.published_s):
+                # That lacks the modules which are imported after training.
+                self.journal.note(Sources({**sources.hashes, **trained.hashes}, published_s=now_s - 1))
+        self.journal.note(replace(sources, published_s=now_s))

@@ -1,1 +1,0 @@
-"""Support for scripts that don't call outlast themselves, which `outlast launch` runs as they are."""

@@ -1,0 +1,193 @@
+"""What a rank does about the outputs at points of the run. Each call does nothing unless its launcher copies them."""
+
+import math
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from functools import partial
+
+from outlast.config import Settings
+from outlast.config.context.launch_context import launch_context
+from outlast.events import rollback_log
+from outlast.outputs.copy_requests import request_copy
+from outlast.outputs.disk import version_of
+from outlast.outputs.index import OutputIndex, describe_lost, withdraw
+from outlast.outputs.journal import Journal, note
+from outlast.outputs.names import path_of
+from outlast.outputs.records import Finding, Leader, Preparation, Sources, Start, Step
+from outlast.outputs.restore import FileRestorer, restore_logs
+from outlast.outputs.transfer import FileUploader
+from outlast.store.client.remote_fs import describe_error
+from outlast.store.client.retries import backoff, retry
+from outlast.store.script_arguments import describe_arguments, warn_of_other_arguments
+from outlast.store.script_sources import relative_source_hashes
+from outlast.utils.background import run_briefly, run_cancellable
+from outlast.utils.files.file_lock import file_lock
+from outlast.utils.messages.formatting import join_some
+from outlast.utils.messages.log import logger
+
+CHECKPOINT_WAIT_S = 10.0
+"""How long a checkpoint's upload waits for the files that were written before it."""
+URGENT_WAIT_S = 3.0
+"""The same for the last checkpoint, which may have little time."""
+RESTORE_TURN_S = 600.0
+"""How long a group leaves the download of outputs to another one of its host. After that, both download."""
+RESTORE_RETRY_DELAYS_S = tuple(backoff(patience_s=5))
+FOLLOWER_NOTE_S = 10.0
+"""The interval at which a host that writes no checkpoints notes the step, so that a rollback can discard its files."""
+
+_committed_step = 0
+_process_started_ns: int | None = None
+_step_noted_at = time.monotonic()
+_sources: Sources | None = None
+
+
+def on_process_start() -> None:
+    """Note that this rank is about to run the program."""
+    global _process_started_ns
+    _process_started_ns = time.time_ns()
+    note(Preparation(_process_started_ns, launch_context.group))
+
+
+def note_start(config: Settings, rank: int, step: int) -> None:
+    """Record that training begins. Every rank calls this, because a group's hosts have separate journals."""
+    global _sources
+    if journal := Journal.of_this_rank():
+        start = Start(
+            time.time_ns(),
+            launch_context.training,
+            uploads_all=config.checkpoint.upload_trainer_checkpoints == "all",
+            max_restore_gb=config.checkpoint.max_restore_gb,
+            group=launch_context.group,
+            rank=rank,
+            step=step,
+        )
+        journal.note(start, *(Finding(path, "prepared", version_of(path)) for path in journal.read().preparing))
+        if not _sources and (program := launch_context.plan.program):
+            allow_change = launch_context.config.checkpoint.allow_change
+            _sources = Sources({}, describe_arguments(program.args), allow_change, rank=f"g{start.group}.{rank}")
+        note_sources()
+
+
+def note_sources() -> None:
+    """Record the code of a rank that has begun to train. A file keeps its first hash, as a later edit doesn't run."""
+    global _sources
+    if _sources:
+        _sources = replace(_sources, hashes={**relative_source_hashes(), **_sources.hashes})
+        note(_sources)
+
+
+def on_start(config: Settings, step: int, is_cancelled: Callable[[], bool]) -> None:
+    """Bring this host's files to the step at which a group has been accepted, and compare the script's arguments."""
+    if journal := Journal.of_this_rank():
+        history = journal.read()
+        rollbacks = rollback_log.read_all(journal.run_dir)
+        known = history.steps[-1].rollbacks if history.steps else ()
+        if {rollback.machine for rollback in rollbacks} - {*known}:
+            # All groups have restarted since the rollback, so what this one has written before training is valid.
+            note_step(step, _process_started_ns)
+        elif step:
+            note_step(step)
+        if withdrawn := run_briefly(lambda: withdraw(journal.store, rollbacks), 120.0):
+            logger.info(f"the rollback has withdrawn the later outputs from the store: {join_some(withdrawn)}")
+        restore_outputs(journal, step, is_cancelled)
+    if config.checkpoint.store and (program := launch_context.plan.program):
+        warn_of_other_arguments(config.checkpoint.store, program.args, step, bool(config.checkpoint.allow_change))
+
+
+def restore_outputs(
+    journal: Journal, step: int, is_cancelled: Callable[[], bool] = bool, has_logs: bool = False
+) -> None:
+    """Download what the program has written on other hosts before a step, and the logs unless `has_logs` is true."""
+    max_gb = journal.read().last_start.max_restore_gb
+    max_bytes = math.inf if max_gb is None else max_gb * 1e9
+
+    def restore() -> None:
+        num_bytes = _restore_files(journal, step, is_cancelled, max_bytes) if step else 0
+        if not has_logs:
+            restore_logs(journal, is_cancelled, max_bytes - num_bytes)
+
+    def give_up_if_cancelled(error: Exception, delay_s: float) -> None:
+        if is_cancelled():
+            raise error
+
+    try:
+        attempts = partial(retry, restore, RESTORE_RETRY_DELAYS_S, give_up_if_cancelled)
+        run_cancellable(attempts, lambda: InterruptedError() if is_cancelled() else None)
+    except Exception as e:  # each driver has its own types
+        if not is_cancelled():
+            logger.warning(f"warning: the files that the script wrote earlier can't be downloaded: {describe_error(e)}")
+
+
+def _restore_files(journal: Journal, step: int, is_cancelled: Callable[[], bool], max_bytes: float) -> int:
+    """Download the outputs other than logs, and name those that are lost. Return how much of the limit they take."""
+    if not launch_context.plan.program:
+        return 0
+    if (index := run_briefly(lambda: OutputIndex.read(journal.store))) is None:
+        return 0  # the uploads report the outage
+    with file_lock(journal.lock_file("restore"), RESTORE_TURN_S):
+        restorer = FileRestorer(journal, index, step, is_cancelled)
+        num_bytes = restorer.restore(max_bytes)
+    if restorer.conflicts:
+        logger.warning(
+            f"warning: this disk has another version of {join_some(restorer.conflicts)} than the run has stored, "
+            "perhaps another run's: if the script reads that, move it away and repeat the command"
+        )
+    if lost := lost_outputs(journal, index, step):
+        logger.warning(describe_lost(lost))
+    return num_bytes
+
+
+def lost_outputs(journal: Journal, index: OutputIndex, step: float) -> list[str]:
+    """Return the outputs from before a step that neither the store nor this host has in their newest version."""
+    lost = list[str]()
+    for name in index.missing(rollback_log.read_all(journal.run_dir), step):
+        if version_of(path_of(journal, name)) != index.awaited[name].file_version:
+            lost.append(name)
+    return lost
+
+
+def on_commit(rank_name: str, is_leader: bool, step: int) -> None:
+    """Tell the launcher whether this host's outputs take precedence over those of other hosts."""
+    global _step_noted_at, _committed_step
+    has_healed, _committed_step = step > _committed_step + 1 and not launch_context.is_semi_sync, step
+    if (note(Leader(rank_name, is_leader)) or has_healed) and is_leader:
+        note_step(step)
+    elif not is_leader and time.monotonic() > _step_noted_at + FOLLOWER_NOTE_S:
+        _step_noted_at = time.monotonic()
+        if (journal := Journal.of_this_rank()) and not journal.read().leads:
+            note_step(step)
+
+
+def on_taking_the_end(rank_name: str, step: int, has_other_hosts: bool) -> None:
+    """Prepare this host for leading the rest of the script, which may read what earlier leaders have written."""
+    if has_other_hosts and (journal := Journal.of_this_rank()):
+        if not journal.read().leads:
+            on_commit(rank_name, True, step)
+        restore_outputs(journal, step, has_logs=True)
+
+
+def note_step(step: int, time_ns: int | None = None, has_led: bool = False) -> None:
+    """Record that the files which are written from now on, or from `time_ns` on, come after a step.
+
+    `has_led` says that this host has led the steps since the previous record.
+    """
+    if journal := Journal.of_this_rank():
+        rollbacks = [each.machine for each in rollback_log.read_all(journal.run_dir)]
+        journal.note(Step(time_ns or time.time_ns(), step, rollbacks, has_led))
+
+
+@contextmanager
+def checkpoint_upload(is_urgent: bool) -> Iterator[None]:
+    """Context manager for a checkpoint's upload, which follows the earlier outputs unless those take too long.
+
+    The launcher copies them, lists the remaining ones in the store, and uploads those afterwards. If it doesn't answer,
+    this process writes that list. The driver's errors propagate only if that fails too.
+    """
+    with ExitStack() as stack:
+        if journal := Journal.of_this_rank():
+            stack.enter_context(file_lock(journal.lock_file("checkpoint"), 0.0))
+            if not request_copy(journal, URGENT_WAIT_S if is_urgent else CHECKPOINT_WAIT_S, is_urgent):
+                FileUploader(journal, logger.info).update_index()
+        yield

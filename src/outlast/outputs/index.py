@@ -1,0 +1,237 @@
+"""The point of the run to which each stored output belongs, and the files that the store lacks.
+
+    STORE/output-index/HOST.json       written by one host only; readers merge all
+    STORE/output-index/withdrawn-KEY   empty; says that the outputs which a rollback discards are gone
+    STORE/rolled-back/TAG/outputs/     those outputs, if `checkpoint.load_step` was the cause
+
+Logs aren't indexed, because they continue through a rollback.
+"""
+
+import json
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import PurePosixPath
+from typing import Any
+
+import xxhash
+
+from outlast.events.rollback_log import Rollback
+from outlast.outputs.history import History
+from outlast.outputs.journal import Journal
+from outlast.outputs.names import FINISHED, OUTSIDE, Namer, upwards
+from outlast.outputs.records import OutputVersion, Sources
+from outlast.outputs.selection import Reason
+from outlast.run_dir.rollback import archive_of
+from outlast.store.checkpoint_store import CheckpointStore
+from outlast.store.client.remote_fs import RemoteFS
+from outlast.utils.files import bounded_json
+from outlast.utils.messages.formatting import join_some
+from outlast.utils.messages.startup_notices import StartupNotice
+
+INDEX = "output-index"
+_MAX_INDEX_BYTES = 256 << 20
+
+
+@dataclass
+class OutputIndex:
+    """What all hosts have recorded of a run's outputs.
+
+    Attributes:
+        uploads: Name -> the last version that each host has uploaded, oldest first.
+        awaited: Name -> the newest version that was written before a checkpoint, but not uploaded before it.
+        deleted_at: Name -> the last time at which a host has listed it as deleted by the program.
+        working_dirs: Name -> the working directories of the hosts that have uploaded it. Releases up to 0.4.0 didn't
+            record them.
+        left_out: Name -> why a host hasn't uploaded that file or directory; see `selection.Reason`.
+        published: Each launch that has completed the run and stored its results, oldest first. Releases up to 0.5.0
+            recorded neither this nor `left_out`.
+        models: The files and directories in which the program was observed to save a model. Those releases didn't
+            record them either.
+    """
+
+    uploads: dict[str, list[OutputVersion]] = field(default_factory=lambda: defaultdict(list))
+    awaited: dict[str, OutputVersion] = field(default_factory=dict)
+    deleted_at: dict[str, float] = field(default_factory=dict)
+    working_dirs: dict[str, set[PurePosixPath]] = field(default_factory=lambda: defaultdict(set))
+    left_out: dict[str, str] = field(default_factory=dict)
+    published: list[Sources] = field(default_factory=list)
+    models: set[str] = field(default_factory=set)
+
+    @classmethod
+    def read(cls, store: str) -> "OutputIndex":
+        """Read and merge the hosts' files. The driver's errors propagate."""
+        remote = RemoteFS(store)
+        index = cls()
+        for name in (each for each in remote.files(INDEX) if each.endswith(".json")):
+            with suppress(FileNotFoundError, ValueError, KeyError, TypeError, AttributeError):
+                index._add(bounded_json.loads(remote.read(name, _MAX_INDEX_BYTES), max_bytes=_MAX_INDEX_BYTES))
+        for versions in index.uploads.values():
+            versions.sort(key=lambda version: version.time_s)
+        index.published.sort(key=lambda sources: sources.published_s)
+        return index
+
+    def _add(self, host: Mapping[str, Any]) -> None:
+        cwd = PurePosixPath(host["cwd"]) if "cwd" in host else None
+        for name, fields in host["stored"].items():
+            self.uploads[name].append(OutputVersion(*fields))
+            if cwd:
+                self.working_dirs[name].add(cwd)
+        for name, fields in host["awaited"].items():
+            version = OutputVersion(*fields)
+            if name not in self.awaited or self.awaited[name].time_s < version.time_s:
+                self.awaited[name] = version
+        for name, fields in host["deleted"].items():
+            self.deleted_at[name] = max(self.deleted_at.get(name, 0.0), OutputVersion(*fields).time_s)
+        for reason, names in host.get("left_out", {}).items():
+            self.left_out |= {str(name): str(reason) for name in names}
+        self.models |= {*map(str, host.get("models", ()))}
+        for each in host.get("published", ()):
+            command = dict(each["arguments"]), [*each["allow_change"]]
+            self.published.append(Sources(dict(each["hashes"]), *command, float(each["published_s"])))
+
+    def stored(self, name: str) -> OutputVersion | None:
+        """Return the version that the store has under a name, unless an earlier release has uploaded it."""
+        return self.uploads[name][-1] if self.uploads.get(name) else None
+
+    def is_deleted(self, name: str) -> bool:
+        """Return whether the program has deleted an output, or its directory, since it was last uploaded."""
+        stored = self.stored(name)
+        return self._deletion_time(name) > (stored.time_s if stored else 0.0)
+
+    def _deletion_time(self, name: str) -> float:
+        return max((self.deleted_at.get(each, 0.0) for each in upwards(name)), default=0.0)
+
+    def missing(self, rollbacks: Collection[Rollback], before_step: float) -> list[str]:
+        """Return the outputs that were written before a step, and whose newest version has never reached the store."""
+        found = list[str]()
+        for name, version in sorted(self.awaited.items()):
+            stored = self.stored(name)
+            settled_at = max(stored.time_s if stored else 0.0, self._deletion_time(name))
+            if version.step < before_step and version.time_s > settled_at and not version.discarded_by(rollbacks):
+                found.append(name)
+        return found
+
+    def left_out_by_reason(self, names: Collection[str]) -> dict[str, list[str]]:
+        """Return each reason -> what is left out for it, unless another host has stored that.
+
+        Args:
+            names: The outputs in the store.
+        """
+        stored = {each for name in names for each in upwards(name)}
+        # Of a cache, the store has at most the saved tensors.
+        stored -= {name for name, reason in self.left_out.items() if reason == Reason.CACHE and name not in names}
+        return by_reason({name: reason for name, reason in self.left_out.items() if name not in stored})
+
+    def directory_aliases(self, names: Iterable[str]) -> list[list[str]]:
+        """Return the names of each directory on disk that hosts with different working directories have named apart.
+
+        Args:
+            names: The outputs in the store.
+        """
+        aliases = defaultdict[PurePosixPath, set[str]](set)
+        for name in names:
+            for cwd in self.working_dirs.get(name, ()):
+                if name.startswith(f"{OUTSIDE}{cwd}/"):  # its relative name is one that the store uses for itself
+                    continue
+                # The working directory itself counts only for the files directly in it.
+                parents = PurePosixPath(name).parents
+                for directory in parents[:-1] or parents:
+                    is_outside = directory.is_relative_to(OUTSIDE)
+                    on_disk = "/" / directory.relative_to(OUTSIDE) if is_outside else cwd / directory
+                    aliases[on_disk].add(str(directory))
+        several = {path for path in aliases if len(aliases[path]) > 1}
+        return [sorted(aliases[path]) for path in sorted(several) if path.parent not in several - {path}]
+
+    def discarded(
+        self, names: Iterable[str], rollbacks: Collection[Rollback], valid_steps: Collection[int]
+    ) -> dict[str, Rollback]:
+        """Return those of a store's outputs that a rollback has discarded, each with that rollback.
+
+        An earlier release's end marker isn't indexed. It holds for as long as its step is among `valid_steps`.
+        """
+        found = dict[str, Rollback]()
+        for name in names:
+            version = self.stored(name)
+            step = name.removeprefix(FINISHED)
+            if not version and name.startswith(FINISHED) and step.isdecimal() and int(step) not in valid_steps:
+                version = OutputVersion(0.0, int(step) - 1)
+            if version and (rollback := version.discarded_by(rollbacks)):
+                found[name] = rollback
+        return found
+
+
+def describe_lost(names: list[str]) -> str:
+    """Return the warning about outputs that have never reached the store."""
+    message = (
+        f"warning: the store lacks the newest version of {join_some(names)}: a host wrote that before a checkpoint, "
+        "but didn't finish uploading it"
+    )
+    return StartupNotice("missing_outputs", message)
+
+
+def write_index(
+    journal: Journal,
+    history: History,
+    awaited: Mapping[str, OutputVersion],
+    deleted_at: Mapping[str, float],
+    left_out: Mapping[str, str],
+) -> None:
+    """Replace this host's file in the index. The driver's errors propagate."""
+    contents = {
+        "stored": {name: version.to_list() for name, version in history.uploaded.items()},
+        "awaited": {name: version.to_list() for name, version in awaited.items()},
+        "deleted": {name: [time_s] for name, time_s in deleted_at.items()},
+        "left_out": by_reason(left_out),
+        "published": [vars(sources) for sources in history.published],
+        "models": _uploaded_models(journal, history),
+    }
+    if any(contents.values()):
+        host = f"{journal.file.stem}-{history.launched_ns}"  # a new disk may have the same paths
+        RemoteFS(journal.store).publish(f"{INDEX}/{host}.json", json.dumps(contents | {"cwd": journal.cwd}).encode())
+
+
+def _uploaded_models(journal: Journal, history: History) -> list[str]:
+    """Return the names of the uploaded files and directories in which the program has saved a model."""
+    saved = map(Namer(journal).name_of, {*history.models, *history.best.values(), *history.only_weights})
+    return sorted({each for name in history.uploaded for each in upwards(name)}.intersection(saved))
+
+
+def by_reason(left_out: Mapping[str, str]) -> dict[str, list[str]]:
+    """Return each reason -> the sorted names that are left out for it."""
+    names = defaultdict[str, list[str]](list)
+    for name, reason in sorted(left_out.items()):
+        names[reason].append(name)
+    return dict(sorted(names.items()))
+
+
+def pending_rollbacks(store: str, rollbacks: Collection[Rollback]) -> list[Rollback]:
+    """Return the rollbacks whose outputs are still in a store. The driver's errors propagate."""
+    done = RemoteFS(store).files(INDEX) if rollbacks else {}
+    return [rollback for rollback in rollbacks if _marker(rollback) not in done]
+
+
+def withdraw(store: str, rollbacks: Collection[Rollback]) -> list[str]:
+    """Remove the outputs that rollbacks discard from a store, and return their names. The driver's errors propagate.
+
+    A host calls this before it uploads anything, so that no later version is removed.
+    """
+    if not (pending := pending_rollbacks(store, rollbacks)):
+        return []
+    remote = RemoteFS(store)
+    names = RemoteFS(f"{store}/outputs").files()
+    valid_steps = CheckpointStore(store).valid_steps()
+    discarded = OutputIndex.read(store).discarded(names, pending, valid_steps)
+    for name, rollback in discarded.items():
+        with suppress(FileNotFoundError):  # another host is doing the same
+            if (archive := archive_of(rollback.machine)) and not name.startswith(FINISHED):
+                remote.copy(f"outputs/{name}", archive / "outputs" / name)
+            remote.remove(f"outputs/{name}")
+    for rollback in pending:
+        remote.write(_marker(rollback), b"")
+    return sorted(name for name in discarded if not name.startswith(FINISHED))
+
+
+def _marker(rollback: Rollback) -> str:
+    return f"{INDEX}/withdrawn-{xxhash.xxh3_64_hexdigest(ascii(rollback.machine).encode())}"

@@ -1,0 +1,75 @@
+"""The names that a program's files have below `STORE/outputs`.
+
+Paths and names are strings here and in `selection`, because a `Path` for each of 10,000 files is too slow.
+"""
+
+import os
+from collections.abc import Collection, Iterator
+from fnmatch import fnmatch
+from functools import cache
+from pathlib import Path
+
+from outlast.config.context.rank_plan import OutputLocation
+
+OUTSIDE, LOGS = "_root", "_logs"
+"""The directories in the store for files outside the working directory, and for the logs of the ranks."""
+APPENDED, CHUNKS, FINISHED, PARTIAL = "_appended/", "_chunks/", "_finished/", "_partial/"
+"""The directories in the store that hold no outputs; see `transfer` and `log_chunks`."""
+_RESERVED = (f"{OUTSIDE}/", f"{LOGS}/", APPENDED, CHUNKS, FINISHED, PARTIAL)
+SHARED_MEMORY = "/dev/shm"
+"""The directory among the devices that holds ordinary files."""
+RUN_LOGS = ("logs/g*.log", "tensorboard/**/*")
+RUN_FILES = (*RUN_LOGS, "profile/**/*", "wandb/offline-*/**/*", "samples.md")
+"""What the launcher and the built-in trainer write into the run directory, besides checkpoints and events."""
+
+
+def _real_path(path: str) -> str:
+    return os.path.realpath(path)
+
+
+class Namer:
+    """Gives a program's files their names. It resolves each directory once, so use it only briefly."""
+
+    def __init__(self, location: OutputLocation) -> None:
+        self._prefix = location.cwd.removesuffix("/") + "/"
+        self._resolve = cache(_real_path)
+
+    def name_of(self, path: str) -> str:
+        """Return a path's name among the outputs. A symbolic link has its own name, and not that of its target."""
+        directory, _, base = path.rpartition("/")
+        resolved = f"{self._resolve(directory or '/').removesuffix('/')}/{base}"
+        for each in (resolved, path):
+            name = each.removeprefix(self._prefix)
+            if each.startswith(self._prefix) and not name.startswith(_RESERVED):
+                return name
+        return f"{OUTSIDE}{path}"
+
+
+def path_of(location: OutputLocation, name: str) -> Path:
+    """Return the local path that corresponds to an output's name. It may be anywhere."""
+    first, _, rest = name.partition("/")
+    if first == OUTSIDE:
+        return Path("/", rest)
+    return Path(location.run_dir, "logs", rest) if first == LOGS else Path(location.cwd, name)
+
+
+def is_run_file(name: str) -> bool:
+    """Return whether an output's name is that of a file in the run directory, rather than one of the program's."""
+    return any(fnmatch(name, pattern.replace("**/", "")) for pattern in RUN_FILES if not pattern.startswith("logs/"))
+
+
+def parent_of(path: str) -> str:
+    """Return the directory of a path or a name, which is "" at the top."""
+    return path.rpartition("/")[0]
+
+
+def upwards(path: str) -> Iterator[str]:
+    """Yield a path or a name, and then each directory above it except for the top."""
+    while path:
+        yield path
+        path = path.rpartition("/")[0]
+
+
+def root_of(path: str, roots: Collection[str]) -> str | None:
+    """Return the innermost of some paths or names that is equal to another one or above it, or None."""
+    return next((each for each in upwards(path) if each in roots), None) if roots else None

@@ -1,0 +1,313 @@
+"""Copying of a run's outputs to its store. For logs, see `log_transfer`.
+
+STORE/outputs/NAME              an output; see `names`
+STORE/outputs/_appended/NAME    empty; says that NAME is a log, which a new host restores
+STORE/outputs/_finished/STEP    empty; says that the run ended at this step, and that all outputs are here
+STORE/outputs/_partial/         uploads that are about to replace an output
+"""
+
+import math
+import os
+import time
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from outlast.events import rollback_log
+from outlast.outputs.disk import describe_file, has_foreign_file, scan, traceless_paths
+from outlast.outputs.history import History
+from outlast.outputs.index import OutputIndex, withdraw, write_index
+from outlast.outputs.journal import LOCK_TIMEOUT_S, Journal
+from outlast.outputs.names import PARTIAL, path_of, root_of
+from outlast.outputs.precedence import is_behind_store, was_displaced
+from outlast.outputs.records import OutputVersion, Removal, Transfer
+from outlast.outputs.selection import LocalFile, Selection, select_outputs
+from outlast.store.client.remote_fs import RemoteFS
+from outlast.utils.files.atomic_fs import unique_suffix
+from outlast.utils.messages.formatting import join_some
+
+SETTLED_S = 2.0
+"""Time without a change after which a file counts as complete, while the program runs."""
+COMPARISON_INTERVAL_S = 300.0
+"""The interval at which unchanged files are compared with the store too, where others may have replaced them."""
+MAX_LOOKUPS = 10
+"""If more files have changed, the store is listed instead of being asked for each."""
+_ANY_VERSION = OutputVersion(time_s=1.0)
+"""The version of a missing file of which only the name is known. Every upload and deletion is later."""
+
+
+@dataclass(frozen=True)
+class _Survey:
+    """A host's files at one time.
+
+    Attributes:
+        history: The journal's contents.
+        selection: The outputs, without those that a rollback has discarded, which stay on this disk.
+        deleted: The names of the files and directories that the program has deleted in this launch, and that are gone.
+        emptied: The same, with those that it has created again.
+        former_best: The names of the checkpoints that a better one has replaced.
+    """
+
+    history: History
+    selection: Selection
+    deleted: set[str]
+    emptied: set[str]
+    former_best: set[str]
+
+    @classmethod
+    def take(cls, journal: Journal, is_finished: bool) -> "_Survey":
+        """Read the journal and the disk."""
+        history = journal.read()
+        disk = scan(journal, history)
+        selection = select_outputs(history, disk, is_finished)
+        if rollbacks := rollback_log.read_all(journal.run_dir):
+            for name, file in [*selection.outputs.items()]:
+                if not file.is_log and _output_version(file, history).discarded_by(rollbacks):
+                    del selection.outputs[name]
+        deleted = history.launch.deleted - traceless_paths(history, disk)
+        return cls(
+            history,
+            selection,
+            deleted={disk.names[path] for path in deleted if not os.path.lexists(path)},
+            emptied={disk.names[path] for path in deleted},
+            former_best={disk.names[path] for path in history.former_best},
+        )
+
+    def changed_files(self) -> list[LocalFile]:
+        """Return the outputs other than logs that this host hasn't uploaded or downloaded as they are now."""
+        files = self.selection.outputs.values()
+        return [file for file in files if not file.is_log and not _is_sent(file, self.history)]
+
+
+class FileUploader:
+    """Uploads a host's outputs other than logs, and removes the deleted ones. The driver's errors propagate.
+
+    It makes no request to the store unless something has changed.
+
+    Args:
+        journal: This host's journal.
+        log: Prints a line.
+
+    Attributes:
+        has_awaited: Whether the index lists files that this host has yet to upload.
+    """
+
+    def __init__(self, journal: Journal, log: Callable[[str], object]) -> None:
+        self._journal = journal
+        self._log = log
+        self.has_awaited = False
+        self._compared_at = -math.inf
+        self._removed: object = None
+        """The deletions and rollbacks with which the store was last compared."""
+        self._indexed: object = None
+        """What the index had to say when it was last written."""
+        self._announced = set[str]()
+
+    def copy(
+        self,
+        remote: RemoteFS,
+        *,
+        is_last: bool,
+        is_finished: bool,
+        timeout_s: float = LOCK_TIMEOUT_S,
+        max_checkpoint_bytes: float = math.inf,
+    ) -> Selection:
+        """Bring the store and its index up to date.
+
+        Args:
+            remote: The directory `outputs` of the store.
+            is_last: Whether the program has exited, so that no file is still being written.
+            is_finished: Whether it has also completed the run.
+            timeout_s: The longest wait for another thread or process of this host that is copying files.
+            max_checkpoint_bytes: A larger file in a trainer's checkpoint is left to a later call.
+
+        Returns:
+            The selection, without the outputs of which the leader's host has stored a larger or later version.
+        """
+        with self._journal.lock("files", timeout_s):
+            rollbacks = rollback_log.read_all(self._journal.run_dir)
+            withdraw(self._journal.store, rollbacks)
+            survey = _Survey.take(self._journal, is_finished)
+            removals = survey.emptied, survey.deleted, survey.former_best, survey.history.leads, len(rollbacks)
+            is_due = time.monotonic() > self._compared_at + COMPARISON_INTERVAL_S
+            compares_all = is_last or is_due or removals != self._removed
+            outputs = survey.selection.outputs
+            files = [file for file in outputs.values() if not file.is_log] if compares_all else survey.changed_files()
+            if not (compares_all or files or self.has_awaited) and _index_contents(survey) == self._indexed:
+                return survey.selection
+
+            stored = remote.files() if compares_all else stored_sizes(remote, [file.name for file in files])
+            has_rivals = any(file.name in stored for file in files)
+            index = OutputIndex.read(self._journal.store) if has_rivals else OutputIndex()
+            plan = _plan_uploads(files, survey.history, stored, index, is_last, is_finished, max_checkpoint_bytes)
+            for name in plan.dropped:
+                del outputs[name]
+            self._announce({file.name for file in plan.uploads} & survey.selection.prepared - stored.keys())
+            checkpoints = survey.history.checkpoints
+            if any(root_of(file.path, checkpoints) for file in plan.uploads):
+                self.update_index(is_finished)  # so that no host takes a part of a checkpoint for all of it
+            self._upload(remote, plan.uploads, stored, survey.history, is_last)
+            if compares_all and not plan.has_postponed:  # a checkpoint stays until its successor has arrived
+                if survey.history.leads:
+                    self._remove_obsolete(remote, survey, stored.keys() - outputs.keys(), is_finished)
+                self._removed = removals
+                self._compared_at = time.monotonic()
+        self.update_index(is_finished)
+        return survey.selection
+
+    def update_index(self, is_finished: bool = False) -> None:
+        """Record in the store what this host has uploaded, what it hasn't yet, and what it leaves out."""
+        journal = self._journal
+        with journal.lock("index"):
+            survey = _Survey.take(journal, is_finished)
+            history = survey.history
+            awaited = self._awaited(survey, is_finished) if history.leads else {}
+            deleted_at = dict.fromkeys(survey.deleted | survey.former_best, time.time()) if history.leads else {}
+            if new := deleted_at.keys() - history.removed_s.keys():
+                journal.note(*(Removal(name, deleted_at[name]) for name in new))
+            write_index(journal, history, awaited, history.removed_s | deleted_at, survey.selection.left_out)
+            self._indexed = _index_contents(survey)
+            self.has_awaited = bool(awaited)
+
+    def _awaited(self, survey: _Survey, is_finished: bool) -> dict[str, OutputVersion]:
+        """Return the files of its newest checkpoint that this host hasn't uploaded, and those that it has lost."""
+        history = survey.history
+        files = {file.name: file for file in survey.changed_files() if is_finished or _precedes_step(file, history)}
+        awaited = {name: _output_version(file, history) for name, file in files.items()}
+        if awaited:
+            index = OutputIndex.read(self._journal.store)
+            rollbacks = rollback_log.read_all(self._journal.run_dir)
+            for name in files.keys() - index.discarded(files, rollbacks, ()).keys():
+                if is_behind_store(name, files[name].ctime_ns, index, history, is_finished):
+                    del awaited[name]
+        return dict.fromkeys(survey.selection.lost, _ANY_VERSION) | awaited
+
+    def _announce(self, prepared: set[str]) -> None:
+        if names := sorted(prepared - self._announced):
+            self._log(
+                f"also uploading what the script wrote beside its results before training: {join_some(names, 20)}"
+            )
+            self._announced.update(names)
+
+    def _upload(
+        self, remote: RemoteFS, files: list[LocalFile], stored: Collection[str], history: History, is_last: bool
+    ) -> None:
+        """Upload files, and keep those that haven't changed meanwhile."""
+        # A file that changes during its upload must not replace a complete one.
+        targets = {
+            file.name if is_last or file.name not in stored else PARTIAL + unique_suffix(): file for file in files
+        }
+
+        def on_done(target: str) -> None:
+            file = targets[target]
+            current = describe_file(Path(file.path))
+            is_intact = current is not None and current.version == file.version
+            if is_intact:
+                if target != file.name:
+                    remote.copy(target, file.name)
+                self._journal.note(Transfer(file.name, file.version, file.ctime_ns, _output_version(file, history)))
+            elif is_last:
+                raise OSError(f"{file.path} has changed during its upload")
+            if target != file.name or not is_intact:
+                remote.remove(target)
+
+        remote.put_files({target: Path(file.path) for target, file in targets.items()}, on_done)
+
+    def _remove_obsolete(self, remote: RemoteFS, survey: _Survey, stored: set[str], is_finished: bool) -> None:
+        """Remove the stored files that are no longer outputs. In a finished run, also remove what lost hosts left."""
+        index = OutputIndex.read(self._journal.store) if is_finished else OutputIndex()
+        for name in stored:
+            is_deleted = root_of(name, survey.emptied) or (index.stored(name) and index.is_deleted(name))
+            is_obsolete = root_of(name, survey.former_best) or (is_deleted and self._is_gone(name, survey.history))
+            if is_obsolete or (is_finished and name.startswith(PARTIAL)):
+                remote.remove(name)
+
+    def _is_gone(self, name: str, history: History) -> bool:
+        path = path_of(self._journal, name)
+        return not path.is_file() or path.is_symlink() or has_foreign_file(path, history)
+
+
+def stored_sizes(remote: RemoteFS, names: Collection[str]) -> dict[str, int]:
+    """Return the size of each stored file among some names, and perhaps of others. The driver's errors propagate."""
+    if len(names) > MAX_LOOKUPS:
+        return remote.files()
+    return {name: size for name in names if (size := remote.size(name)) is not None}
+
+
+def _index_contents(survey: _Survey) -> object:
+    """Return a value that changes if a host's file in the index has to, apart from awaited and deleted files."""
+    return survey.history.uploaded, survey.selection.left_out, survey.selection.lost
+
+
+@dataclass
+class _UploadPlan:
+    """What to do with some outputs.
+
+    Attributes:
+        uploads: The files to upload now, in order.
+        dropped: The names of those for which the store's state takes precedence.
+        has_postponed: Whether a file of a trainer's checkpoint is left to a later copy.
+    """
+
+    uploads: list[LocalFile]
+    dropped: list[str]
+    has_postponed: bool = False
+
+
+def _plan_uploads(
+    files: list[LocalFile],
+    history: History,
+    stored: Mapping[str, int],
+    index: OutputIndex,
+    is_last: bool,
+    is_finished: bool,
+    max_checkpoint_bytes: float,
+) -> _UploadPlan:
+    """Decide which files to upload, given the sizes of the stored ones. See `FileUploader.copy` for the options."""
+    plan = _UploadPlan([], [])
+    checkpoints = history.checkpoints
+    for file in sorted(files, key=lambda each: each.version):  # small files go first, in case the time runs out
+        name = file.name
+        if name not in stored:
+            is_dropped = _is_sent(file, history) and (name in history.downloaded_s or not history.leads)
+        elif _is_sent(file, history) and not (history.leads and was_displaced(name, index, history)):
+            continue
+        else:
+            is_behind = is_behind_store(name, file.ctime_ns, index, history, is_finished)
+            is_dropped = is_behind or _keeps_stored_version(file, stored[name], history)
+        is_old = abs(time.time() - file.version.mtime_ns / 1e9) > SETTLED_S
+        is_complete = is_last or is_old or _precedes_step(file, history)
+        if is_dropped:
+            plan.dropped.append(name)
+        elif root_of(file.path, checkpoints) and (file.version.num_bytes > max_checkpoint_bytes or not is_complete):
+            plan.has_postponed = True
+        elif is_complete:
+            plan.uploads.append(file)
+    return plan
+
+
+def _is_sent(file: LocalFile, history: History) -> bool:
+    """Return whether this host has uploaded or downloaded a file as it is now."""
+    if not (sent := history.transfers.get(file.name)) or sent.version != file.version:
+        return False
+    # A copy may keep the size and the time. But mounting a volume changes the `ctime` of files that are unchanged.
+    return file.path not in history.launch.replaced or sent.ctime_ns in (0, file.ctime_ns)
+
+
+def _keeps_stored_version(file: LocalFile, stored_bytes: int, history: History) -> bool:
+    """Return whether the store's version of an output takes precedence over this host's."""
+    if history.launch.is_superseded:
+        return True
+    sent = history.sent(file.name)
+    is_own = sent is not None and sent.num_bytes == stored_bytes
+    return not history.leads and stored_bytes > file.version.num_bytes and not is_own
+
+
+def _precedes_step(file: LocalFile, history: History) -> bool:
+    """Return whether a file hasn't changed since the newest checkpoint was taken, or since training resumed."""
+    return bool(history.steps) and file.ctime_ns <= history.steps[-1].time_ns
+
+
+def _output_version(file: LocalFile, history: History) -> OutputVersion:
+    noted = history.step_before(file.ctime_ns)
+    return OutputVersion(time.time(), noted.step, noted.rollbacks, *file.version)

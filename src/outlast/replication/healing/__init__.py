@@ -1,0 +1,1 @@
+"""Brings a lagging group up to date, from its peers or through a bucket. Start reading at `recovery.py`."""
