@@ -14,7 +14,8 @@ GRADIENT_BYTES = 64 * 128 * 128 * 4
 KILL_STEP = 5
 SCRIPT = """
 import holds, torch, outlast
-from outlast.gradients import sum_buffer, term_exchange
+from outlast.gradients.exact import sum_buffer
+from outlast.gradients.float import term_exchange
 from outlast.gradients.numerics import flat_gradients
 from parity.plants import after
 from struck import inject_fault

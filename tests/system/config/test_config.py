@@ -51,17 +51,22 @@ def test_config_command_inspects_a_config_without_running_it(tmp_path: Path, cap
 
 TORCH_FREE_MODULES = ["cli", "config", "errors", "events", "utils", "store", "run_dir", "audit", "launch"]
 TORCH_FREE_MODULES += ["trainer.config", "trainer.commands.launch", "trainer.commands.demo", "tools.plot"]
+RANK_MODULES = [f"outlast.launch.rank.{name}" for name in ("rank_setup", "script_rank", "standalone", "unmodified")]
 
 
 def test_launcher_and_run_readers_do_not_import_torch():
     """Help, errors and the launcher must start quickly; importing torch takes seconds and 290 MB."""
     code = f"""
 import importlib, json, pkgutil, sys
+
+def import_all(name):
+    module = importlib.import_module(name)
+    for sub in pkgutil.iter_modules(getattr(module, "__path__", []), name + "."):
+        if sub.name not in {RANK_MODULES}:
+            import_all(sub.name)
+
 for name in {TORCH_FREE_MODULES}:
-    module = importlib.import_module("outlast." + name)
-    for sub in pkgutil.iter_modules(getattr(module, "__path__", [])):
-        if sub.name not in ("rank_setup", "script_rank", "standalone"):  # only ranks import them
-            importlib.import_module(f"outlast.{{name}}.{{sub.name}}")
+    import_all("outlast." + name)
 print(json.dumps(sorted(sys.modules)))
 """
     loaded = json.loads(subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout)

@@ -229,7 +229,7 @@ def test_two_mounts_on_one_kernel_are_different_lock_domains(tmp_path: Path) -> 
 CONTAINER = """
 import os, sys
 from pathlib import Path
-from outlast.utils import atomic_fs
+from outlast.utils.files import atomic_fs
 assert os.getpid() == 1
 root, text = Path(sys.argv[1]), sys.argv[2] * 10000
 with atomic_fs.staging_dir(root / "step"):

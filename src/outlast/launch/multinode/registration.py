@@ -58,8 +58,7 @@ def register(url: str, run_dir: Path, timeout_s: float) -> Registration:
     token = job_token()
     with suppress(OSError, ValueError, KeyError, TypeError):
         stored = bounded_json.load(run_dir / NUMBERS_FILE)
-        name = str(stored["launch"])
-        previous_first = int(stored["first"])
+        name, previous_first = str(stored["launch"]), int(stored["first"])
     client = LighthouseClient(url, token)
     deadline = time.monotonic() + timeout_s
     logged = False

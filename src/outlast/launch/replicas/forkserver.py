@@ -207,8 +207,8 @@ def _run_rank(message: dict[str, Any], result: _Result) -> NoReturn:
     if os.getpid() == pid:  # not a fork that the program made
         first_line = why.partition("\n")[0][:200]  # a CUDA error's other lines are only hints
         result.why = first_line if code == EXIT_FAILED else ""
-        result.is_final = bool(code)
         result.code = code
+        result.is_final = bool(code)  # last, since the parent trusts the code from here on
         shut_down(code, message["plan"]["config"]["checkpoint"]["stop_grace_s"])
         result.is_final = True
         if "triton" in sys.modules:  # it reports leaks unless the preloaded modules are freed, which takes a second

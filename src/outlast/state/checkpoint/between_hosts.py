@@ -42,8 +42,8 @@ def local_copy(ranks: Ranks, run_dir: Path, step: int, cleanup: ExitStack) -> tu
     if not 0 < env.local_size < ranks.size:
         return run_dir, ""
     with suppress(OSError, ValueError):  # verifying the checkpoint reports it
-        manifest = (path / MANIFEST).read_text()
         files = [(str(file), file.stat().st_size) for file in path.iterdir()]
+        manifest = (path / MANIFEST).read_text()  # last, since a manifest says that the files can be copied
     expected, files = ranks.first((manifest, files))
     copy = ""
     errors = list[str]()

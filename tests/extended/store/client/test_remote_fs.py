@@ -199,7 +199,7 @@ def test_files_share_a_window_that_small_requests_bypass(s3: S3Server, tmp_path:
 def test_a_stalled_transfer_does_not_delay_an_exit(s3: S3Server, tmp_path: Path):
     program = """
 import pathlib, sys, threading
-from outlast.store import remote_fs, s3_transfer
+from outlast.store.client import remote_fs, s3_transfer
 s3_transfer.SILENCE_S = 3000
 put = remote_fs.RemoteFS("s3://remote/run").put
 threading.Thread(target=put, args=(pathlib.Path(sys.executable), "file"), daemon=True).start()

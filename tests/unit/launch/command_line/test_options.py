@@ -12,10 +12,10 @@ from outlast.config import kept_toml
 from outlast.errors import ConfigError
 from outlast.launch import chaos_schedule
 from outlast.launch.command_line.options import group_config, read_join_options, threads_per_rank
-from outlast.launch.replicas.forkserver import config_from_dict
 from outlast.launch.script import launch_command
 from outlast.trainer.commands.launch import read_options
 from outlast.trainer.config import Config, load_config
+from outlast.trainer.launching.loader import config_from_json
 
 
 def test_options_become_the_config_of_each_group(tmp_path: Path) -> None:
@@ -44,7 +44,7 @@ def test_options_become_the_config_of_each_group(tmp_path: Path) -> None:
     f = config.fault_tolerance
     assert (f.enable, f.replica_id, f.group_size, f.lighthouse) == (True, 2, 3, "http://127.0.0.1:1")
     assert (config.job.run_dir, config.training.threads, config.training.steps) == (str(tmp_path), 4, 7)
-    assert config_from_dict(dataclasses.asdict(config)) == config, "as the fork server receives it"
+    assert config_from_json(dataclasses.asdict(config)) == config, "as the fork server receives it"
 
 
 def test_invalid_options_are_rejected_before_anything_starts() -> None:

@@ -72,8 +72,8 @@ class TrainerHooks:
         base = module.Trainer
         if integration == _LIGHTNING:
             root = module.__name__.removesuffix(".trainer.trainer")
-            import_module(f"{_LIGHTNING}.device_setup").watch_new_trainers(root)
-            self._patches.enter_context(import_module(f"{_LIGHTNING}.local_logs").keeping_csv_files(root))
+            import_module(f"{_LIGHTNING}.ranks.device_setup").watch_new_trainers(root)
+            self._patches.enter_context(import_module(f"{_LIGHTNING}.logs.local_logs").keeping_csv_files(root))
 
         def wrap_methods(cls: Any) -> None:
             for name in _TRAINING_METHODS[integration]:
