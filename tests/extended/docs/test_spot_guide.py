@@ -95,9 +95,9 @@ def test_a_preempted_machine_and_then_a_pool_train_the_undisturbed_adapter(
     reader.cloud.notice = None
     stopped_at = reader.commits("first")[-1]["step"]
 
-    watch = reader.start("laptop", "outlast watch")
-    eventually(lambda: f"step {stopped_at}/{STEPS}" in watch.output(), "watch shows the last step")
-    watch.popen.kill()
+    status = reader.start("laptop", "outlast status")
+    assert status.end(TIMEOUT_S) == 7, status.output()
+    assert "preempted" in status.output() and f"{stopped_at}/{STEPS}" in status.output()
 
     flags = "--fault_tolerance.min_replica_size=2"
     for host in [reader.start(name, "--with-others", flags=flags) for name in ("second", "third")]:

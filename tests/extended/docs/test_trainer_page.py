@@ -24,8 +24,8 @@ def test_extending_page_launches_its_subclass(tmp_path: Path) -> None:
     assert "step 4/4" in run(command("extending", "--trainer"), tmp_path, f"{SMALL_RUN_FLAGS} --data.path=corpus")
 
 
-@pytest.mark.parametrize("config", ["llama3_debug", "llama3_ft_debug", "llama3_diloco_debug"])
-def test_first_commands_need_no_preparation(tmp_path: Path, config: str) -> None:
-    run(command("trainer", f"--config {config}"), tmp_path, f"{SMALL_RUN_FLAGS} --training.steps=10")
-    (run_dir,) = tmp_path.glob(f"runs/{config}*")
+@pytest.mark.parametrize("marker", ["llama3_debug", "llama3_ft_debug", "llama3_diloco_debug", "local_sgd"])
+def test_first_commands_need_no_preparation(tmp_path: Path, marker: str) -> None:
+    run(command("trainer", marker), tmp_path, f"{SMALL_RUN_FLAGS} --training.steps=10")
+    (run_dir,) = tmp_path.glob("runs/llama3_*")
     assert audit(read_events(run_dir)).finished
