@@ -15,6 +15,7 @@ from outlast.gradients.numerics.rng import generator_states, global_generators, 
 from outlast.utils.patching import replaced
 
 PROBED_BATCHES = 4
+"""On how many batches an `__iter__` is tested. The test misses behavior that begins later."""
 _INTERNALS = ("_get_iterator", "_index_sampler", "_auto_collation")
 
 

@@ -42,7 +42,16 @@ class Backend:
     def __init__(self, run_dir: Path, config: Metrics) -> None: ...
 
     def scalars(self, step: int, values: Mapping[str, float]) -> None:
-        """Log a step's metrics by name, such as `loss`, `lr` and `validation/loss`."""
+        """Log a step's metrics by name.
+
+        The names are:
+
+        - `loss`, `lr`, `grad_norm`, and the number of `groups`;
+        - `tokens_per_second` and `mfu` of the whole run, and this rank's `memory_gb`;
+        - `time/data` and `time/exchange`, the fractions of time spent waiting for data and for peers;
+        - in semi-synchronous training, `time/steps`, the fraction spent in inner steps;
+        - `validation/loss`, `validation/perplexity`, and `evaluation/NAME` from `Trainer.evaluate`.
+        """
 
     def text(self, step: int, name: str, text: str) -> None:
         """Log a Markdown text."""

@@ -183,6 +183,8 @@ class Trainer(ReleasedTrainerApi):
     def batch(self, samples: range) -> Tensor:
         """Return the input of one forward pass, on the CPU. It must be a pure function of the sample indices.
 
+        Overriding this method or `open_data` turns prefetching off, because custom code may use the global RNG.
+
         Args:
             samples: Indices in the run's global sample order.
 
@@ -220,7 +222,10 @@ class Trainer(ReleasedTrainerApi):
             self.model.to(self.device)
 
     def build_optimizer(self) -> torch.optim.Optimizer:
-        """Build the optimizer. A parameter group's optional `lr_factor` scales the scheduled learning rate."""
+        """Build the optimizer. A parameter group's optional `lr_factor` scales the scheduled learning rate.
+
+        The optimizer must need no closure, and keep all of its state in `state_dict()`.
+        """
         return build_optimizer(self.model, self.config.optimizer)
 
     def make_sums(self, units: int) -> ExactAccumulator | FloatAccumulator:
@@ -253,7 +258,10 @@ class Trainer(ReleasedTrainerApi):
         return torch.autocast(self.device.type, torch.bfloat16, enabled=bf16)
 
     def loss(self, batch: Tensor) -> tuple[Tensor, int]:
-        """Return the summed loss of a batch on the device, as a float32 scalar, and its number of targets."""
+        """Return the summed loss of a batch on the device, as a float32 scalar, and its number of targets.
+
+        Each process also calls this for warm-up microbatches, whose results are discarded.
+        """
         return self._loss(batch)
 
     def _loss(self, batch: Tensor, count: int | None = None) -> tuple[Tensor, int]:
@@ -278,7 +286,8 @@ class Trainer(ReleasedTrainerApi):
         """Return custom metrics of the current model, every `metrics.evaluate_every` steps and at the end.
 
         It is called on all ranks of the leader, in `eval` mode and without gradients; rank 0's values are reported.
-        It may draw random numbers, but must not change the model.
+        It may draw random numbers, but must not change the model. By default, the other groups wait 10 s for it and
+        then train on without the leader. After the last step, they wait until it returns.
         """
         return {}
 
@@ -434,7 +443,10 @@ class Trainer(ReleasedTrainerApi):
             self.callbacks.on_step(Step(self.step, self.steps, totals.loss, lr, norm, totals.tokens, seconds))
 
     def finish(self) -> None:
-        """Wait for the final checkpoint, mark the run as finished if no steps remain, and close the metric loggers."""
+        """Wait for the final checkpoint, mark the run as finished if no steps remain, and close the metric loggers.
+
+        An override must call `super().finish()` last.
+        """
         self._outlast_engine.finish(**self._outlast_engine.code_check.metadata())
         self.metrics.close(is_finished=self.step >= self.steps)
 

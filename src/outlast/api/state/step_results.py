@@ -12,6 +12,7 @@ KEY = "recent_results"
 """The key of the results in the metadata that a peer gets with the state."""
 MAX_STEPS = 1000
 MAX_BYTES = 4 << 20
+"""Beyond either limit, a peer that has fallen behind estimates a step's result from its first microbatch."""
 
 
 class StepResult(NamedTuple):

@@ -8,6 +8,7 @@ from outlast.lightning.ranks.rank_strategy import has_rank_loop
 from outlast.lightning.state import DeferredState
 
 TRIAL_STEPS = 2
+"""The most steps at a run's start that are sequential only to find out whether their batches depend on each other."""
 
 
 class BatchSharingPolicy(DeferredState):

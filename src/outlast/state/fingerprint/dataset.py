@@ -35,6 +35,7 @@ _ARROW_ROW_COST = 2048
 _TENSOR_COST = 3072
 _PROBED_ROWS = 64
 _SAMPLED_ROWS = 1024
+"""The most samples that are hashed of a dataset beyond `MAX_COST`."""
 _BATCH_ROWS = 256
 _MAX_COLUMNS = 32
 _ABSOLUTE_PATH = re.compile(r"/\S*/(\S*)")

@@ -34,6 +34,8 @@ from outlast.utils.messages.startup_notices import SEE_STATE, NoticeCode, Startu
 PER_STEP = Limits(objects=200, items=4, length=10_000, elements=256, hashed_bytes=None)
 """The limits of the snapshots that are taken in every step."""
 _EPOCH_START_BYTES = 64 << 20
+"""The size of the tensors that are kept from an epoch's start, which keeps checkpoints small. When a restarted process
+repeats the epoch's opening code, further tensors and long lists have their values from the restored step."""
 _EPOCH_START_ITEMS = 200
 _MAX_COMPARED = 500
 _MAX_CHANGING = 2000
