@@ -31,5 +31,5 @@ def test_the_example_trains_and_loads_unsharded(tmp_path: Path, monkeypatch: pyt
 
     monkeypatch.chdir(tmp_path)
     model, inputs = nn.Sequential(nn.Linear(16, 64), nn.GELU(), nn.Linear(64, 16)), torch.randn(256, 16)
-    exec(code_block("loops", "dcp.load").replace("00000100", "00000040"), {"model": model})
+    exec(code_block("scripts", "dcp.load").replace("00000100", "00000040"), {"model": model})
     assert (model(inputs).argmax(1) == inputs.argmax(1)).float().mean() > 0.5

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/guides/trainer.md, data.md and extending.md with a small corpus and model."""
+"""Runs the commands of docs/guides/trainer.md and docs/reference/frameworks.md with a small corpus and model."""
 
 from pathlib import Path
 
@@ -10,18 +10,19 @@ from outlast.events import read_events
 from tests.system.docs.test_trainer_page import SMALL_RUN_FLAGS, run, write_texts
 
 
-def test_data_page_prepares_text_and_chats(tmp_path: Path) -> None:
+def test_reference_prepares_text_and_chats(tmp_path: Path) -> None:
     write_texts(tmp_path)
     (tmp_path / "chats.jsonl").write_text(code_block("trainer", '"messages"').splitlines()[-1])
-    for line in (code_block("data", "--vocab-size") + code_block("data", "chat_template.jinja")).splitlines():
+    commands = code_block("frameworks", "--vocab-size") + code_block("frameworks", "chat_template.jinja")
+    for line in commands.splitlines():
         run(line, tmp_path)
     assert (tmp_path / "chats").is_dir()
 
 
-def test_extending_page_launches_its_subclass(tmp_path: Path) -> None:
+def test_reference_launches_its_subclass(tmp_path: Path) -> None:
     write_texts(tmp_path)
-    run(command("data", "--vocab-size"), tmp_path)
-    assert "step 4/4" in run(command("extending", "--trainer"), tmp_path, f"{SMALL_RUN_FLAGS} --data.path=corpus")
+    run(command("frameworks", "--vocab-size"), tmp_path)
+    assert "step 4/4" in run(command("frameworks", "--trainer"), tmp_path, f"{SMALL_RUN_FLAGS} --data.path=corpus")
 
 
 @pytest.mark.parametrize("config", ["llama3_debug", "llama3_ft_debug", "llama3_diloco_debug"])

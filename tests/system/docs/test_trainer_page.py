@@ -1,4 +1,4 @@
-"""Runs the commands of docs/guides/trainer.md, data.md and extending.md with a small corpus and model."""
+"""Runs the commands of docs/guides/trainer.md with a small corpus and model."""
 
 import random
 from pathlib import Path

@@ -82,7 +82,7 @@ FILES = sorted(path for path in (ROOT / "examples" / "extending").glob("*.py") i
 
 
 def test_the_docs_name_every_example_file_and_quote_its_lines() -> None:
-    text = page_text("extending")
+    text = page_text("frameworks")
     assert not [path.name for path in FILES if f"{path.name}`" not in text]
     shown = re.findall(r"`(examples/\S+)`:\n\n```python\n(.*?)```\n", text, re.DOTALL)
     assert len(shown) == text.count("```python")
