@@ -3,6 +3,9 @@
 #     docker build -t outlast:0.5.0 -f deploy/Dockerfile .                                     # CPU
 #     docker build -t outlast:0.5.0-cuda -f deploy/Dockerfile --build-arg TORCH_INDEX_URL= .   # CUDA
 #
+# To include your script, put it into the clone and add `!train.py` to .dockerignore. The image then has it as
+# /outlast/train.py. Add the packages that it needs below. Give each build a new tag, because nodes reuse images.
+#
 # The patch version is pinned because the example corpus is the source of this Python's standard library.
 FROM python:3.12.16-slim
 

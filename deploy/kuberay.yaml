@@ -1,4 +1,5 @@
-# A Ray cluster that scales up for four replica groups, and replaces the pods that it loses. See docs/reference/clusters.md.
+# A Ray cluster that scales up for four replica groups, and replaces the pods that it loses.
+# See docs/reference/operations.md.
 #
 #     kubectl create configmap outlast-code --from-file=train.py
 #     kubectl apply -f deploy/kuberay.yaml

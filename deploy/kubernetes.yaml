@@ -1,16 +1,26 @@
-# Four pods with one GPU each that train one run together. See docs/reference/clusters.md.
+# Four pods with one GPU each that train one run together. See docs/reference/operations.md.
 #
 #     kubectl apply -f deploy/kubernetes.yaml
 #
-# Before applying: create a Secret named `outlast` with OUTLAST_TOKEN and the bucket's credentials, make the
-# CUDA image of deploy/Dockerfile available to the nodes, and set the bucket and the node type below.
-# For CPUs, use the other image and remove the GPU limit. For one host, set completions and parallelism to 1.
+# It needs Kubernetes 1.33 or newer. Before applying:
+#
+# 1. Create a Secret named `outlast` with OUTLAST_TOKEN and the bucket's credentials.
+# 2. Make the CUDA image of deploy/Dockerfile available to the nodes. For CPUs, use the other image and remove the
+#    GPU limit.
+# 3. Set the image, the bucket and the node type below.
+# 4. Replace the example and its arguments with your script's, and choose --data-parallel. Keep `command` a list,
+#    because a shell wouldn't forward signals.
+#
+# For one host, set completions and parallelism to 1. For a second run, change the resource names, the `instance`
+# labels and the store. The Job ends as Failed after `outlast stop`, and if outlast rejects a pod, even if the other
+# pods finish the run.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: outlast
 spec:
   # Admit only the job's own pods. NCCL and --nodes-per-group, if you add them, open unauthenticated ports.
+  # This policy has an effect only if your network plugin enforces it.
   podSelector:
     matchLabels: { app.kubernetes.io/name: outlast, app.kubernetes.io/instance: first }
   policyTypes: [Ingress]

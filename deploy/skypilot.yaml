@@ -1,8 +1,13 @@
-# One spot instance that joins a run. See docs/reference/clusters.md. From the root of the clone, once per instance:
+# One spot instance that joins a run. See docs/reference/operations.md. From the root of the clone, once per instance:
 #
 #     sky jobs launch deploy/skypilot.yaml --env STORE=s3://bucket/mine --secret OUTLAST_TOKEN
 #
 # The instances find each other through the store, and connect to each other's private addresses.
+#
+# First put your script into `run`, choose --data-parallel, and add your packages to `setup`, such as the `trl` extra.
+# For GPUs, change `instance_type` and add `--env TORCH_INDEX_URL=`. On another cloud, change `infra` and `PROVIDER`.
+# For a long run, raise `max_restarts_on_errors`. The job also counts as succeeded after `outlast stop`, so ask
+# `outlast status` whether the run has finished.
 name: outlast
 workdir: .
 resources:

@@ -5,6 +5,7 @@
 #
 # For one host, omit --array and --nodes-per-group. Keep --run-dir or a store, from which a requeued job resumes.
 # Separate jobs fail separately, whereas Slurm ends a job of several nodes when the node of its batch script is lost.
+# The tasks of a group may start at different times, and the earlier ones occupy their nodes until the last has started.
 #SBATCH --nodes=1
 #SBATCH --exclusive
 #SBATCH --time=24:00:00

@@ -1,4 +1,13 @@
-"""Collectives between replica groups, with timeouts, and aborted as soon as a peer is known to be gone."""
+"""Collectives between replica groups, with timeouts, and aborted as soon as a peer is known to be gone.
+
+The all-reduce of a step usually starts during its last backward pass. It starts only afterwards in these cases:
+
+- The step is retried, includes a recheck, splits a share, or measures the link.
+- A peer is healing.
+- The step has a second optimizer phase, or the script changes gradients inside the microbatch loop.
+- The script uses a `GradScaler` with exact accumulation.
+- The groups have several ranks, unless they shard the model with FSDP2 and exchange gradients over TCP.
+"""
 
 import math
 import time

@@ -1,4 +1,4 @@
-"""The Slurm batch script in docs/reference/clusters.md, when the scheduler signals only the shell."""
+"""The Slurm batch script in docs/reference/operations.md, when the scheduler signals only the shell."""
 
 import os
 import re
@@ -16,7 +16,7 @@ from runs import Shell, alive, end_all, eventually, reference, same_bits, settin
 from outlast.events import read_events
 from outlast.run_dir import checkpoint_files
 
-(SCRIPT,) = re.findall(r"```bash\n(#!/bin/bash\n.*?)```", page_text("clusters"), re.DOTALL)
+(SCRIPT,) = re.findall(r"```bash\n(#!/bin/bash\n.*?)```", page_text("operations"), re.DOTALL)
 STEPS = 20
 
 

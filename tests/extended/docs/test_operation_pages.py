@@ -104,12 +104,12 @@ def test_launch_resize_stop_and_resume(reader: Reader) -> None:
 
 def test_checkpoints_replay_and_plot(reader: Reader) -> None:
     run = reader.directory / "runs/mine"
-    reader.run("checkpoints", "--checkpoint.interval", "--groups=1", steps=510)
+    reader.run("operations", "--checkpoint.interval", "--groups=1", steps=510)
     assert checkpoint_files.checkpoint_steps(run) == [510, 500]
     reader.run("launch", "--allow-change", steps=520)
     reader.run("launch", "load_step", "--allow-change steps")
     assert checkpoint_files.newest_step(run) == 520 and (run / "rolled-back").exists()
-    assert "outlast launch" in reader.run("checkpoints", "branch")
+    assert "outlast launch" in reader.run("operations", "branch")
     assert "computed by" in reader.run("watching", "--step 236")
     assert "verified" in reader.run("watching", "--verify")
     reader.run("watching", "plot")
@@ -133,7 +133,7 @@ def test_audit_lists_the_injected_fault(reader: Reader) -> None:
 @pytest.mark.parametrize(
     ("page", "containing"),
     [
-        ("launcher", "--chaos"),
+        ("operations", "--chaos"),
         *in_full(
             ("launch", "--checkpoint.store"),
             ("gpus", "--training.deterministic"),
@@ -158,7 +158,7 @@ def test_hosts_find_each_other(reader: Reader, page: str, containing: str) -> No
     assert [host.end() for host in hosts] == [0, 0], [host.output() for host in hosts]
 
 
-@pytest.mark.parametrize(("page", "has_bucket"), [("clusters", False), *in_full(("semi-sync", True))])
+@pytest.mark.parametrize(("page", "has_bucket"), [("operations", False), *in_full(("semi-sync", True))])
 def test_two_sites_train_with_a_lighthouse(reader: Reader, page: str, has_bucket: bool) -> None:
     if has_bucket:
         reader.run(page, "openssl")

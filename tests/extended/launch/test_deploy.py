@@ -189,7 +189,7 @@ def test_task_installs_from_an_upload_without_symlinks(base: str, tmp_path: Path
     }
     for _ in range(2):  # SkyPilot repeats the setup when it reuses a machine
         subprocess.run(["bash", "-c", TASK["setup"]], cwd=workdir, env=env, check=True)
-    subprocess.run([tmp_path / "outlast-env/bin/outlast", "docs", "clusters"], check=True)
+    subprocess.run([tmp_path / "outlast-env/bin/outlast", "docs", "operations"], check=True)
     run_task(tmp_path, workdir, f"{bucket}/{tmp_path.name}")
     shutil.rmtree(tmp_path / "outlast-env")  # pytest would keep these gigabytes
 

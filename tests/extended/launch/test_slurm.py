@@ -1,4 +1,4 @@
-"""The job arrays of docs/reference/clusters.md on a real single-node Slurm cluster on loopback, with preempted jobs."""
+"""The job arrays of docs/reference/operations.md on a real one-node Slurm cluster on loopback, with preempted jobs."""
 
 import os
 import random

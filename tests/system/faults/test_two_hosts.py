@@ -30,7 +30,7 @@ def network() -> Iterator[Network]:
 
 
 def test_the_documentation_shows_the_lighthouse_command() -> None:
-    assert f"\n    {LIGHTHOUSE}\n" in page_text("clusters")
+    assert f"\n    {LIGHTHOUSE}\n" in page_text("operations")
 
 
 def test_a_group_heals_from_another_host(network: Network, tmp_path: Path) -> None:

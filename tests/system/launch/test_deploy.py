@@ -47,7 +47,7 @@ def copy_clone(target: Path) -> Path:
 
 # --- Slurm -----------------------------------------------------------------------------------------
 
-BATCH_SCRIPTS = {"deploy": (ROOT / "deploy/slurm.sh").read_text(), "manual": code_block("clusters", "#SBATCH")}
+BATCH_SCRIPTS = {"deploy": (ROOT / "deploy/slurm.sh").read_text(), "manual": code_block("operations", "#SBATCH")}
 LAUNCHER = """#!/bin/bash
 [[ -z $SIGNAL ]] && exit $CODE
 trap 'exit $CODE' TERM
@@ -180,7 +180,7 @@ def test_ray_job_is_not_retried_after_outlast_stop(tmp_path: Path) -> None:
 
 def test_unit_sets_the_batch_and_has_time_to_checkpoint() -> None:
     unit = configparser.ConfigParser()
-    unit.read_string(code_block("clusters", "[Service]"))
+    unit.read_string(code_block("operations", "[Service]"))
     service = unit["Service"]
     assert "--data-parallel" in service["ExecStart"].split()
     assert int(service["TimeoutStopSec"]) > Checkpoint().stop_grace_s + 10

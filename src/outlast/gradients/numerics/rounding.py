@@ -8,6 +8,15 @@ normally bitwise identical. If they aren't, there are two explanations, which ca
 
 This module tells them apart by the size of the difference, relative to the machine epsilon of the forward pass. A
 gradient is too large to keep or to send for that purpose, so `microbatch_summary` reduces it to a `Summary`.
+
+These relative differences count as rounding:
+
+    lowest precision    loss      gradient    gradient's norm
+    float32             0.001%    0.05%       0.006%
+    TF32 or float16     0.024%    4.7%        0.6%
+    bfloat16            0.2%      13%         1.7%
+
+The precision is read from the weights and the autograd graph, so a lower one inside a custom kernel is missed.
 """
 
 import math

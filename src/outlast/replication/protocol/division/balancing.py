@@ -2,6 +2,13 @@
 
 A microbatch that moves to another group is read twice, and may become a piece of its share. So the search starts from
 the usual assignment, whose batches the groups have prefetched, and changes it only as far as the step gets shorter.
+
+A batch's size is the number of elements in its tensors. The groups disregard the sizes in these cases:
+
+- A group is healing, or an attempt at the step has failed.
+- A group has several ranks, or its part of the step exceeds `MAX_MICROBATCHES` or `MAX_ELEMENTS`.
+- The data has fixed shards, or the run has `check=False`.
+- A transformers callback overrides `on_substep_end`, or a TRL trainer buffers generated completions.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
