@@ -240,6 +240,7 @@ def run(
         loop.state.notices += notices + loop.gradients.notices()
         loop.tracker.program.untracked = check_names("untracked", untracked)
         loop.tracker.program.skip_variables(variables)
+        # The values in the caller's package are the user's state, even if it is installed like a library.
         calling_package = sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]
         if calling_package != "outlast":
             loop.tracker.program.scope.package = calling_package

@@ -1,4 +1,9 @@
-"""The interface through which every front end reads a loader's batches, whether it is indexed or streamed."""
+"""The interface through which every front end reads a loader's batches, whether it is indexed or streamed.
+
+An *indexed* source can load any batch by its number, so it has no state. A *streamed* source can only be read in order.
+It holds a position, and an older snapshot of the stream. A new process restores the snapshot and replays the batches
+from there to the position, which also verifies the snapshot.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Protocol

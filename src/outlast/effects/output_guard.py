@@ -1,4 +1,7 @@
-"""Interrupts a batch that is computed ahead before it does what can't be undone, such as writing a file."""
+"""Interrupts a batch that is computed ahead before it does what can't be undone, such as writing a file.
+
+It wraps the functions that write, because an audit hook can't be removed, and would slow every step.
+"""
 
 import builtins
 import inspect

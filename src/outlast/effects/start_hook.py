@@ -1,4 +1,7 @@
-"""Undoes the hook that starts a framework's training, when a process has to call it one more time."""
+"""Undoes the hook that starts a framework's training, when a process has to call it one more time.
+
+PyTorch's hooks are found by wrapping the constructor of `RemovableHandle`, so that none stays registered twice.
+"""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

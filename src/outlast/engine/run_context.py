@@ -1,4 +1,9 @@
-"""The part of the engine that is visible to code which only needs to know about the run."""
+"""The part of the engine that is visible to code which only needs to know about the run.
+
+Code that drives training, or that saves or loads the state, gets the engine itself. So do the functions that construct
+such classes, and `QuorumClient`, which reports to several of the engine's parts. Give any other class only the objects
+that it uses, and a `RunContext` if it needs the current step or settings.
+"""
 
 from pathlib import Path
 from typing import Protocol

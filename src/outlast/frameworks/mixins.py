@@ -2,6 +2,8 @@
 
 A mixin annotates the attributes that it keeps on an object. `remove_mixin` deletes those. A copy or a pickle of the
 object has neither them nor the mixin, so it can be loaded without outlast.
+
+Mixins are needed because a framework's hooks can't replace its loop over the microbatches.
 """
 
 import inspect

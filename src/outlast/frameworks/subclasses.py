@@ -1,4 +1,7 @@
-"""Tells the attributes that a user's subclass of a trainer adds from those that the library manages."""
+"""Tells the attributes that a user's subclass of a trainer adds from those that the library manages.
+
+The library's attributes are found in its bytecode, because a fixed list would go out of date.
+"""
 
 import dis
 import inspect

@@ -126,7 +126,10 @@ class GradientHooks:
         return self.installed(hook)
 
     def watching_reads(self, on_read: Callable[[], None]) -> AbstractContextManager[Any]:
-        """Return a context manager that calls `on_read` whenever Python code reads a `p.grad` that was freed."""
+        """Return a context manager that calls `on_read` whenever Python code reads a `p.grad` that was freed.
+
+        It replaces `grad` with a property, because such code would otherwise silently read None.
+        """
         descriptor: Any = Tensor.grad
 
         def read(p: Tensor) -> Tensor | None:

@@ -1,4 +1,7 @@
-"""The private names of Lightning that the integration depends on, and access to the modules that define them."""
+"""The private names of Lightning that the integration depends on, and access to the modules that define them.
+
+`PRIVATE_NAMES` has those that the integration overrides. It also reads some private names that aren't listed.
+"""
 
 from collections.abc import Mapping
 from importlib import import_module

@@ -1,4 +1,7 @@
-"""Tells the run when Lightning validates, and with what results. Uses private names of Lightning."""
+"""Tells the run when Lightning validates, and with what results. Uses private names of Lightning.
+
+It wraps the validation loop, because a callback sees the results only mixed with the training metrics.
+"""
 
 import math
 from collections.abc import Callable

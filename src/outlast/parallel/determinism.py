@@ -1,4 +1,8 @@
-"""Detects operations that have no deterministic GPU kernel."""
+"""Detects operations that have no deterministic GPU kernel.
+
+An error would end the user's loop, so torch only warns of them, unless the user requires determinism. That warning is
+the only sign that the run isn't reproducible, which is why `warnings.showwarning` is wrapped.
+"""
 
 import os
 import re

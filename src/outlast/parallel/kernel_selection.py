@@ -87,7 +87,10 @@ def _native_bincount(torchmetrics: Any) -> Iterator[None]:
 
 
 def _fix_triton_configs(stack: ExitStack) -> None:
-    """Make Triton's autotuner choose a kernel's first config that fits the GPU, until `stack` closes."""
+    """Make Triton's autotuner choose a kernel's first config that fits the GPU, until `stack` closes.
+
+    A choice by timing may differ between processes, and so would the results.
+    """
 
     def launch_once(launch: Callable[[], None], **_: Any) -> list[float]:
         launch()  # the autotuner skips a config that raises an error for lack of resources
@@ -102,7 +105,11 @@ def _fix_triton_configs(stack: ExitStack) -> None:
 
 
 def _keep_attention_deterministic(stack: ExitStack) -> None:
-    """Make `scaled_dot_product_attention` use the kernels that it would without `warn_only`, until `stack` closes."""
+    """Make `scaled_dot_product_attention` use the kernels that it would without `warn_only`, until `stack` closes.
+
+    With `warn_only`, attention chooses nondeterministic kernels even where deterministic ones exist. So this turns off
+    cuDNN's attention, and makes the flag strict during attention's backward pass.
+    """
     stack.callback(torch.backends.cuda.enable_cudnn_sdp, torch.backends.cuda.cudnn_sdp_enabled())
     torch.backends.cuda.enable_cudnn_sdp(False)
     library = torch.library.Library("aten", "IMPL")

@@ -62,7 +62,10 @@ def forking_rng_in_shape_inference(stage_class: type) -> AbstractContextManager[
 
 
 def configure_torchrun(shutdown_timeout_s: int) -> list[str]:
-    """Make torchrun keep this process's signal handlers and wait this long for stopping ranks. Return its options."""
+    """Make torchrun keep this process's signal handlers and wait this long for stopping ranks. Return its options.
+
+    Older releases of torch lack the two options, so their `PContext` is patched instead.
+    """
     from torch.distributed.elastic.multiprocessing.api import PContext
     from torch.distributed.run import parse_args
 

@@ -1,6 +1,9 @@
 """The exchange in which each group tells the others about the batches that it has read for a step.
 
 It follows the script's code at the top of the step, which may change the data, so a summary is never out of date.
+
+A batch's *summary* is its size, and its number of targets if each loss is divided by those of the whole step. If the
+exchange fails, so does the attempt.
 """
 
 import time

@@ -1,4 +1,8 @@
-"""Small results that the leader computes in a step's update, and that every process needs before it can go on."""
+"""Small results that the leader computes in a step's update, and that every process needs before it can go on.
+
+The other processes fetch them from the leader's rank 0. They stop waiting when the leader leaves, commits the step, or
+asks for a quorum. A process that then lacks a monitored metric restarts.
+"""
 
 import json
 import threading

@@ -1,4 +1,8 @@
-"""Reads the attributes of layers and other objects from the checkpoints of earlier releases."""
+"""Reads the attributes of layers and other objects from the checkpoints of earlier releases.
+
+Those releases stored the attributes in stateful objects of their own. These objects keep their positions in a
+checkpoint, because an object's key contains its position, and the keys are part of the digest.
+"""
 
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence

@@ -1,6 +1,8 @@
 """Python values as JSON text and a list of tensors, without pickle.
 
 Small tensors are part of the text, so that a list of thousands of losses is one string to the checkpoint manager.
+
+Existing checkpoints contain this format, so it can't change.
 """
 
 import base64

@@ -1,4 +1,7 @@
-"""One call of torchtitan's `Trainer.train`, whose loop takes its steps from `outlast.run`."""
+"""One call of torchtitan's `Trainer.train`, whose loop takes its steps from `outlast.run`.
+
+torchtitan has no callbacks, so the trainer's methods for the step and for the forward and backward passes are wrapped.
+"""
 
 import functools
 import inspect

@@ -74,6 +74,9 @@ def shadowing_warnings(cls: type) -> list[str]:
 
 
 def mentions_super(member: Any) -> bool:
-    """Return whether a method or property refers to `super`, which suggests that it extends the inherited one."""
+    """Return whether a method or property refers to `super`, which suggests that it extends the inherited one.
+
+    This reads the member's code, because the warning must appear before the method would run.
+    """
     code = getattr(inspect.unwrap(getattr(member, "fget", member)), "__code__", None)
     return code is not None and "super" in code.co_names

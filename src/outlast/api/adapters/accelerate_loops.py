@@ -151,7 +151,10 @@ def adapting(loop: CustomLoop, keeps_division: bool) -> Iterator[int]:
 
 @contextmanager
 def _warning_of_calls(loop: CustomLoop, module: Any, has_accelerator: bool) -> Iterator[None]:
-    """Context manager that warns of an Accelerator's calls that don't do what they do without outlast."""
+    """Context manager that warns of an Accelerator's calls that don't do what they do without outlast.
+
+    It patches the class, because the script may not pass its instance to `outlast.run`.
+    """
 
     def before_log(accelerator: Any) -> None:
         if accelerator.trackers:

@@ -58,7 +58,10 @@ def rejecting_cuda_graphs(reject: Callable[[str], None]) -> AbstractContextManag
 
 
 def rejecting_compiled_autograd(reject: Callable[[str], None]) -> AbstractContextManager[None]:
-    """Return a context manager that calls `reject` once if compiled autograd captures a backward pass."""
+    """Return a context manager that calls `reject` once if compiled autograd captures a backward pass.
+
+    It wraps the compiler's constructor, because torch's setting doesn't show whether a pass is really captured.
+    """
     return patched_when_imported("torch._dynamo", lambda _: _rejecting_capture(reject))  # slow to import
 
 

@@ -2,6 +2,9 @@
 
 The script makes the update itself. This module prepares `p.grad` and the step's attributes for that, and afterwards
 keeps the gradients that the script hasn't applied.
+
+The gradients can't be assigned when the step begins, not even in a replayed step, because the loop's body may call
+`zero_grad()` at its top.
 """
 
 import math

@@ -1,4 +1,8 @@
-"""What a launcher has set up in this process, and how far the process's run has come. Imports no torch."""
+"""What a launcher has set up in this process, and how far the process's run has come. Imports no torch.
+
+No object can be passed through a user's script. So a rank keeps its `RankPlan` in the global `launch_context`, where
+`outlast.run` finds it. An integration reads it when training begins, and passes a `TrainingContext` to its session.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -1,4 +1,7 @@
-"""Conversion of a dataset's state to bytes and back, without pickle."""
+"""Conversion of a dataset's state to bytes and back, without pickle.
+
+Existing checkpoints contain this format, so it can't change.
+"""
 
 import base64
 import json

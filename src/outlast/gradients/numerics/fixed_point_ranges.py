@@ -3,6 +3,10 @@
 A range is given by an exponent, the *limit*: elements up to `2**limit` are stored in multiples of `2**(limit -
 precision)`. A *peak* is the exponent of the largest element in any microbatch of a step. Peaks don't depend on the
 range or on the group that computed them, so all groups derive the same ranges.
+
+The rounding error for each element and microbatch, relative to `2**peak`, is at most `2**-25` for a float32 gradient,
+and typically `2**-48` with 16 microbatches. For float64 it is at most `2**(17 - precision)`. If all parameters have one
+limit, the largest of their peaks counts. The weighting and the final division each add one floating-point rounding.
 """
 
 import functools

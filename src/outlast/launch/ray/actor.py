@@ -51,6 +51,8 @@ Message = dict[str, Any]
 class ActorSpec:
     """What the actors of a launch have in common. It holds secrets, so it must not be part of a runtime environment.
 
+    Ray displays runtime environments, so the actors get this as the argument of a call.
+
     Attributes:
         fork_server: A fork server that hasn't been started.
         env: The launcher's variables for its ranks.
@@ -81,6 +83,8 @@ class GroupActor:
         {"is": "draining"}                  Ray is about to remove this node
         {"is": "output", "rank", "data"}    a rank's output. The fork server's counts as rank 0's
         {"is": "events", "name", "data"}    new lines of an event file in the temporary run directory
+
+    It is an actor and not a task, because a running actor can be told to send a signal to its ranks.
     """
 
     def start(self, spec: ActorSpec, plan: RankPlan) -> list[Message]:

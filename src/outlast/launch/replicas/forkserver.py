@@ -18,6 +18,9 @@ Messages to the launcher:
     {"is": "exited", "group", "rank", "life", "code", "why"}    a negative code is a signal number
 
 Ranks die with the fork server, and the fork server dies with the launcher.
+
+The server starts before the hosts have found each other, when the job's token isn't known yet. So the launcher sends
+the token with each request.
 """
 
 import contextlib

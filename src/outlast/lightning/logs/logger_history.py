@@ -84,6 +84,9 @@ def _is_lightnings(kind: type) -> bool:
 
 @cache
 def _inherited_attributes(kind: type) -> set[str]:
-    """Return the names that the constructors of Lightning's loggers use, among the bases of a class."""
+    """Return the names that the constructors of Lightning's loggers use, among the bases of a class.
+
+    Only what a subclass adds can be the user's history.
+    """
     constructors = (vars(base).get("__init__") for base in kind.__mro__ if _is_lightnings(base))
     return {name for constructor in constructors if constructor for name in constructor.__code__.co_names}

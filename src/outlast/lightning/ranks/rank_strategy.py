@@ -3,6 +3,13 @@
 With `--data-parallel N`, every process runs Lightning's loop as rank 0 of DDP's N ranks. The other ranks have no
 process of their own: their batches are microbatches, which any process may compute. `rank_setup` chooses and prepares
 this loop, the package `step` computes its steps, and `rank_hooks` calls the batch hooks for the other ranks.
+
+The loop covers only rank 0's batches, because a Lightning program counts batches, in its schedules and in every batch
+hook. From the other ranks it takes what DDP would combine: gradients, updates of metrics, and values with `sync_dist`.
+Those ranks have no state of their own, so a checkpoint has one module.
+
+The loop is chosen before `fit` calls a hook, and the fingerprint records it. Whatever shows only later, such as an
+edited batch or a collective, must therefore be handled within this loop.
 """
 
 from abc import ABC

@@ -172,6 +172,9 @@ class BatchEffects:
     def begin_replay(self, effects: Sequence[Effect], checks_results: bool = True) -> Callable[[], None]:
         """Repeat a record's calls of metrics, and return a function that applies its other effects.
 
+        The batch has used the results of those calls. A metric whose result depends on its history, such as
+        `MinMaxMetric`, may now return another, so these calls come first.
+
         Raises:
             Obstacle: A call has returned something else than it did out of turn. Nothing has changed then. The message
                 names what the result depends on.

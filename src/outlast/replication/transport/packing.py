@@ -3,6 +3,9 @@
 Under mixed precision, half of a float32 gradient's bytes are zeros, and its exponents vary little. Zstandard finds that
 once the bytes are sorted into *planes* by their position within a number. Eight planes serve every dtype, so a message
 needs no description.
+
+Heals aren't packed. Weights and optimizer states in float32 shrink by only a sixth, and the donor needs its CPU time
+for training.
 """
 
 import threading

@@ -1,4 +1,8 @@
-"""Interim checkpoints, which come between those by step: by time, with a trainer's own, and before evaluations."""
+"""Interim checkpoints, which come between those by step: by time, with a trainer's own, and before evaluations.
+
+Only the leader watches the clock. When the other groups see a state hash in its quorum request, all groups send theirs
+after the next step.
+"""
 
 import math
 import time

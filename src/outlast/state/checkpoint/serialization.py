@@ -2,6 +2,8 @@
 
 Decoding never imports or calls anything that the JSON names. It creates enum members, named tuples and dataclasses only
 of classes that the process has already defined.
+
+Existing checkpoints contain this format, so it can't change.
 """
 
 import argparse

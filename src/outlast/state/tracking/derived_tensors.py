@@ -1,6 +1,8 @@
 """The tensors that a script computes from the training state between `with outlast.run(...)` and its loop.
 
 A restarted process runs that code on a checkpoint's weights, so it can't compute them again.
+
+A `TorchFunctionMode` follows that code, because nothing else shows which tensors come from the restored weights.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

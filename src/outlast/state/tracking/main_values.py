@@ -4,6 +4,15 @@ A program has one main process for its whole life, but the leader that plays it 
 adds a `Report` to its quorum request. It names what the group has changed, and the leader's also has the records of the
 main process's values. Followers keep those records beside their own values, export them in place of their own, and
 assign them when they become the leader. Every report has all the values, so no group depends on an earlier one.
+
+A full examination is too slow for every step, so `ChangeProbe` finds the changes. It runs once the program has tested
+for the main process, if the group has peers or already knows of such values. `ownership.find_owner` decides from the
+reported names which values are the main process's. If the groups' changes can't be compared, as after a heal, the
+followers compare the records with their own.
+
+A follower doesn't apply the records, so that it behaves as another rank of DDP. When it becomes the leader, it skips a
+value that it has changed since, so an outdated record never reverts one. If the previous quorum had no request with
+these values, the followers pass on their copies.
 """
 
 import base64

@@ -40,7 +40,10 @@ class SideEffects:
         return self._reads > 0
 
     def watch_loop(self) -> None:
-        """Warn if the script has just wrapped one of the run's iterators in `enumerate` or `zip`."""
+        """Warn if the script has just wrapped one of the run's iterators in `enumerate` or `zip`.
+
+        Such a wrapper starts over after a restart.
+        """
         recent = () if self._tracker.num_commits else (*gc.get_objects(0), *gc.get_objects(1))
         for wrapper in (o for o in recent if type(o) in (enumerate, zip)):
             parts = [p for held in gc.get_referents(wrapper) for p in (held if type(held) is tuple else [held])]

@@ -1,4 +1,17 @@
-"""The tracker: whatever training changes is saved and restored, or named."""
+"""The tracker: whatever training changes is saved and restored, or named.
+
+It finds the values outside any `state_dict()` by comparing the program's objects with a snapshot. That is too slow for
+every step, so it happens only at some commits (see `StateTracker.commit`), for each heal, and between epochs. The
+values are part of neither the digest nor the lineage, because some of them, such as timers and logs, differ between
+groups.
+
+The values of the last commit may be needed in the middle of the next step. A joiner may ask for them after the script's
+`global_step += 1` has run, and a stop may abandon the step at that point. So `StateTracker.open_step` copies the
+script's variables, the random number generators, and the small objects that were seen to change.
+
+A change that this copy misses is still caught. After a heal, the joiner recomputes one of a peer's microbatches. After
+a resume, the first loss is compared with the one that was recorded.
+"""
 
 import dataclasses
 import io

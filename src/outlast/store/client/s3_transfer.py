@@ -61,6 +61,7 @@ def _delay_if_throttled(response: Any, attempts: int, **_: Any) -> float | None:
 
 
 def _extend_timeout(context: dict[str, Any], **_: Any) -> None:
+    """Raise the timeout of one request, so that all others keep their short one. botocore ignores it before 1.43.72."""
     context["read_timeout"] = max(COMPLETION_S, context["client_config"].read_timeout or 0)
 
 

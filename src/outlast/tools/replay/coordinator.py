@@ -1,4 +1,8 @@
-"""The coordinator of a replay: it computes every microbatch, never leads, and ends the process after a given step."""
+"""The coordinator of a replay: it computes every microbatch, never leads, and ends the process after a given step.
+
+It takes the place of the run's own coordinator, so no front end needs to know about replays. It accepts another
+platform or a changed source file, because equal results prove that the difference doesn't matter.
+"""
 
 import json
 import os

@@ -1,6 +1,8 @@
 """Runs a replayed program in a copy-on-write view of the file system, so that it reads its files but changes none.
 
 Python's audit hooks report the writes. Those of native code are not seen, and are left for `sandbox` to deny.
+
+An overlay mount would see all writes, but it needs user namespaces, which clusters often forbid.
 """
 
 import builtins

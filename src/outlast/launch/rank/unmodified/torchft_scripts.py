@@ -1,4 +1,7 @@
-"""Points a script that still uses torchft's `Manager` to the migration guide."""
+"""Points a script that still uses torchft's `Manager` to the migration guide.
+
+The constructor is replaced with an error, because such a script would wait for another lighthouse.
+"""
 
 from types import ModuleType
 from typing import Any, NoReturn

@@ -80,6 +80,9 @@ def pace_after_idle_step(reported: int, step_duration: float, term_size: int = 1
     """Lower the reported time per microbatch of a group that got no work in a step, so that it gets some again.
 
     It stays a tenth above the `fastest` group's, or else equally fast groups would take turns as the spare.
+
+    An idle straggler can't report that it has become faster. The rate at which its time falls is chosen so that trying
+    it again costs the other groups about 5% of their time.
     """
     return min(reported, max(1, round(reported - step_duration / 20 / term_size), round(1.1 * fastest)))
 
