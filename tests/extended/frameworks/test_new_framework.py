@@ -1,4 +1,4 @@
-"""The integration in docs/internals/frameworks.md makes a toy framework resume and heal with identical weights."""
+"""The integration in docs/internals/new-framework.md makes a toy framework resume and heal with identical weights."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""The integration in docs/internals/frameworks.md makes a toy framework resume and heal with identical weights."""
+"""The integration in docs/internals/new-framework.md makes a toy framework resume and heal with identical weights."""
 
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,7 @@ import signal
 
 import torch
 
-{code_block("frameworks", "def fit(self)")}
+{code_block("new-framework", "def fit(self)")}
 
 class Decay:
     """A callback whose state no state_dict() holds."""
@@ -54,7 +54,7 @@ class Trainer:
             (self.loss(self.batch(number)) / self.accumulation).backward()
 
 
-{code_block("frameworks", "def fit_and_survive")}
+{code_block("new-framework", "def fit_and_survive")}
 '''
 
 

@@ -15,7 +15,7 @@ from outlast.replication.protocol.member_info import PROTOCOL_VERSION
 from outlast.utils.processes.signals import STOP_SIGNALS
 
 
-@pytest.mark.parametrize("name", ["architecture", "protocol", "gradients", "design", "patches", "benchmarks"])
+@pytest.mark.parametrize("name", ["architecture", "protocol", "gradients", "trust-model", "patches", "benchmarks"])
 def test_pages_name_existing_files(name: str) -> None:
     paths = re.findall(r"`(?!RUN/|STORE/)([\w/]+(?:\.py|/))[` ]", page_text(name))
     files = [file for top in ("src/outlast", "bench", "tests", "examples") for file in (ROOT / top).rglob("*.py")]

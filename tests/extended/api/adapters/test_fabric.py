@@ -1,4 +1,4 @@
-"""The Fabric loop in docs/internals/frameworks.md trains like plain Fabric, and survives a kill."""
+"""The Fabric loop in docs/internals/new-framework.md trains like plain Fabric, and survives a kill."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""The Fabric loop in docs/internals/frameworks.md trains like plain Fabric."""
+"""The Fabric loop in docs/internals/new-framework.md trains like plain Fabric."""
 
 from pathlib import Path
 
@@ -25,7 +25,7 @@ for _ in range(3):
         optimizer.step()
         optimizer.zero_grad()
 """
-RECIPE = code_block("frameworks", "L.Fabric(")
+RECIPE = code_block("new-framework", "L.Fabric(")
 
 
 def assert_trained_as_plainly(directory: Path) -> None:
