@@ -1,4 +1,4 @@
-"""The interface through which a framework's trainer uses a run. docs/internals/new-framework.md has a complete example."""
+"""The interface through which a framework's trainer uses a run. docs/internals/new-framework.md has an example."""
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
