@@ -103,7 +103,10 @@ class Workload:
     has_independent_microbatches = True
     """Whether microbatches are required to depend only on their number and the weights, so that any may run first."""
     warms_up_when_idle = False
-    """Whether a group without work may compute a step's first microbatch as a trial."""
+    """Whether a group without work may compute a step's first microbatch as a trial.
+
+    It has then started its loader's workers and passed its checks by the time that it gets a piece of a share.
+    """
     batches: StepBatches | None = None
     """The batches of the current synchronous step, if the front end has declared them."""
 
