@@ -10,11 +10,18 @@ Each job is an ordinary script whose device and disk sleep. It trains for 60 ste
     lightning   a classifier in Lightning
     uneven      like `tokens`, but with lognormal sequence lengths, free reads, no evaluation, and one epoch of 40 steps
 
+Worker processes load the data. The first three jobs evaluate and save a checkpoint after each epoch. In them, a
+training batch takes 0.15 s, an evaluation batch 0.05 s, and reading a sample 0.02 s. In `uneven`, a batch of the mean
+length takes 0.3 s. The gradient is tiny unless you pass --gradient-mb, with which this host's cores limit the result.
+
 A round runs each job in these variants, which all have the same global batch:
 
     ddp             torchrun with four ranks
     data-parallel   outlast launch --data-parallel 4
     one-share       outlast launch --data-parallel 1 --groups 4, with four times the accumulation steps
+
+outlast doesn't divide a job's first step in Lightning, where every group computes all of it, or in `one-share`, where
+one group computes it alone. That weighs more in these short jobs than in a real one.
 
 Prints each run's values to stderr, and then a JSON line for each job and variant, with the medians of the rounds:
 

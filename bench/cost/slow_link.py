@@ -8,6 +8,13 @@
     python -m bench slow_link --mbit 1000 --layer-size 16777216 --microbatches 6 --compute-s 6 --slowdown 2 \\
         --variants data-parallel whole-shares        # a gradient of 1 GB and a straggler, in about 5 minutes
 
+The manual's table is from these options, each with `--compute-s 1 --microbatches 4`:
+
+    --mbit 250 --variants ddp ddp-bf16 data-parallel --codec none bf16 int8
+    --mbit 250 --variants ddp exact
+    --mbit 250 --variants ddp data-parallel --dtype float32
+    --mbit 1000 --variants ddp data-parallel
+
 Two groups train in network namespaces of their own, which needs root privileges and iproute2. The model's layers sleep
 instead of computing, a third of the time in the forward pass and the rest in the backward pass, so the result doesn't
 depend on this host's compute speed. Each microbatch has its own normally distributed gradient. The variants are:

@@ -17,8 +17,17 @@ A removed host gets SIGKILL. Each process is forked from this one, so no system 
 All systems write a checkpoint every --checkpoint-every steps, and resume from it if they lose all hosts.
 
 Each change of the pool runs in real time, until all live hosts train and the rate is steady. The time until the next
-change is then counted at that measured rate, instead of being run; see steady_rate.py. Prints each rate to stderr,
-writes a plot, and prints one JSON line with the settings, and with these values for each system:
+change is then counted at that measured rate, instead of being run; see steady_rate.py. A rate is the mean of at least
+five consecutive steps, including slow ones, which cover at least 1% of the time for which it counts.
+
+The conditions are the best case for a restart: a checkpoint is tiny, and a new process needs no rendezvous. With a real
+model, each change of the pool stops all hosts while they load it. Other conditions favor outlast. The gradient is tiny,
+so any host can take any microbatch. Its lighthouse notices a SIGKILL at once, whereas a host that vanishes silently
+would cost the heartbeat timeout. torchft gets outlast's heartbeat and all-reduce timeouts, which are shorter than its
+defaults.
+
+Prints each rate to stderr, writes a plot, and prints one JSON line with the settings, and with these values for each
+system:
 
     samples        committed samples, without those that a return to a checkpoint discarded
     capacity       samples that the live hosts could have computed, without any communication or waiting

@@ -9,6 +9,9 @@ groups. The synchronous runs have one, because their weights don't depend on the
 samples and the initial adapters. All methods use the learning rate that was chosen for unrounded gradients, in shorter
 runs with another seed. `finetune_traffic.py` measures the bytes.
 
+The model keeps only the text's 2,048 most frequent tokens, which leaves 744,000 parameters, and LoRA of rank 16 trains
+78,000. The optimizer is AdamW, and a group's batch has four sequences of 32 tokens.
+
 Each finished run is appended to results.jsonl in --folder, and is not repeated. Prints a table of the losses, and of
 their change against the unrounded run of the same seed. Brackets give the range over the seeds.
 """

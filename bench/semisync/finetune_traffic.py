@@ -5,6 +5,9 @@
 Four groups train for a few steps under bfloat16 autocast, each in a network namespace with a rate-limited link to a
 router. They have a token, so their connections are encrypted. The first half of a run isn't measured. Prints one JSON
 line per run, with the bytes that a group sends per trained parameter and step, as its network interface counts them.
+
+A group has one microbatch per step, and DiLoCo and LocalSGD use no codec. The bytes are counted after lossless packing,
+and include the protocol's messages, which weigh more beside LoRA's small gradient.
 """
 
 import argparse

@@ -4,7 +4,7 @@
     python -m bench internet --variants int4 --step-s 4         # DiLoCo without overlap, in longer rounds
 
 The sites are network namespaces that accept no connections (see `emulated_wan.py`). The links add no latency, and no
-checkpoint falls into the measured rounds.
+checkpoint falls into the measured rounds. A remote store would add about eight sequential requests to each round.
 
 Sites that share a few cores would slow each other's inner steps, which would inflate the share. So a step computes one
 short sequence and then sleeps until --step-s have passed, as if it ran on an accelerator. The result depends only on

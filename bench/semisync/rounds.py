@@ -9,6 +9,10 @@ JSON line for each method and system, with the largest of the groups' values:
     tensors    the most bytes per parameter in tensors at once, as a GPU would count them; see memory_counter.c
     resident   the peak resident bytes per parameter, above those before the model was built
     cpu_s      the mean CPU seconds of all threads per round, without forward, backward and the inner optimizer
+
+torchft's LocalSGD averages the weights directly. outlast also keeps the outer weights, so that a group can discard a
+round and heal its peers. It subtracts them, checks the update for outliers, and hashes the mean. With more than two
+groups or unequal token counts, it computes the mean in float64, which takes longer.
 """
 
 import argparse

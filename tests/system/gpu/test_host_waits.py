@@ -1,4 +1,4 @@
-"""The host waits for the GPU as often as docs/reference/benchmarks.md and docs/guides/gpus.md say."""
+"""How often the host waits for the GPU: once per microbatch, and a fixed number of times per step and per chunk."""
 
 import json
 from pathlib import Path
