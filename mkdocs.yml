@@ -28,18 +28,11 @@ nav:
       - reference/api.md
       - reference/cli.md
       - reference/config.md
-      - reference/loops.md
-      - reference/integrations.md
+      - reference/scripts.md
+      - reference/frameworks.md
       - reference/ddp.md
-      - reference/state.md
-      - reference/data.md
-      - reference/extending.md
-      - reference/launcher.md
-      - reference/checkpoints.md
-      - reference/faults.md
-      - reference/clusters.md
+      - reference/operations.md
       - reference/rounds.md
-      - reference/costs.md
       - reference/benchmarks.md
       - reference/events.md
       - reference/limits.md
@@ -50,10 +43,10 @@ nav:
       - internals/protocol.md
       - internals/gradients.md
       - internals/effects.md
-      - internals/design.md
+      - internals/trust-model.md
       - internals/patches.md
       - internals/libraries.md
-      - internals/frameworks.md
+      - internals/new-framework.md
 
 validation:
   omitted_files: warn

@@ -1,1 +1,1 @@
-"""Short, complete examples of extending the built-in trainer; see `outlast docs extending`."""
+"""Short, complete examples of extending the built-in trainer; see `outlast docs frameworks`."""

@@ -22,7 +22,7 @@ from outlast.utils.messages.plain_text import single_line
 
 MAX_SHOWN = 20
 """The maximum number of findings that are listed. The reported count includes all of them."""
-DESCRIPTION = "Verify a run's guarantees from its event log. `outlast docs faults` explains the metrics."
+DESCRIPTION = "Verify a run's guarantees from its event log. `outlast docs operations` explains the metrics."
 _NOT_REPRODUCIBLE = "Groups that commit a step together stay equal, but a step that is redone may give other weights"
 
 

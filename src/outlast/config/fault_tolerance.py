@@ -82,7 +82,7 @@ class FaultToleranceSettings:
     """
     divide_evaluation: bool = True
     """Divide the batches of a transformers, TRL or Lightning evaluation among the groups. Turn it off if a batch has
-    an effect that outlast can't observe, such as a file that native code writes. See `outlast docs integrations`.
+    an effect that outlast can't observe, such as a file that native code writes. See `outlast docs frameworks`.
     """
 
     recheck: float | None = None
@@ -97,7 +97,7 @@ class FaultToleranceSettings:
     """
     codec: Literal["", "fp32", "bf16", "int8", "int4", "e3m0"] = trajectory("")
     """Number format in which groups send their gradients or updates, for a slow link. Synchronous training rounds its
-    gradients with "bf16" or "int8", which need float accumulation; see `outlast docs costs`. In semi-synchronous
+    gradients with "bf16" or "int8", which need float accumulation; see `outlast docs operations`. In semi-synchronous
     training, empty means fp32, or int8 with `should_quantize`. SparseLoCo uses it only for vectors, and defaults to
     int8.
     """

@@ -68,7 +68,7 @@ class Reproducibility:
                 message = (
                     f"warning: this program isn't reproducible: {reason}{kernels}. It trains and resumes, but a "
                     "restart may change the result, and rechecks are off; "
-                    f"see `outlast docs faults`{self.gpu_difference}"
+                    f"see 'Faults and reproducibility' in `outlast docs operations`{self.gpu_difference}"
                 )
                 self._log(StartupNotice("not_reproducible", message))
 
@@ -84,6 +84,7 @@ class Reproducibility:
             ft = self._config().fault_tolerance
             if not (ft.semi_sync_method or ft.mixed_hardware):
                 message = (
-                    f"notice: kernels may round differently: {subjects} differ in {found}; see `outlast docs faults`"
+                    f"notice: kernels may round differently: {subjects} differ in {found}; "
+                    "see 'Reproducibility on GPUs' in `outlast docs operations`"
                 )
                 self._log(StartupNotice("other_kernels", message))

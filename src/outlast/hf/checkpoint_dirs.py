@@ -132,7 +132,7 @@ class CheckpointDirs:
                 trainer_checkpoints.note_lost(best / TRAINER_STATE_NAME, self._training, is_best=True)
                 logger.warning(
                     f"warning: {best} is the run's best checkpoint, but on this host it is missing, incomplete or "
-                    "another run's, so best_model_checkpoint is None; see `outlast docs checkpoints`"
+                    "another run's, so best_model_checkpoint is None; see 'Outputs' in `outlast docs operations`"
                 )
 
     @property

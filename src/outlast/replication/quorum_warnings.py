@@ -73,7 +73,7 @@ def missing_groups_notice(groups: int, microbatches: int, all_groups: int, usual
     return (
         f"notice: {groups} of {all_groups} groups are training at {usual / microbatches:.0%} of the usual speed, "
         f"because this run {cause}, and a process computes {microbatches} microbatches instead of {usual}: {remedy}see "
-        "`outlast docs costs`"
+        "'Any number of hosts' in `outlast docs operations`"
     )
 
 

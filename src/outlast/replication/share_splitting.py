@@ -44,7 +44,7 @@ def idle_group_notice(limit: SplitLimit) -> str:
         remedy = "more host memory"
     return (
         f"notice: a group is idle, because the gradients of single microbatches would {cause}: keep it as a spare, "
-        f"use {remedy}, or raise --data-parallel in a new run; see `outlast docs costs`"
+        f"use {remedy}, or raise --data-parallel in a new run; see 'Any number of hosts' in `outlast docs operations`"
     )
 
 
@@ -123,7 +123,7 @@ class ShareSplitting:
             self.reject(plan.split_obstacle)
             message = (
                 "notice: steps could be faster, but groups can't divide a share's microbatches, because "
-                f"{plan.split_obstacle}; see `outlast docs costs`"
+                f"{plan.split_obstacle}; see 'Any number of hosts' in `outlast docs operations`"
             )
             self._log(StartupNotice("whole_shares", message))
             self._shares.keep_whole()

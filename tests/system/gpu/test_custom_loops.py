@@ -252,7 +252,7 @@ def test_a_resume_changes_no_bit_and_no_device(gpu, tmp_path, name):
 
 
 def queue_of_keys(uses_outlast):
-    """Run the queue of docs/reference/state.md, with the keys on the second GPU."""
+    """Run the queue of docs/reference/scripts.md, with the keys on the second GPU."""
     torch.manual_seed(0)
     model, inputs = nn.Linear(8, 2).cuda(), torch.randn(12, 4, 8).cuda()
     model.register_buffer("queue", torch.zeros(16, 2, device="cuda:1"))

@@ -159,7 +159,7 @@ class GradientManager:
             return []
         message = (
             f"notice: exact accumulation takes {num_bytes / 1e9:.1f} GB, which --data-parallel saves; "
-            "see `outlast docs costs`"
+            "see 'Memory per rank' in `outlast docs operations`"
         )
         return [StartupNotice("large_sums", message)]
 

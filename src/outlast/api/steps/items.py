@@ -91,7 +91,7 @@ class ItemMapper:
             self._engine.reproducibility.note_nondeterminism(reason)
             message = (
                 f"warning: this program isn't reproducible: {reason}. The groups stay equal, but a restart may change "
-                "the result, and rechecks are off; see `outlast docs loops`"
+                "the result, and rechecks are off; see 'Servers, sandboxes and judges' in `outlast docs scripts`"
             )
             self._engine.log(StartupNotice("not_reproducible", message))
 

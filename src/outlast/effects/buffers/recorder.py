@@ -1,4 +1,4 @@
-"""Buffers that a forward pass writes. docs/reference/state.md has the rules.
+"""Buffers that a forward pass writes. docs/reference/scripts.md has the rules.
 
 A microbatch must not change the training state, because peers may be copying that state while it runs. So it reports
 its writes with its gradient, and all groups apply them in the order of the microbatches.

@@ -204,7 +204,7 @@ class EvaluationDivider:
             is_trusted = not result.obstacle
 
     def _report(self, obstacle: str) -> None:
-        self._notify(f"notice: every group evaluates all batches, because {obstacle}; see `outlast docs integrations`")
+        self._notify(f"notice: every group evaluates all batches, because {obstacle}; see `outlast docs frameworks`")
 
 
 def _pending(batches: EvaluationBatches, index: int, following: Iterable[int] = ()) -> PendingBatch:

@@ -42,7 +42,7 @@ class LaunchConfig:
     See `outlast docs semi-sync`."""
     ray: str = ""
     """Run the groups on a Ray cluster: its head node's HOST:PORT, or "auto", also inside `ray job submit`. Needs
-    --checkpoint.store or, with --run-dir, a file system that all nodes share. See `outlast docs clusters`."""
+    --checkpoint.store or, with --run-dir, a file system that all nodes share. See `outlast docs operations`."""
     ray_resources: str = ""
     """Ray resources of each group, such as CPU=8,GPU=2,accelerator_type:A100=0.01. Default, for each rank:
     training.threads CPUs, and a GPU if the cluster has any or training.device is "cuda"."""
@@ -54,6 +54,6 @@ class LaunchConfig:
     starts when it is first opened, and requires an access token on any address other than loopback."""
     chaos: str = ""
     """Faults to inject, for example "kill every 10s" or "kill g1 at step 30; stop 1 every 8s for 2s". See
-    `outlast docs launcher` for the grammar."""
+    `outlast docs operations` for the grammar."""
     chaos_seed: int = 0
     """Random seed for fault injection (--chaos)."""

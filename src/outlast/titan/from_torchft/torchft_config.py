@@ -97,5 +97,5 @@ def custom_subclass_error(kind: type) -> ConfigError:
     """Return the error for a user's subclass of one of the torchft experiment's classes."""
     return ConfigError(
         f"{kind.__qualname__} extends a class of {TORCHFT_EXPERIMENT}, which outlast replaces: derive it from "
-        "torchtitan's plain class instead; see `outlast docs integrations`"
+        "torchtitan's plain class instead; see 'torchft configs' in `outlast docs frameworks`"
     )

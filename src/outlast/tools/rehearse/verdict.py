@@ -19,7 +19,7 @@ _SEMI_SYNC = (
 _FLOAT = "float accumulation has no fixed order here; use --data-parallel or exact accumulation"
 _UNSAVED = (
     "A restarted process lacks some state; see any warnings below. Keep it as plain values or tensors in a variable or "
-    "an attribute of your script, or derive it from the step number; see `outlast docs state`"
+    "an attribute of your script, or derive it from the step number; see `outlast docs scripts`"
 )
 
 

@@ -318,7 +318,7 @@ class Metrics:
     wandb_project: str = "outlast"
     """Weights & Biases project name."""
     backends: tuple[str, ...] = ()
-    """Custom metric loggers, as module:Class. See `outlast docs extending`."""
+    """Custom metric loggers, as module:Class. See `outlast docs frameworks`."""
     peak_tflops: float = 0.0
     """Peak TFLOPS of one rank's device, used to compute model FLOPs utilization (MFU). 0: look it up by GPU name; MFU
     is not reported for CPUs or unknown GPUs.

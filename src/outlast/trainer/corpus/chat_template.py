@@ -23,7 +23,7 @@ DEFAULT_DATE = "2024-07-26"
 default in Llama 3.1's template."""
 NO_TEMPLATE_MESSAGE = (
     "chats need a tokenizer with a chat template: pass a chat model's directory to --tokenizer, or write a template "
-    "for your tokenizer; `outlast docs data` has an example"
+    "for your tokenizer; 'Fine-tuning data' in `outlast docs frameworks` has an example"
 )
 _STRFTIME_DIRECTIVES = "aAbBcdDeFgGHIjklmMpPrRSTuUVwWxXyYzZ"
 _ANCHOR_CHARS = 16

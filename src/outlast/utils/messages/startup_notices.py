@@ -48,7 +48,7 @@ NoticeCode = Literal[
     "unused_seed",
     "whole_shares",
 ]
-SEE_STATE = "; see `outlast docs state`"
+SEE_STATE = "; see `outlast docs scripts`"
 """The end of each line about tracked values."""
 _ANNOUNCEMENT = "\0outlast-notice:"
 

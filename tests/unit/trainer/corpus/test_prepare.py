@@ -232,7 +232,7 @@ def test_unusable_examples_are_rejected(tmp_path: Path, tokenizer: Path):
     out = tmp_path / "c"
     chat = write_jsonl(tmp_path / "chat.jsonl", {"messages": CHAT})
     no_template = "chats need a tokenizer with a chat template"
-    assert no_template in error_message([chat], out) and "`outlast docs data`" in error_message([chat], out)
+    assert no_template in error_message([chat], out) and "`outlast docs frameworks`" in error_message([chat], out)
 
     def with_settings(name: str, **changes: Any) -> Path:
         shutil.copytree(tokenizer, tmp_path / name)
