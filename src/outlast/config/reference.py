@@ -19,13 +19,13 @@ from outlast.trainer.config.sections import Config
 _HEAD = """# Settings
 
 Every setting is a TOML key in its section, and a flag of the same name: `steps` in `[training]` is
-`--training.steps=500`. [Flags override the file](launcher.md#which-value-wins).
+`--training.steps=500`. [Flags override the file](operations.md#which-value-wins).
 `outlast config FILE` validates a file or a run directory, and with
 `--print` shows all of its settings with their descriptions.
 
 The **fingerprint** column marks the settings that affect the trained weights. All replica groups of a run must agree
 on them, and resuming with a different value is rejected unless `checkpoint.allow_change` lists the setting.
-A script's fingerprint also has `training.threads`, and [entries of its own](state.md#resume-with-a-changed-script).
+A script's fingerprint also has `training.threads`, and [entries of its own](scripts.md#resume-with-a-changed-script).
 
 This page is generated from the docstrings of the settings by
 `python -m outlast.config.reference docs/reference/config.md`.

@@ -43,9 +43,9 @@ def stored(tmp_path: Path, run: FakeRun, name: str = "store") -> str:
 
 
 def add_launch(store: str, t: float, code: int | None, reason: str = "") -> None:
-    """Add a launcher whose groups have never started."""
+    """Add a launcher that starts at `t`, and ends two seconds later unless `code` is None."""
     events: list[dict[str, Any]] = [{"kind": "launch", "host": "late"}, {"kind": "alive"}]
-    events += [] if code is None else [{"kind": "end", "code": code, "reason": reason}]
+    events += [] if code is None else [{"kind": "end", "t": t + 2, "code": code, "reason": reason}]
     lines = (to_line({"v": 1, "t": t} | event) for event in events)
     Path(store, "events/launch.2.00000000.jsonl").write_text("".join(lines))
 

@@ -75,7 +75,7 @@ def test_a_rerun_that_has_joined_and_fails_leaves_the_run_failed(tmp_path: Path,
     run.start(0, step=8)
     store = stored(tmp_path, run)
     fill(Path(store), {"outputs/_finished/8"})
-    add_launch(store, run.t, 1, "the export has failed")
+    add_launch(store, run.t - 1, 1, "the export has failed")
     assert status(capsys, store)[0] == EXIT_RUN_FAILED
     audit_command([store])
     assert "the run has failed" in capsys.readouterr().out
@@ -92,7 +92,7 @@ def test_the_latest_start_gives_the_number_of_steps(order: int) -> None:
     events: list[dict[str, Any]] = run.events[::order]
     for event in events:
         state.add_lines(f"g0.{event['life']}", [to_line(event).encode()])
-    assert state.total_steps == 200
+    assert state.summary.total_steps == 200
 
 
 def test_a_stop_is_complete_once_the_hosts_are_silent(tmp_path: Path, capsys: Capture) -> None:
