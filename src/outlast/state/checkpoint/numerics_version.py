@@ -14,7 +14,7 @@ was forgotten. Every checkpoint records the version. A run with an older one con
 event, and adopts the fingerprint entries that it lacks. A run with a newer one is rejected.
 """
 
-SCRIPT_NUMERICS = "0.4.0"
+SCRIPT_NUMERICS = "0.6.0"
 """Like `NUMERICS`, for `outlast.run` and the integrations. Also raise it when their run fingerprint keys change."""
 
 ARITHMETIC = 4
