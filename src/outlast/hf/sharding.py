@@ -28,6 +28,24 @@ def accelerate_states(trainer: Any) -> tuple[Any, ...]:
     return trainer.accelerator.state, trainer.args.distributed_state
 
 
+def deepspeed_rejection(trainer: Any) -> str:
+    """Return the line that names what replaces a trainer's ZeRO stage, or "" if the trainer doesn't use DeepSpeed."""
+    if not trainer.is_deepspeed_enabled:
+        return ""
+    stage = trainer.accelerator.state.deepspeed_plugin.hf_ds_config.get_value("zero_optimization.stage", 0)
+    if __version__ < "5":
+        arguments = 'fsdp="full_shard auto_wrap", set FSDP_VERSION=2 in the environment'
+    elif stage in (1, 2):  # these keep the parameters unsharded between the forward and the backward pass
+        arguments = 'fsdp=True and fsdp_config={"reshard_after_forward": False}'
+    else:
+        arguments = "fsdp=True"
+    if stage:
+        remedy = f"for ZeRO stage {stage}, replace deepspeed= with {arguments}, and launch with --ranks-per-group GPUS"
+    else:
+        remedy = "ZeRO stage 0 shards nothing, so remove deepspeed="
+    return f"DeepSpeed isn't supported: {remedy}; see `outlast docs frameworks`"
+
+
 class FsdpSharding:
     """Configures FSDP2 for a trainer's model.
 

@@ -30,7 +30,7 @@ from outlast.hf import evaluation
 from outlast.hf.batches.ddp_loader import grouping_by_length
 from outlast.hf.internals import TrainerOverrides, check_private_api, last_checkpoint
 from outlast.hf.session import Session
-from outlast.hf.sharding import FsdpSharding
+from outlast.hf.sharding import FsdpSharding, deepspeed_rejection
 from outlast.hf.starting_point import StartingPoint, choose_run_dir
 from outlast.hf.step import fused_backward
 from outlast.hf.step.microbatches import Placeholder
@@ -101,7 +101,7 @@ def _check_supported(trainer: Any) -> None:
         f"the trainer sees {args.n_gpu} GPUs, but each process must use one: start the script with `{launch}`": (
             args.n_gpu > 1
         ),
-        "DeepSpeed isn't supported: use fsdp=True to shard the model": trainer.is_deepspeed_enabled,
+        deepspeed_rejection(trainer): trainer.is_deepspeed_enabled,
     }
     reject_unsupported(trainer, unsupported)
 

@@ -23,6 +23,8 @@ TIMEOUT_S = 5.0
 def report_sources(address: str, step: int, is_finished: bool) -> None:
     """Store the hashes of the code that is about to train, or say that a run is finished and what has changed since.
 
+    The lines speak of this run alone, because the script may go on to another training.
+
     Args:
         address: The store, or else the run directory.
         step: The step at which this process has resumed.
@@ -37,13 +39,13 @@ def report_sources(address: str, step: int, is_finished: bool) -> None:
     if edited := edited_sources(hashes, stored):
         message = (
             f"warning: the code in {', '.join(edited)} has changed since the run in {address} finished at step {step}, "
-            "so this job trains nothing and has the earlier code's weights; to train again, give it another store or "
-            "run directory"
+            "so that run isn't trained again and keeps the earlier code's weights; to train again, give the job "
+            "another store or run directory"
         )
         logger.warning(StartupNotice("edited_since_finished", message))
     else:
         sources = "the script is unchanged" if comparable else "it isn't known whether the script has changed"
-        message = f"notice: the run is already finished at step {step}, so this job trains nothing; {sources}"
+        message = f"notice: the run in {address} is already finished at step {step} and isn't trained again; {sources}"
         logger.info(StartupNotice("already_finished", message))
 
 

@@ -27,7 +27,7 @@ def test_the_closing_hints_work_and_a_new_host_finds_the_earlier_files(tmp_path:
     assert (tmp_path / "b/DIR/model.pt").exists() and (tmp_path / "b/DIR/report-3.txt").exists()
     assert "to resume: the command that started the run, on any host" in stopped
     again = ended(start(tmp_path / "a"))
-    assert "already finished at step 12, so this job trains nothing; the script is unchanged" in again
+    assert "already finished at step 12 and isn't trained again; the script is unchanged" in again
 
 
 def test_a_rollback_withdraws_the_later_outputs(tmp_path: Path) -> None:

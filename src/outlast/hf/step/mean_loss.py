@@ -3,6 +3,7 @@
 `Trainer` passes `num_items_in_batch` to every model whose `forward` takes `**kwargs`, and assumes that the loss was
 divided by it. Many heads, such as BERT's for classification, ignore it and return the mean of their microbatch. The
 gradient and the logged loss are then `gradient_accumulation_steps` times too large. `--data-parallel` leaves them so.
+With `average_tokens_across_devices`, the loss is also multiplied by the number of ranks, even without accumulation.
 """
 
 from typing import Any
@@ -54,13 +55,28 @@ def multiplier_warning(trainer: Any) -> str:
     )
 
 
-def notice(trainer: Any) -> str:
-    """Return the log message about a mean loss that transformers sums over microbatches."""
-    if launch_context.ddp_ranks:
-        return (
-            f"notice: {type(trainer.model).__name__} returns a mean loss, which transformers sums over microbatches, "
-            "here as without outlast; trainer.model_accepts_loss_kwargs = False averages it"
-        )
+def summed_notice(trainer: Any, num_microbatches: int, num_ranks: int) -> str:
+    """Return the line that says over what transformers sums a mean loss under DDP, or "" if it sums nothing.
+
+    Args:
+        trainer: The trainer that was passed to `survive`.
+        num_microbatches: The number of batches in a full step, on all ranks together.
+        num_ranks: The number of DDP's ranks.
+    """
+    counts = {
+        "gradient accumulation steps": num_microbatches // num_ranks,
+        "ranks": num_ranks if trainer.args.average_tokens_across_devices else 1,
+    }
+    if not (summed := " and ".join(f"{count} {noun}" for noun, count in counts.items() if count > 1)):
+        return ""
+    return (
+        f"notice: {type(trainer.model).__name__} returns a mean loss, which transformers sums over {summed}, "
+        "here as without outlast; trainer.model_accepts_loss_kwargs = False averages it"
+    )
+
+
+def averaged_notice(trainer: Any) -> str:
+    """Return the line that says that outlast averages a mean loss which transformers would sum."""
     return (
         f"{type(trainer.model).__name__} returns a mean loss, which transformers would sum over "
         f"gradient_accumulation_steps={trainer.args.gradient_accumulation_steps} microbatches; outlast averages it, so "

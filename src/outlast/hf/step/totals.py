@@ -67,8 +67,12 @@ class TrainerTotals:
         if self._metrics:
             self._metrics.end_step(step.values)
         has_means = any("is_mean" in values for values in step.values)
-        if has_means or any("is_summed" in values for values in step.values):
-            notify(mean_loss.notice(self._trainer))
+        if has_means:
+            notify(mean_loss.averaged_notice(self._trainer))
+        elif any("is_summed" in values for values in step.values):
+            num_ranks = launch_context.ddp_ranks or 1
+            if line := mean_loss.summed_notice(self._trainer, self._num_microbatches, num_ranks):
+                notify(line)
         if has_means or launch_context.is_semi_sync:
             self._add_loss(step.loss)
 
