@@ -22,6 +22,7 @@ from outlast.utils.messages.startup_notices import StartupNotice
 
 NAME = "arguments.json"
 _POSITIONAL = "the positional arguments"
+"""The name under which the words that follow no option are stored."""
 _OPTION = re.compile(r"(--[a-z][\w.-]*|-[a-zA-Z])(?:=|$)")
 
 
@@ -61,7 +62,7 @@ def warn_of_other_arguments(address: str, args: Sequence[str], step: int, is_mea
     """Warn if a job resumes a run at a step with other arguments. If they are meant, only name and record them."""
     changed = run_briefly(lambda: changed_arguments(address, args, not step, is_meant))
     if changed and is_meant:
-        logger.info(f"notice: the run continues with other values of the script's {', '.join(changed)}")
+        logger.info(f"notice: the run continues, although the script's arguments have changed in {', '.join(changed)}")
     elif changed:
         message = (
             f"warning: the script's arguments differ from the run's in {', '.join(changed)}, but this job continues "

@@ -20,7 +20,7 @@ from outlast.outputs.restore import FileRestorer, join_logs, restore_logs
 from outlast.outputs.selection import Reason, select_outputs
 from outlast.outputs.transfer import FileUploader
 from outlast.store.client.remote_fs import RemoteFS
-from outlast.store.script_arguments import changed_arguments
+from outlast.store.script_arguments import changed_arguments, warn_of_other_arguments
 
 
 class Host:
@@ -263,3 +263,9 @@ def test_changed_arguments_are_named_and_no_value_is_stored(tmp_path: Path, args
         assert changed_arguments(str(tmp_path), args.split(), False, replaces) == changed
     assert not changed_arguments(str(tmp_path), args.split(), False, False)
     assert json.loads((tmp_path / "arguments.json").read_text())["salt"] != json.loads(text)["salt"]
+
+
+def test_a_change_of_the_positional_arguments_is_named_in_a_sentence(tmp_path: Path, capfd: Any) -> None:
+    for args in (["a.txt"], ["b.txt"]):
+        warn_of_other_arguments(str(tmp_path), args, step=3, is_meant=True)
+    assert "the script's arguments have changed in the positional arguments\n" in capfd.readouterr().out
