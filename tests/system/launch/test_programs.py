@@ -193,6 +193,24 @@ with outlast.run("run", model, optimizer, steps=6) as run:
     assert bool(done_marker(tmp_path / "run")) == (code == EXIT_OK)
 
 
+def test_a_run_that_ends_before_its_planned_step_is_reported_as_complete(tmp_path) -> None:
+    body = """
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+with outlast.run("run", model, optimizer, steps=6) as run:
+    for step in run:
+        for _ in step:
+            model(torch.ones(4)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if step == 3:
+            run.end()
+"""
+    for _ in ("trains", "finds the run finished"):
+        code, out = launch_script(tmp_path, body)
+        assert code == EXIT_OK and "finished: step 3/3 " in out, out
+
+
 def test_an_error_after_the_last_commit_fails_the_launch_even_if_the_with_block_catches_it(tmp_path) -> None:
     body = """
 model = torch.nn.Linear(4, 1)

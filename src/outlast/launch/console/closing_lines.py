@@ -11,6 +11,7 @@ from outlast.launch.event_loop import EventLoop
 from outlast.launch.launch_ending import LaunchEnding
 from outlast.launch.replicas.replica_pool import ReplicaPool
 from outlast.lifecycle.ending import LaunchResult
+from outlast.run_dir.checkpoint_files import done_marker
 from outlast.store.stop_request import StopRequest, lift_command
 from outlast.utils.messages.formatting import format_duration, pluralize
 
@@ -75,7 +76,17 @@ class ClosingLines:
         steps = progress.steps or self._options.config.training.steps
         pool_end = self._ending.pool_end
         reached = (pool_end and pool_end.finished_step) or max(progress.step, progress.previous_launch_step)
+        if self._is_last_step(reached):  # the plan is only a bound: a stream may run out, or the script stop early
+            steps = reached
         return f"step {reached}/{steps} " if steps else f"step {reached} "
+
+    def _is_last_step(self, step: int) -> bool:
+        """Return whether the run is marked as finished at a step."""
+        if self._end.code != EXIT_OK:
+            return False
+        pool_end = self._ending.pool_end
+        marker = done_marker(self._loop.training_dir) or {}
+        return step == ((pool_end and pool_end.finished_step) or marker.get("step"))
 
     def _where_to_look(self) -> str:
         """Return the result's advice. The audit compares the groups' steps, but only the logs explain an error."""

@@ -98,7 +98,7 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
         "stalled_s": judged_at - step_at if state == "waiting" and step else None,
         "step": step,
         "step_age_s": max(0.0, now - step_at) if step else None,
-        "steps": summary.total_steps,
+        "steps": step if state == "finished" else summary.total_steps,  # a run may end before its planned step
         "loss": loss,
         "evaluation": run.evaluations.latest(step),
         "best": run.evaluations.best(step),

@@ -88,3 +88,12 @@ def test_a_preempted_host_that_is_saving_is_not_slow(tmp_path: Path) -> None:
     run.run(12).events.append({"v": 1, "t": run.t, "kind": "times", "group": 1, "life": life, "phases": {}})
     state = read(tmp_path, run.events)[1].state
     assert "slow" not in states_of(build_charts(state, StepRange(), run.t), "g1")
+
+
+def test_a_run_that_has_finished_before_its_planned_step_is_complete(tmp_path: Path) -> None:
+    run = FakeRun(steps=28)
+    run.emit("launch")
+    run.start(0)
+    run.run(25).end()
+    run.emit("end", code=0, reason="finished")
+    assert status_line(tmp_path, run).startswith("finished  step 25/25")
