@@ -18,6 +18,8 @@ MAX_BYTES = 1 << 26
 BLOCK_BYTES = 1 << 16
 MAX_FILES = 1024
 """How many of a dataset's files are opened."""
+LOCAL_FILES = "local files"
+"""Replaces a location in the loader's settings if the files there are hashed."""
 
 _LOCATION = re.compile(r"(^|_)(paths?|files?|patterns?|dirs?|folder|root)$")
 _GENERATED = re.compile(r"^(\.|__)|cache")
@@ -61,7 +63,7 @@ def data_settings(config: Any, name: str = "") -> Any:
     if isinstance(config, list | tuple):
         return [data_settings(item, name) for item in config]
     is_local = isinstance(config, str | Path) and _LOCATION.search(name) and _matches(config)
-    return "local files" if is_local else config
+    return LOCAL_FILES if is_local else config
 
 
 def data_files(config: Any, is_location: bool = False) -> Iterator[Path]:

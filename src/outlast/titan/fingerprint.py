@@ -4,6 +4,7 @@ import dataclasses
 from typing import Any
 
 from outlast.titan import internals
+from outlast.titan.data_fingerprint import LOCAL_FILES
 
 _OMITTED = frozenset(
     {
@@ -31,3 +32,12 @@ def config_settings(config: Any, initial_step: int) -> dict[str, Any]:
     values["debug.moe_force_load_balance"] = getattr(config.debug, "moe_force_load_balance", False)
     values |= {"torchtitan": ".".join(internals.VERSION.split(".")[:2]), "initial step": initial_step}
     return {name: value for name, value in values.items() if name not in _OMITTED}
+
+
+def is_unlisted(name: str, value: Any) -> bool:
+    """Return whether a setting that gets no entry of its own is compared through others, or is a mere default."""
+    if "sharding_config" in name.split("."):  # torchtitan derives these from the model and the parallelism
+        return True
+    if name == "dataloader.num_workers":
+        return value == 0
+    return isinstance(value, str) and value == LOCAL_FILES

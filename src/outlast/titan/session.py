@@ -25,7 +25,7 @@ from outlast.titan import internals, logger_internals
 from outlast.titan.data import TrainingData
 from outlast.titan.data_checkpoint import RestoreShard
 from outlast.titan.data_fingerprint import digest_files
-from outlast.titan.fingerprint import config_settings
+from outlast.titan.fingerprint import config_settings, is_unlisted
 from outlast.titan.metrics import LeaderLogger
 from outlast.titan.microbatches import MicrobatchLoop
 from outlast.titan.starting_point import StartingPoint
@@ -128,7 +128,7 @@ class Session:
         hashed, settings = self._data.fingerprint()
         objects = [*optimization.optimizers, *optimization.lr_schedulers, self._data]
         settings = config_settings(t.config, self._initial_step) | settings
-        objects.append(FingerprintEntries(hashed, settings, digest_files(t)))
+        objects.append(FingerprintEntries(hashed, settings, digest_files(t), is_unlisted))
         if (ema := getattr(optimization, "ema", None)) is not None:
             objects.append(_Averages(ema))
         self._loop = MicrobatchLoop(t, self._model, self._data, self._context.is_semi_sync)

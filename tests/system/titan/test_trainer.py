@@ -112,7 +112,8 @@ def test_it_matches_plain_torchtitan_and_kills_change_no_bit(
 ) -> None:
     server, case = titan(version), f"{case}-steps8-checkpoint4"
     train(server, tmp_path, f"{case}-plain", "plain")
-    train(server, tmp_path, case, "alone")
+    text = train(server, tmp_path, case, "alone")
+    assert version != "0.3" or "a resume doesn't compare" not in text, "the config has nothing that a user must watch"
     assert_parity(server, tmp_path / "alone", tmp_path / "plain", range(1, 9))
     shown = dict(shown_evaluations(tmp_path / "alone").curve("validation loss", 8))
     assert shown == pytest.approx(metrics(tmp_path / "alone").get("validation_metrics/loss", {}))

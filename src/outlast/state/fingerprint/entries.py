@@ -3,7 +3,7 @@
 import inspect
 import math
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import PurePath
 from typing import Any
@@ -50,16 +50,23 @@ class FingerprintEntries:
         settings: Name -> a plain value, or a nested collection of them. Each becomes a readable entry, such as
             `hparams.penalty = 3.0`. Paths, timestamps, devices and the like are omitted.
         dataset: The digest of the training data.
+        is_unlisted: Given the name and value of an omitted setting, returns whether `omitted_settings` skips it, for
+            example because other entries stand for it.
     """
 
     _outlast_label = "Given"
 
     def __init__(
-        self, hashed: Mapping[str, Any], settings: Mapping[str, Any] | None = None, dataset: DatasetDigest | None = None
+        self,
+        hashed: Mapping[str, Any],
+        settings: Mapping[str, Any] | None = None,
+        dataset: DatasetDigest | None = None,
+        is_unlisted: Callable[[str, Any], bool] = lambda name, value: False,
     ) -> None:
         self.dataset = dataset or DatasetDigest("")
         self.left_out: dict[str, Any] = {}
         self.settings = AnnotatedEntries.of(partial(self._settings_entries, settings or {}))
+        self.left_out = {name: value for name, value in self.left_out.items() if not is_unlisted(name, value)}
         self.settings.add_defaults(key for name, v in (settings or {}).items() for key in default_settings(name, v))
         for name, value in (settings or {}).items():
             if isinstance(value, SettingsOf):
