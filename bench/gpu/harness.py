@@ -14,9 +14,10 @@ from typing import Any, TypeVar
 
 import torch
 
+from bench import SMALL_LLAMA
 from outlast.audit import audit
 from outlast.events import read_events
-from outlast.trainer.commands.demo import CONFIG, Check
+from outlast.trainer.commands.demo import Check
 
 T = TypeVar("T")
 PART_TIMEOUT_S = 300.0
@@ -51,7 +52,7 @@ class Harness:
             size.append("--training.device=cuda")
         else:
             size += ["--model.n_layers=1", "--training.seq_len=32", "--training.threads=1"]
-        self.small_model_args = ["--config", str(CONFIG), "--metrics.digest_every=1", *size]
+        self.small_model_args = ["--config", str(SMALL_LLAMA), "--metrics.digest_every=1", *size]
 
     def run_part(self, part: Callable[["Harness"], None]) -> None:
         """Run a part and update `claims.json`. An exception counts as a failed check, so later parts still run."""

@@ -32,7 +32,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from bench import ROOT
+from bench import SMALL_LLAMA
 from outlast.events import EventLog, read_events
 from outlast.semisync.outer_schedule import automatic_schedule
 from outlast.trainer import Trainer
@@ -51,7 +51,7 @@ SETTINGS = {
     "metrics.enable_tensorboard": "false",
     "metrics.digest_every": 0,
 }
-"""Overrides of the demo's settings, for both models."""
+"""Overrides of the settings in `SMALL_LLAMA`, for both models."""
 LARGE = {
     "model.dim": 192,
     "model.n_heads": 6,
@@ -163,9 +163,9 @@ def load_pretrained(path: Path) -> dict[str, Tensor]:
 
 
 def make_config(settings: dict[str, Any], run_dir: Path) -> Config:
-    """Return the demo's config with `SETTINGS` and the given overrides applied."""
+    """Return the config of `SMALL_LLAMA` with `SETTINGS` and the given overrides applied."""
     args = [f"--{key}={value}" for key, value in (SETTINGS | settings | {"job.run_dir": run_dir}).items()]
-    return load_config(ROOT / "src" / "outlast" / "trainer" / "commands" / "demo.toml", args)
+    return load_config(SMALL_LLAMA, args)
 
 
 def arm_settings(arm: Arm, model: dict[str, Any], seed: int) -> dict[str, Any]:

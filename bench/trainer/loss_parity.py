@@ -24,7 +24,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from bench import ROOT
+from bench import SMALL_LLAMA
 from outlast.events import read_events
 from outlast.trainer.config import Config, load_config
 from outlast.trainer.corpus.build import open_data
@@ -202,7 +202,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, nargs="+", default=list(range(10)), help="seeds to train with")
     parser.add_argument("--out", type=Path, help="keep outlast's runs in this directory")
     options, settings = parser.parse_known_args()
-    file = options.config or ROOT / "src" / "outlast" / "trainer" / "commands" / "demo.toml"
+    file = options.config or SMALL_LLAMA
     if options.config is None:
         settings = [f"--{name}={value}" for name, value in TINY.items()] + settings
     with tempfile.TemporaryDirectory(prefix="outlast_loss_") as scratch:

@@ -1,15 +1,18 @@
 """The command `outlast demo`: trains on three groups, kills two, and compares with a run without faults.
 
-The checks read both runs' events. The exit code is 0 only if all of them pass.
+The two runs train at the same time. The checks read both runs' events, and the exit code is 0 only if all pass.
 """
 
+import importlib.util
 import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from rich.console import Console
 
@@ -26,11 +29,13 @@ CONFIG = Path(__file__).with_name("demo.toml")
 GROUPS = 3
 CHAOS = "kill g1 at step 40; kill g0 at step 90"
 VICTIMS = (1, 0)
-LOSS_GOAL = 2.4
-"""The required mean loss of the last ten steps, in nats per byte."""
+LOSS_GOAL = 2.7
+"""The required mean loss of the last ten steps, in nats per byte. It is about 2.4, but each Python has other text."""
 MIN_STEPS_AFTER_RESTART = 10
 """The number of steps to which each killed group must contribute after its restart."""
-PROMPT = "def read_config(path):\n"
+MIN_MICROBATCH_MS = 100
+"""Keeps a fast machine from finishing the run before a killed group has restarted."""
+PROMPT = "def "
 
 
 @dataclass(frozen=True)
@@ -53,15 +58,24 @@ def demo_command(args: Sequence[str]) -> int:
     require_library("grain", "the built-in trainer")
     console = Console(highlight=False, soft_wrap=True)
     started = time.monotonic()
-    threads = max(1, usable_cores() // GROUPS)
+    threads = max(1, usable_cores() // (GROUPS + 1))
     common = ["--config", str(CONFIG), f"--training.threads={threads}"]
 
     console.print(f"[bold]1. Three replica groups; two are killed without warning[/bold]  ({CHAOS})")
-    launched = _run(
-        ["launch", *common, "--groups", str(GROUPS), "--run-dir", str(demo_dir / "groups"), "--chaos", CHAOS]
-    )
-    console.print("\n[bold]2. The same config in a single process, without faults[/bold]")
-    plain = _run(["train", *common, "--job.run_dir", str(demo_dir / "plain")])
+    launch_args = ["launch", *common, "--groups", str(GROUPS), "--run-dir", str(demo_dir / "groups"), "--chaos", CHAOS]
+    launch_args.append(f"--training.min_unit_ms={MIN_MICROBATCH_MS}")
+    if not importlib.util.find_spec("plotly"):  # scripts/demo doesn't install the dashboard
+        launch_args.append("--page=off")
+    with (
+        tempfile.TemporaryFile("w+", errors="replace") as plain_output,
+        _running(["train", *common, "--job.run_dir", str(demo_dir / "plain")], plain_output) as plain_run,
+    ):
+        with _running(launch_args) as launch:
+            launched = launch.wait()
+        console.print("\n[bold]2. Meanwhile, the same config in a single process, without faults[/bold]")
+        plain = plain_run.wait()
+        plain_output.seek(0)
+        console.print(plain_output.read(), end="", markup=False)
     console.print("\n[bold]3. Audit of both runs' events[/bold]")
     events = read_events(demo_dir / "groups")
     groups = audit(events)
@@ -71,7 +85,7 @@ def demo_command(args: Sequence[str]) -> int:
         Check("the plain run finished", plain == 0 and baseline.finished, f"exit code {plain}"),
         *_checks(groups, baseline, events),
     ]
-    _print_results(console, groups, checks, demo_dir)
+    _print_results(console, groups, checks)
     passed = all(c.holds for c in checks)
     seconds = time.monotonic() - started
     if passed:
@@ -79,18 +93,20 @@ def demo_command(args: Sequence[str]) -> int:
     else:
         console.print(f"\n[bold red]Check failed[/bold red]: {next(c.claim for c in checks if not c.holds)}")
     console.print(f"For details: outlast audit {demo_dir}/groups {demo_dir}/plain")
+    if passed:
+        console.print(f"To see what so little training produces: outlast sample {demo_dir}/groups --prompt {PROMPT!r}")
     return EXIT_OK if passed else EXIT_FAILED
 
 
-def _run(args: list[str]) -> int:
-    """Run an outlast command in a subprocess. On Ctrl-C, terminate it and wait for it to exit."""
-    child = subprocess.Popen([sys.executable, "-m", "outlast.cli", *args])
+@contextmanager
+def _running(args: list[str], output: IO[str] | None = None) -> Iterator[subprocess.Popen[bytes]]:
+    """Context manager for an outlast command in a subprocess, which it terminates on an exception such as Ctrl-C."""
+    child = subprocess.Popen([sys.executable, "-m", "outlast.cli", *args], stdout=output, stderr=output)
     try:
-        return child.wait()
-    except BaseException:
+        yield child
+    finally:
         child.terminate()
         child.wait()
-        raise
 
 
 def _checks(groups: Audit, baseline: Audit, events: list[dict[str, Any]]) -> list[Check]:
@@ -140,7 +156,7 @@ def _steps_after_restart(events: list[dict[str, Any]], group: int) -> int:
     )
 
 
-def _print_results(console: Console, groups: Audit, checks: list[Check], demo_dir: Path) -> None:
+def _print_results(console: Console, groups: Audit, checks: list[Check]) -> None:
     for c in checks:
         console.print(f"  [{'green' if c.holds else 'red'}]{'yes' if c.holds else 'NO '}[/]  {c.claim}: {c.found}")
     if groups.incidents:
@@ -152,14 +168,3 @@ def _print_results(console: Console, groups: Audit, checks: list[Check], demo_di
         marks = [i.step for i in groups.incidents if i.step is not None]
         console.print("Loss in nats per byte (▲ marks a kill)")
         console.print(loss_curve(steps, losses, min(console.width, 90), 14, marks), markup=False)
-    if checks[0].holds:
-        from outlast.trainer.commands.sample import RunModel  # deferred because it imports torch
-
-        for label, trained in (("before", False), ("after", True)):
-            text = RunModel(demo_dir / "groups", trained).complete(PROMPT, 160, seed=1)
-            console.print(f"\n[bold]Sample {label} training[/bold], for the prompt {PROMPT!r}")
-            console.print(_printable(text), markup=False)
-
-
-def _printable(text: str) -> str:
-    return "".join(c if c.isprintable() or c == "\n" else "·" for c in text)
