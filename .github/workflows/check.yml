@@ -13,7 +13,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       - uses: ./.github/actions/setup
-      - run: scripts/check
+      - run: scripts/check --all
   release:
     if: github.ref_type == 'tag'
     runs-on: ubuntu-24.04

@@ -1,7 +1,7 @@
 """The cases of a parametrized test that only `--release` or `--full` runs, and the pytest plugin for these options.
 
-A test's directory decides which checks run it. The functions here only add seeds and variations to a test that runs
-anyway. Only the marker `only_in_full` leaves a test to the nightly check alone.
+A test's directory and the marker `essential` decide which checks run it. The functions here only add seeds and
+variations to a test that runs anyway. Only the marker `only_in_full` leaves a test to the nightly check alone.
 """
 
 from typing import TypeVar

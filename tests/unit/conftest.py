@@ -63,6 +63,11 @@ def first_stream_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(StreamReader, "has_checked", True)
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Make plain `scripts/check` run the tests of this directory. pytest calls this for no others."""
+    item.add_marker(pytest.mark.essential)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_setup() -> Generator[None, None, None]:
     with rejecting_processes_and_sleeps():

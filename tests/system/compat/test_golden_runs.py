@@ -23,10 +23,13 @@ from tests.unit.state.checkpoint.test_numerics_version import ANY_CPU
 
 GOLDEN = json.loads((DATA_DIR / "golden_runs.json").read_text())
 # The condition uses the pins instead of the recorded versions, so that changing a pin doesn't turn these tests off.
-pytestmark = pytest.mark.skipif(
-    platform.machine() != "x86_64" or not has_pinned_versions(*GOLDEN["versions"]),
-    reason=f"needs x86-64 and the pinned versions of {', '.join(GOLDEN['versions'])}",
-)
+pytestmark = [
+    pytest.mark.essential,
+    pytest.mark.skipif(
+        platform.machine() != "x86_64" or not has_pinned_versions(*GOLDEN["versions"]),
+        reason=f"needs x86-64 and the pinned versions of {', '.join(GOLDEN['versions'])}",
+    ),
+]
 
 SCRIPT = str(PROGRAMS_DIR / "golden_runs.py")
 LOOP = (SCRIPT, "demanding_loop")

@@ -40,6 +40,7 @@ STEPS = 20
         ),
     ],
 )
+@pytest.mark.essential
 def test_a_kill_a_pause_a_lost_lighthouse_and_a_stop_change_no_bit(
     tmp_path: Path, launch: type[BaseLaunch], mode: dict[str, Any]
 ) -> None:

@@ -49,6 +49,7 @@ def events(run: Path, kind: str) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("case", ["causal", *in_release("sharded-ranks", "sft-lora"), *in_full(*MORE_CASES)])
+@pytest.mark.essential
 def test_killed_groups_match_the_weights_and_log_of_one_process(jobs: TrainerJobs, case: str) -> None:
     alone, groups = jobs.run_case(case) / "alone", jobs.run_case(case) / "groups"
     output_of(alone)

@@ -51,6 +51,7 @@ def describe_files(directory: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("name", ["finished with a store", *in_release(*[*ENDINGS][:1], *[*ENDINGS][2:])])
+@pytest.mark.essential
 def test_ending(name: str, tmp_path: Path) -> None:
     has_store, launches = ENDINGS[name]
     codes = [start(tmp_path / f"host{i}", has_store=has_store, **env).end() for i, env in enumerate(launches)]

@@ -216,6 +216,7 @@ def launch(directory: Path, name: str, k: int) -> None:
 @pytest.mark.parametrize(
     "name, k", by_check([("Plain", 3)], full=[*((name, 3) for name in PROGRAMS), ("Teacher", 1), ("Counts", 1)])
 )
+@pytest.mark.essential
 def test_groups_with_a_kill_match_one_process(tmp_path: Path, name: str, k: int) -> None:
     launch(tmp_path, name, k)
     output = (tmp_path / "groups/out.txt").read_text()

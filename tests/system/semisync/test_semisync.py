@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 import torch
 from runs import TrainerLaunch, end_all
 from scripted import Odd
@@ -10,6 +11,7 @@ from outlast.state.checkpoint import state_dict
 from tests.unit.semisync.test_semisync import _one_thread as _one_thread
 
 
+@pytest.mark.essential
 def test_a_killed_group_recovers_the_full_state(tmp_path: Path) -> None:
     """The model is `Odd`, and the groups are separate processes."""
     (tmp_path / "run.dies").write_text("1 2 before")

@@ -107,6 +107,7 @@ def assert_parity(server: TitanServer, output: Path, plain: Path, steps: range) 
         ),
     ],
 )
+@pytest.mark.essential
 def test_it_matches_plain_torchtitan_and_kills_change_no_bit(
     titan: Servers, tmp_path: Path, version: str, case: str
 ) -> None:
