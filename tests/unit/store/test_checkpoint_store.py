@@ -3,10 +3,10 @@
 # ruff: noqa: F811 (tests take the imported fixtures as parameters)
 
 import threading
-import time
 import tomllib
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -27,7 +27,7 @@ from outlast.errors import ConfigError, DataError, StorageError, UserError
 from outlast.run_dir import checkpoint_files
 from outlast.state.checkpoint.sync import store_sync
 from outlast.store.checkpoint_store import CheckpointStore
-from outlast.store.client import remote_fs
+from outlast.store.client import remote_fs, retries
 from outlast.store.client.remote_fs import RemoteFS, describe_error
 from outlast.trainer.config import Config, Data
 from outlast.trainer.corpus import open_corpus, prepare
@@ -119,7 +119,7 @@ def test_only_a_group_without_other_sources_waits_for_the_store(tmp_path: Path, 
         raise OSError("the network is unreachable")
 
     monkeypatch.setattr(LocalFileSystem, "find", find)
-    monkeypatch.setattr(time, "sleep", waits.append)
+    monkeypatch.setattr(retries, "time", SimpleNamespace(sleep=waits.append))  # other threads sleep too
     with pytest.raises(StorageError, match="store can't be read, and there is no checkpoint on disk"):
         tiny_trainer(store_config(tmp_path / "run", str(place))).begin()
     assert waits == [*store_sync.TRIES_S]

@@ -52,7 +52,7 @@ class Job(JobSettings):
 
     trainer: str = trajectory(DEFAULT_TRAINER)
     """Trainer class, as module:Class. The working directory is searched first. Short form: `--trainer`. See `outlast
-    docs extending`.
+    docs frameworks`.
     """
     callbacks: tuple[str, ...] = ()
     """Callback classes that are notified of steps and evaluations, as module:Class. Comma-separated as a flag."""
