@@ -381,7 +381,7 @@ def end_launch(launch: EndedLaunch) -> Stage[LaunchResult]:
     if is_trained and launch.failed_in_script:
         names = ", ".join(launch.failed_in_script)
         error = f" ({launch.last_error})" if launch.last_error else ""
-        return LaunchResult(EXIT_FAILED, f"the run is finished, but {names} failed after the training loop{error}")
+        return LaunchResult(EXIT_FAILED, f"all steps are trained, but {names} failed after the training loop{error}")
     if is_trained and launch.was_cut_short:
         code = EXIT_STOPPED if launch.cause.code == EXIT_STOPPED else EXIT_FAILED
         return LaunchResult(code, "trained, but the code after the training loop was interrupted")

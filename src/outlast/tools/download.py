@@ -162,7 +162,7 @@ def _report_unfinished(listing: _StoreListing, suggests_weights: bool) -> None:
         message += f"; its newest checkpoint is of step {listing.newest_step}"
         if suggests_weights:
             message += ", whose weights --weights fetches"
-    report_exit(f"{message}; if no host is running, repeat the launch")
+    report_exit(f"{message}; `outlast status` says whether it is running, has failed or needs another launch")
 
 
 def _list_left_out(left_out: Mapping[str, Sequence[str]], store: str) -> None:
@@ -197,8 +197,10 @@ def _fetch_outputs(store: str, objects: Mapping[str, int], directory: Path) -> s
 
 def _fetch_weights(store: CheckpointStore, steps: list[int], step: int, directory: Path) -> str:
     """Write the weights of a checkpoint to `model.safetensors` in a directory, and return a description of them."""
+    if not steps:
+        raise UserError(f"{store.address} has no checkpoint: to fetch the files that the script saved, omit --weights")
     if step not in steps:
-        available = ", ".join(map(str, reversed(steps))) or "none"
+        available = ", ".join(map(str, reversed(steps)))
         raise UserError(f"{store.address} has no checkpoint of step {step}; available steps: {available}")
     import torch
     from safetensors.torch import save_file

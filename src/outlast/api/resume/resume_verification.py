@@ -121,7 +121,10 @@ class ResumeVerifier:
     def report_finished_run(self, obstacle: str) -> None:
         """Say whether step 1 of a finished run was recomputed. `obstacle` is a clause that says why not."""
         if obstacle:
-            message = f"notice: the finished run wasn't verified against this script and its data, because {obstacle}"
+            message = (
+                f"notice: the finished run wasn't verified against this script and its data, because {obstacle}; "
+                "if you have changed what it trains, give the job another store or run directory"
+            )
         else:
             message = "verified the finished run: step 1 has the loss that was recorded"
         self._engine.log(StartupNotice("finished_run_check", message))

@@ -132,7 +132,7 @@ def after_exit(code: int, streak: FailureStreak, *, chaos: bool = False) -> Rest
     if code == EXIT_STOPPED:
         return RestartDecision("stopped", "stopped as asked")
     if code == EXIT_UNSAVED:
-        return RestartDecision("unsaved", "cannot write checkpoints (exit code 3): a restart won't help; see its log")
+        return RestartDecision("unsaved", "cannot write checkpoints (exit code 3), so it isn't restarted; see its log")
     reason = describe_exit(code)
     if chaos:
         return RestartDecision("restart", f"{reason} on purpose", 0.0)

@@ -483,7 +483,7 @@ def describe_error(error: Exception) -> str:
     if isinstance(error, UserError):
         return str(error)
     text = " ".join(str(error).split()) or type(error).__name__
-    text = re.sub(r"\?\S+", "", text)[:300]
+    text = re.sub(r'\?[^\s"]+', "", text)[:300]
     return f"the credentials have expired or lack permission ({text})" if rejects_credentials(error) else text
 
 

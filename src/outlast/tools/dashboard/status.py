@@ -58,6 +58,7 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
     if run.store and state in (*RUNNING_STATES, "silent") and now > run.downloaded_at + SILENCE_S:
         state = "unknown"
         reason = f"waiting for an answer from {run.store}"
+    unreported_s = _unreported_s(run, state, step, now)
     if run.stop_request and state in RUNNING_STATES:
         state = "stopping"
         reason = "the hosts haven't reported their exit yet"
@@ -71,7 +72,6 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
 
     save = _checkpoint_status(run)
     unsaved = 0 if state == "finished" else max(0, step - (save["step"] if save else 0))
-    unreported_s = _unreported_s(run, state, step, now)
 
     tokens_s, steps_s = _rates(run, steps, times, step_s, judged_at if running else step_at)
     rate, rate_unit = summary.shape.measure(tokens_s, steps_s)

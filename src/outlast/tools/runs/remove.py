@@ -28,7 +28,7 @@ WATCH_S = 2 * HEARTBEAT_S
 """How long a store must stay unchanged if the end of a launch is unknown. The hosts' clocks may differ from this one."""
 CLOCK_ERROR_S = 86_400.0
 """A host whose last sign of life is older than this is gone, however wrong its clock was."""
-_WHY_SPARED = "may be the only copy of its model"
+_WHY_SPARED = "may be the only copy of its final model"
 _LABELS = {
     "checkpoints": CHECKPOINT_PARTS,
     "outputs": (Part.OUTPUTS,),
@@ -108,12 +108,15 @@ def _plan_removal(location: RunLocation, state: RunState, is_whole_run: bool) ->
 
 
 def _has_final_model(own: Mapping[str, Part], index: OutputIndex, state: RunState) -> bool:
-    """Return whether a store's outputs include a model, and are those of the run's newest checkpoint.
+    """Return whether a store's outputs include a model that the program has saved after its last step.
 
     The store then also has the mark which keeps a later launch from training the run again.
     """
+    if state.finished_step is None:
+        return False
     outputs = [name.removeprefix("outputs/") for name, part in own.items() if part is Part.OUTPUTS]
-    return state.finished_step is not None and any(root_of(name, index.models) for name in outputs)
+    versions = [index.stored(name) for name in outputs if root_of(name, index.models)]
+    return any(version and version.step >= state.finished_step for version in versions)
 
 
 def _is_behind_link(address: str, name: str) -> bool:
@@ -167,13 +170,15 @@ def _print_plan(removal: Removal, is_whole_run: bool) -> None:
     if others := sorted(removal.location.files.keys() - removal.own.keys()):
         rows.append(("keep", "other files", f"{removal.describe(others)}: {join_some(others, limit=3)}"))
     print_table(rows)
-    if is_whole_run:
-        other_copy = "the run's store, if it has one" if removal.location.is_run_dir else "the hosts' run directories"
-        print(f"This leaves {other_copy}. A launch that finds the run there doesn't start a new one.")
+    if is_whole_run and removal.location.is_run_dir:
+        print("If the run has a store, that stays, and a launch with that store continues the run.")
+    elif is_whole_run:
+        print("The hosts' run directories stay, and a launch that is given one with --run-dir continues the run.")
     elif removal.spared:
         print("Without its earlier checkpoints, the run can't be rolled back or replayed from them.")
     else:
-        print("Without checkpoints, the run can't be extended, rolled back, replayed or exported.")
+        print("Without checkpoints, the run can't be extended, rolled back, replayed or exported, "
+"and only its outputs can be downloaded.")
 
 
 def _confirm(question: str) -> bool:

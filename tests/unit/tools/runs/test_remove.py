@@ -41,12 +41,13 @@ def fill(directory: Path, names: set[str]) -> None:
         (directory / name).write_text("{}")
 
 
-def make_store(tmp_path: Path, run: FakeRun, models: tuple[str, ...] = ("model.pt",)) -> Path:
+def make_store(tmp_path: Path, run: FakeRun, models: tuple[str, ...] = ("model.pt",), saved_at: int = 8) -> Path:
     for event in run.events:
         event |= {"life": "0123abcd"} if "life" in event else {}
     store = Path(stored(tmp_path, run))
     fill(store, CHECKPOINT | RESULTS | USERS | {"output-index/0123abcd-1.json"})
-    index = {"stored": {"model.pt": [1.0], "../notes.txt": [1.0]}, "awaited": {}, "deleted": {}, "models": models}
+    versions = {"model.pt": [1.0, saved_at], "../notes.txt": [1.0]}
+    index = {"stored": versions, "awaited": {}, "deleted": {}, "models": models}
     (store / "output-index/0123abcd-1.json").write_text(json.dumps(index))
     return store
 
@@ -72,17 +73,17 @@ def test_only_checkpoints_go_by_default_and_the_users_files_always_stay(tmp_path
     assert "warning" not in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("models", [(), ("deleted.pt",)])
-def test_the_last_checkpoint_stays_unless_an_output_is_a_model(
-    tmp_path: Path, capsys: Capture, models: tuple[str, ...]
+@pytest.mark.parametrize(("models", "saved_at"), [((), 8), (("deleted.pt",), 8), (("model.pt",), 7)])
+def test_the_last_checkpoint_stays_unless_an_output_is_the_final_model(
+    tmp_path: Path, capsys: Capture, models: tuple[str, ...], saved_at: int
 ) -> None:
-    store = make_store(tmp_path, finished(), models)
+    store = make_store(tmp_path, finished(), models, saved_at)
     fill(store, {"startup/start/values.json"})
     before = names_in(store)
     fill(store, {name.replace("00000008", "00000004") for name in CHECKPOINT})
     for _ in range(2):
         assert main(["rm", str(store), "--yes"]) == 0 and names_in(store) == before
-        assert "only copy of its model" in capsys.readouterr().out
+        assert "only copy of its final model" in capsys.readouterr().out
 
 
 def test_every_file_of_the_golden_endings_is_recognized() -> None:
@@ -193,6 +194,6 @@ def test_a_run_directory_keeps_the_users_files_and_what_links_lead_to(
         patch.setattr(remove, "find_lock_holders", lambda run_dir: [LockHolder("launch")])
         assert main(["rm", str(run_dir), "--all", "--yes"]) == EXIT_REFUSED
     assert main(["rm", str(run_dir), "--yes"]) == 0
-    assert "only copy of its model" in capsys.readouterr().out
+    assert "only copy of its final model" in capsys.readouterr().out
     assert main(["rm", str(run_dir), "--all", "--yes"]) == 0
     assert names_in(run_dir) == users and (run_dir / "checkpoints/step-00000004/manifest.json").exists()
