@@ -47,8 +47,7 @@ class OutputIndex:
         left_out: Name -> why a host hasn't uploaded that file or directory; see `selection.Reason`.
         published: Each launch that has completed the run and stored its results, oldest first. Releases up to 0.5.0
             recorded neither this nor `left_out`.
-        models: The files and directories in which the program was observed to save a model. Those releases didn't
-            record them either.
+        models: The files in which the program was observed to save a model. Those releases didn't record them either.
     """
 
     uploads: dict[str, list[OutputVersion]] = field(default_factory=lambda: defaultdict(list))
@@ -193,9 +192,9 @@ def write_index(
 
 
 def _uploaded_models(journal: Journal, history: History) -> list[str]:
-    """Return the names of the uploaded files and directories in which the program has saved a model."""
-    saved = map(Namer(journal).name_of, {*history.models, *history.best.values(), *history.only_weights})
-    return sorted({each for name in history.uploaded for each in upwards(name)}.intersection(saved))
+    """Return the names of the uploaded files in which the program has saved a model since training began."""
+    paths = {*history.models, *history.best.values(), *history.only_weights} - history.prepared.keys()
+    return sorted(history.uploaded.keys() & map(Namer(journal).name_of, paths))
 
 
 def by_reason(left_out: Mapping[str, str]) -> dict[str, list[str]]:

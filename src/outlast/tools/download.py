@@ -198,7 +198,7 @@ def _fetch_outputs(store: str, objects: Mapping[str, int], directory: Path) -> s
 def _fetch_weights(store: CheckpointStore, steps: list[int], step: int, directory: Path) -> str:
     """Write the weights of a checkpoint to `model.safetensors` in a directory, and return a description of them."""
     if not steps:
-        raise UserError(f"{store.address} has no checkpoint: to fetch the files that the script saved, omit --weights")
+        raise UserError(f"{store.address} has no checkpoint: to fetch the script's files, omit --weights and --step")
     if step not in steps:
         available = ", ".join(map(str, reversed(steps)))
         raise UserError(f"{store.address} has no checkpoint of step {step}; available steps: {available}")

@@ -10,8 +10,8 @@ from typing import TypeVar
 
 from outlast.config.store_urls import absolute_location, check_store, is_folder
 from outlast.errors import DataError
-from outlast.store.event_sync import source_of
 from outlast.store.client.remote_fs import RemoteFS, explain_read_errors
+from outlast.store.event_sync import source_of
 from outlast.utils.messages.cli_args import Parser
 
 MAX_PARALLEL_REQUESTS = 16
@@ -74,7 +74,9 @@ def normalize(name: str, address: str) -> str:
     """Return a URL or an absolute path without a final slash. Raise `UserError` if it is unusable."""
     check_store(name, address)
     if not address or (is_folder(address) and not Path(address).expanduser().is_dir()):
-        raise DataError(f"{address or repr(address)}: no such directory; expected a directory or a URL like s3://bucket")
+        raise DataError(
+            f"{address or repr(address)}: no such directory; expected a directory or a URL like s3://bucket"
+        )
     return absolute_location(address).rstrip("/") or "/"
 
 
@@ -85,15 +87,16 @@ def find_run(address: str) -> RunLocation:
         UserError: There is none, or it can't be read.
     """
     address = normalize("RUN", address)
-    if later := re.fullmatch(r"(.+)/trainings/\d+", address):  # only the first has the launchers' events
-        if RunLocation.at(later[1]).has_run:
-            raise DataError(f"{address} is only one training of a program: name the whole run, {later[1]}")
+    later = re.fullmatch(r"(.+)/trainings/\d+", address)  # only the first has the launchers' events
+    if later and RunLocation.at(later[1]).has_run:
+        raise DataError(f"{address} is only one training of a program: name the whole run, {later[1]}")
     with explain_read_errors(address):  # first, because the address may be that of a huge bucket or directory
         has_events = bool(RemoteFS(address).files("events"))
-    if has_events or _has_identity(address):
-        if (location := RunLocation.at(address)).has_run:
-            return location
-    raise DataError(f"{address} holds no run: expected a run's store or directory; `outlast ls` lists those below a prefix")
+    if (has_events or _has_identity(address)) and (location := RunLocation.at(address)).has_run:
+        return location
+    raise DataError(
+        f"{address} holds no run: expected a run's store or directory; `outlast ls` lists those below a prefix"
+    )
 
 
 def _has_identity(address: str) -> bool:

@@ -1,7 +1,7 @@
 """Tells the files that outlast has written in a store or a run directory from all others. Does no I/O.
 
-A prefix or a directory may also hold the user's files, even inside `checkpoints/` or `outputs/`. So a file counts only if
-its whole path has a form that outlast writes, or if the run has recorded it as an output. When in doubt, it stays.
+A prefix or a directory may also hold the user's files, even inside `checkpoints/` or `outputs/`. So a file counts only
+if its whole path has a form that outlast writes, or if the run has recorded it as an output. When in doubt, it stays.
 """
 
 import re
@@ -17,7 +17,8 @@ _ID = r"[0-9a-f]{8}"
 _MEMBER = rf"g\d+\.{_ID}(?:-\d+)?"
 _EVENTS = rf"events/(?:{_MEMBER}|launch\.[0-9a-f]+|branch(?:\.\w+)?)"
 _POOL_FILES = (
-    r"token|lighthouse(?:-\d+)?|place-\d+(?:\.after-[0-9a-f]+)?|unreachable-\d+|end-\d+|finished|roster/\w+|alive/launch\.[0-9a-f]+"
+    r"token|lighthouse(?:-\d+)?|place-\d+(?:\.after-[0-9a-f]+)?"
+    r"|unreachable-\d+|end-\d+|finished|roster/\w+|alive/launch\.[0-9a-f]+"
 )
 _STARTUP_FILES = (
     r"(?:start|hash_seed)/values\.json|random_init\.safetensors|starting_point/record\.json|trainer/abandoned-[\w.-]+"

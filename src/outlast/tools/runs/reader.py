@@ -15,8 +15,8 @@ from typing import Any
 from outlast.config.store_urls import is_folder
 from outlast.state.checkpoint.sync.download import cached_run_dir
 from outlast.store import stop_request
-from outlast.store.event_sync import chunk_ranges, source_of
 from outlast.store.client.remote_fs import explain_read_errors
+from outlast.store.event_sync import chunk_ranges, source_of
 from outlast.tools.dashboard.run_model import SKIPPED_MARKER, RunState
 from outlast.tools.dashboard.status import run_status
 from outlast.tools.runs.location import EVENT_FILE, RunLocation, in_parallel

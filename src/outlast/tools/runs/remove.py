@@ -12,9 +12,8 @@ from outlast.config.store_urls import is_folder
 from outlast.errors import EXIT_FAILED, EXIT_OK, StorageError, UserError
 from outlast.events import HEARTBEAT_S, SILENCE_S
 from outlast.outputs.index import OutputIndex
-from outlast.outputs.names import root_of
-from outlast.store.client.remote_fs import describe_error, explain_read_errors
 from outlast.run_dir.run_lock import find_lock_holders
+from outlast.store.client.remote_fs import describe_error, explain_read_errors
 from outlast.tools.dashboard.run_model import RunState
 from outlast.tools.dashboard.status import RUNNING_STATES
 from outlast.tools.runs.location import RunLocation, find_run, in_parallel, make_parser
@@ -25,7 +24,7 @@ from outlast.utils.messages.formatting import format_age, format_bytes, join_som
 from outlast.utils.messages.plain_text import single_line
 
 WATCH_S = 2 * HEARTBEAT_S
-"""How long a store must stay unchanged if the end of a launch is unknown. The hosts' clocks may differ from this one."""
+"""How long a store must stay unchanged if the end of a launch is unknown. The hosts' clocks may be wrong."""
 CLOCK_ERROR_S = 86_400.0
 """A host whose last sign of life is older than this is gone, however wrong its clock was."""
 _WHY_SPARED = "may be the only copy of its final model"
@@ -44,13 +43,15 @@ class Removal:
         location: The run, with its files.
         own: The part of each file that outlast has written.
         parts: The parts to delete.
-        spared: The files of those parts that stay, because they may be the only copy of the run's model.
+        spared: The files of those parts that stay, because they may be the only copy of the run's final model.
+        final_models: The outputs with a model that the program has saved after its last step.
     """
 
     location: RunLocation
     own: Mapping[str, Part]
     parts: Collection[Part]
     spared: Collection[str] = ()
+    final_models: Sequence[str] = ()
 
     def names_in(self, parts: Collection[Part]) -> list[str]:
         """Return the files of some parts, except for the spared ones."""
@@ -96,27 +97,24 @@ def _plan_removal(location: RunLocation, state: RunState, is_whole_run: bool) ->
     names = [name for name in location.files if not _is_behind_link(location.address, name)]
     if location.is_run_dir:
         own = parts_of_run_dir(names, is_script=state.is_script or "script.json" in names)
-        has_model = False
+        models = []
     else:
         with explain_read_errors(location.address):
             index = OutputIndex.read(location.address)
         own = parts_of_store(names, index.uploads.keys(), bool(state.rounds))
-        has_model = _has_final_model(own, index, state)
+        models = _final_models(own, index, state)
     if is_whole_run:
         return Removal(location, own, tuple(Part))
-    return Removal(location, own, CHECKPOINT_PARTS, spared=() if has_model else last_checkpoints(own))
+    return Removal(location, own, CHECKPOINT_PARTS, spared=() if models else last_checkpoints(own), final_models=models)
 
 
-def _has_final_model(own: Mapping[str, Part], index: OutputIndex, state: RunState) -> bool:
-    """Return whether a store's outputs include a model that the program has saved after its last step.
+def _final_models(own: Mapping[str, Part], index: OutputIndex, state: RunState) -> list[str]:
+    """Return a store's outputs with a model that the program has saved after its last step.
 
-    The store then also has the mark which keeps a later launch from training the run again.
+    If there is one, the store also has the mark which keeps a later launch from training the run again.
     """
-    if state.finished_step is None:
-        return False
-    outputs = [name.removeprefix("outputs/") for name, part in own.items() if part is Part.OUTPUTS]
-    versions = [index.stored(name) for name in outputs if root_of(name, index.models)]
-    return any(version and version.step >= state.finished_step for version in versions)
+    versions = {name: index.stored(name) for name in sorted(index.models) if f"outputs/{name}" in own}
+    return [name for name, version in versions.items() if version and version.step == state.finished_step]
 
 
 def _is_behind_link(address: str, name: str) -> bool:
@@ -173,12 +171,15 @@ def _print_plan(removal: Removal, is_whole_run: bool) -> None:
     if is_whole_run and removal.location.is_run_dir:
         print("If the run has a store, that stays, and a launch with that store continues the run.")
     elif is_whole_run:
-        print("The hosts' run directories stay, and a launch that is given one with --run-dir continues the run.")
+        print("The hosts' run directories stay, and a launch that uses one continues the run.")
+        print("That is a launch with --run-dir, or one on several hosts, which reuses its directory in runs/.")
     elif removal.spared:
         print("Without its earlier checkpoints, the run can't be rolled back or replayed from them.")
     else:
-        print("Without checkpoints, the run can't be extended, rolled back, replayed or exported, "
-"and only its outputs can be downloaded.")
+        print("Without checkpoints, the run can't be extended, rolled back, replayed or exported.")
+        if removal.final_models:
+            names = join_some(removal.final_models, limit=3)
+            print(single_line(f"Make sure that the weights you need are in what the script saved at its end: {names}"))
 
 
 def _confirm(question: str) -> bool:

@@ -164,7 +164,9 @@ def test_a_stop_shows_until_it_is_lifted(tmp_path: Path, capsys: Capture) -> Non
 
 
 @pytest.mark.parametrize(("stored_id", "place"), [("a" * 16, "store"), ("b" * 16, "run")])
-def test_a_stop_of_a_run_directory_goes_to_a_store_with_the_same_run(tmp_path: Path, stored_id: str, place: str) -> None:
+def test_a_stop_of_a_run_directory_goes_to_a_store_with_the_same_run(
+    tmp_path: Path, stored_id: str, place: str
+) -> None:
     run = launched(age_s=10).run(1)
     run.events[0]["checkpoint_store"] = str(tmp_path / "store")
     write_run(tmp_path / "run", run.events)

@@ -12,8 +12,8 @@ from paths import DATA_DIR
 
 from outlast.cli import main
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED
-from outlast.store.client.remote_fs import RemoteFS
 from outlast.run_dir.run_lock import LockHolder
+from outlast.store.client.remote_fs import RemoteFS
 from outlast.tools.runs import own_files, remove
 from tests.unit.tools.runs.test_commands import Capture, add_launch, launched, stored
 
@@ -67,13 +67,16 @@ def test_only_checkpoints_go_by_default_and_the_users_files_always_stay(tmp_path
     before = names_in(store)
     assert main(["rm", str(store), "--yes"]) == 0
     assert names_in(store) == before - CHECKPOINT
+    assert "saved at its end: model.pt" in capsys.readouterr().out
     assert main(["status", str(store)]) == 0
     assert main(["rm", f"{store}/", "--all", "--yes"]) == 0
     assert names_in(store) == USERS and names_in(tmp_path / "store-2") == CHECKPOINT
     assert "warning" not in capsys.readouterr().out
 
 
-@pytest.mark.parametrize(("models", "saved_at"), [((), 8), (("deleted.pt",), 8), (("model.pt",), 7)])
+@pytest.mark.parametrize(
+    ("models", "saved_at"), [((), 8), (("deleted.pt",), 8), (("model.pt",), 7), (("model.pt",), 9)]
+)
 def test_the_last_checkpoint_stays_unless_an_output_is_the_final_model(
     tmp_path: Path, capsys: Capture, models: tuple[str, ...], saved_at: int
 ) -> None:
@@ -186,7 +189,9 @@ def test_a_run_directory_keeps_the_users_files_and_what_links_lead_to(
         event |= {"life": "0123abcd"} if "life" in event else {}
     write_run(run_dir, run.events)
     users = {"train.py", "config.toml", "model.pt", f"{STEP}/notes.txt", "checkpoints/epoch=1.ckpt", "logs/mine.log"}
-    fill(run_dir, users | {"script.json", f"{STEP}/manifest.json", f"{STEP}/state.json", "logs/g0.log", "reopened.json"})
+    fill(
+        run_dir, users | {"script.json", f"{STEP}/manifest.json", f"{STEP}/state.json", "logs/g0.log", "reopened.json"}
+    )
     fill(tmp_path / "other", {"manifest.json"})
     (run_dir / "checkpoints/step-00000004").symlink_to(tmp_path / "other")
 
