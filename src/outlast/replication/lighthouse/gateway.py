@@ -8,7 +8,6 @@ import asyncio
 import socket
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 from outlast.network.addresses import Endpoint
@@ -43,7 +42,15 @@ class Gateway:
         Raises:
             ConfigError: The port can't be bound.
         """
-        in_loop = partial(asyncio.get_running_loop().call_soon_threadsafe, spawn)
+        loop = asyncio.get_running_loop()
+
+        def in_loop(coroutine: Coroutine[Any, Any, None]) -> None:
+            try:
+                loop.call_soon_threadsafe(spawn, coroutine)
+            except RuntimeError:  # the listener had accepted the connection before it was closed
+                coroutine.close()
+                raise ConnectionAbortedError("the lighthouse has stopped") from None
+
         services = {
             CALLS: lambda sock, arguments: in_loop(_carry_calls(server, sock, arguments)),
             HEALTH: lambda sock, _: in_loop(_confirm_health(sock)),
