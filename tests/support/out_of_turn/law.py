@@ -12,6 +12,8 @@ from out_of_turn.outcomes import ABORTED, Outcome, Result, outcome_of
 from out_of_turn.places import PLACES, Place
 from out_of_turn.states import State
 
+DIFFERENT_STATE = "led to a different state in this group than in its peers"
+
 
 class Verdict(NamedTuple):
     """What has become of a state.
@@ -84,15 +86,17 @@ def _verdict(place: Place, state: State, outcome: Outcome, expected: Result) -> 
     may_object = (place.is_in_batch and not place.is_divided(state)) or not state.kind.is_restorable
     if outcome.code == ABORTED:
         return Verdict("GROUPS DIVERGE OR CRASH", "\n".join(re.findall(r".*exit code 1.*", outcome.output)[:1]))
+    warning = next(filter(state.is_named_in, _warnings(place, outcome)), "")
     if not outcome.is_finished:
         for line in outcome.errors:
             if state.is_named_in(line) or (place.excuse and re.search(place.excuse, line)):
                 return Verdict("rejected" if may_object else "NEEDLESSLY REJECTED", line)
+        if warning and not state.kind.is_restorable and any(DIFFERENT_STATE in line for line in outcome.errors):
+            return Verdict("rejected", warning)  # no undo reaches such a state, so the groups notice that they differ
         return Verdict("FAILED WITHOUT NAMING IT", "\n".join(outcome.errors) or outcome.output[-2000:])
 
     differences = (_difference(place, result[state.id], expected) for result in outcome.results)
     difference = next(filter(None, differences), "")
-    warning = next(filter(state.is_named_in, _warnings(place, outcome)), "")
     if difference and warning:
         return Verdict("warned" if may_object else "WRONG, WITH A WARNING", f"{difference}; {warning}")
     if difference:
