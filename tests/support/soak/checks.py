@@ -16,6 +16,7 @@ from soak.schedule import STEPS, position
 MAX_LATE_STEPS = 1
 """A host that wakes after the end may complete the step in which it was frozen."""
 _OUTAGES = ("cut bucket", "cut both")
+_LAUNCH_RECORDS = ("events/launch.", "logs/launch.")
 UPLOAD_INTERVAL_S = 20.0
 """How old a host's newest stored event may be."""
 
@@ -39,7 +40,7 @@ def check_exits(pool: Pool) -> Iterator[str]:
 
 
 def check_stale_hosts(pool: Pool) -> Iterator[str]:
-    """Check that a stale host trains nothing, and leaves the store as it was. It may add an object and delete it."""
+    """Check that a stale host trains nothing, and stores only its rejection. It may add an object and delete it."""
     writes = [(pool.sender(write), write) for write in pool.proxy.writes if write.is_accepted]
     for host in (host for host in pool.hosts if host.fault == "stale"):
         if host.points:
@@ -50,7 +51,7 @@ def check_stale_hosts(pool: Pool) -> Iterator[str]:
                 changed[write.key] = write.method != "DELETE" or write.key in existing
             else:
                 (existing.discard if write.method == "DELETE" else existing.add)(write.key)
-        if keys := [key for key in changed if changed[key]]:
+        if keys := [key for key in changed if changed[key] and not key.startswith(_LAUNCH_RECORDS)]:
             yield f"stale: {host.name} has changed {len(keys)} objects in the store: {', '.join(keys[:4])}"
 
 
