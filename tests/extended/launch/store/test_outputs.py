@@ -109,10 +109,10 @@ def test_exactly_the_runs_files_outlive_two_hosts(tmp_path: Path) -> None:
     found, expected = (load_file(tmp_path / name / "model.safetensors") for name in ("weights", "b"))
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
 
-    third = launch(tmp_path / "c", script, f"{outside} --smoothing secret", groups=2)
+    third = launch(tmp_path / "c", script, f"{outside} --smoothing unstored", groups=2)
     assert third.end() == 0 and third.output().count("arguments differ from the run's in --smoothing,") == 1
     stored = [path for path in (tmp_path / "store").rglob("*") if path.is_file()]
-    assert not [path for path in stored if b"secret" in path.read_bytes()]
+    assert not [path for path in stored if b"unstored" in path.read_bytes()]
 
 
 def test_a_failed_last_copy_is_no_success(tmp_path: Path) -> None:
