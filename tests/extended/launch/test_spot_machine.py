@@ -115,9 +115,9 @@ def test_the_adapter_and_its_log_outlive_three_lost_hosts(tmp_path: Path) -> Non
         s3.run(sys.executable, "-m", "outlast.cli", "download", STORE, "result")
 
     result, expected = tmp_path / "result/out", undisturbed.disk / "out"
-    for name in ("adapter_model.safetensors", "tokenizer.json"):
+    for name in ("adapter_model.safetensors", "tokenizer.json", f"checkpoint-{STEPS}/adapter_model.safetensors"):
         assert (result / name).read_bytes() == (expected / name).read_bytes()
-    assert not [*result.glob("checkpoint-*")]
+    assert not [*result.glob("checkpoint-*/optimizer.pt")]
     assert losses(result) == losses(expected) and [step for step, _ in losses(result)] == [*range(1, STEPS + 1)]
 
 

@@ -154,7 +154,7 @@ OPTIONAL = (
     r"step [147]: waiting: the lighthouse at \S+ is waiting: .*",
     r"step [147]: waiting: the first microbatch is slow here .*",
     # Lightning's logger writes its hyperparameters before training.
-    r"outlast launch: also uploading what the script wrote beside its results before training: \S+",
+    r"outlast launch: also uploading what the script wrote beside its results before training: \S+(, \S+)*",
     # The libraries print these without outlast too.
     r"\{'(loss|eval_loss|train_runtime)': .*\}",
     r".*100%\|.*\]",
