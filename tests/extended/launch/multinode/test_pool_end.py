@@ -97,11 +97,15 @@ def test_a_new_host_heals_without_a_download_and_finishes_if_the_leader_is_lost_
     assert late.shell.end() == 0 and "saving the model" in late.shell.output(), late.shell.output()
     assert stored(tmp_path) == results
 
-    for script in (SCRIPT.replace("model.weight.tolist()", "0"), SCRIPT):  # undoing an edit is an edit too
+    # A late host may still have an earlier version of the script, so going back to one takes another edit.
+    versions = [(SCRIPT.replace("model.weight.tolist()", "0"), True), (SCRIPT, False), (f"{SCRIPT}# again\n", True)]
+    for script, replaces in versions:
         (tmp_path / "train.py").write_text(script)
         edited = Host(tmp_path, "b")
         assert edited.shell.end() == 0, edited.shell.output()
-        assert (tmp_path / "store/outputs/model.txt").read_text() == (edited.disk / "model.txt").read_text()
+        is_stored = (tmp_path / "store/outputs/model.txt").read_text() == (edited.disk / "model.txt").read_text()
+        assert is_stored == replaces
+        assert ("add a comment to it" in edited.shell.output()) != replaces
 
 
 def test_a_host_that_wakes_after_the_end_neither_trains_nor_changes_the_results(tmp_path, first):
@@ -134,5 +138,6 @@ def test_a_host_of_an_earlier_run_is_rejected_whether_it_wakes_or_starts(tmp_pat
     (tmp_path / "slow").unlink()
     assert today.shell.end() == 0 and not today.events("heal"), today.shell.output()
     own = {file.stem for file in today.disk.glob("runs/*/events/*.jsonl")}
-    assert {file.stem.rpartition(".")[0] for file in event_files(tmp_path / "store")} == own
+    others = {file.stem.rpartition(".")[0] for file in event_files(tmp_path / "store")} ^ own
+    assert [name.partition(".")[0] for name in others] == ["launch"] * 3, "each rejected launch stores only its end"
     assert os.listdir(tmp_path / "store/outputs/_finished")
