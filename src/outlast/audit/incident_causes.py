@@ -98,6 +98,8 @@ class _RecordedDisruptions:
         self.stopped_by: dict[str, str] = {}
         self._killed: set[int] = set()
         """The groups that were killed on purpose, until the launcher reports their death."""
+        self._leaving: set[int] = set()
+        """The groups that were asked to leave, until the launcher reports their death."""
         self._gone: set[str] = set()
         """The incarnations that a kill, a crash or a leave has ended."""
         self._ongoing: dict[int | None, list[Disruption]] = {}
@@ -129,6 +131,7 @@ class _RecordedDisruptions:
             case Join():
                 self.found += [Disruption("join", r.t, group) for group in r.groups]
             case Leave():
+                self._leaving.update(r.groups)
                 for group in r.groups:
                     self._add("leave", r.t, group, None)
 
@@ -149,7 +152,10 @@ class _RecordedDisruptions:
         """Count a process's exit as a crash, unless it was deliberate, or a rejection of the process at its start."""
         latest = self._timeline.latest_incarnation(died.group, died.t, died.pid)
         name = latest.name if latest and latest.start and latest.start.pid == died.pid else ""
-        was_killed_on_leaving = name in self._gone and -died.code in (signal.SIGKILL, signal.SIGTERM)
+        # A store lacks the events of a group whose host has only waited for another launch.
+        has_left = name in self._gone if name else died.group in self._leaving
+        self._leaving.discard(died.group)
+        was_killed_on_leaving = has_left and -died.code in (signal.SIGKILL, signal.SIGTERM)
         was_rejected_at_start = not name and died.code == EXIT_REFUSED
         if died.group in self._killed:
             self._killed.discard(died.group)
