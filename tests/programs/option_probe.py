@@ -1,9 +1,11 @@
 """`python option_probe.py CASE`: a custom loop that reports what the launcher's options change for a script.
 
 In "facts" it writes what it sees to `facts.json`. In "chaos" it also waits in step 3 until the launcher has injected a
-fault. In "freeze", "hang" and "busy", group 1 stops taking part once the file `fault` exists.
+fault, and in "remote" it treats loopback as a network between hosts.
+In "freeze", "hang" and "busy", group 1 stops taking part once the file `fault` exists.
 """
 
+import gc
 import json
 import os
 import sys
@@ -16,8 +18,12 @@ import torch
 import outlast
 from outlast.config.context.launch_context import launch_context
 from outlast.events import read_events
+from outlast.network import connections
+from outlast.replication.transport.streams import Stream
 
 case, drawn = sys.argv[1], torch.rand(()).item()
+if case == "remote":
+    connections.is_local = lambda sock: False
 torch.manual_seed(0)
 model = torch.nn.Linear(4, 1)
 torch.nn.init.zeros_(model.bias)
@@ -44,6 +50,7 @@ def write_facts(microbatches: int) -> None:
     facts = {
         "bias": model.bias.item(),
         "drawn": drawn,
+        "encrypted": sorted({each.is_encrypted for each in gc.get_objects() if type(each) is Stream}),
         "listeners": sorted(listeners),
         "microbatches": microbatches,
         "nccl_interfaces": os.environ.get("NCCL_SOCKET_IFNAME"),
@@ -53,7 +60,7 @@ def write_facts(microbatches: int) -> None:
     Path("facts.json").write_text(json.dumps(facts))
 
 
-ends = case in ("facts", "chaos")
+ends = case in ("facts", "chaos", "remote")
 with outlast.run("unused", model, optimizer, steps=4 if ends else 100_000, microbatches=4, seed=0) as run:
     for step in run:
         if case == "chaos" and step == 3:

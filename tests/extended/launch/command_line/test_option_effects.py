@@ -125,6 +125,12 @@ def test_the_seed_chooses_a_victim_for_which_the_survivor_waits(tmp_path: Path) 
     assert found[0][0] != found[1][0] and found[0][1] != found[1][1] == "lo,lo"
 
 
+@shows(f"{FT}encrypt")
+def test_gradients_between_hosts_are_encrypted_unless_that_is_off(tmp_path: Path) -> None:
+    for name, flags, expected in (("without", "", [True]), ("with", f"{FT}encrypt=false", [False])):
+        assert Probe(tmp_path / name, f"{BOTH} --page=off {flags}", "remote").facts()["encrypted"] == expected
+
+
 @shows(f"{FT}fragment_sync_delay")
 def test_steps_that_overlap_with_an_exchange_are_discarded(tmp_path: Path) -> None:
     """The bias has a constant gradient, so it counts the steps whose updates are kept."""

@@ -237,7 +237,6 @@ ELSEWHERE = {
     "launch/multinode/test_nat.py": {
         f"{FT}public_address": "test_an_unreachable_host_and_a_wrong_token_disturb_nobody"
     },
-    "replication/test_peer_links.py": {f"{FT}encrypt": "test_data_between_hosts_is_encrypted_unless_that_is_off"},
     "launch/multinode/test_addresses.py": {f"{FT}port_range": "test_all_listeners_stay_in_the_port_range"},
     "launch/ray/test_ray.py": {
         "--ray": "test_a_run_is_bitwise_identical_after_a_node_is_killed_and_another_added",
