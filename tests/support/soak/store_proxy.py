@@ -82,7 +82,7 @@ class StoreProxy:
             return self._admit(write)
 
         def on_response(data: bytes) -> bool:
-            if unanswered and (match := _RESPONSE.match(data)):
+            if unanswered and (match := _RESPONSE.search(data)):  # "100 Continue" may precede it
                 unanswered.pop().is_accepted = match[1].startswith(b"2")
             return True
 
