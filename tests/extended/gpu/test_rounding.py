@@ -29,7 +29,8 @@ def train(stop_at=0, steps=6, unsaved_decay=1.0, deterministic=None):
     with outlast.run("run", model, optimizer, steps=steps, microbatches=2, **options) as run:
         for step in run:
             for _ in step:
-                x, y = torch.randn(2, 64, 256, device="cuda")
+                # With fewer rows, two processes often get the same loss by chance.
+                x, y = torch.randn(2, 512, 256, device="cuda")
                 with torch.autocast("cuda", torch.bfloat16), autotuned_linear():
                     output = model(x)
                 (scale * (output.float() - y)[:, :4].square().mean()).backward()
