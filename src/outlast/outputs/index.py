@@ -20,7 +20,7 @@ import xxhash
 from outlast.events.rollback_log import Rollback
 from outlast.outputs.history import History
 from outlast.outputs.journal import Journal
-from outlast.outputs.names import FINISHED, OUTSIDE, Namer, upwards
+from outlast.outputs.names import FINISHED, OUTSIDE, upwards
 from outlast.outputs.records import OutputVersion, Sources
 from outlast.outputs.selection import Reason
 from outlast.run_dir.rollback import archive_of
@@ -47,7 +47,6 @@ class OutputIndex:
         left_out: Name -> why a host hasn't uploaded that file or directory; see `selection.Reason`.
         published: Each launch that has completed the run and stored its results, oldest first. Releases up to 0.5.0
             recorded neither this nor `left_out`.
-        models: The files in which the program was observed to save a model. Those releases didn't record them either.
     """
 
     uploads: dict[str, list[OutputVersion]] = field(default_factory=lambda: defaultdict(list))
@@ -56,7 +55,6 @@ class OutputIndex:
     working_dirs: dict[str, set[PurePosixPath]] = field(default_factory=lambda: defaultdict(set))
     left_out: dict[str, str] = field(default_factory=dict)
     published: list[Sources] = field(default_factory=list)
-    models: set[str] = field(default_factory=set)
 
     @classmethod
     def read(cls, store: str) -> "OutputIndex":
@@ -85,7 +83,6 @@ class OutputIndex:
             self.deleted_at[name] = max(self.deleted_at.get(name, 0.0), OutputVersion(*fields).time_s)
         for reason, names in host.get("left_out", {}).items():
             self.left_out |= {str(name): str(reason) for name in names}
-        self.models |= {*map(str, host.get("models", ()))}
         for each in host.get("published", ()):
             command = dict(each["arguments"]), [*each["allow_change"]]
             self.published.append(Sources(dict(each["hashes"]), *command, float(each["published_s"])))
@@ -184,17 +181,10 @@ def write_index(
         "deleted": {name: [time_s] for name, time_s in deleted_at.items()},
         "left_out": by_reason(left_out),
         "published": [vars(sources) for sources in history.published],
-        "models": _uploaded_models(journal, history),
     }
     if any(contents.values()):
         host = f"{journal.file.stem}-{history.launched_ns}"  # a new disk may have the same paths
         RemoteFS(journal.store).publish(f"{INDEX}/{host}.json", json.dumps(contents | {"cwd": journal.cwd}).encode())
-
-
-def _uploaded_models(journal: Journal, history: History) -> list[str]:
-    """Return the names of the uploaded files in which the program has saved a model since training began."""
-    paths = {*history.models, *history.best.values(), *history.only_weights} - history.prepared.keys()
-    return sorted(history.uploaded.keys() & map(Namer(journal).name_of, paths))
 
 
 def by_reason(left_out: Mapping[str, str]) -> dict[str, list[str]]:

@@ -90,7 +90,7 @@ def test_a_stop_outlasts_the_grace_period_of_a_signal(tmp_path: Path) -> None:
 
 def test_a_run_whose_checkpoints_are_freed_is_not_trained_again(tmp_path: Path) -> None:
     ended(launch(tmp_path / "a", EVERY=100))
-    ended(command(tmp_path / "laptop", "outlast rm ../store --yes"))
+    ended(command(tmp_path / "laptop", "outlast rm ../store --last --yes"))
     assert not [*tmp_path.glob("store/checkpoints/*")]
     output = ended(launch(tmp_path / "b", EVERY=100), 2)
     assert "that checkpoint was deleted" in output and "trained step" not in output

@@ -44,14 +44,12 @@ class Removal:
         own: The part of each file that outlast has written.
         parts: The parts to delete.
         spared: The files of those parts that stay, because they may be the only copy of the run's final model.
-        final_models: The outputs with a model that the program has saved after its last step.
     """
 
     location: RunLocation
     own: Mapping[str, Part]
     parts: Collection[Part]
     spared: Collection[str] = ()
-    final_models: Sequence[str] = ()
 
     def names_in(self, parts: Collection[Part]) -> list[str]:
         """Return the files of some parts, except for the spared ones."""
@@ -63,8 +61,15 @@ class Removal:
 
 
 def rm_command(args: Sequence[str]) -> int:
-    """Run `outlast rm RUN [--all] [--yes]`, and return the exit code."""
-    parser = make_parser("rm", "Delete a finished run's checkpoints. Files that outlast hasn't written always stay.")
+    """Run `outlast rm RUN [--last] [--all] [--yes]`, and return the exit code."""
+    parser = make_parser(
+        "rm", "Delete a finished run's checkpoints, except the last. Files that outlast hasn't written always stay."
+    )
+    parser.add_argument(
+        "--last",
+        action="store_true",
+        help="also delete the last checkpoint, if the script has saved the model you need",
+    )
     parser.add_argument("--all", action="store_true", help="delete the whole run with its outputs, finished or not")
     parser.add_argument("-y", "--yes", action="store_true", help="don't ask for confirmation")
     options = parser.parse_args(args)
@@ -76,14 +81,25 @@ def rm_command(args: Sequence[str]) -> int:
             f"the run in {location.address} isn't finished (its state is {status['state']}), so it needs its "
             "checkpoints: finish it first, or delete the whole run with --all"
         )
-    removal = _plan_removal(location, state, options.all)
+    # Without its last checkpoint, only a store's mark keeps a later launch from training the run again.
+    is_marked = not location.is_run_dir and state.finished_step is not None
+    if options.last and not (options.all or is_marked):
+        raise UserError(
+            f"the run in {location.address} needs its last checkpoint, because a later launch would otherwise train "
+            "it again: omit --last, which is for the store of a script with one training, or delete the whole run "
+            "with --all"
+        )
+    removal = _plan_removal(location, state, is_whole_run=options.all, includes_last=options.last)
     if not (names := removal.names_in(removal.parts)):
         found = f"only its last checkpoint, which {_WHY_SPARED}" if removal.spared else "no checkpoints"
-        print(single_line(f"{location.address} has {found}; --all deletes the whole run"))
+        remedy = "--last deletes that, and --all" if removal.spared and is_marked else "--all deletes"
+        print(single_line(f"{location.address} has {found}; {remedy} the whole run"))
         return EXIT_OK
 
     print(single_line(f"{location.address}: {status['state']} at step {status['step']}"))
     _print_plan(removal, options.all)
+    if removal.spared and is_marked:
+        print("If the outputs have the model that you need, --last deletes the last checkpoint too.")
     if not (options.yes or _confirm(f"Delete {removal.describe(names)}? This can't be undone.")):
         print("nothing was deleted")
         return EXIT_FAILED
@@ -93,28 +109,17 @@ def rm_command(args: Sequence[str]) -> int:
     return EXIT_OK
 
 
-def _plan_removal(location: RunLocation, state: RunState, is_whole_run: bool) -> Removal:
+def _plan_removal(location: RunLocation, state: RunState, is_whole_run: bool, includes_last: bool) -> Removal:
     names = [name for name in location.files if not _is_behind_link(location.address, name)]
     if location.is_run_dir:
         own = parts_of_run_dir(names, is_script=state.is_script or "script.json" in names)
-        models = []
     else:
         with explain_read_errors(location.address):
             index = OutputIndex.read(location.address)
         own = parts_of_store(names, index.uploads.keys(), bool(state.rounds))
-        models = _final_models(own, index, state)
     if is_whole_run:
         return Removal(location, own, tuple(Part))
-    return Removal(location, own, CHECKPOINT_PARTS, spared=() if models else last_checkpoints(own), final_models=models)
-
-
-def _final_models(own: Mapping[str, Part], index: OutputIndex, state: RunState) -> list[str]:
-    """Return a store's outputs with a model that the program has saved after its last step.
-
-    If there is one, the store also has the mark which keeps a later launch from training the run again.
-    """
-    versions = {name: index.stored(name) for name in sorted(index.models) if f"outputs/{name}" in own}
-    return [name for name, version in versions.items() if version and version.step == state.finished_step]
+    return Removal(location, own, CHECKPOINT_PARTS, spared=() if includes_last else last_checkpoints(own))
 
 
 def _is_behind_link(address: str, name: str) -> bool:
@@ -177,9 +182,7 @@ def _print_plan(removal: Removal, is_whole_run: bool) -> None:
         print("Without its earlier checkpoints, the run can't be rolled back or replayed from them.")
     else:
         print("Without checkpoints, the run can't be extended, rolled back, replayed or exported.")
-        if removal.final_models:
-            names = join_some(removal.final_models, limit=3)
-            print(single_line(f"Make sure that the weights you need are in what the script saved at its end: {names}"))
+        print("Only the weights that the script has saved among its outputs will be left.")
 
 
 def _confirm(question: str) -> bool:

@@ -41,13 +41,13 @@ def fill(directory: Path, names: set[str]) -> None:
         (directory / name).write_text("{}")
 
 
-def make_store(tmp_path: Path, run: FakeRun, models: tuple[str, ...] = ("model.pt",), saved_at: int = 8) -> Path:
+def make_store(tmp_path: Path, run: FakeRun) -> Path:
     for event in run.events:
         event |= {"life": "0123abcd"} if "life" in event else {}
     store = Path(stored(tmp_path, run))
     fill(store, CHECKPOINT | RESULTS | USERS | {"output-index/0123abcd-1.json"})
-    versions = {"model.pt": [1.0, saved_at], "../notes.txt": [1.0]}
-    index = {"stored": versions, "awaited": {}, "deleted": {}, "models": models}
+    versions = {"model.pt": [1.0, 8], "../notes.txt": [1.0]}
+    index = {"stored": versions, "awaited": {}, "deleted": {}}
     (store / "output-index/0123abcd-1.json").write_text(json.dumps(index))
     return store
 
@@ -61,32 +61,36 @@ def answer(monkeypatch: pytest.MonkeyPatch, reply: Callable[[], str]) -> None:
     monkeypatch.setattr("builtins.input", lambda question: reply())
 
 
-def test_only_checkpoints_go_by_default_and_the_users_files_always_stay(tmp_path: Path, capsys: Capture) -> None:
+def test_only_checkpoints_go_without_all_and_the_users_files_always_stay(tmp_path: Path, capsys: Capture) -> None:
     store = make_store(tmp_path, finished())
     fill(tmp_path / "store-2", CHECKPOINT)
     before = names_in(store)
-    assert main(["rm", str(store), "--yes"]) == 0
+    assert main(["rm", str(store), "--last", "--yes"]) == 0
     assert names_in(store) == before - CHECKPOINT
-    assert "saved at its end: model.pt" in capsys.readouterr().out
     assert main(["status", str(store)]) == 0
     assert main(["rm", f"{store}/", "--all", "--yes"]) == 0
     assert names_in(store) == USERS and names_in(tmp_path / "store-2") == CHECKPOINT
     assert "warning" not in capsys.readouterr().out
 
 
-@pytest.mark.parametrize(
-    ("models", "saved_at"), [((), 8), (("deleted.pt",), 8), (("model.pt",), 7), (("model.pt",), 9)]
-)
-def test_the_last_checkpoint_stays_unless_an_output_is_the_final_model(
-    tmp_path: Path, capsys: Capture, models: tuple[str, ...], saved_at: int
-) -> None:
-    store = make_store(tmp_path, finished(), models, saved_at)
+def test_the_last_checkpoint_stays_by_default(tmp_path: Path, capsys: Capture) -> None:
+    store = make_store(tmp_path, finished())
     fill(store, {"startup/start/values.json"})
     before = names_in(store)
     fill(store, {name.replace("00000008", "00000004") for name in CHECKPOINT})
     for _ in range(2):
         assert main(["rm", str(store), "--yes"]) == 0 and names_in(store) == before
-        assert "only copy of its final model" in capsys.readouterr().out
+        output = capsys.readouterr().out
+        assert "only copy of its final model" in output and "--last deletes" in output
+
+
+def test_the_last_checkpoint_stays_if_nothing_else_says_that_the_run_has_finished(
+    tmp_path: Path, capsys: Capture
+) -> None:
+    store = make_store(tmp_path, finished())
+    (store / "outputs/_finished/8").unlink()
+    assert main(["rm", str(store), "--last", "--yes"]) == EXIT_REFUSED and names_in(store) > CHECKPOINT
+    assert "would otherwise train it again" in capsys.readouterr().err
 
 
 def test_every_file_of_the_golden_endings_is_recognized() -> None:
@@ -106,9 +110,9 @@ def test_every_file_of_the_golden_endings_is_recognized() -> None:
 def test_it_asks_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reply: str) -> None:
     store = make_store(tmp_path, finished())
     before = names_in(store)
-    assert main(["rm", str(store)]) == EXIT_REFUSED, "there is no terminal"
+    assert main(["rm", str(store), "--last"]) == EXIT_REFUSED, "there is no terminal"
     answer(monkeypatch, lambda: reply)
-    assert main(["rm", str(store)]) == (0 if reply == "y" else EXIT_FAILED)
+    assert main(["rm", str(store), "--last"]) == (0 if reply == "y" else EXIT_FAILED)
     assert names_in(store) == (before - CHECKPOINT if reply == "y" else before)
 
 
@@ -148,7 +152,7 @@ def test_a_host_whose_clock_is_behind_is_noticed(tmp_path: Path, monkeypatch: py
 def test_a_launch_during_the_question_cancels_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = make_store(tmp_path, finished())
     answer(monkeypatch, lambda: add_launch(str(store), time.time(), code=None) or "y")
-    assert main(["rm", str(store)]) == EXIT_REFUSED and names_in(store) > CHECKPOINT
+    assert main(["rm", str(store), "--last"]) == EXIT_REFUSED and names_in(store) > CHECKPOINT
 
 
 def test_one_training_of_a_program_is_rejected(tmp_path: Path) -> None:
@@ -198,6 +202,7 @@ def test_a_run_directory_keeps_the_users_files_and_what_links_lead_to(
     with monkeypatch.context() as patch:
         patch.setattr(remove, "find_lock_holders", lambda run_dir: [LockHolder("launch")])
         assert main(["rm", str(run_dir), "--all", "--yes"]) == EXIT_REFUSED
+    assert main(["rm", str(run_dir), "--last", "--yes"]) == EXIT_REFUSED
     assert main(["rm", str(run_dir), "--yes"]) == 0
     assert "only copy of its final model" in capsys.readouterr().out
     assert main(["rm", str(run_dir), "--all", "--yes"]) == 0
