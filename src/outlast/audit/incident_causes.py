@@ -99,7 +99,7 @@ class _RecordedDisruptions:
         self._killed: set[int] = set()
         """The groups that were killed on purpose, until the launcher reports their death."""
         self._leaving: set[int] = set()
-        """The groups that were asked to leave, until the launcher reports their death."""
+        """The groups that were asked to leave, until the launcher reports their death or they join again."""
         self._gone: set[str] = set()
         """The incarnations that a kill, a crash or a leave has ended."""
         self._ongoing: dict[int | None, list[Disruption]] = {}
@@ -129,6 +129,7 @@ class _RecordedDisruptions:
             case Stop():
                 self.stopped_by |= dict.fromkeys(r.members, r.trigger)
             case Join():
+                self._leaving.difference_update(r.groups)
                 self.found += [Disruption("join", r.t, group) for group in r.groups]
             case Leave():
                 self._leaving.update(r.groups)
