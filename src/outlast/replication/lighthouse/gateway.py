@@ -47,7 +47,7 @@ class Gateway:
         def in_loop(coroutine: Coroutine[Any, Any, None]) -> None:
             try:
                 loop.call_soon_threadsafe(spawn, coroutine)
-            except RuntimeError:  # the listener had accepted the connection before it was closed
+            except RuntimeError:  # the loop has closed since the listener accepted the connection
                 coroutine.close()
                 raise ConnectionAbortedError("the lighthouse has stopped") from None
 

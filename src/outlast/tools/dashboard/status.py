@@ -58,7 +58,7 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
     if run.store and state in (*RUNNING_STATES, "silent") and now > run.downloaded_at + SILENCE_S:
         state = "unknown"
         reason = f"waiting for an answer from {run.store}"
-    unreported_s = _unreported_s(run, state, step, now)
+    unreported_s = _unreported_s(run, state, step, now)  # before a stop request hides that the run is silent
     if run.stop_request and state in RUNNING_STATES:
         state = "stopping"
         reason = "the hosts haven't reported their exit yet"

@@ -3,8 +3,10 @@
 import asyncio
 import os
 import socket
+import ssl
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 
@@ -14,7 +16,7 @@ from threaded_lighthouse import ThreadedLighthouse
 from outlast.launch.multinode.relay import Relay
 from outlast.network import connections
 from outlast.network.addresses import Address, Endpoint
-from outlast.network.connections import Dialer, UnreachableError, shut_down
+from outlast.network.connections import Dialer, Greeting, UnreachableError, shut_down
 from outlast.network.forwarding import forward
 from outlast.network.keys import JobKey
 from outlast.network.listener import Listener
@@ -58,6 +60,30 @@ def test_the_lighthouse_calls_back_by_name(gateway: GatewayClient) -> None:
     endpoint = Endpoint(sock.getsockname())
     with closing(Listener(sock, "mine", gateway.dialer.key)):
         assert gateway.reaches(endpoint, "mine") and not gateway.reaches(endpoint, "another")
+
+
+def test_a_connection_that_outlives_the_lighthouse_is_dropped_quietly(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    has_greeted, has_stopped = threading.Event(), threading.Event()
+    send = Greeting.send
+
+    def answer_after_the_stop(greeting: Greeting, sock: ssl.SSLSocket) -> None:
+        if sock.server_side:
+            has_greeted.set()
+            has_stopped.wait(TIMEOUT_S)
+        send(greeting, sock)
+
+    monkeypatch.setattr(Greeting, "send", answer_after_the_stop)
+    with ThreadPoolExecutor() as threads:
+        with ThreadedLighthouse(TOKEN, "run") as lighthouse:
+            client = GatewayClient(lighthouse.address, Dialer(JobKey.from_token(TOKEN)), LOOPBACK)
+            connecting = threads.submit(client.open_calls, TIMEOUT_S)
+            assert has_greeted.wait(TIMEOUT_S)
+        has_stopped.set()
+        with connecting.result() as sock:
+            assert sock.recv(1) == b""  # the listener logs a failure before it closes the connection
+    assert not capsys.readouterr().err
 
 
 def run_proxy(front: socket.socket, target: Address) -> None:

@@ -11,7 +11,7 @@ from fake_run import FakeRun, pick, write_run
 from outlast.audit import audit, audit_command
 from outlast.cli import main
 from outlast.errors import EXIT_HALTED, EXIT_REFUSED
-from outlast.events import read_events, to_line
+from outlast.events import HEARTBEAT_S, read_events, to_line
 from outlast.launch.store.launch_log import LAUNCHER, LaunchLog
 from outlast.store import event_sync
 from outlast.store.event_sync import upload_events
@@ -20,6 +20,7 @@ from outlast.tools.runs import logs
 from outlast.tools.runs.location import RunLocation
 from outlast.tools.runs.reader import read_status
 from outlast.tools.runs.report import EXIT_RUN_FAILED, EXIT_UNFINISHED
+from outlast.utils.messages.formatting import format_duration
 from tests.unit.tools.dashboard.test_dashboard import load_state
 
 Capture = pytest.CaptureFixture[str]
@@ -161,6 +162,17 @@ def test_a_stop_shows_until_it_is_lifted(tmp_path: Path, capsys: Capture) -> Non
     assert status(capsys, store)[0] == EXIT_HALTED
     assert main(["stop", store, "--lift"]) == 0
     assert status(capsys, store)[0] == EXIT_UNFINISHED
+
+
+def test_a_stop_does_not_hide_the_work_that_a_silent_host_may_have_lost(tmp_path: Path, capsys: Capture) -> None:
+    run = launched().run(5)
+    run.emit("alive")
+    store = stored(tmp_path, run)
+    assert main(["stop", store]) == 0
+    found = status(capsys, store)[1]
+    assert (found["state"], found["at_risk"]["steps"], found["at_risk"]["unreported_s"]) == ("stopped", 5, HEARTBEAT_S)
+    main(["status", store])
+    assert f"and up to {format_duration(HEARTBEAT_S)} unreported" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("stored_id", "place"), [("a" * 16, "store"), ("b" * 16, "run")])
