@@ -154,3 +154,17 @@ def test_a_stop_of_all_groups_has_its_cause_and_its_gap(reason_code: str, stoppe
     run.start(0, 1, step=5)
     found = [(i.kind, i.stopped_by, i.gap_s) for i in audit(run.run(20).end()).incidents]
     assert found == [("leave", stopped_by, 600 + 3)] * 2
+
+
+@pytest.mark.parametrize(("rejoins", "kinds"), [(False, ["leave"]), (True, ["leave", "join", "crash"])])
+def test_a_group_without_events_that_is_killed_has_crashed_unless_it_was_leaving(
+    rejoins: bool, kinds: list[str]
+) -> None:
+    run = pool(1).run(6)
+    run.emit("leave", groups=[1])
+    run.t += 1
+    if rejoins:
+        run.emit("join", groups=[1])
+        run.t += 1
+    run.emit("died", group=1, pid=999, code=-9, restart_in=1.0, reason="killed")
+    assert [incident.kind for incident in audit(run.run(8).end()).incidents] == kinds
