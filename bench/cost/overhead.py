@@ -99,7 +99,8 @@ def train_outlast(setting: Setting) -> None:
     microbatches = setting.groups if setting.variant == "exact" else 1  # --data-parallel multiplies it
     sizes: dict[str, Any] = {"steps": WARM_UP_STEPS + setting.steps, "microbatches": microbatches}
     run_dir = f"{setting.directory}/run"
-    with outlast.run(run_dir, worker.model, worker.optimizer, **sizes) as run:
+    measurements = ["worker._times", "worker._children", "worker._start_cpu_s"]
+    with outlast.run(run_dir, worker.model, worker.optimizer, untracked=measurements, **sizes) as run:
         for step in run:
             for microbatch in step:
                 microbatch.backward(worker.loss())
