@@ -68,7 +68,7 @@ def rm_command(args: Sequence[str]) -> int:
     parser.add_argument(
         "--last",
         action="store_true",
-        help="also delete the last checkpoint, if the script has saved the model you need",
+        help="also delete the last checkpoint of a script's store; first check that its outputs have your model",
     )
     parser.add_argument("--all", action="store_true", help="delete the whole run with its outputs, finished or not")
     parser.add_argument("-y", "--yes", action="store_true", help="don't ask for confirmation")
@@ -81,24 +81,22 @@ def rm_command(args: Sequence[str]) -> int:
             f"the run in {location.address} isn't finished (its state is {status['state']}), so it needs its "
             "checkpoints: finish it first, or delete the whole run with --all"
         )
-    # Without its last checkpoint, only a store's mark keeps a later launch from training the run again.
-    is_marked = not location.is_run_dir and state.finished_step is not None
-    if options.last and not (options.all or is_marked):
+    allows_last = _can_lose_last_checkpoint(location, state)
+    if options.last and not (options.all or allows_last):
         raise UserError(
-            f"the run in {location.address} needs its last checkpoint, because a later launch would otherwise train "
-            "it again: omit --last, which is for the store of a script with one training, or delete the whole run "
-            "with --all"
+            f"--last expects the store of a script with one training, but {location.address} isn't one: omit --last, "
+            "or delete the whole run with --all"
         )
     removal = _plan_removal(location, state, is_whole_run=options.all, includes_last=options.last)
     if not (names := removal.names_in(removal.parts)):
         found = f"only its last checkpoint, which {_WHY_SPARED}" if removal.spared else "no checkpoints"
-        remedy = "--last deletes that, and --all" if removal.spared and is_marked else "--all deletes"
+        remedy = "--last deletes that, and --all" if removal.spared and allows_last else "--all deletes"
         print(single_line(f"{location.address} has {found}; {remedy} the whole run"))
         return EXIT_OK
 
     print(single_line(f"{location.address}: {status['state']} at step {status['step']}"))
     _print_plan(removal, options.all)
-    if removal.spared and is_marked:
+    if removal.spared and allows_last:
         print("If the outputs have the model that you need, --last deletes the last checkpoint too.")
     if not (options.yes or _confirm(f"Delete {removal.describe(names)}? This can't be undone.")):
         print("nothing was deleted")
@@ -107,6 +105,15 @@ def rm_command(args: Sequence[str]) -> int:
     _delete(removal)
     print(f"deleted {removal.describe(names)}")
     return EXIT_OK
+
+
+def _can_lose_last_checkpoint(location: RunLocation, state: RunState) -> bool:
+    """Return whether a run may have its model among its outputs, and wouldn't be trained again without a checkpoint.
+
+    The built-in trainer's model is only in its checkpoints. A later launch reads from a store's mark that the run has
+    finished, but a run directory has no such mark, and it doesn't cover several trainings.
+    """
+    return state.is_script and not location.is_run_dir and state.finished_step is not None
 
 
 def _plan_removal(location: RunLocation, state: RunState, is_whole_run: bool, includes_last: bool) -> Removal:

@@ -7,11 +7,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from fake_run import FakeRun, write_run
+from fake_run import FakeRun, with_trainer, write_run
 from paths import DATA_DIR
 
 from outlast.cli import main
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED
+from outlast.events import SCRIPT_TRAINER
 from outlast.run_dir.run_lock import LockHolder
 from outlast.store.client.remote_fs import RemoteFS
 from outlast.tools.runs import own_files, remove
@@ -28,10 +29,11 @@ USERS = {
 }
 
 
-def finished() -> FakeRun:
+def finished(trainer: str = SCRIPT_TRAINER) -> FakeRun:
     run = launched().run(8)
     run.end()
     run.emit("end", code=0, reason="finished")
+    run.events = with_trainer(run.events, trainer)
     return run
 
 
@@ -84,13 +86,15 @@ def test_the_last_checkpoint_stays_by_default(tmp_path: Path, capsys: Capture) -
         assert "only copy of its final model" in output and "--last deletes" in output
 
 
-def test_the_last_checkpoint_stays_if_nothing_else_says_that_the_run_has_finished(
-    tmp_path: Path, capsys: Capture
+@pytest.mark.parametrize(("trainer", "is_marked"), [(SCRIPT_TRAINER, False), ("outlast.trainer:Trainer", True)])
+def test_some_stores_always_keep_their_last_checkpoint(
+    tmp_path: Path, capsys: Capture, trainer: str, is_marked: bool
 ) -> None:
-    store = make_store(tmp_path, finished())
-    (store / "outputs/_finished/8").unlink()
+    store = make_store(tmp_path, finished(trainer))
+    if not is_marked:
+        (store / "outputs/_finished/8").unlink()
     assert main(["rm", str(store), "--last", "--yes"]) == EXIT_REFUSED and names_in(store) > CHECKPOINT
-    assert "would otherwise train it again" in capsys.readouterr().err
+    assert "omit --last" in capsys.readouterr().err
 
 
 def test_every_file_of_the_golden_endings_is_recognized() -> None:
