@@ -189,7 +189,7 @@ def _print_plan(removal: Removal, is_whole_run: bool) -> None:
         print("Without its earlier checkpoints, the run can't be rolled back or replayed from them.")
     else:
         print("Without checkpoints, the run can't be extended, rolled back, replayed or exported.")
-        print("Only the weights that the script has saved among its outputs will be left.")
+        print("Weights that the script hasn't saved among its outputs will be lost.")
 
 
 def _confirm(question: str) -> bool:
