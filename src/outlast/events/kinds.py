@@ -379,6 +379,8 @@ class Heal(MemberHeader):
     donors: Mapping[str, Count]
     """The bytes that each donor has sent to rank 0."""
     seconds: Needed[Seconds]
+    following: NotRequired[Checked[bool]]
+    """Whether the group is left out, and only keeps up with the others. Such a heal is no incident."""
 
 
 class HealFailed(GroupHeader):
@@ -387,6 +389,37 @@ class HealFailed(GroupHeader):
     kind: NotRequired[Literal["heal_failed"]]
     donors: MemberNames
     cause: str
+
+
+class LeftOut(GroupHeader):
+    """A group takes no part in the steps because of its links. Both that group and the leader report it."""
+
+    kind: NotRequired[Literal["left_out"]]
+    step: Needed[Count]
+    member: Needed[str]
+    host: Needed[str]
+    reason: Needed[str]
+    """A sentence that names the host, its measured link, what it would cost and the remedy."""
+    send_rate: float
+    """In bytes per second, or 0 if it is unknown."""
+    receive_rate: float
+    step_s: Seconds
+    """The expected time of a step without the group, or 0 if it is unknown."""
+    step_with_s: Seconds
+    """The expected time of a step with the group, or 0 if it can't connect."""
+    unreachable: Sequence[str]
+    """The hosts to which it can't connect."""
+    follows: Checked[bool]
+    """Whether it replays the updates in the background, as a spare."""
+
+
+class TakenBack(GroupHeader):
+    """A group that was left out takes part again. Both that group and the leader report it."""
+
+    kind: NotRequired[Literal["taken_back"]]
+    step: Needed[Count]
+    member: Needed[str]
+    host: Needed[str]
 
 
 class Nondeterminism(GroupHeader):
@@ -635,7 +668,7 @@ Event = (
     (Start | Unit | Commit | Digest | Validation | Evaluation | Times | Prompts)
     | (Change | Numerics | Range | Undo | Exit | Checkpoint)
     | (Quorum | Plan | Retry | Snapshot | Heal | HealFailed | Nondeterminism | Batch | Shares)
-    | (Refused | Wrong | Suspect)
+    | (LeftOut | TakenBack | Refused | Wrong | Suspect)
     | (Fragment | Bucket | Excluded | Round)
     | (Launch | Alive | Spawn | Died | Lost | Chaos | Lighthouse | Join | Leave | Stop | End | Branch)
 )
