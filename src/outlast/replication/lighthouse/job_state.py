@@ -231,6 +231,8 @@ class JobState:
             self.gone[name] = reason
             if len(self.gone) > MAX_MEMBERS:
                 del self.gone[next(iter(self.gone))]
+        if reason == messages.LEFT_OUT:
+            self._forget_state(name)
         if request := self.requests.pop(name, None):
             code = "FAILED_PRECONDITION" if gone else "ABORTED"
             request.respond(RejectedError(f"{name} has {'left permanently' if gone else 'left'}: {reason}", code))
@@ -238,6 +240,12 @@ class JobState:
             return False
         self._depart(name, reason, gone, at)
         return True
+
+    def _forget_state(self, name: str) -> None:
+        """Stop counting on a member's training state until its next quorum, even if it sends heartbeats before that."""
+        for names in (self.holders, self.outlast_holders, self.most_advanced):
+            if name in names:
+                names.remove(name)
 
     def track_compilation(self, name: str, reason: str, now: float) -> bool:
         """Record why a rank's group has left, and return whether any of its ranks has just reported a compilation."""

@@ -14,6 +14,8 @@ LEAVE = "/outlast.Lighthouse/Leave"
 """The unary gRPC method that reports that a replica group has left, permanently or temporarily."""
 COMPILING = "it is compiling"
 """The reason for leaving that the lighthouse passes on to the other ranks of the group."""
+LEFT_OUT = "it is left out"
+"""The reason for leaving temporarily with which a group stops counting as one that has the job's newest state."""
 ATTEND = "/outlast.Lighthouse/Attend"
 """The streaming gRPC method that a process keeps open while it lives. Its responses announce departures of peers."""
 

@@ -106,3 +106,16 @@ def test_a_fresh_member_does_not_count_as_holding_the_state() -> None:
     job.leave("a", "late", gone=False)
     meet(c=0)
     assert job.previous == ["c"] and not job.peer_has_state("a")
+
+
+def test_a_group_that_is_left_out_no_longer_counts_as_having_the_newest_state() -> None:
+    job = JobState(QuorumRules())
+    for name in "ab":
+        job.add_request(PendingRequest(messages.QuorumMember(replica_id=name, step=5), True, lambda _: None, 0.0))
+    job.update(0.0, 0)
+    assert job.peer_has_state("a") and job.peer_step("a") == 5
+
+    job.leave("b", messages.LEFT_OUT, gone=False)
+    job.heartbeat("b", 0.1)
+    assert not job.peer_has_state("a") and job.peer_step("a") is None
+    assert job.outlast_holders == ["a"]
