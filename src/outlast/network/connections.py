@@ -143,6 +143,7 @@ class Dialer:
                 sock, server_hostname=SERVER_NAME, do_handshake_on_connect=False
             )
             close_in_children(sock).do_handshake()
+            self.key.check_peer(sock)
             greeting.send(sock)
             answer = Greeting.receive(sock)
             if answer.listener != greeting.listener:

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cache
+from typing import Any
 
 SERVER_NAME = "outlast"
 """The host name in every certificate. The key identifies a peer, and its address doesn't."""
@@ -62,17 +63,33 @@ class JobKey:
 
     def server_context(self) -> ssl.SSLContext:
         """Return a new TLS 1.3 context that admits only clients with this key."""
-        context = self._context(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        context = self._context(ssl.PROTOCOL_TLS_SERVER)
         context.num_tickets = 0  # no client resumes a session
         return context
 
     def client_context(self) -> ssl.SSLContext:
         """Return a new TLS 1.3 context that accepts only servers with this key, under the name `SERVER_NAME`."""
-        return self._context(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+        return self._context(ssl.PROTOCOL_TLS_CLIENT)
 
-    def _context(self, context: ssl.SSLContext) -> ssl.SSLContext:
-        context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.verify_mode = ssl.CERT_REQUIRED
+    def check_peer(self, sock: ssl.SSLSocket) -> None:
+        """Check that the other end of a completed handshake has this key, whichever authorities the context trusts.
+
+        Raises:
+            ssl.SSLCertVerificationError: It has presented another public key, or none.
+        """
+        if _public_key_in(sock.getpeercert(binary_form=True) or b"") != _issue(self).public_key:
+            raise ssl.SSLCertVerificationError("the peer's public key isn't the job's")
+
+    def _context(self, protocol: int) -> ssl.SSLContext:
+        """Return a context of the standard library's own class.
+
+        `truststore` and `pip-system-certs` replace `ssl.SSLContext` by a subclass that also trusts the system's
+        authorities, and makes one handshake at a time. The original's setters then recurse, so its base's are used.
+        """
+        standard: Any = next(each for each in ssl.SSLContext.__mro__ if each.__module__ == "ssl")
+        context = standard(protocol)
+        standard.__base__.minimum_version.__set__(context, ssl.TLSVersion.TLSv1_3)
+        standard.__base__.verify_mode.__set__(context, ssl.CERT_REQUIRED)
         context.load_verify_locations(cadata=self.authority_pem.decode())
         with _as_path(self.certificate_pem) as certificate, _as_path(self.private_key_pem) as private_key:
             context.load_cert_chain(certificate, private_key)
@@ -88,6 +105,7 @@ def job_key(token: str) -> str:
 class _Credentials:
     authority: bytes
     certificate: bytes
+    public_key: object
     private_key: bytes = field(repr=False)
 
 
@@ -120,10 +138,21 @@ def _issue(key: JobKey) -> _Credentials:
     return _Credentials(
         authority=certify(_AUTHORITY_NAME, x509.BasicConstraints(ca=True, path_length=0)),
         certificate=certify(SERVER_NAME, x509.SubjectAlternativeName([x509.DNSName(SERVER_NAME)])),
+        public_key=private_key.public_key(),
         private_key=private_key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         ),
     )
+
+
+def _public_key_in(certificate: bytes) -> object:
+    """Return the public key of a certificate in DER format, or None if it can't be read."""
+    from cryptography import exceptions, x509
+
+    try:
+        return x509.load_der_x509_certificate(certificate).public_key()
+    except (ValueError, x509.InvalidVersion, exceptions.UnsupportedAlgorithm):
+        return None
 
 
 @contextmanager

@@ -81,6 +81,7 @@ class Listener:
         self.name = name
         self.services: dict[str, Service] = {PROBE: lambda sock, _: sock.close(), **(services or {})}
         self._sock = close_in_children(sock)
+        self._key = key
         self._context = key.server_context()
         self._encrypts = encrypts
         self._max_handshakes = min(MAX_HANDSHAKES, raise_open_file_limit() // 4)
@@ -139,6 +140,7 @@ class Listener:
                 sock = self._context.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
                 handshake.sock = close_in_children(sock)
             sock.do_handshake()
+            self._key.check_peer(sock)
         except ssl.SSLWantReadError:
             self._selector.modify(fd, selectors.EVENT_READ)
         except ssl.SSLWantWriteError:

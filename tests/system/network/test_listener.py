@@ -89,6 +89,36 @@ def test_a_caller_without_the_key_gets_no_answer(has_certificate: bool, encrypts
         assert read_to_end(connection) == b""
 
 
+def test_both_ends_reject_another_key_even_if_their_contexts_trust_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The stranger's own check is disabled, so each connection can fail only at the end that has the job's key."""
+    stranger, own = JobKey.generate(), JobKey.generate()
+    check_peer, create_context = JobKey.check_peer, JobKey._context
+
+    def trust_the_other(key: JobKey, protocol: int) -> ssl.SSLContext:
+        with monkeypatch.context() as patch:
+            patch.setattr(JobKey, "authority_pem", (own if key == stranger else stranger).authority_pem)
+            return create_context(key, protocol)
+
+    monkeypatch.setattr(JobKey, "_context", trust_the_other)
+    monkeypatch.setattr(JobKey, "check_peer", lambda key, sock: key == stranger or check_peer(key, sock))
+    with listening(key=own) as address, pytest.raises(UnreachableError):
+        call(address, stranger)
+    with listening(key=stranger) as address, pytest.raises(UnreachableError, match="another OUTLAST_TOKEN"):
+        call(address, own)
+
+
+def test_truststore_does_not_change_the_contexts() -> None:
+    truststore, key = pytest.importorskip("truststore"), JobKey.generate()
+    standard = ssl.SSLContext
+    truststore.inject_into_ssl()
+    try:
+        assert type(key.server_context()) is type(key.client_context()) is standard
+        with listening(key=key) as address:
+            assert echoes(call(address, key))
+    finally:
+        truststore.extract_from_ssl()
+
+
 @pytest.mark.parametrize("is_local", [True, False])
 @pytest.mark.parametrize(("caller", "callee"), [(True, True), (True, False), (False, True), (False, False)])
 def test_data_between_hosts_is_encrypted_unless_both_decline(
