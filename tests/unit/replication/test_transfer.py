@@ -6,7 +6,6 @@
 import contextlib
 import dataclasses
 import http.client
-import itertools
 import socket
 import threading
 from collections.abc import Iterator
@@ -27,7 +26,7 @@ from outlast.replication.transfer.client import (
     _Download,
     fetch,
 )
-from outlast.replication.transfer.server import CHUNK, Payload, PayloadServer, pack
+from outlast.replication.transfer.server import CHUNK, Payload, PayloadServer, _Request, pack
 from outlast.replication.transfer.snapshot_cache import SnapshotCache, state_name, update_name
 from outlast.replication.transport.rank_network import Peer
 from outlast.state.checkpoint.host_buffer import HostBuffer
@@ -103,18 +102,28 @@ def test_the_payload_server_requires_the_key_and_the_right_rank() -> None:
         assert fetched.metadata == {"step": 7} and is_state(fetched)
 
 
-def test_a_stop_at_the_last_chunk_ends_the_download_at_once() -> None:
-    """The other donor has nothing left to send, so no later chunk would end the download."""
-    received = itertools.count(1)
+def test_a_stop_ends_the_wait_for_a_payload_that_is_missing() -> None:
+    def stop() -> None:
+        raise TransferError("this group was asked to stop")
 
-    def stop_at_the_last_chunk() -> None:
-        if next(received) == 4:
-            raise TransferError("this group was asked to stop")
+    with donor() as server, pytest.raises(TransferError, match=r"^this group was asked to stop$"):
+        fetch([peer_of(server)], update_name(8, "a"), io_s=3600.0, stall_s=3600.0, progress=stop)
 
-    with donor() as first, donor("b") as second:
-        donors = [peer_of(first), peer_of(second)]
-        with pytest.raises(TransferError, match=r"^this group was asked to stop$"):
-            fetch(donors, NAME, io_s=30.0, stall_s=60.0, progress=stop_at_the_last_chunk)
+
+def test_a_request_is_held_until_its_payload_is_published(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("client", "server"):
+        monkeypatch.setattr(f"outlast.replication.transfer.{module}.MAX_HOLD_S", 3600.0)
+    statuses, respond = list[int](), _Request.respond
+    monkeypatch.setattr(_Request, "respond", lambda *args: (statuses.append(args[1]), respond(*args)))
+    with donor() as server:
+        update, created_at = pack("update", {"gradient": torch.ones(4)}, {}), server.last_request_at
+
+        def publish_once_requested() -> None:
+            if server.last_request_at > created_at:
+                server.publish(update)
+
+        fetch([peer_of(server)], "update", io_s=3600.0, stall_s=3600.0, progress=publish_once_requested)
+    assert set(statuses) == {200}
 
 
 def with_body(genuine: Payload, body: memoryview) -> Payload:

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from outlast.gradients.numerics.tensor_hash import dtype_named
 from outlast.network.connections import UnreachableError, shut_down
-from outlast.replication.transfer.server import CHUNK, SERVICE
+from outlast.replication.transfer.server import CHUNK, MAX_HOLD_S, SERVICE, WAIT_HEADER
 from outlast.replication.transport.rank_network import Peer
 from outlast.state.checkpoint.host_buffer import allocate_buffer
 from outlast.utils.host.memory import physical_memory
@@ -162,7 +162,8 @@ def fetch(
         name: The payload's name.
         io_s: Time limit for a silent donor, and for one that doesn't have the payload yet.
         stall_s: Time limit for receiving the next chunk from any donor.
-        progress: Called for each received chunk. If it raises `TransferError`, the download ends with that error.
+        progress: Called in this thread after each chunk, and ten times per second while none arrives. If it raises
+            `TransferError`, the download ends with that error.
         has_left: Returns whether the lighthouse has reported a donor as absent.
         waits: Whether to wait at all for a donor that doesn't have the payload yet.
         allocate_body: Returns the given number of bytes, which the returned tensors then occupy.
@@ -233,7 +234,6 @@ class _Download:
         self._unreachable: dict[str, str] = {}
         self._bytes_by_donor: dict[str, int] = {}
         self._connections: list[http.client.HTTPConnection] = []
-        self._cancellation = ""  # the error with which `progress` has ended the download
         self._done = False
         self._progress_at = time.monotonic()
 
@@ -259,20 +259,10 @@ class _Download:
         for thread in threads:
             thread.start()
         with self._changed:
-            while self._manifest is None and not self._cancellation:
-                if not any(thread.is_alive() for thread in threads):
-                    problems = "; ".join(f"{donor}: {problem}" for donor, problem in self._errors.items())
-                    raise TransferError(problems or "no peer is available to send the state", self._unreachable)
-                remaining = [donor.name for donor in donors if donor.name not in self._errors]
-                are_gone = remaining and all(map(has_left, remaining))
-                limit_s = min(self._stall_s, _DONORS_GONE_WAIT_S) if are_gone else self._stall_s
-                if time.monotonic() > self._progress_at + limit_s:
-                    self._shut_down()
-                    raise TransferError(f"no data received from any peer for {limit_s:g} s")
-                self._changed.wait(0.1)
-            self._shut_down()
-            if self._cancellation:
-                raise TransferError(self._cancellation)
+            try:
+                self._wait(donors, threads, has_left)
+            finally:
+                self._shut_down()
             assert self._manifest is not None and self._body is not None
             for chunk, part in self._duplicates.items():
                 self._chunk_view(chunk)[:] = part
@@ -281,12 +271,21 @@ class _Download:
         num_bytes = sum(t["bytes"] for t in entries)
         return FetchedPayload(self._manifest.get("facts") or {}, tensors, num_bytes, self._bytes_by_donor)
 
-    def _report_progress(self) -> None:
-        """Call `progress`. Its error cancels the whole download, whereas a donor's leaves the rest to the others."""
-        try:
+    def _wait(
+        self, donors: Sequence[Peer], threads: Sequence[threading.Thread], has_left: Callable[[str], bool]
+    ) -> None:
+        """Wait until all chunks have arrived, or raise `TransferError`."""
+        while self._manifest is None:
+            if not any(thread.is_alive() for thread in threads):
+                problems = "; ".join(f"{donor}: {problem}" for donor, problem in self._errors.items())
+                raise TransferError(problems or "no peer is available to send the state", self._unreachable)
+            remaining = [donor.name for donor in donors if donor.name not in self._errors]
+            are_gone = remaining and all(map(has_left, remaining))
+            limit_s = min(self._stall_s, _DONORS_GONE_WAIT_S) if are_gone else self._stall_s
+            if time.monotonic() > self._progress_at + limit_s:
+                raise TransferError(f"no data received from any peer for {limit_s:g} s")
+            self._changed.wait(0.1)
             self._progress()
-        except TransferError as e:
-            self._cancellation = str(e)
 
     def _check_complete(self) -> None:
         """End the download if all chunks have arrived, so that a peer that fails or disagrees later has no effect."""
@@ -353,7 +352,6 @@ class _Download:
                             self._duplicates[chunk] = buffer
                         self._bytes_by_donor[donor.name] = self._bytes_by_donor.get(donor.name, 0) + len(buffer)
                         self._progress_at = time.monotonic()
-                        self._report_progress()
                         self._check_complete()
             finally:
                 with self._changed:
@@ -395,7 +393,8 @@ class _Download:
         """
         until = time.monotonic() + self._missing_s
         while True:
-            response = _get(connection, f"/{self._name}/manifest")
+            wait_s = min(self._missing_s / 4, MAX_HOLD_S)
+            response = _get(connection, f"/{self._name}/manifest", {WAIT_HEADER: str(round(1000 * wait_s))})
             body = response.read(_MAX_MANIFEST + 1)
             if response.status == 200:
                 break
@@ -451,13 +450,15 @@ def _checked_size(tensors: Sequence[Mapping[str, Any]]) -> int:
     return size
 
 
-def _get(connection: http.client.HTTPConnection, path: str) -> http.client.HTTPResponse:
+def _get(
+    connection: http.client.HTTPConnection, path: str, headers: Mapping[str, str] = {}
+) -> http.client.HTTPResponse:
     """Send a GET, and return the response.
 
     Raises:
         TransferError: The request was rejected.
     """
-    connection.request("GET", path)
+    connection.request("GET", path, headers=headers)
     response = connection.getresponse()
     if response.status not in (200, 404, 503):
         raise TransferError(

@@ -27,6 +27,9 @@ from outlast.state.checkpoint.host_buffer import allocate_buffer, copy_to_host
 
 SERVICE = "payloads"
 CHUNK = 8 << 20
+WAIT_HEADER = "Wait-Ms"
+"""In a request, the time for which the server should hold it if the payload isn't available yet."""
+MAX_HOLD_S = 1.0
 _METADATA = "/metadata/"
 """Separates a payload's name from a hash in the name of its large metadata."""
 _MAX_CLIENTS = 32
@@ -139,12 +142,19 @@ class PayloadServer:
         self._downloads = 0
         self._closing = False
         self._counting = threading.Lock()
+        self._published = threading.Condition()
         network.offer(SERVICE, self._serve)
 
     @property
     def idle_s(self) -> float:
         """The seconds for which no request has been in progress."""
         return 0.0 if self._downloads else time.monotonic() - self.last_request_at
+
+    def publish(self, payload: Payload) -> None:
+        """Make a payload available, and answer the requests that wait for it."""
+        with self._published:
+            self.payloads[payload.name] = payload
+            self._published.notify_all()
 
     def evict(self, name: str) -> None:
         """Drop a payload for good. A client is told so, whereas it would wait for one that is merely missing."""
@@ -159,6 +169,7 @@ class PayloadServer:
     def handle(self, request: "_Request") -> None:
         """Handle a request for `/NAME/manifest` or `/NAME/NUMBER`."""
         self.last_request_at = time.monotonic()
+        self._hold(request)
         if not self._busy.acquire(blocking=False):
             request.respond(503, "busy")
             return
@@ -171,6 +182,17 @@ class PayloadServer:
             self.last_request_at = time.monotonic()
             with self._counting:
                 self._downloads -= 1
+
+    def _hold(self, request: "_Request") -> None:
+        """Wait for the requested payload to be published, for as long as the client has asked."""
+        name = request.path[1:].rpartition("/")[0].partition(_METADATA)[0]
+        wait_ms = request.headers.get(WAIT_HEADER, "")
+        if wait_ms.isdecimal():
+            with self._published:
+                self._published.wait_for(
+                    lambda: name in self.payloads or name in self._evicted or self._closing,
+                    min(float(wait_ms) / 1000, MAX_HOLD_S),
+                )
 
     def _find(self, name: str) -> Payload | None:
         owner, is_metadata, _ = name.partition(_METADATA)
@@ -212,7 +234,9 @@ class PayloadServer:
             grace_s: The maximum wait.
             pause_s: The longest gap between requests for which a client still counts as downloading.
         """
-        self._closing = True
+        with self._published:
+            self._closing = True
+            self._published.notify_all()
         until = time.monotonic() + grace_s
         while (now := time.monotonic()) < until and (self._downloads or now < self.last_request_at + pause_s):
             time.sleep(0.01)

@@ -149,7 +149,7 @@ class SnapshotCache:
                         name, shards, metadata, allocate_buffer if is_gathered else self._buffer.borrow, True
                     )
                 _ = payload.large_metadata  # serialized here, so that no request times out on it
-                self._server.payloads[name] = payload
+                self._server.publish(payload)
             except (MemoryError, RuntimeError) as e:  # the lagging group uses another donor, or retries
                 failed = {"failed": first_line(e)}
             self._server.preparing = ""
@@ -186,7 +186,7 @@ class SnapshotCache:
         update, self._staged = self._staged or pack("", {}, {}), None
         update = replace(update, name=update_name(step, lineage, unsharded), metadata={**update.metadata, **metadata})
         self._make_space(len(update.body))
-        self._server.payloads[update.name] = update
+        self._server.publish(update)
         self._updates.append(update)
         self._first_step = step + 2 - len(self._updates)
 
