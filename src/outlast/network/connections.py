@@ -217,6 +217,13 @@ def is_local(sock: socket.socket) -> bool:
     return False
 
 
+def peer_address(sock: socket.socket) -> str:
+    """Return the other end of a connection as `host:port`, or "" if it has been reset already."""
+    with suppress(OSError):
+        return host_port(*sock.getpeername()[:2])
+    return ""
+
+
 def set_options(sock: socket.socket) -> None:
     """Make a connection send small messages at once, and keep it alive while it is idle."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -3,6 +3,8 @@
 import select
 import socket
 import struct
+import threading
+from collections.abc import Sequence
 from contextlib import suppress
 
 _MIN_MEASURED_BYTES = 1 << 16
@@ -49,11 +51,48 @@ def delivery_rate(sock: socket.socket) -> int:
     return rate if num_acknowledged >= _MIN_MEASURED_BYTES else 0
 
 
-def sending_totals(sock: socket.socket) -> tuple[int, float]:
-    """Return the bytes that a connection has delivered, and the seconds for which they have waited for the network.
+class SendingMeter:
+    """Measures the bytes that parallel connections deliver, and the time in which any of them waits for the network.
 
-    A wait for the receiver to read doesn't count. Both are 0 if the kernel doesn't measure them.
+    A wait for the receiver to read doesn't count, but the round trip at the end of a transfer does. Thread-safe.
     """
+
+    def __init__(self, connections: Sequence[socket.socket]) -> None:
+        self._connections = connections
+        self._totals = [_sending_totals(each) for each in connections]
+        self._num_bytes = 0
+        self._seconds = 0.0
+        self._lock = threading.Lock()
+
+    def sample(self) -> None:
+        """Add what has happened since the last sample. Call it before each transfer that uses several connections.
+
+        They start together, so the slowest one's time is that of all. It is another one in each transfer.
+        """
+        with self._lock:
+            before = self._totals
+            self._totals = [
+                max(each, _sending_totals(sock)) for each, sock in zip(before, self._connections, strict=True)
+            ]
+            pairs = list(zip(self._totals, before, strict=True))
+            self._num_bytes += sum(now[0] - then[0] for now, then in pairs)
+            self._seconds += max(0.0, *(now[1] - then[1] for now, then in pairs))
+
+    def take(self) -> tuple[int, float] | None:
+        """Return the bytes and seconds since the last call, or None if the kernel doesn't measure them, as gVisor.
+
+        The kernel counts ticks of 1 to 10 ms, so the seconds may be 0 although the bytes aren't.
+        """
+        self.sample()
+        with self._lock:
+            measured = self._num_bytes, self._seconds
+            self._num_bytes = 0
+            self._seconds = 0.0
+            return measured if any(num_bytes for num_bytes, _ in self._totals) else None
+
+
+def _sending_totals(sock: socket.socket) -> tuple[int, float]:
+    """Return a connection's delivered bytes and its seconds of waiting for the network. Both are 0 if it is closed."""
     num_bytes, busy_us, receiver_us = _read(sock, "<Q40xQQ", 120) or (0, 0, 0)
     return num_bytes, (busy_us - receiver_us) / 1e6
 

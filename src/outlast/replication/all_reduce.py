@@ -149,7 +149,7 @@ class PeerCollectives:
             except (TransportError, IncompleteStepError, RankZeroFailedError) as e:
                 self.disconnect()  # before the ranks agree, because a peer's rank may be waiting for this one
                 error = self._membership.missing(request.active, timeouts.heartbeat_interval / 5) or str(e)
-                unanswered = getattr(e, "unanswered", 0)
+                unanswered = len(getattr(e, "unreachable", ()))
             error = self._ranks.error(error)
         if totals and not error:
             return _in_range(totals)

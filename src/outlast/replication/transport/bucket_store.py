@@ -203,7 +203,7 @@ class BucketStore:
                 self._report(request, f"no answer for {waited_s:.0f} s")
             if waited_s > self._outage_s:
                 message = f"the bucket {self._fs.address} has been unavailable for {self._outage_s:g} s: {problem}"
-                raise TransportError(message, unanswered=1)
+                raise TransportError(message, unreachable={"bucket": problem})
 
         def on_failure(error: Exception, delay_s: float) -> None:
             nonlocal problem

@@ -51,6 +51,11 @@ MAX_DIRECT_BYTES = 1 << 17
 """The most that a rank sends in total to all-reduce integers in one swap, instead of two with fewer bytes."""
 
 
+def connections_per_peer(num_peers: int) -> int:
+    """Return the number of TCP connections on which a rank sends to each of its peers on other hosts."""
+    return max(1, CONNECTIONS // num_peers)
+
+
 @cache
 def _protect_forked_children() -> None:
     """Keep forked children, such as DataLoader workers, from collecting this process's garbage.
@@ -127,9 +132,9 @@ class CrossGroupTransport:
             raise TransportError(str(e)) from None
         # All members must choose the same number of connections, so they all look at the address of member 0.
         is_one_enough = self.uses_nccl or is_loopback(peers[0].endpoint.private[0])
-        connections_per_peer = 1 if is_one_enough else max(1, CONNECTIONS // (self.size - 1))
+        per_peer = 1 if is_one_enough else connections_per_peer(self.size - 1)
         others = {r: peers[r] for r in self._peers()}
-        outgoing, incoming = self._rendezvous.connect(attempt, rank, others, connections_per_peer, missing)
+        outgoing, incoming = self._rendezvous.connect(attempt, rank, others, per_peer, missing)
         self._group = group = TcpGroup(outgoing, incoming, self._threads, self.packer)
         if departure := missing():  # `interrupt` may have found neither the rendezvous nor the group
             raise TransportError(departure)
@@ -272,8 +277,9 @@ class CrossGroupTransport:
 
     def _check_answers(self, group: TcpGroup) -> None:
         """Raise `TransportError` if a peer has stopped responding, although its connections are still open."""
-        if count := group.count_unanswered(self._times.connect / 2):
-            raise TransportError("another group stopped responding", unanswered=count)
+        if peers := group.find_unanswered(self._times.connect / 2):
+            unreachable = {self._names[peer]: f"{group.outgoing[peer].address} (stopped responding)" for peer in peers}
+            raise TransportError("another group stopped responding", unreachable)
 
     # NCCL ------------------------------------------------------------------------------------------
 
@@ -351,13 +357,19 @@ class CrossGroupTransport:
 
     # Measurements ----------------------------------------------------------------------------------
 
-    def measure_rate(self) -> None:
-        """Record the rate at which the last messages have reached the peers. Call it once in each step."""
+    def measure_rate(self) -> dict[str, tuple[int, float]]:
+        """Measure the paths to the peers on other hosts. Call it once in each step.
+
+        Returns:
+            Each such member's name -> the bytes delivered to it since the last call, and the seconds for which they
+            have waited for the network; see `SendingMeter`. It is empty with NCCL, after an error, and if the kernel
+            has no statistics.
+        """
         if self.uses_nccl or (group := self._group) is None:
-            return
-        group.measure_link()
+            return {}
         if measured := group.delivery_rate():
             self._rates.append(measured)
+        return {self._names[peer]: totals for peer, totals in group.measure_links().items()}
 
     def rate(self) -> float:
         """Return the median of the last few rates, or infinity if there are none, as with NCCL."""

@@ -7,11 +7,10 @@ class TransportError(Exception):
     """Communication between groups failed.
 
     Attributes:
-        unanswered: The number of peers that stopped responding.
-        unreachable: Each peer that this rank couldn't connect to -> what has happened at which address.
+        unreachable: Each peer that this rank couldn't connect to, or whose host has stopped responding -> what has
+            happened at which address. A peer that is merely paused isn't among them. A bucket has the name "bucket".
     """
 
-    def __init__(self, reason: str, unanswered: int = 0, unreachable: Mapping[str, str] = {}) -> None:
+    def __init__(self, reason: str, unreachable: Mapping[str, str] = {}) -> None:
         super().__init__(reason)
-        self.unanswered = unanswered
         self.unreachable = unreachable

@@ -17,7 +17,7 @@ from functools import partial
 from itertools import pairwise, starmap
 
 from outlast.network import tcp_info
-from outlast.network.connections import is_local, receive_exactly, receive_into, shut_down
+from outlast.network.connections import is_local, peer_address, receive_exactly, receive_into, shut_down
 from outlast.replication.transport.packing import BLOCK_BYTES, PackedMessage, Packer, unpack_block
 from outlast.utils.background import DaemonThreadPool
 
@@ -44,6 +44,8 @@ class Stream:
         packer: Has the threads that pack and unpack blocks.
 
     Attributes:
+        address: The other end's address, as `host:port`.
+        meter: Measures what this end sends.
         num_bytes: The bytes that have passed.
         busy_s: The time in which a large message was on its way.
         cpu_s: The CPU time of the calls that have sent or received such a message, which includes its encryption.
@@ -51,13 +53,15 @@ class Stream:
 
     def __init__(self, connections: Sequence[socket.socket], threads: DaemonThreadPool, packer: Packer) -> None:
         self.connections = connections
+        self.address = peer_address(connections[0])
         self.is_encrypted = isinstance(connections[0], ssl.SSLSocket)
         self.is_local = not self.is_encrypted and is_local(connections[0])
         self.num_bytes = 0
         self.busy_s = 0.0
         self.cpu_s = 0.0
         self._writing_s = 0.0
-        self._measured_totals = (0, 0.0)
+        self._measured_writes = (0, 0.0)
+        self.meter = tcp_info.SendingMeter(connections)
         self._threads = threads
         self._packer = packer
         self._counting = threading.Lock()
@@ -80,6 +84,8 @@ class Stream:
             else:
                 self._write(connection, message[stripe.start : stripe.stop])
 
+        if num_stripes > 1:
+            self.meter.sample()
         self._write(self.connections[0], header)
         self._transfer_stripes(send_stripe, len(message), num_stripes)
 
@@ -111,21 +117,12 @@ class Stream:
 
         self._transfer_stripes(receive_stripe, length, num_stripes)
 
-    def measure_sending(self) -> tuple[int, float]:
-        """Return the bytes delivered since the last call, and the seconds for which they have waited for the network.
-
-        A sandbox such as gVisor doesn't measure that. The duration of the writes then stands for it.
-        """
-        by_connection = [tcp_info.sending_totals(connection) for connection in self.connections]
-        delivered_bytes = sum(num_bytes for num_bytes, _ in by_connection)
-        if delivered_bytes:
-            totals = delivered_bytes, max(seconds for _, seconds in by_connection)
-        else:
-            totals = self.num_bytes, self._writing_s
-        num_bytes = totals[0] - self._measured_totals[0]
-        seconds = totals[1] - self._measured_totals[1]
-        self._measured_totals = totals
-        return (num_bytes, seconds) if delivered_bytes or num_bytes >= _BUFFERED_BYTES else (0, 0.0)
+    def measure_writes(self) -> tuple[int, float]:
+        """Return the bytes written since the last call and the duration of that, for a kernel without statistics."""
+        num_bytes = self.num_bytes - self._measured_writes[0]
+        seconds = self._writing_s - self._measured_writes[1]
+        self._measured_writes = self.num_bytes, self._writing_s
+        return (num_bytes, seconds) if num_bytes >= _BUFFERED_BYTES else (0, 0.0)
 
     def shut_down(self) -> None:
         """Make the running call and all later ones fail. The peer's fail once it has read what was sent."""

@@ -158,10 +158,13 @@ class TcpGroup:
         """Return whether a peer has left, or this member has aborted, even if no swap is in flight."""
         return any(tcp_info.has_ended(stream.connections[0]) for stream in self.incoming.values())
 
-    def count_unanswered(self, silent_s: float) -> int:
-        """Count the peers whose hosts haven't acknowledged data for about `silent_s`."""
-        streams = self.outgoing.values()
-        return sum(any(tcp_info.is_unanswered(each, silent_s) for each in stream.connections) for stream in streams)
+    def find_unanswered(self, silent_s: float) -> list[int]:
+        """Return the peers whose hosts haven't acknowledged data for about `silent_s`."""
+        return [
+            peer
+            for peer, stream in self.outgoing.items()
+            if any(tcp_info.is_unanswered(each, silent_s) for each in stream.connections)
+        ]
 
     def sending(self, within_s: float) -> list[int]:
         """Return the peers on other hosts from which data has arrived within the last `within_s` seconds."""
@@ -171,15 +174,15 @@ class TcpGroup:
             if any(tcp_info.has_received(each, within_s) for each in self.incoming[peer].connections)
         ]
 
-    def measure_link(self) -> None:
-        """Tell the packer the average rate to other hosts since the last call.
-
-        The sum of the connections' latest rates would be too high, because the one that finishes last has the link to
-        itself.
-        """
-        measured = [self.outgoing[peer].measure_sending() for peer in self._remote_peers]
-        if measured and not self.error:  # a closed connection has no totals
-            self._packer.record_link(sum(num_bytes for num_bytes, _ in measured), max(s for _, s in measured))
+    def measure_links(self) -> dict[int, tuple[int, float]]:
+        """Return what `SendingMeter.take` finds for each peer on another host, and tell the packer the rate to all."""
+        if self.error or not self._remote_peers:
+            return {}
+        streams = {peer: self.outgoing[peer] for peer in self._remote_peers}
+        by_peer = {peer: measured for peer, stream in streams.items() if (measured := stream.meter.take())}
+        totals = list(by_peer.values()) or [stream.measure_writes() for stream in streams.values()]
+        self._packer.record_link(sum(num_bytes for num_bytes, _ in totals), max(seconds for _, seconds in totals))
+        return by_peer
 
     def delivery_rate(self) -> int:
         """Return the bytes per second that have last reached all peers together, or 0 if that is unknown."""

@@ -45,7 +45,7 @@ def test_an_outage_delays_an_upload_for_a_limited_time(tmp_path: Path) -> None:
     (obstacle := tmp_path / ROOT).touch()
     with pytest.raises(TransportError, match="has been unavailable") as error:
         BucketStore(str(tmp_path), "", 0.05, lambda _: None).put_message("a/b", 1, never)
-    assert error.value.unanswered, "so that the others continue without this group if only its access is broken"
+    assert error.value.unreachable, "so that the others continue without this group if only its access is broken"
 
     store = open_store(tmp_path, lines=(lines := []))
     (upload := threading.Thread(target=store.put_message, args=("a/b", 1, never))).start()

@@ -100,7 +100,8 @@ def test_the_link_is_measured_by_what_was_sent(has_statistics: bool, monkeypatch
         began_at = time.perf_counter()
         for _ in range(2):
             sent_fraction(transports, message)
-            transports[0].measure_rate()
+            measured = transports[0].measure_rate()
+            assert measured == ({"g1:a": recorded[-1]} if has_statistics else {})
         elapsed_s = time.perf_counter() - began_at
     # Each of eight connections may have yet to acknowledge a segment of 64 KiB.
     assert [num_bytes for num_bytes, _ in recorded] == pytest.approx([message.nbytes] * 2, abs=1 << 20)
