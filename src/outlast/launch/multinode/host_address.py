@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from outlast.config import FaultToleranceSettings
 from outlast.config.ports import format_ports
+from outlast.config.sources.precedence import Origin
 from outlast.config.validation import check_timeouts
 from outlast.errors import ConfigError
 from outlast.launch.command_line.options import LaunchOptions
@@ -29,11 +30,24 @@ def chosen_host(options: LaunchOptions) -> str:
     return address_towards("") if ft.public_address else ""
 
 
+def has_chosen_host(options: LaunchOptions) -> bool:
+    """Return whether the user has named the address on which this host listens, or its interface.
+
+    A run stores its address even if that was detected. So a stored address isn't a choice if detection yields it too.
+    """
+    ft = options.config.fault_tolerance
+    if ft.interface or options.has_host:
+        return True
+    if options.origins.get("fault_tolerance.host") is Origin.STORED and ft.host == address_towards(""):
+        return False
+    return ft.host != FaultToleranceSettings.host
+
+
 def with_public_address(options: LaunchOptions, env: Mapping[str, str]) -> LaunchOptions:
     """Return the options with the address and ports that a provider maps to this host, unless the user has chosen."""
     source = "fault_tolerance.public_address"
     mapped = read_provider_ports(env)
-    if mapped and not chosen_host(options):
+    if mapped and not (has_chosen_host(options) or options.config.fault_tolerance.public_address):
         options = _with_provider_ports(options, mapped)
         source = f"{mapped.provider}'s variables"
     ft = options.config.fault_tolerance
@@ -50,7 +64,7 @@ def with_default_detection(options: LaunchOptions, host: str) -> LaunchOptions:
     named, unless the user's own lighthouse has a heartbeat timeout that was chosen for "lan".
     """
     ft = options.config.fault_tolerance
-    is_public = ft.public_address or (options.with_others and not chosen_host(options) and _is_global(host))
+    is_public = ft.public_address or (options.with_others and not has_chosen_host(options) and _is_global(host))
     origin = options.origins.get("fault_tolerance.detection")
     if not is_public or ft.detection != "lan" or (origin and origin.is_explicit):
         return options

@@ -9,6 +9,7 @@ from outlast.config import FaultToleranceSettings
 from outlast.config.sources.parser import Sources
 from outlast.errors import ConfigError
 from outlast.launch.command_line.options import LaunchOptions
+from outlast.launch.command_line.setting_sources import with_stored_run
 from outlast.launch.helpers.lighthouse import free_port
 from outlast.launch.multinode import host_address
 from outlast.launch.multinode.host_address import network_warnings, with_default_detection, with_public_address
@@ -60,6 +61,18 @@ def test_the_advertised_ports(monkeypatch, env, settings, expected) -> None:
 def test_a_mapped_address_is_not_stored_for_the_next_host() -> None:
     ft = options_with("port_range=3000-3001 public_address=host:4000-4001").config.for_storage().fault_tolerance
     assert not ft.public_address and not ft.port_range
+
+
+@pytest.mark.parametrize(("stored", "uses_mapped_ports"), [("127.0.0.2", True), ("127.0.0.3", False)])
+def test_a_stored_address_is_a_choice_only_if_it_is_not_the_detected_one(
+    monkeypatch, tmp_path, stored: str, uses_mapped_ports: bool
+) -> None:
+    monkeypatch.setattr(host_address, "free_ports", lambda _, ports: ports)
+    monkeypatch.setattr(host_address, "address_towards", lambda _: "127.0.0.2")
+    (tmp_path / "config.toml").write_text(f'[fault_tolerance]\nhost = "{stored}"\n')
+    sources = with_stored_run(Sources.from_args(["--with-others", f"--run-dir={tmp_path}", "--groups=1"]))
+    ft = with_public_address(read_options(sources, has_mesh=False), MAPPED).config.fault_tolerance
+    assert ft.host == stored and bool(ft.public_address) == uses_mapped_ports
 
 
 @pytest.mark.parametrize(
