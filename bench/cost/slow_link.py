@@ -29,8 +29,6 @@ depend on this host's compute speed. Each microbatch has its own normally distri
 By default, the gradients are those of mixed precision: bfloat16 values in float32 tensors. outlast has a token, so it
 encrypts its connections unless you pass `--no-encrypt`. DDP's are never encrypted.
 
-With `--flow-mbit`, the rate from which outlast uses several connections is scaled down in proportion to 5 Gbit/s.
-
 Prints one JSON line per variant, codec and number of microbatches. The first two steps are not measured.
 
     step_s, range_s           median step time, and the shortest and longest
@@ -187,8 +185,6 @@ def train_outlast(
     if setting.variant == "whole-shares":
         next(model.parameters()).register_post_accumulate_grad_hook(lambda _: None)
     cross_group.CONNECTIONS = setting.connections
-    if setting.flow_mbit:  # a small host can't fill a cloud's link, so this one is scaled down from 5 Gbit/s per flow
-        cross_group.FAST_RATE *= min(1, setting.flow_mbit / 5000)
     options: dict[str, Any] = {"accumulate_in_backward": True} if setting.variant == "exact" else {}
     run_dir = str(directory / "run")
     with outlast.run(run_dir, model, optimizer, steps=setting.steps, microbatches=microbatches, **options) as run:

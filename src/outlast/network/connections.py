@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 from outlast.config import host_port
 from outlast.network.addresses import Address, Endpoint
 from outlast.network.keys import SERVER_NAME, JobKey
+from outlast.network.tcp_info import round_trip_s
 from outlast.utils.host.sockets import family_of
 
 PROBE = "probe"
@@ -29,6 +30,9 @@ PROBE = "probe"
 MAX_GREETING_BYTES = 4096
 KEEPALIVE_S = 15
 """The interval between TCP keepalive probes. A NAT forgets an idle connection, and a step may take minutes."""
+DISTANT_S = 0.005
+"""The round-trip time from which a connection asks for BBR, which doesn't slow down for each lost packet as CUBIC does.
+Within a data center a loss costs little, whereas BBR's pacing takes CPU time, and it pauses every ten seconds."""
 _NEARBY_S = 0.25
 """The time in which a private address must accept a connection if there is a public one to try next."""
 _SECOND_TRY_S = 1.5
@@ -225,11 +229,14 @@ def peer_address(sock: socket.socket) -> str:
 
 
 def set_options(sock: socket.socket) -> None:
-    """Make a connection send small messages at once, and keep it alive while it is idle."""
+    """Make a connection send small messages at once, stay alive while it is idle, and use BBR if it is distant."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_S)
+    if round_trip_s(sock) >= DISTANT_S:
+        with suppress(OSError):  # the kernel lacks it, or doesn't let this container choose it
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
 
 
 def end_encryption(sock: ssl.SSLSocket) -> socket.socket:

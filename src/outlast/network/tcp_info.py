@@ -7,8 +7,6 @@ import threading
 from collections.abc import Sequence
 from contextlib import suppress
 
-_MIN_MEASURED_BYTES = 1 << 16
-
 
 def has_ended(sock: socket.socket) -> bool:
     """Return whether either side has closed a connection, even if some of its data is still unread."""
@@ -42,13 +40,10 @@ def is_unanswered(sock: socket.socket, silent_s: float) -> bool:
     return retransmits >= 3 and timeout_us >= 1e6 * silent_s
 
 
-def delivery_rate(sock: socket.socket) -> int:
-    """Return a connection's latest throughput in bytes per second, or 0 if it has hardly been used.
-
-    A connection that had too little data to fill its link keeps its earlier, higher measurement.
-    """
-    num_acknowledged, rate = _read(sock, "<Q32xQ", 120) or (0, 0)
-    return rate if num_acknowledged >= _MIN_MEASURED_BYTES else 0
+def round_trip_s(sock: socket.socket) -> float:
+    """Return the shortest round-trip time that a connection has seen, or 0 if the kernel doesn't measure it."""
+    (microseconds,) = _read(sock, "<I", 148) or (0,)  # tcpi_min_rtt, which has all bits set until it is known
+    return microseconds / 1e6 if microseconds < 0xFFFFFFFF else 0.0
 
 
 class SendingMeter:

@@ -19,7 +19,7 @@ from outlast.network.addresses import Endpoint
 from outlast.network.connections import MAX_GREETING_BYTES, Dialer, Greeting, UnreachableError, receive_exactly
 from outlast.network.keys import SERVER_NAME, JobKey
 from outlast.network.listener import Listener
-from outlast.network.tcp_info import delivery_rate, has_ended
+from outlast.network.tcp_info import has_ended
 from outlast.utils.host.sockets import listen
 from outlast.utils.processes.forking import fork
 
@@ -252,10 +252,15 @@ def test_a_closed_listener_frees_its_port_although_connections_remain() -> None:
         assert echoes(connection)
 
 
-def test_a_connection_has_a_delivery_rate_only_once_it_has_carried_data() -> None:
-    with listening() as address, call(address) as connection:
-        assert delivery_rate(connection) == 0
-        for _ in range(100):
-            connection.sendall(bytes(1024))
-            receive_exactly(connection, 1024)
-        assert delivery_rate(connection) > 0
+@pytest.mark.parametrize("is_distant", [True, False])
+def test_only_a_distant_connection_asks_for_bbr(is_distant: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "DISTANT_S", 1e-9 if is_distant else WAIT_S)
+    with listen("127.0.0.1") as server, socket.create_connection(server.getsockname()) as connection:
+        try:
+            for algorithm in (b"bbr", b"reno"):
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, algorithm)
+        except OSError:
+            pytest.skip("BBR isn't available")
+        connections.set_options(connection)
+        algorithm = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0")
+        assert algorithm == (b"bbr" if is_distant else b"reno")

@@ -44,11 +44,12 @@ from outlast.utils.background import DaemonThreadPool
 from outlast.utils.host.sockets import is_loopback
 
 CONNECTIONS = 8
-"""The TCP connections over which a rank spreads its data on a fast link. Clouds limit each to 5 or 10 Gbit/s."""
-FAST_RATE = 3e8
-"""Bytes per second from which a link counts as fast. On a slower one, several connections would only compete."""
+"""The TCP connections over which a rank spreads its data. Clouds limit each to 5 or 10 Gbit/s, and a distant path that
+loses packets limits each to a few Mbit/s."""
 MAX_DIRECT_BYTES = 1 << 17
 """The most that a rank sends in total to all-reduce integers in one swap, instead of two with fewer bytes."""
+_MIN_MEASURED_BYTES = 1 << 18
+"""Fewer bytes in a step show the link's latency rather than its rate."""
 
 
 def connections_per_peer(num_peers: int) -> int:
@@ -96,7 +97,7 @@ class CrossGroupTransport:
         self._nccl: Nccl | None = None
         self._nccl_buffers: dict[futures.Future[str], Sequence[Tensor]] = {}
         """NCCL's operations that have neither succeeded nor been aborted, each with the tensors that it uses."""
-        self._rates = deque[int](maxlen=3)
+        self._rates = deque[float](maxlen=3)
         """The last measurements of the link's speed, in bytes per second."""
         self._earlier_traffic = (0, 0)
         """The bytes that were sent and received in earlier process groups."""
@@ -259,8 +260,7 @@ class CrossGroupTransport:
 
         A peer that exits after it has done its part fails only the next swap, because this one may end the step.
         """
-        is_fast = min(self._rates, default=0) >= FAST_RATE
-        swap = group.swap(_as_bytes(give), _as_bytes(take), is_fast, ready)
+        swap = group.swap(_as_bytes(give), _as_bytes(take), ready)
 
         def wait() -> None:
             deadline = time.monotonic() + timeout_s
@@ -367,12 +367,14 @@ class CrossGroupTransport:
         """
         if self.uses_nccl or (group := self._group) is None:
             return {}
-        if measured := group.delivery_rate():
-            self._rates.append(measured)
-        return {self._names[peer]: totals for peer, totals in group.measure_links().items()}
+        by_peer = group.measure_links()
+        num_bytes = sum(each for each, _ in by_peer.values())
+        if num_bytes >= _MIN_MEASURED_BYTES:
+            self._rates.append(num_bytes / max(1e-6, *(seconds for _, seconds in by_peer.values())))
+        return {self._names[peer]: measured for peer, measured in by_peer.items()}
 
     def rate(self) -> float:
-        """Return the median of the last few rates, or infinity if there are none, as with NCCL."""
+        """Return the median of the last few rates to other hosts, or infinity if there are none, as with NCCL."""
         return statistics.median_high(self._rates) if self._rates else math.inf
 
     def sending(self, within_s: float) -> list[str]:

@@ -1,9 +1,9 @@
 """The messages that one member of a process group sends to another, in order.
 
 A message is a header and its bytes. The receiver reads it only once it has a buffer for it, straight into that buffer,
-and rejects one of another size. So no peer can make a rank allocate memory. On a fast link, the sender divides a large
-message into *stripes*, one for each connection. If it packs the message, a stripe is a series of blocks, each behind
-its length. A block that hasn't shrunk is sent as it is.
+and rejects one of another size. So no peer can make a rank allocate memory. The sender divides a large message into
+*stripes*, one for each connection. If it packs the message, a stripe is a series of blocks, each behind its length. A
+block that hasn't shrunk is sent as it is.
 """
 
 import socket
@@ -23,7 +23,7 @@ from outlast.utils.background import DaemonThreadPool
 
 HEADER = struct.Struct("<QQH?")
 """A message's number, its length in bytes, its number of stripes, and whether it is packed."""
-MIN_STRIPE_BYTES = 1 << 18
+MIN_STRIPE_BYTES = 1 << 16
 SMALL_BYTES = 1 << 16
 """A message up to this size is copied behind its header, so that both take one system call."""
 
@@ -68,9 +68,9 @@ class Stream:
         for connection in connections:
             connection.settimeout(None)  # or a call would take the GIL each time that it has to wait
 
-    def send(self, number: int, message: memoryview, is_fast: bool, packed: PackedMessage | None = None) -> None:
-        """Send a message or its packed form, over several connections if the link `is_fast`."""
-        num_stripes = max(1, min(len(self.connections), len(message) // MIN_STRIPE_BYTES)) if is_fast else 1
+    def send(self, number: int, message: memoryview, packed: PackedMessage | None = None) -> None:
+        """Send a message or its packed form."""
+        num_stripes = max(1, min(len(self.connections), len(message) // MIN_STRIPE_BYTES))
         header = HEADER.pack(number, len(message), num_stripes, packed is not None)
         if len(message) <= SMALL_BYTES and not packed:
             self.connections[0].sendall(header + message)

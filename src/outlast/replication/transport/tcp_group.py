@@ -77,7 +77,6 @@ class TcpGroup:
         self,
         messages: Mapping[int, memoryview],
         buffers: Mapping[int, memoryview],
-        is_fast: bool = False,
         ready: Callable[[], None] | None = None,
     ) -> Swap:
         """Start sending a message to each peer, and receiving one from each.
@@ -85,7 +84,6 @@ class TcpGroup:
         Args:
             messages: What to send, by peer.
             buffers: Where to receive, by peer. Each has the size of its message.
-            is_fast: Whether to spread large messages over all connections.
             ready: Blocks until the messages may be read.
         """
         remote = {id(messages[peer]): messages[peer] for peer in self._remote_peers}
@@ -95,7 +93,7 @@ class TcpGroup:
         def send(stream: Stream, number: int, message: memoryview) -> None:
             if ready:
                 ready()
-            stream.send(number, message, is_fast, None if stream.is_local else packed[id(message)])
+            stream.send(number, message, None if stream.is_local else packed[id(message)])
 
         swap = Swap(len(messages) + len(buffers))
         with self._lock:
@@ -183,10 +181,6 @@ class TcpGroup:
         totals = list(by_peer.values()) or [stream.measure_writes() for stream in streams.values()]
         self._packer.record_link(sum(num_bytes for num_bytes, _ in totals), max(seconds for _, seconds in totals))
         return by_peer
-
-    def delivery_rate(self) -> int:
-        """Return the bytes per second that have last reached all peers together, or 0 if that is unknown."""
-        return sum(tcp_info.delivery_rate(each) for stream in self.outgoing.values() for each in stream.connections)
 
     def is_limited_by_encryption(self) -> bool:
         """Return whether encrypted messages have kept a core busy for most of the time in which they arrived."""

@@ -1,4 +1,4 @@
-"""A swap delivers its messages intact, with and without encryption, and over several connections on a fast link."""
+"""A swap delivers its messages intact, with and without encryption, and over several connections between hosts."""
 
 import socket
 import weakref
@@ -22,14 +22,13 @@ from torch import Tensor
 
 from outlast.gradients.exchange.interface import Wait
 from outlast.network import tcp_info
-from outlast.replication.transport.cross_group import FAST_RATE, MAX_DIRECT_BYTES, CrossGroupTransport
+from outlast.replication.transport.cross_group import MAX_DIRECT_BYTES, CrossGroupTransport
 from outlast.replication.transport.errors import TransportError
 from outlast.replication.transport.packing import Packer
 from outlast.replication.transport.streams import HEADER, Stream
 from outlast.replication.transport.streams import MIN_STRIPE_BYTES as STRIPE
 from outlast.utils.background import DaemonThreadPool
 
-FAST, SLOW = int(FAST_RATE), int(FAST_RATE) - 1
 NEVER_S = 3600.0
 """Longer than a test may take, so that no test passes by a timeout."""
 
@@ -43,28 +42,26 @@ def outgoing(transport: CrossGroupTransport) -> list[socket.socket]:
 
 
 def begin_swap(transport: CrossGroupTransport, num_bytes: int, timeout_s: float = NEVER_S) -> Wait:
-    transport._rates.append(FAST)
     give, take = torch.zeros(2, num_bytes, dtype=torch.uint8)
     return transport.swap([give] * transport.size, [take] * transport.size, timeout_s)
 
 
 @pytest.mark.parametrize("is_remote", [False, True])
-@pytest.mark.parametrize("rates", [[FAST, FAST], [FAST, SLOW, FAST]])
-def test_messages_arrive_intact(rates: list[int], is_remote: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("size", [2, 3])
+def test_messages_arrive_intact(size: int, is_remote: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """All swaps are in flight at once, and the groups start them at different times."""
     if is_remote:
         treat_loopback_as_a_network(monkeypatch)
     lengths = [0, 8, 2 * STRIPE - 8, 2 * STRIPE, 3 * STRIPE + 8, 11 * STRIPE + 8]
     cases = [length for length in lengths for _ in range(3)]  # once in each dtype
-    dtypes, source, ranks = [torch.uint8, torch.bfloat16, torch.int64], noise(12 * STRIPE, 0), range(len(rates))
+    dtypes, source, ranks = [torch.uint8, torch.bfloat16, torch.int64], noise(12 * STRIPE, 0), range(size)
 
     def message(case: int, sender: int, receiver: int) -> Tensor:
         return source[8 * (9 * case + 3 * sender + receiver) :][: cases[case]]
 
-    with connected(len(rates)) as transports:
+    with connected(size) as transports:
         waits, buffers = list[Wait](), dict[tuple[int, int], list[Tensor]]()
         for me, transport in enumerate(transports):
-            transport._rates.append(rates[me])
             for case, length in enumerate(cases):
                 take = buffers[case, me] = [torch.zeros(length * (r != me), dtype=torch.uint8) for r in ranks]
                 give, dtype = [message(case, me, r) for r in ranks], dtypes[case % 3]
@@ -72,11 +69,11 @@ def test_messages_arrive_intact(rates: list[int], is_remote: bool, monkeypatch: 
                 waits.append(transport.swap(*views, NEVER_S))
         for wait in waits:
             wait()
-        for transport, rate in zip(transports, rates, strict=True):
-            used = [each for each in outgoing(transport) if tcp_info.delivery_rate(each)]
-            assert len(used) == (8 if is_remote and rate == FAST else len(rates) - 1)
+        for transport in transports:
+            used = [each for each in outgoing(transport) if tcp_info._sending_totals(each)[0] > STRIPE // 2]
+            assert len(used) == (8 if is_remote else size - 1)
             assert all(stream.is_encrypted == is_remote for stream in transport._group.incoming.values())
-            assert transport.traffic() == pytest.approx([(len(rates) - 1) * sum(cases)] * 2, rel=1e-3)
+            assert transport.traffic() == pytest.approx([(size - 1) * sum(cases)] * 2, rel=1e-3)
     for (case, me), take in buffers.items():
         for peer in set(ranks) - {me}:
             assert torch.equal(take[peer], message(case, peer, me))

@@ -13,7 +13,7 @@ from torch import Tensor
 from outlast.network import tcp_info
 from outlast.replication.transport import packing, streams
 from outlast.replication.transport.packing import BLOCK_BYTES, PackingTotals, pack_block, should_pack, unpack_block
-from tests.unit.replication.transport.test_connections import FAST, NEVER_S, SLOW, noise
+from tests.unit.replication.transport.test_connections import NEVER_S, noise
 
 
 def autocast_gradient(rows: int) -> Tensor:
@@ -51,8 +51,7 @@ def test_a_block_that_is_cut_off_or_has_another_size_is_rejected(length: int, cu
 
 
 @pytest.mark.parametrize("cores", [1, 8])
-@pytest.mark.parametrize("rate", [SLOW, FAST], ids=["one connection", "stripes"])
-def test_a_gradient_of_mixed_precision_takes_under_half_its_bytes(rate: int, cores: int, monkeypatch) -> None:
+def test_a_gradient_of_mixed_precision_takes_under_half_its_bytes(cores: int, monkeypatch) -> None:
     treat_loopback_as_a_network(monkeypatch)
     monkeypatch.setattr(packing, "usable_cores", lambda: cores)
     packed_bytes = list[int]()
@@ -60,7 +59,6 @@ def test_a_gradient_of_mixed_precision_takes_under_half_its_bytes(rate: int, cor
     gradient = autocast_gradient(7001)
     with connected(3) as transports:
         for transport in transports:
-            transport._rates.append(rate)
             transport.packer._rates.append(1e3)
         assert sent_fraction(transports, gradient) < 0.4
         assert sum(packed_bytes) == 3 * gradient.nbytes, "once for both peers"
