@@ -190,14 +190,14 @@ class LighthouseClient:
         return response.peer_step if response.peer_alive else None, response.compiling
 
     def attend(self, name: str, probe: str, peers: Collection[str] = ()) -> Iterator[tuple[str, str, bool, int]]:
-        """Yield `(name, reason, is permanent, time of the preceding quorum in ns)` whenever a group leaves the job.
+        """Yield `(name, reason, has exited, time of the preceding quorum in ns)` whenever a group leaves the job.
 
         The stream stays open for the lifetime of this process, so that the lighthouse notices when the process dies.
 
         Args:
             name: This member's name.
             probe: The `Endpoint` on which this process listens. If the stream breaks and the port is closed, the
-                lighthouse considers the process dead.
+                lighthouse considers the process dead until it calls this or `quorum` again.
             peers: The other members of the last quorum, which may have come from another lighthouse. Those that this
                 one doesn't know count as having left.
 

@@ -2,7 +2,7 @@
 
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -87,6 +87,8 @@ class JobState:
         quorum_id: The ID of the last quorum. It increases with each membership change.
         previous: The members of the last quorum, or None before the first.
         gone: Name -> reason, for members that left permanently.
+        presumed_dead: Name -> reason, for members whose port has refused a connection. So does a NAT that is being
+            reset, so such a member may return.
         last_seen: Live member -> time of its last heartbeat, oldest first.
         since: Live member -> time at which it joined.
         hosts: Live member -> host from which it calls.
@@ -95,6 +97,7 @@ class JobState:
         requests: Member -> its pending quorum request.
         compiling: Group -> the time until which it counts as compiling.
         departures: Departures to announce: name, reason, whether permanent, and `created_ns`.
+        left_since_quorum: Name -> reason, for members of the last quorum that have left since, even if they are back.
         created_ns: The Unix time of the last quorum.
         step: The highest step of any member of any quorum.
         holders: The members of the last quorum that were at `step`.
@@ -109,6 +112,7 @@ class JobState:
     quorum_id: int = 0
     previous: list[str] | None = None
     gone: dict[str, str] = field(default_factory=dict)
+    presumed_dead: dict[str, str] = field(default_factory=dict)
     last_seen: dict[str, float] = field(default_factory=dict)
     since: dict[str, float] = field(default_factory=dict)
     hosts: dict[str, str] = field(default_factory=dict)
@@ -117,6 +121,7 @@ class JobState:
     requests: dict[str, PendingRequest] = field(default_factory=dict)
     compiling: dict[str, float] = field(default_factory=dict)
     departures: deque[tuple[str, str, bool, int]] = field(default_factory=deque)
+    left_since_quorum: dict[str, str] = field(default_factory=dict)
     created_ns: int = 0
     step: int = 0
     holders: list[str] = field(default_factory=list)
@@ -177,9 +182,13 @@ class JobState:
     def heartbeat(self, name: str, now: float, host: str = "") -> bool:
         """Record a heartbeat from a replica group on `host`, and return whether the group has just joined.
 
+        The heartbeats of a member that is presumed dead don't count, because its watchdog may have outlived it.
+
         Raises:
             RejectedError: The member left permanently, or the job has too many members.
         """
+        if name in self.presumed_dead:
+            return False
         is_new = self.last_seen.pop(name, None) is None
         if is_new:
             if name in self.gone:
@@ -209,6 +218,7 @@ class JobState:
             RejectedError: As for `heartbeat`.
         """
         name = request.member.replica_id
+        self.revive(name)
         self.heartbeat(name, request.since)
         if earlier := self.requests.pop(name, None):
             earlier.respond(
@@ -228,6 +238,7 @@ class JobState:
     def leave(self, name: str, reason: str, gone: bool) -> bool:
         """Remove a group, permanently if `gone` is set, else until its next heartbeat. Return whether it was alive."""
         if gone and name not in self.gone:
+            self.presumed_dead.pop(name, None)
             self.gone[name] = reason
             if len(self.gone) > MAX_MEMBERS:
                 del self.gone[next(iter(self.gone))]
@@ -240,6 +251,35 @@ class JobState:
             return False
         self._depart(name, reason, gone, at)
         return True
+
+    def presume_dead(self, name: str, reason: str) -> bool:
+        """Remove a group whose process seems to have exited, until `revive`. Return whether it was alive.
+
+        Its peers are told that it is gone, so they first read what it has sent. Call `interrupt_peers` a little later.
+        """
+        if name in self.gone:
+            return False
+        self.presumed_dead[name] = reason
+        if len(self.presumed_dead) > MAX_MEMBERS:
+            del self.presumed_dead[next(iter(self.presumed_dead))]
+        if request := self.requests.pop(name, None):
+            request.respond(RejectedError(f"{name} was taken for dead: {reason}", "ABORTED"))
+        if (at := self.last_seen.pop(name, None)) is None:
+            return False
+        self._depart(name, reason, gone=True, at=at)
+        return True
+
+    def interrupt_peers(self, name: str) -> None:
+        """Announce again that a group which was presumed dead has left, unless a quorum has formed since.
+
+        If it lives, or the network has lost the end of its connections, its peers would wait for those to close.
+        """
+        if name in self.left_since_quorum and name not in self.gone:
+            self.departures.append((name, self.left_since_quorum[name], False, self.created_ns))
+
+    def revive(self, name: str) -> None:
+        """Count a member's heartbeats again, because its training process has called."""
+        self.presumed_dead.pop(name, None)
 
     def _forget_state(self, name: str) -> None:
         """Stop counting on a member's training state until its next quorum, even if it sends heartbeats before that."""
@@ -254,16 +294,26 @@ class JobState:
             self.compiling[name] = now + 2 * self.rules.heartbeat_s
         return self.compiling.get(name, now) > now
 
-    def absent_members(self, peers: Iterable[str], now: float) -> list[tuple[str, str, bool, int]]:
-        """Return the members of the last quorum and the `peers` that aren't alive, in the form of `departures`.
+    def missed_departures(self, caller: str, peers: Collection[str], now: float) -> list[tuple[str, str, bool, int]]:
+        """Return the departures that a member may have missed while it was reconnecting, including its own.
+
+        Args:
+            caller: The member.
+            peers: The other members of its last quorum.
+            now: The current time.
 
         Raises:
-            RejectedError: Some are absent, but the live members aren't known yet.
+            RejectedError: Some members are absent, but the live ones aren't known yet.
         """
-        absent = [name for name in dict.fromkeys([*(self.previous or ()), *peers]) if name not in self.last_seen]
-        if absent:
+        reasons = {name: "it has left" for name in (*(self.previous or ()), *peers) if name not in self.last_seen}
+        if reasons:
             self._require_known_members(now)
-        return [(name, self.gone.get(name, "it has left"), name in self.gone, self.created_ns) for name in absent]
+        if peers and self.created_ns and caller not in (self.previous or ()):
+            reasons[caller] = "the other groups have continued without it"
+        reasons |= self.left_since_quorum
+        return [
+            (name, self.gone.get(name, reason), name in self.gone, self.created_ns) for name, reason in reasons.items()
+        ]
 
     def _require_known_members(self, now: float) -> None:
         if self.previous is None and now < self.opens_at:
@@ -354,6 +404,7 @@ class JobState:
             # Derived from the clock, so that it doesn't repeat even if the persisted state is lost.
             self.quorum_id = max(self.quorum_id + 1, created_ns // 1_000_000)
         self.previous = names
+        self.left_since_quorum = {}
         self.created_ns = created_ns
         self.quorum_step = max(request.member.step for request in requests)
         self.most_advanced = [r.member.replica_id for r in requests if r.member.step == self.quorum_step]
@@ -384,6 +435,8 @@ class JobState:
         self.away[_group(name)] = Departed(reason, at, self.hosts.pop(name, ""))
         if len(self.away) > MAX_MEMBERS:
             del self.away[next(iter(self.away))]
+        if name in (self.previous or ()):
+            self.left_since_quorum[name] = reason
         self.counts.departures += 1
         self.departures.append((name, reason, gone, self.created_ns))
 

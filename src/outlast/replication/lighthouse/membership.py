@@ -17,7 +17,7 @@ class MembershipWatcher:
         name: This member's name.
         probe: The `Endpoint` at which this process listens until it exits.
         pause_s: The delay between connection attempts.
-        interrupt: Called from the thread when a watched member leaves, with whether it left permanently. Aborts the
+        interrupt: Called from the thread when a watched member leaves, with whether it has exited. Aborts the
             running all-reduce unless that ends by itself.
         sending: Returns the members that sent data within the given number of seconds.
     """

@@ -90,7 +90,7 @@ _MESSAGES: dict[str, dict[str, tuple[int, str]]] = {
     "outlast.Departure": {
         "replica_id": (1, "string"),
         "reason": (2, "string"),
-        "gone": (3, "bool"),  # permanent; otherwise the member may return under this name
+        "gone": (3, "bool"),  # its process has exited, as far as is known, so its connections close by themselves
         "after": (4, "int64"),  # creation time of the last quorum before the departure, in Unix nanoseconds
     },
 }

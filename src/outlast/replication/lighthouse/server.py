@@ -260,7 +260,8 @@ class LighthouseServer:
                 f"the lighthouse already watches its maximum of {MAX_ATTENDING} training processes",
                 "RESOURCE_EXHAUSTED",
             )
-        missed = entry.job.absent_members(request.peers, self.clock())  # they left while the caller was reconnecting
+        missed = entry.job.missed_departures(name, request.peers, self.clock())
+        entry.job.revive(name)
         self._attending += 1
         is_local = bool(self._machine) and request.machine == self._machine
         entry.attending[call] = Attendee(name, request.pid if is_local else 0)
@@ -281,11 +282,13 @@ class LighthouseServer:
             self._spawn(self._check_process(entry, name, attendee.probe))
 
     async def _check_process(self, entry: JobEntry, name: str, probe: PortProbe) -> None:
-        """Remove a group whose stream to the lighthouse broke, if a port probe shows that its process has exited."""
-        if await probe.has_closed():
-            self._remove_member(
-                entry, name, f"its process ended: nothing listens on port {probe.address[1]} any more", gone=True
-            )
+        """Remove a group whose stream to the lighthouse broke, if a port probe suggests that its process has exited."""
+        reason = f"its process ended or its network was reset: nothing listens on port {probe.address[1]} any more"
+        if await probe.has_closed() and entry.job.presume_dead(name, reason):
+            self._schedule_update(entry)
+            await asyncio.sleep(self.settings.rules.heartbeat_s)
+            entry.job.interrupt_peers(name)
+            self._schedule_update(entry)
 
     def _vouch(self, call: Call, data: bytes) -> None:
         request = _parse(messages.VouchRequest, data)

@@ -53,7 +53,7 @@ def _job(job: JobState, now: float) -> dict[str, Any]:
         "decision": decision.reason,
         "members": members,
         "last_quorum": {"id": job.quorum_id, "members": job.previous},
-        "gone": dict(list(job.gone.items())[-MAX_DEPARTED_SHOWN:]),
+        "gone": dict(list((job.presumed_dead | job.gone).items())[-MAX_DEPARTED_SHOWN:]),
     }
 
 

@@ -242,13 +242,33 @@ def test_a_dead_process_is_gone_at_once_and_a_lost_connection_is_not(server: Ser
             departures = peers.attend("a")
             lost.client.close()
             b.kill()
-            with pytest.raises(LighthouseError, match=r"b has left permanently.*nothing listens on port"):
-                eventually(lambda: peers.client.heartbeat("b", 5.0) is not None)  # until it is rejected
-            peers.meet("a", "c")
+            eventually(lambda: "nothing listens on port" in page(server, "/"))
+            peers.meet("a", "c")  # although heartbeats for b still arrive
             peers.silence("c")
             (name, reason, gone), silent = departures.result()
-    assert name == "b" and gone and "its process ended: nothing listens on port" in reason
+    assert name == "b" and gone and "nothing listens on port" in reason
     assert silent == ("c", "silent for 3 s", False)
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_a_member_whose_network_was_reset_holds_up_no_all_reduce_and_may_return(
+    server: Server, job: Make, returns: bool
+) -> None:
+    peers, lost = job(f"reset {returns}"), job(f"reset {returns}")
+    peers.meet("a", "b")
+    departures = peers.attend("a")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        lost.attend("b", f"127.0.0.1:{listener.getsockname()[1]}")
+        listener.accept()[0].close()  # the lighthouse has probed the port
+        page(server, "/")  # and has recorded the result
+    lost.client.close()
+    assert [(name, gone) for name, _, gone in departures.result(30)] == [("b", True), ("b", False)]
+    if returns:
+        name, reason, gone, _ = next(peers.client.attend("b", "", ["a"]))
+        assert name == "b" and not gone and "nothing listens on port" in reason, "it ends its own all-reduce too"
+        peers.meet("a", "b")
+    else:
+        assert members(peers.ask("a").result()) == ["a"]
 
 
 def test_jobs_are_isolated_and_torchft_clients_form_their_own_quorum(server: Server, job: Make) -> None:

@@ -28,8 +28,8 @@ def test_a_new_lighthouse_reports_the_peers_that_it_never_knew() -> None:
     """A peer froze together with the previous lighthouse, and the caller is waiting for it in an all-reduce."""
     state = JobState(QuorumRules(), opens_at=3.0)
     state.heartbeat("a", 1.0)
-    assert state.absent_members([], 1.0) == []
+    assert state.missed_departures("a", [], 1.0) == []
     with pytest.raises(RejectedError, match="has just started"):
-        state.absent_members(["slow", "frozen"], 1.0)
+        state.missed_departures("a", ["slow", "frozen"], 1.0)
     state.heartbeat("slow", 2.0)
-    assert state.absent_members(["slow", "frozen"], 3.0) == [("frozen", "it has left", False, 0)]
+    assert state.missed_departures("a", ["slow", "frozen"], 3.0) == [("frozen", "it has left", False, 0)]
