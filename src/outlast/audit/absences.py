@@ -1,7 +1,8 @@
 """Finds the groups that dropped out of a run although nothing recorded why, as when their host has vanished.
 
 A store lacks the newest events of every host, and all events of some, and the hosts' clocks differ. So the age of one
-group's events proves nothing. What counts is that other groups have trained without it.
+group's events proves nothing. What counts is that other groups have trained without it, although it
+wasn't left out.
 """
 
 import math
@@ -101,6 +102,9 @@ class Attendance:
             own = self._run.by_name.get(name)
             if absence.ended_at == math.inf and last and _number(last) > number:  # back after these peers had left
                 absence.ended_at = ((own.first_after(Committed, absence.commit.t) if own else None) or last).t
+            if (left_out_at := self._next_left_out_at(absence)) <= absence.commit.t:
+                continue
+            absence.ended_at = min(absence.ended_at, left_out_at)  # a group must be back in order to be left out
             opposite = next((a for a in by_name.get(absence.commit.life, ()) if _is_rival(a, name, number)), None)
             if opposite is None or self._credibility(absence) > self._credibility(opposite):
                 by_number.setdefault(number, {})[name] = absence
@@ -109,6 +113,11 @@ class Attendance:
             moved = self._failovers(longest)
             # The first group to find a new lighthouse may commit alone, which is no fault of the other survivors.
             yield from (a for a in together if not moved or a is longest or a.ended_at == math.inf)
+
+    def _next_left_out_at(self, absence: Absence) -> float:
+        """Return since when a group was left out in the first such period that outlasts its disappearance."""
+        periods = self._run.left_out.periods.get(absence.name, ())
+        return next((since for since, until in periods if until > absence.t), math.inf)
 
     def _failovers(self, absence: Absence) -> list[Lighthouse]:
         """Return the lighthouses' events between a group's disappearance and its peers' next commit."""
@@ -141,8 +150,14 @@ class Attendance:
             # If the group were still training, the commits of a group that started later would name it.
             is_resumed = last and newest and newest.first_t >= t and newest.name not in last.holders
             is_overtaken = last and _number(last) < reached
-            if run.is_silent or is_replaced or is_resumed or is_overtaken:
+            is_missed = (is_resumed or is_overtaken) and not self._has_waited_since(name, last)
+            if run.is_silent or is_replaced or is_missed:
                 yield Absence(name, t, last.step + 1 if last else 0)
+
+    def _has_waited_since(self, name: str, last: Committed | None) -> bool:
+        """Return whether a group is left out, or hasn't committed since it was taken back."""
+        periods = self._run.left_out.periods.get(name)
+        return bool(periods and last and periods[-1][1] > last.t)
 
 
 def _number(commit: Committed) -> int:

@@ -108,7 +108,9 @@ def find_incidents(
 
 
 def _note_absences(timeline: Timeline, disruptions: Iterable[Disruption]) -> None:
-    """Record when each incarnation was paused or lost, so that it isn't taken for a survivor of another incident."""
+    """Record when each incarnation was paused, lost or left out, so that it isn't taken for a survivor."""
+    for name, periods in timeline.run.left_out.periods.items():
+        timeline.away.setdefault(timeline.run.by_name.get(name), []).extend(periods)
     for disruption in disruptions:
         if disruption.kind in ("stop", "lost"):
             timeline.away.setdefault(disruption.incarnation, []).append((disruption.t, disruption.ended_at))
@@ -130,7 +132,7 @@ def _join_incident(timeline: Timeline, disruption: Disruption, began: float) -> 
     until = disruption.t
     gap = None
     if incarnation is not None:
-        begin, until = _joining_span(incarnation)
+        begin, until = _joining_span(timeline.run, incarnation)
         gap, _ = _commit_gap(_others(timeline, disruption, begin, until), begin, until)
     step = _step_in_progress(timeline, disruption)
     heal_s = _heal_s(incarnation, begin, math.inf)
@@ -204,16 +206,18 @@ def _rejoined_at(disruption: Disruption) -> float:
 # --- Retries without a known cause -----------------------------------------------------------------
 
 
-def _joining_span(incarnation: Incarnation) -> _Span:
-    """Return the time span from an incarnation's first event to its first commit, or to its end if it has none."""
-    return incarnation.first_t, incarnation.commits[0].t if incarnation.commits else incarnation.last_t
+def _joining_span(run: RecordedRun, incarnation: Incarnation) -> _Span:
+    """Return the time span from an incarnation's first event until it has committed, was left out, or has ended."""
+    joined_at = incarnation.commits[0].t if incarnation.commits else incarnation.last_t
+    left_out_at = [since for since, _ in run.left_out.periods.get(incarnation.name, ())]
+    return incarnation.first_t, min([joined_at, *left_out_at])
 
 
 def _join_and_leave_spans(timeline: Timeline) -> Iterator[_Span]:
     """Yield the time spans in which step retries are expected, because a group is joining or leaving."""
     for incarnation in timeline.run.incarnations:
-        yield _joining_span(incarnation)
-        if done := incarnation.first(Exit):
+        yield _joining_span(timeline.run, incarnation)
+        if (done := incarnation.first(Exit)) and incarnation.name not in timeline.run.left_out:
             leaving_since = incarnation.commits[-1].t if incarnation.commits else incarnation.first_t
             yield leaving_since, timeline.all_committed_at(done.t)
 

@@ -372,6 +372,20 @@ class HealFailed(Record):
     """Event: loading the training state from a peer failed, and none of it was applied."""
 
 
+@_event(kinds.LeftOut)
+class LeftOut(Record):
+    """Event: a group takes no part in the steps because of its links. The leader reports that too."""
+
+    member: str
+
+
+@_event(kinds.TakenBack)
+class TakenBack(Record):
+    """Event: a group that was left out takes part again."""
+
+    member: str
+
+
 @_event(kinds.Bucket)
 class Bucket(Record):
     """Event: a group can't use the bucket for the reason `why`, or can again if that is empty."""

@@ -18,12 +18,14 @@ from outlast.audit.records import (
     Digest,
     Exit,
     Heal,
+    LeftOut,
     Nondeterminism,
     R,
     Record,
     Round,
     Shares,
     Start,
+    TakenBack,
     Undo,
     Unit,
     Upgrade,
@@ -32,6 +34,7 @@ from outlast.audit.records import (
 from outlast.config.skipped_batches import SkippedBatches
 from outlast.errors import ConfigError
 from outlast.events import is_silent
+from outlast.events.left_out import LeftOutGroups
 from outlast.run_dir.run_identity import NUMERICS_KEY, SEMI_SYNC_METHOD, numerics_version
 
 
@@ -131,6 +134,14 @@ class RecordedRun:
     def by_name(self) -> dict[str, Incarnation]:
         """The records of each start of a group, by its unique name, such as `g0:c13c72ec`."""
         return {incarnation.name: incarnation for incarnation in self.incarnations}
+
+    @cached_property
+    def left_out(self) -> LeftOutGroups:
+        """When groups were left out because of their links."""
+        groups = LeftOutGroups()
+        for record in chain(self.all(LeftOut), self.all(TakenBack)):
+            groups.report(record.member, record.t, isinstance(record, LeftOut))
+        return groups
 
     @cached_property
     def reference(self) -> Start | None:

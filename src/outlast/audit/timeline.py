@@ -19,7 +19,7 @@ class Timeline:
     Attributes:
         run: The run's records.
         retries: The retries of all groups, in time order.
-        away: The times between which each incarnation was paused or lost. The caller fills it.
+        away: The times between which each incarnation was paused, lost or left out. The caller fills it.
     """
 
     def __init__(self, run: RecordedRun) -> None:

@@ -391,7 +391,7 @@ class HealFailed(GroupHeader):
     cause: str
 
 
-class LeftOut(GroupHeader):
+class LeftOut(MemberHeader):
     """A group takes no part in the steps because of its links. Both that group and the leader report it."""
 
     kind: NotRequired[Literal["left_out"]]
@@ -413,7 +413,7 @@ class LeftOut(GroupHeader):
     """Whether it replays the updates in the background, as a spare."""
 
 
-class TakenBack(GroupHeader):
+class TakenBack(MemberHeader):
     """A group that was left out takes part again. Both that group and the leader report it."""
 
     kind: NotRequired[Literal["taken_back"]]

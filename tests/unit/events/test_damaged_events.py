@@ -48,6 +48,8 @@ def one_of_each_kind() -> list[Event]:
     run.emit("undo", 0, step=1, machine="a")
     run.emit("wrong", 0, machine="a")
     run.emit("suspect", 0, machine="a", steps=[1, 1])
+    run.emit("left_out", 0, step=1, member="g0:life1", host="a", reason="a", follows=True)
+    run.emit("taken_back", 0, step=1, member="g0:life1", host="a")
     run.emit("chaos", action="stop", target="g0.1", pid=1)
     run.emit("died", group=0, pid=1, code=1, restart_in=None, reason="a")
     run.emit("lighthouse", action="died")

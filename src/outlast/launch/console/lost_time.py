@@ -5,8 +5,9 @@ again. Its cost is the time by which its steps took longer than those before it.
 new host, the steps that were repeated after a resume, and the slower steps with fewer groups.
 """
 
+import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import NamedTuple
@@ -14,6 +15,7 @@ from typing import NamedTuple
 from outlast.events import kinds
 from outlast.events.checks import group_number
 from outlast.events.launch_ends import CLEAN_EXITS
+from outlast.events.left_out import LeftOutGroups
 from outlast.events.reason_codes import ReasonCode, reason_code
 from outlast.utils.messages.formatting import format_duration
 
@@ -27,6 +29,14 @@ class StepCommit(NamedTuple):
     step: int
     t: float
     members: frozenset[str]
+
+
+class _Departure(NamedTuple):
+    """A group that is meant to be missing between two Unix times."""
+
+    group: int | None
+    since: float
+    until: float = math.inf
 
 
 @dataclass(frozen=True)
@@ -43,22 +53,23 @@ class _Outage:
 
 
 class Interruptions:
-    """The retries of a run, and the departures that the user asked for. Events may be added in any order."""
+    """The retries of a run, and the departures that are no failures. Events may be added in any order."""
 
     def __init__(self) -> None:
         self.retried_steps: set[int] = set()
-        self._leaves: list[tuple[float, int]] = []
-        """The Unix time and the group of each request to leave."""
+        self.left_out = LeftOutGroups()
+        self._leaves: list[_Departure] = []
         self._stops: list[float] = []
         """The Unix times at which a launcher ended without a failure or a preemption."""
 
     def add(self, event: kinds.Event) -> None:
         """Record an event of any kind."""
+        self.left_out.add(event)
         match event["kind"]:
             case "retry" if not is_routine_retry(event):
                 self.retried_steps.add(event["step"])
             case "leave":
-                self._leaves += [(event["t"], group) for group in event["groups"]]
+                self._leaves += [_Departure(group, event["t"]) for group in event["groups"]]
             case "end" if event["code"] in CLEAN_EXITS and reason_code(event) != ReasonCode.PREEMPTION:
                 self._stops.append(event["t"])
 
@@ -77,7 +88,8 @@ class Interruptions:
         num_wanted = 0
         unchanged_since = commits[0]
         step_s = 0.0
-        num_left = self._count_leaves(commits)
+        num_left_out = _count_departures(commits, self._left_out_departures())
+        num_left = _count_departures(commits, self._leaves) + num_left_out
         for previous, commit in pairwise(commits):
             if not outage and previous.step > unchanged_since.step:
                 step_s = (previous.t - unchanged_since.t) / (previous.step - unchanged_since.step)
@@ -86,8 +98,9 @@ class Interruptions:
             if outage and is_stop:
                 total_s, outage = total_s + outage.cost_s(previous), None
 
-            # Joins and leaves cause retries too.
-            is_retry = commit.members == previous.members and commit.step in self.retried_steps
+            # Joins and leaves cause retries too, but a group is left out after a retry only if its link has failed.
+            has_no_join_or_leave = commit.members == previous.members or num_left_out[commit.step] > 0
+            is_retry = has_no_join_or_leave and commit.step in self.retried_steps
             has_lost_group = len(previous.members - commit.members) > num_left[commit.step]
             if not outage and not is_stop and step_s > 0 and (is_retry or has_lost_group):
                 outage = _Outage(previous, step_s)
@@ -113,15 +126,20 @@ class Interruptions:
         """Return whether the user stopped the entire run between two commits."""
         return previous.members.isdisjoint(commit.members) and any(previous.t <= t <= commit.t for t in self._stops)
 
-    def _count_leaves(self, commits: Sequence[StepCommit]) -> Counter[int]:
-        """Return, by step, how many groups are missing for the first time because they were asked to leave."""
-        counts = Counter[int]()
-        for asked_at, group in self._leaves:
-            for previous, commit in pairwise(commits):
-                if commit.t > asked_at and group in map(group_number, previous.members - commit.members):
-                    counts[commit.step] += 1
-                    break
-        return counts
+    def _left_out_departures(self) -> list[_Departure]:
+        periods = self.left_out.periods
+        return [_Departure(group_number(member), *period) for member in periods for period in periods[member]]
+
+
+def _count_departures(commits: Sequence[StepCommit], departures: Iterable[_Departure]) -> Counter[int]:
+    """Return, by step, how many groups are missing for the first time because of some departures."""
+    counts = Counter[int]()
+    for group, since, until in departures:
+        for previous, commit in pairwise(commits):
+            if since < commit.t < until and group in map(group_number, previous.members - commit.members):
+                counts[commit.step] += 1
+                break
+    return counts
 
 
 def is_routine_retry(event: kinds.Retry) -> bool:

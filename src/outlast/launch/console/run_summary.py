@@ -19,6 +19,7 @@ class RunSummary:
         self._started_at = -math.inf
         self.shape = StepShape()
         self.interruptions = Interruptions()
+        self.left_out = self.interruptions.left_out
         self.phase_times = PhaseTimes()
         self.skipped_updates = SkippedUpdates()
         self.suspect_steps = SuspectTracker()

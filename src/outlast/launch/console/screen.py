@@ -92,8 +92,8 @@ class Progress:
         """Current step of each incarnation."""
         self.last_commits: dict[str, CommitId] = {}
         """The same, with the round if the incarnation has committed that itself."""
-        self.members: set[int] = set()
-        """Groups in the latest quorum, including those on other hosts."""
+        self._quorum: Collection[str] = ()
+        """The names in the latest quorum."""
         self._hosts: dict[int | None, str] = {}
         """The name of each group's host, as far as it is known."""
         self._commits: list[StepCommit] = []
@@ -120,6 +120,17 @@ class Progress:
     def steps(self) -> int:
         """The run's number of steps, or 0 if that is unknown."""
         return self.summary.total_steps
+
+    @property
+    def members(self) -> set[int]:
+        """Groups in the latest quorum, including those on other hosts, but not those that are left out."""
+        names = (name for name in self._quorum if name not in self.summary.left_out)
+        return {number for number in map(group_number, names) if number is not None}
+
+    @property
+    def _left_out(self) -> set[int]:
+        """This launcher's running groups that are left out."""
+        return {g for g, x in self.incarnations.items() if g in self.groups and f"g{g}:{x}" in self.summary.left_out}
 
     def for_next_training(self) -> "Progress":
         """Return an empty progress with the same groups, for the program's next training."""
@@ -226,7 +237,7 @@ class Progress:
         self._hosts |= {group_number(name): host for name, host in event.get("hosts", {}).items()}
         if event["t"] >= self._members_t:
             self._members_t = event["t"]
-            self.members = {number for number in map(group_number, event["members"]) if number is not None}
+            self._quorum = event["members"]
 
     def _on_checkpoint(self, event: kinds.Checkpoint) -> None:
         """Track the newest checkpoint in the remote store, and that store's address."""
@@ -304,7 +315,8 @@ class Progress:
 
     def _late_starters(self) -> dict[int, str]:
         """Return the incarnation of each of this launcher's groups that is left behind in its first microbatch."""
-        return {g: x for g, x in self.incarnations.items() if g in self.groups and self.is_in_first_microbatch(x)}
+        expected = self.groups - self._left_out
+        return {g: x for g, x in self.incarnations.items() if g in expected and self.is_in_first_microbatch(x)}
 
     def is_past_loop(self, incarnation: str) -> bool:
         """Return whether a process runs a user's program, and has reached the last step of a finished run."""
@@ -344,6 +356,7 @@ class Progress:
             f"loss {self.loss:.4f}" if self.loss is not None else "",
             format_rate(*self.summary.shape.measure(tokens_s, steps_s)),
             self._format_groups() if self.reached or self.members else "",
+            self._format_left_out(),
             f"ETA {format_duration(remaining_s)}" if remaining_s is not None else "",
             self._work_at_risk(now),
             f"last: {self.incident}" if self.incident and now < self.incident_t + INCIDENT_S else "",
@@ -353,17 +366,21 @@ class Progress:
 
     def mark(self) -> str:
         """Return a key that changes with the step, the number of groups and the latest incident."""
-        return f"{self.step} {self._format_groups()} {self.incident}"
+        return f"{self.step} {self._format_groups()} {self._format_left_out()} {self.incident}"
 
     def _format_groups(self) -> str:
         """Return the number of training groups, and the expected number if all belong to this launcher."""
         if self.members <= self._local_groups:
-            training = (self.training & self.groups) - self._late_starters().keys()
+            training = (self.training & self.groups) - self._left_out - self._late_starters().keys()
             # A quorum lacks a paused or hung group. After the last step, it also lacks those that have left the loop.
             if self.members and not 0 < self.steps <= self.step:
                 training &= self.members
             return format_groups(len(training), self.summary.shape.max_groups, len(self.groups))
         return format_groups(len(self.members), self.summary.shape.max_groups)
+
+    def _format_left_out(self) -> str:
+        names = ", ".join(f"g{group}" for group in sorted(self._left_out))
+        return f"left out: {names}" if names else ""
 
     def _format_hosts(self) -> str:
         """Name the hosts of the latest quorum, unless the launcher's own host is the only one."""
@@ -389,7 +406,7 @@ def _describe_incident(event: kinds.Event) -> str:
             return f"g{event['group']} {event['reason']}"
         case "lighthouse" if event["action"] == "died":
             return "lighthouse died"
-        case "heal":
+        case "heal" if not event.get("following"):
             return f"g{event['group']} healed in {event['seconds']:.1f} s"
         case "retry" if not is_routine_retry(event):
             cause = textwrap.shorten(event["cause"].split(". ")[0], 80, placeholder=" …")

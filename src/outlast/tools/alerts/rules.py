@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from outlast.config.context.launch_context import training_location
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_HALTED, EXIT_OK, EXIT_STOPPED
 from outlast.events import describe_exclusion, describe_outage, kinds, known_steps
+from outlast.events.left_out import is_about_writer
 from outlast.events.skipped_updates import SkippedUpdates, are_most_skipped, describe_skipped
 from outlast.events.suspect_steps import SuspectTracker
 from outlast.store.store_outage import SETTLE_S, StoreOutage, is_store_failure
@@ -27,7 +28,7 @@ class Alert:
 
     Attributes:
         cause: A machine-readable category: `stalled`, `given up`, `unsaved`, `store`, `loss`, `wrong`, `suspect`,
-            `excluded`, `bucket`, `failed` or `finished`.
+            `excluded`, `left out`, `bucket`, `failed` or `finished`.
         text: A one-line description.
         needs_you: Whether the run needs attention. False if it has recovered or finished.
         key: Identifies the alert within the run, and is equal in the launches on all hosts.
@@ -68,6 +69,10 @@ class AlertRules:
         self._outage = StoreOutage()
         self._bucket_problems: dict[str | None, str] = {}
         """Why each incarnation can't use the bucket, or "" if it can again."""
+        self._running: dict[int, str] = {}
+        """The host of each group that writes to this run directory, unless the group is known to have ended."""
+        self._left_out: set[int] = set()
+        """Those of them that are left out."""
         self._open: dict[str, str] = {}
         """The alert key of each unresolved problem, by its cause and, where it has one, its subject."""
         self._begin_training(1)
@@ -103,6 +108,7 @@ class AlertRules:
             self._begin_training(training)
         if training == self._training:
             self._skipped_updates.add(event)
+        yield from self._track_left_out(event)
         match event["kind"]:
             case "start" | "commit" if training < self._training:
                 pass  # a restarted group passes through the finished trainings
@@ -143,7 +149,7 @@ class AlertRules:
         """Yield the alerts that depend on elapsed time: training has stalled, or checkpoint uploads work again."""
         yield from self._store_recovery(now, SETTLE_S)
         stalled_s = now - self._committed_at
-        if stalled_s > self._no_step_s:
+        if stalled_s > self._no_step_s and not self._is_only_waiting():
             text = f"no step committed for {format_duration(stalled_s)}, {self._progress()}{self._retry_suffix}"
             yield from self._open_problem("stalled", text, self._committed_at)
 
@@ -151,6 +157,36 @@ class AlertRules:
         """Return the alert for a launcher that exited without a clean shutdown."""
         text = f"the launcher was killed, {self._progress()}; none of its groups is running on this host any more"
         return self._message("failed", text, True, self._committed_at)
+
+    def _track_left_out(self, event: kinds.Event) -> Iterator[Alert]:
+        """Alert when a host is left out or back. Its own events count, because leaders change and alert separately."""
+        match event["kind"]:
+            case "start":
+                self._running[event["group"]] = event.get("host", "")
+            case "left_out" if is_about_writer(event):
+                self._running[event["group"]] = event["host"]
+                self._left_out.add(event["group"])
+                yield from self._open_problem("left out", event["reason"], event["t"], event["host"])
+            case "taken_back" if is_about_writer(event):
+                self._end_waiting(event["group"], event["t"])
+            case "died":
+                self._end_waiting(event["group"], event["t"])
+                self._running.pop(event["group"], None)
+            case "commit" if event.get("group") in self._running:  # a restarted group needn't be taken back
+                self._end_waiting(event["group"], event["t"])
+                host = self._running[event["group"]]
+                if all(self._running[group] != host for group in self._left_out):
+                    yield from self._resolve_problem("left out", f"{host} takes part in the steps again", host)
+
+    def _end_waiting(self, group: int, t: float) -> None:
+        """Note that a group isn't left out. The time for which it was is no stall."""
+        if self._is_only_waiting():
+            self._committed_at = max(self._committed_at, t)
+        self._left_out.discard(group)
+
+    def _is_only_waiting(self) -> bool:
+        """Return whether all groups of this run directory are left out, so that it doesn't learn of the steps."""
+        return bool(self._left_out) and self._left_out == self._running.keys()
 
     def _store_recovery(self, now: float, settle_s: float) -> Iterator[Alert]:
         if self._outage.close_if_over(now, settle_s):

@@ -20,7 +20,7 @@ from outlast.tools.dashboard.other_sites import remove_stale_copies
 from outlast.tools.dashboard.run_model import POLL_INTERVAL_S, RunFollower
 from outlast.tools.dashboard.status import describe_at_risk, run_status
 from outlast.utils.messages.cli_args import Parser
-from outlast.utils.messages.formatting import format_duration
+from outlast.utils.messages.formatting import format_duration, join_some
 
 
 class StatusLine:
@@ -55,6 +55,7 @@ class StatusLine:
             status["why"] if status["why"] != status["state"] else "",
             status["skipped"],
             *status["suspect"],
+            f"left out: {join_some([each['host'] for each in status['left_out']])}" if status["left_out"] else "",
             status["damaged"],
             f"lost to failures: {lost_time}" if lost_time else "",
             format_hosts(status["hosts"].get(name, "") for name in members) if has_groups else "",

@@ -38,7 +38,9 @@ _SLOW_SEARCH_S = 0.5
 """A search for disruptions that takes longer, as after thousands of restarts, isn't repeated at once."""
 _MEMBER = re.compile(rb'"(g[0-9]+:[^"]*)"')
 """Matches the name of a quorum's member, such as `g0:ID`, in an event's JSON."""
-_RARE_KINDS = frozenset(b"start exit heal undo bucket died chaos lighthouse join leave stop".split())
+_RARE_KINDS = frozenset(
+    b"start exit heal left_out taken_back undo bucket died chaos lighthouse join leave stop".split()
+)
 
 
 @dataclass(frozen=True)
@@ -72,6 +74,8 @@ class EventSummary:
         elif kind in (b"quorum", b"plan"):
             if not _is_repetition(kind, line, recent):
                 recent.append(line)
+        elif kind == b"heal" and b'"following":true' in line:
+            pass  # a group that is left out does this for as long as it runs
         elif kind == b"retry":
             self._members[source] = None
         elif kind in _RARE_KINDS or (kind == b"checkpoint" and _concerns_store(line)):

@@ -49,6 +49,8 @@ POLL_INTERVAL_S = 0.5
 """The interval at which the event files are polled."""
 SKIPPED_MARKER = b'"skipped":"'
 """Occurs in the line of a `commit` event whose update was skipped."""
+HOSTS_MARKER = b'"hosts":'
+"""Occurs in the line of a `quorum` event whose members have changed."""
 _TIMESTAMP_ONLY = frozenset((b"unit", b"digest", b"fragment", b"snapshot"))
 """Event kinds of which only the timestamp is used. They make up most of a run's events."""
 _NEWEST_ONLY = frozenset((b"quorum", b"plan"))
@@ -88,6 +90,8 @@ class RunState:
         self.evaluations = Evaluations()
         self.member_hosts: dict[str, str] = {}
         """The host of each member, according to itself or to a peer."""
+        self.visited_at: dict[str, float] = {}
+        """The Unix time of each member's last quorum that had other members than the one before."""
         self.prompts: dict[int, Mapping[str, str]] = {}
         """The completion of each prompt, by step."""
         self.checkpoint_events: dict[str, kinds.Checkpoint] = {}
@@ -129,7 +133,7 @@ class RunState:
                 self._add_commit(source, line)
             elif kind in _NEWEST_ONLY:
                 last[kind] = line
-                if kind == b"quorum" and b'"hosts":' in line:
+                if kind == b"quorum" and HOSTS_MARKER in line:
                     self._add_hosts(line)
             elif event := self._parse(source, line):
                 self._add_event(source, event, line)
@@ -151,6 +155,9 @@ class RunState:
             source = d.incarnation.name.replace(":", ".") if d.incarnation else ""
             if d.kind != "leave" and (incarnation := self.timeline.incarnations.get(source)):
                 incarnation.interruptions.append(("paused" if d.kind == "stop" else "gone", d.t, d.ended_at))
+        for member, periods in self.summary.left_out.periods.items():
+            if incarnation := self.timeline.incarnations.get(member.replace(":", ".")):
+                incarnation.interruptions += [("spare", *period) for period in periods]
         return all_lost
 
     def _parse(self, source: str, line: bytes) -> kinds.Event | None:
@@ -171,7 +178,9 @@ class RunState:
         """Record the hosts in a `quorum` event, which names even those that never upload events of their own."""
         for event in parse_events([line]):
             with contextlib.suppress(ValueError):
-                self.member_hosts |= read_field(event, "hosts", mapping_of(string))
+                hosts = read_field(event, "hosts", mapping_of(string))
+                self.member_hosts |= hosts
+                self.visited_at |= {name: max(event["t"], self.visited_at.get(name, 0.0)) for name in hosts}
 
     def _incarnation(self, source: str, line: bytes) -> IncarnationSpan | None:
         """Return the incarnation that writes a file, or None for a launcher. A new one begins with `line`."""

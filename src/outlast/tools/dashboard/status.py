@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from outlast.config.context.launch_context import training_location
-from outlast.events import HEARTBEAT_S, SILENCE_S, describe_outage
+from outlast.events import HEARTBEAT_S, SILENCE_S, describe_outage, kinds
 from outlast.events.launch_ends import is_finished, last_failure
 from outlast.events.skipped_updates import describe_skipped
 from outlast.launch.console.screen import round_status
@@ -28,7 +28,8 @@ MIN_WAITING_STEPS = 4.0
 """The same minimum, in typical step times. Both must have passed."""
 DEAD_S = 120.0
 """A run without `alive` events is presumed dead after this long without events, and at least ten step times."""
-
+LEFT_OUT_SILENT_S = 300.0
+"""The same for a group that is left out and whose launcher is unknown. It appears in a quorum about once a minute."""
 
 RUNNING_STATES = ("training", "waiting", "starting", "finishing", "stopping")
 """The states of a run that is still in progress."""
@@ -80,6 +81,7 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
 
     groups = group_states(run.timeline, judged_at) if running else {}
     members = _current_members(run, groups)
+    left_out = _left_out_hosts(run, judged_at, step_s) if running else []
     is_fault_tolerant = "quorum" in run.newest
     max_groups = summary.shape.max_groups if is_fault_tolerant else 0
     commits = run.steps.commits_around_changes(summary.interruptions.retried_steps)
@@ -111,8 +113,11 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
         "members": members,
         "max_groups": max_groups,
         "spares": _spares(run, min(step, run.steps.last), members, max_groups),
+        "left_out": left_out,
         "hosts": _hosts(run),
-        "live_hosts": _live_hosts(run, members, now) if running else [],
+        "live_hosts": sorted({*_live_hosts(run, members, now), *(each["host"] for each in left_out)})
+        if running
+        else [],
         "machine_hours": run.launchers.machine_seconds(run.last_event_at) / 3600 if run.launchers.launches else None,
         "lost_s": lost_s if is_fault_tolerant else None,
         "num_skipped": len(skipped),
@@ -159,6 +164,30 @@ def _live_hosts(run: RunState, members: Sequence[str], now: float) -> list[str]:
     hosts = _hosts(run)
     starting = {launch.host for launch in run.launchers.reporting(now)}
     return sorted(({hosts.get(name, "") for name in members} | starting) - {""})
+
+
+def _left_out_hosts(run: RunState, now: float, step_s: float) -> list[dict[str, Any]]:
+    """Return each host that has a live group which is left out, with the newest reason."""
+    left_out = run.summary.left_out
+    causes = sorted(left_out.causes.values(), key=lambda cause: cause["t"])
+    newest = {c["host"]: c for c in causes if c["member"] in left_out and _is_alive(run, c, now, step_s)}
+    return [{"host": host, "reason": newest[host]["reason"]} for host in sorted(newest)]
+
+
+def _is_alive(run: RunState, cause: kinds.LeftOut, now: float, step_s: float) -> bool:
+    """Return whether a group that was left out still runs. Its own events may be missing, and its launcher's too."""
+    member = cause["member"]
+    incarnation = run.timeline.incarnations.get(member.replace(":", "."))
+    if incarnation and incarnation.ended_at < math.inf:
+        return False
+    if any(launch.host == cause["host"] for launch in run.launchers.launches.values()):
+        launches = [launch for launch in run.launchers.unended if launch.host == cause["host"]]
+        if not any(launch.was_running_at(now) for launch in launches):
+            return False
+        if incarnation:
+            return True
+    seen_at = max(cause["t"], run.visited_at.get(member, 0.0), incarnation.last_event_at if incarnation else 0.0)
+    return now - seen_at < max(LEFT_OUT_SILENT_S, 10 * step_s)
 
 
 def _recent_steps(run: RunState) -> tuple[Column, Column]:
@@ -225,7 +254,8 @@ def _current_members(run: RunState, groups: Mapping[str, str]) -> list[str]:
     """Return the names of the groups that take part now, given the result of `group_states`."""
     # As a launcher counts in a pool. A store may lack a member's events, and a lost host's groups stay gone.
     quorum = run.newest.get("quorum")
-    names = {name.partition(":")[0] for name in quorum["members"]} if quorum else groups.keys()
+    taking_part = (name for name in quorum["members"] if name not in run.summary.left_out) if quorum else groups
+    names = {name.partition(":")[0] for name in taking_part}
     return sorted(name for name in names if groups.get(name) not in ("gone", "paused"))
 
 
@@ -280,6 +310,8 @@ def _state(run: RunState, now: float, step: int, step_at: float, step_s: float, 
         return "silent", "no host reports any more: all were lost, or can't reach the store"
     if silent > max(DEAD_S, 10 * step_s):
         return "silent", "no recent events: the run was killed, or all of its processes hang"
+    if set(group_states(run.timeline, now).values()) == {"spare"}:
+        return "waiting", "the groups of this host are left out, and other hosts make the steps"
     if not step or step_at < run.last_launch_at:
         return "starting", "the groups are starting up"
     if now - step_at < max(MIN_WAITING_S, MIN_WAITING_STEPS * step_s):

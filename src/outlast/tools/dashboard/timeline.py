@@ -11,7 +11,10 @@ from outlast.events.launch_ends import LaunchEnd
 from outlast.tools.dashboard.step_series import Column
 
 STATES = ("", "training", "slow", "healing", "paused", "gone", "spare")
-"""A group's possible states. If several occur in one time bin, the last is shown; only `mark_stragglers` sets spare."""
+"""A group's possible states. If several occur in one time bin, the last is shown.
+
+A spare is a group that is left out, or one that `mark_stragglers` finds without work.
+"""
 STRAGGLER_SHARE = 0.5
 """A group is a straggler if it computes less than this fraction of an equal share."""
 
@@ -29,7 +32,7 @@ class IncarnationSpan:
     exited_at: float = math.inf
     """The time of the incarnation's clean exit."""
     interruptions: list[tuple[str, float, float]] = field(default_factory=list)
-    """The (state, start, end) intervals in which it was paused or gone. The end is infinity unless it came back."""
+    """The (state, start, end) intervals in which it was paused, gone or a spare. An open one ends at infinity."""
     host: str = ""
     """The name of its host, or "" if that is unknown."""
     ready_at: float = -math.inf
@@ -72,7 +75,7 @@ class GroupTimeline:
         return [next(same_host) for _, same_host in groupby(starts, key=lambda start: start[1])]
 
     def spans(self, group: int, now: float) -> Iterator[tuple[str, float, float]]:
-        """Yield (state, start, end) intervals in which a group was training, healing, paused or gone until `now`."""
+        """Yield (state, start, end) intervals in which a group was in one of `STATES`, other than slow, until `now`."""
         sources = sorted((name for name, x in self.incarnations.items() if x.group == group), key=self._began)
         incarnations = [self.incarnations[source] for source in sources]
         spawns = sorted(self.spawns.get(group, ()))

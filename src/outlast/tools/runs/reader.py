@@ -17,7 +17,7 @@ from outlast.state.checkpoint.sync.download import cached_run_dir
 from outlast.store import stop_request
 from outlast.store.client.remote_fs import explain_read_errors
 from outlast.store.event_sync import chunk_ranges, source_of
-from outlast.tools.dashboard.run_model import SKIPPED_MARKER, RunState
+from outlast.tools.dashboard.run_model import HOSTS_MARKER, SKIPPED_MARKER, RunState
 from outlast.tools.dashboard.status import run_status
 from outlast.tools.runs.location import EVENT_FILE, RunLocation, in_parallel
 from outlast.utils.files.atomic_fs import write_atomic
@@ -67,6 +67,7 @@ def excerpt_of(events: bytes) -> bytes:
         latest[match[1], match[2]].append(match.start())
     offsets = [offset for kept in latest.values() for offset in kept]
     offsets += [match.start() for match in re.finditer(re.escape(SKIPPED_MARKER), events)]
+    offsets += [match.start() for match in re.finditer(re.escape(HOSTS_MARKER), events)][-KEPT_OF_EACH_KIND:]
     starts = sorted({events.rfind(b"\n", 0, offset) + 1 for offset in offsets})
     return b"".join(events[start : events.index(b"\n", start) + 1] for start in starts)
 

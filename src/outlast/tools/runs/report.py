@@ -107,6 +107,7 @@ def _details(status: Mapping[str, Any]) -> dict[str, Any]:
         "checkpoint_step": status["save"]["step"] if status["save"] else 0,
         "at_risk": status["at_risk"],
         "hosts": status["live_hosts"],
+        "left_out": status["left_out"],
         "machine_hours": status["machine_hours"],
         "skipped_updates": status["num_skipped"],
         "last_failure": status["last_failure"],
@@ -149,6 +150,8 @@ def _status_rows(location: RunLocation, status: Mapping[str, Any]) -> Iterator[t
         yield "can't save", problem
     yield "at risk", describe_at_risk(status["at_risk"]) or "nothing"
     yield "hosts", join_some(status["live_hosts"], limit=10) or "none"
+    for each in status["left_out"]:
+        yield "left out", each["reason"]
     if status["machine_hours"] is not None:
         yield "machine-hours", f"{status['machine_hours']:,.2f}"
     yield "last seen", _format_last_seen(summary)

@@ -100,7 +100,7 @@ function showGradNorm(visible) {
 const STATES = ["training", "slow", "spare", "healing", "paused", "gone"];
 
 export function legend() {
-  const labels = { slow: "slow: does less than half its share of the work", spare: "spare: a step has no work for it", healing: "starting or healing" };
+  const labels = { slow: "slow: does less than half its share of the work", spare: "spare: left out, or a step has no work for it", healing: "starting or healing" };
   document.getElementById("legend").replaceChildren(...STATES.map((state) => {
     const item = make("li", labels[state] ?? state);
     item.prepend(make("i", "", `swatch ${state}`));

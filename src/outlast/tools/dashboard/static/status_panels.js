@@ -92,6 +92,7 @@ export function now(view) {
   const failure = n.state !== "failed" && n.last_failure;
   const warnings = [
     ...n.suspect.map((text) => `Warning: ${text}`),
+    ...n.left_out.map((each) => each.reason),
     failure && `A launch failed on ${clock(failure.t, true)} with exit code ${failure.code}: ${failure.reason}`,
     n.skipped,
     n.stop,
