@@ -8,7 +8,7 @@ from outlast.config import FaultToleranceSettings
 from outlast.replication.protocol.decisions import Attempt
 from outlast.replication.protocol.effects import Participant
 from outlast.replication.transport.cross_group import CrossGroupTransport
-from outlast.utils.host.sockets import interfaces, is_loopback
+from outlast.utils.host.sockets import interfaces, is_global, is_loopback
 
 TIMED_STEPS = 20
 MIN_SLOW_EXCHANGE_US = 50_000
@@ -44,12 +44,15 @@ def slow_exchange_notice(
     """
     if exchange_us <= max(step_us / 10, MIN_SLOW_EXCHANGE_US) or not (has_gpus or links):
         return ""
+    is_private = not (ft.public_address or is_global(ft.host))  # NCCL authenticates nobody, and can't use mapped ports
     remedies = {
-        "--fault_tolerance.encrypt=false on all hosts if their network is private": is_limited_by_encryption,
-        "--fault_tolerance.process_group=nccl": has_gpus and ft.process_group == "gloo",
+        "--fault_tolerance.encrypt=false on all hosts if their network is private": (
+            is_private and is_limited_by_encryption
+        ),
+        "--fault_tolerance.process_group=nccl": is_private and has_gpus and ft.process_group == "gloo",
         "NCCL_DEBUG=INFO to see which network NCCL uses": ft.process_group == "nccl",
         "a list in --fault_tolerance.interface if a host has several ranks": (
-            ft.process_group == "gloo" and links > 1 and "," not in ft.interface
+            not ft.public_address and ft.process_group == "gloo" and links > 1 and "," not in ft.interface
         ),
         "a new run with --fault_tolerance.codec=bf16 or int8": can_round and not ft.codec and exchange_us > step_us / 2,
         "a new run with a larger batch or --fault_tolerance.semi_sync_method=diloco": True,

@@ -115,3 +115,16 @@ def test_a_codec_is_named_if_the_exchange_dominates(exchange_s: int, codec: str,
 def test_encryption_is_named_only_if_it_is_the_limit(is_the_limit: bool) -> None:
     text = slow_exchange_notice(SECOND, 4 * SECOND, FaultTolerance(), False, 1, is_the_limit)
     assert ("encrypt=false" in text) == is_the_limit
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_advised"),
+    [
+        ({"host": "10.0.0.2"}, True),
+        ({"host": "10.0.0.2", "public_address": "198.18.0.1"}, False),
+        ({"host": "8.8.8.8"}, False),
+    ],
+)
+def test_only_a_private_network_is_advised_to_use_nccl_or_no_encryption(settings: dict, is_advised: bool) -> None:
+    text = slow_exchange_notice(SECOND, 4 * SECOND, FaultTolerance(**settings), True, 1, is_limited_by_encryption=True)
+    assert ("nccl" in text) == ("encrypt=false" in text) == is_advised and "diloco" in text

@@ -1,8 +1,6 @@
 """Chooses the address that this host advertises to the others, and says what follows from it."""
 
-import ipaddress
 from collections.abc import Mapping
-from contextlib import suppress
 
 from outlast.config import FaultToleranceSettings
 from outlast.config.ports import format_ports
@@ -13,7 +11,7 @@ from outlast.launch.command_line.options import LaunchOptions
 from outlast.launch.helpers.lighthouse import ephemeral_ports
 from outlast.launch.replicas.host_ports import free_ports, port_needs
 from outlast.network.providers import FIRST_LABEL, ProviderPorts, read_provider_ports
-from outlast.utils.host.sockets import address_of, address_towards, resolve
+from outlast.utils.host.sockets import address_of, address_towards, is_global
 from outlast.utils.messages.formatting import pluralize
 from outlast.utils.messages.log import logger
 
@@ -64,7 +62,7 @@ def with_default_detection(options: LaunchOptions, host: str) -> LaunchOptions:
     named, unless the user's own lighthouse has a heartbeat timeout that was chosen for "lan".
     """
     ft = options.config.fault_tolerance
-    is_public = ft.public_address or (options.with_others and not has_chosen_host(options) and _is_global(host))
+    is_public = ft.public_address or (options.with_others and not has_chosen_host(options) and is_global(host))
     origin = options.origins.get("fault_tolerance.detection")
     if not is_public or ft.detection != "lan" or (origin and origin.is_explicit):
         return options
@@ -105,7 +103,7 @@ def _with_provider_ports(options: LaunchOptions, mapped: ProviderPorts) -> Launc
 def network_warnings(options: LaunchOptions, host: str, token: str) -> list[str]:
     """Return what is unsafe, or won't work, at this host's address and with its ports."""
     ft = options.config.fault_tolerance
-    public_host = ft.public_host or (host if _is_global(host) else "")
+    public_host = ft.public_host or (host if is_global(host) else "")
     feature = _needs_private_network(options)
     warnings: list[str] = []
     if public_host and feature:
@@ -133,9 +131,3 @@ def _needs_private_network(options: LaunchOptions) -> str:
     if options.nodes > 1:
         return "--nodes-per-group"
     return 'fault_tolerance.process_group = "nccl"' if options.config.fault_tolerance.process_group == "nccl" else ""
-
-
-def _is_global(host: str) -> bool:
-    with suppress(OSError):
-        return ipaddress.ip_address(resolve(host)).is_global
-    return False

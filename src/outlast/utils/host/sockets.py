@@ -79,6 +79,14 @@ def is_loopback(host: str) -> bool:
         return False
 
 
+def is_global(host: str) -> bool:
+    """Return whether a host resolves to a public address. False if it can't be resolved."""
+    try:
+        return ipaddress.ip_address(resolve(host)).is_global
+    except (OSError, ValueError):
+        return False
+
+
 def is_local_host(host: str) -> bool | None:
     """Return whether a name or address belongs to this host, or None if it can't be resolved."""
     try:
