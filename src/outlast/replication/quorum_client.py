@@ -22,6 +22,7 @@ from outlast.parallel import first_line
 from outlast.replication.lighthouse import messages
 from outlast.replication.lighthouse.client import SOCKET_CLOSED, LighthouseClient, LighthouseError, UnknownCallError
 from outlast.replication.lighthouse.heartbeat import Heartbeat
+from outlast.replication.lighthouse.reconnection import wait_for_lighthouse
 from outlast.replication.peer_links import PeerLinks
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.divergence import sharing_state
@@ -214,22 +215,28 @@ class QuorumClient:
         context = self._context
         stop = self._context.stop
         timeouts = self._timeouts
-        notice_at = time.monotonic() + timeouts.join
+        requested_at = time.monotonic()
+        notice_at = requested_at + timeouts.join
         beats_at_start = self._heartbeat.beats
         next_check = time.monotonic() + timeouts.heartbeat  # not at once: peers may be about to count on this group
         deadline = time.monotonic() + OPTIONAL_BEATS * timeouts.heartbeat if effect.optional else math.inf
 
         def should_cancel() -> bool:
-            nonlocal next_check, notice_at
+            nonlocal notice_at
             if time.monotonic() > notice_at:
                 notice_at = math.inf
                 threading.Thread(target=self._explain_delay, args=[beats_at_start], daemon=True).start()
+            return should_give_up()
+
+        def should_give_up() -> bool:
+            nonlocal next_check
             if time.monotonic() < next_check:
                 return False
-            if time.monotonic() > deadline:
+            is_stopping = stop.requested and (stop.must_abandon_step() or not effect.holds_work)
+            if time.monotonic() > deadline or is_stopping or context.is_done():
                 return True
             next_check += timeouts.heartbeat  # the run directory may be on a slow file system
-            return (stop.requested and (stop.must_abandon_step() or not effect.holds_work)) or context.is_done()
+            return False
 
         try:
             answer = self._lighthouse.quorum(effect.request, self._ranks.size, should_cancel)
@@ -238,9 +245,14 @@ class QuorumClient:
         except UserError as e:
             return {"oversized": str(e)}
         except LighthouseError as e:
-            # Wait until it hears this group again. torchft's must also hear the peers, or it forms a quorum of one.
-            beats = 1 if self._lighthouse.client.remembers else 3
-            is_back = self._heartbeat.wait_beats(beats, timeouts.lighthouse, lambda: stop.requested)
+            is_back = wait_for_lighthouse(
+                self._lighthouse.client,
+                self._heartbeat,
+                timeouts,
+                requested_at,
+                lambda: stop.requested or should_give_up(),
+                self._log_lighthouse,
+            )
             error = f"no answer from the lighthouse at {self._lighthouse.address}: {first_line(e)}"
             return {"error": error, "gone": not is_back}
 
@@ -259,4 +271,7 @@ class QuorumClient:
                 )
         except LighthouseError:
             pass
+        self._log_lighthouse(reason)
+
+    def _log_lighthouse(self, reason: str) -> None:
         self.log_waiting(f"the lighthouse at {self._lighthouse.address} {reason}")

@@ -240,6 +240,16 @@ class LighthouseClient:
             messages.WAITS, messages.WaitsRequest(replica_id=name), messages.WaitsResponse, timeout_s
         ).text
 
+    def echo(self, timeout_s: float, cancelled: Callable[[], bool]) -> None:
+        """Check that packets of full size reach the lighthouse and return. The arguments are as for `quorum`.
+
+        Raises:
+            UnknownCallError: This lighthouse lacks the call.
+            LighthouseError: The call failed or was cancelled.
+        """
+        request = messages.Echo(padding=bytes(messages.ECHO_BYTES))
+        self._call(messages.ECHO, request, messages.Echo, timeout_s, cancelled)
+
     def reserve_ids(self, launch: str, previous: int, timeout_s: float) -> int:
         """Reserve a block of replica IDs for a launcher, and return the first. Idempotent.
 

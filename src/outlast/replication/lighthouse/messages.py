@@ -25,6 +25,11 @@ WAITS = "/outlast.Lighthouse/Waits"
 VOUCH = "/outlast.Lighthouse/Vouch"
 """The unary gRPC method that reports peers as alive because their data arrives, even if their heartbeats are late."""
 
+ECHO = "/outlast.Lighthouse/Echo"
+"""The unary gRPC method that answers with as many bytes as it gets, up to `ECHO_BYTES`."""
+ECHO_BYTES = 9000
+"""A size that needs a full packet on any network."""
+
 NUMBER = "/outlast.Lighthouse/Number"
 """The unary gRPC method that reserves a block of replica IDs for a launcher, so that no two launchers share an ID."""
 
@@ -82,6 +87,7 @@ _MESSAGES: dict[str, dict[str, tuple[int, str]]] = {
     "outlast.WaitsResponse": {"text": (1, "string")},  # empty if the member has no pending request
     "outlast.VouchRequest": {"replica_id": (1, "string"), "members": (2, "repeated string")},
     "outlast.VouchResponse": {},
+    "outlast.Echo": {"padding": (1, "bytes")},
     "outlast.NumberRequest": {
         "launch": (1, "string"),  # a unique name for the launcher
         "had": (2, "int64"),  # the first ID that it was given before, or -1
@@ -132,6 +138,7 @@ WaitsRequest: Any = _classes["outlast.WaitsRequest"]
 WaitsResponse: Any = _classes["outlast.WaitsResponse"]
 VouchRequest: Any = _classes["outlast.VouchRequest"]
 VouchResponse: Any = _classes["outlast.VouchResponse"]
+Echo: Any = _classes["outlast.Echo"]
 NumberRequest: Any = _classes["outlast.NumberRequest"]
 NumberResponse: Any = _classes["outlast.NumberResponse"]
 AttendRequest: Any = _classes["outlast.AttendRequest"]

@@ -140,6 +140,7 @@ class LighthouseServer:
             messages.ATTEND: self._attend,
             messages.VOUCH: self._vouch,
             messages.WAITS: self._wait_reason,
+            messages.ECHO: _echo,
             messages.NUMBER: self._reserve_ids,
         }
         self._machine = pid_namespace_id()
@@ -431,6 +432,11 @@ class LighthouseServer:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+
+
+def _echo(call: Call, data: bytes) -> None:
+    padding = _parse(messages.Echo, data).padding[: messages.ECHO_BYTES]
+    call.respond(encode_message(messages.Echo(padding=padding).SerializeToString()))
 
 
 def _encode_departures(departures: Iterable[tuple[str, str, bool, int]]) -> bytes:
