@@ -20,7 +20,7 @@ from outlast.launch.multinode import discovery
 from outlast.launch.multinode.discovery import CONNECT_TIMEOUT_S, POLL_INTERVAL_S, Discovery
 from outlast.launch.multinode.shared_files import MIN_WRITE_INTERVAL_S, REQUEST_TIMEOUT_S
 from outlast.network.addresses import Endpoint
-from outlast.replication.lighthouse.gateway_client import GatewayClient
+from outlast.replication.lighthouse.gateway_client import GatewayClient, Health
 
 
 @dataclass
@@ -70,7 +70,7 @@ class Simulation:
             for index, host in enumerate(self.hosts)
         ]
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(GatewayClient, "check", lambda client, _: self._check(client.address.endpoint.private))
+            patch.setattr(GatewayClient, "check", lambda client, *_: self._check(client.address.endpoint.private))
             patch.setattr(discovery, "candidate_addresses", dict)
             patch.setattr(Discovery, "_repeat", lambda *_, **__: None)
             self._run_next()
@@ -127,13 +127,14 @@ class Simulation:
         finally:
             self._run_next()
 
-    def _check(self, address: tuple[str, int]) -> None:
+    def _check(self, address: tuple[str, int]) -> Health:
         target: Any = self.hosts[int(address[0])]
         if self.now > target.dies_at or (self.now > self.split_at and target.side != self._local.host.side):
             self.sleep(self._connect_s)
             raise ConnectionError
         if not target.launcher.serving or target.launcher.lighthouse.port != address[1]:
             raise ConnectionRefusedError
+        return Health()
 
 
 class SimulatedFiles:

@@ -4,7 +4,8 @@
     machines/place-P.after-X claimed by the launcher that replaces X, a dead holder of that slot
     machines/lighthouse      the current lighthouse's address and generation number, as JSON
     machines/lighthouse-N    claimed by the launcher that runs generation N, which touches it while that responds
-    machines/unreachable-N   the address of a new host that can't reach generation N, whose launcher then warns too
+    machines/unreachable-N   the latest `Complaint` of a host that can't reach generation N, as JSON
+    machines/successor-N     the launcher to which that of generation N hands the lighthouse over
 
 The first launcher runs the lighthouse. If it stops responding, another launcher takes over and training continues.
 In a network partition with a shared directory, each side keeps its own lighthouse until it can reach the newest.
@@ -29,12 +30,14 @@ from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
 from outlast.errors import ConfigError, StorageError, UserError
 from outlast.launch.multinode.election import (
     UNRESPONSIVE_S,
+    Complaint,
     LighthouseRecord,
     Observation,
     decide_action,
     may_take_back,
 )
-from outlast.launch.multinode.reachability import describe_unreachable
+from outlast.launch.multinode.probe_listener import ProbeListener
+from outlast.launch.multinode.reachability import SAME_ADDRESS_REMEDY
 from outlast.launch.multinode.shared_files import SharedFiles
 from outlast.network.addresses import Endpoint
 from outlast.network.connections import Dialer
@@ -51,8 +54,6 @@ START_S = 15.0
 """Time that a new lighthouse has to start."""
 CONNECT_TIMEOUT_S = 1.0
 """Maximum wait for the lighthouse to accept a connection, and then for its response."""
-COMPLAINT_INTERVAL_S = 5.0
-"""How often the lighthouse's launcher looks for a host that can't reach it."""
 
 
 class Discovery:
@@ -80,8 +81,10 @@ class Discovery:
         self.files = files
         self._free_endpoint = free_endpoint
         self._clock = clock
-        self._public_host = public_host
-        self._complainants: set[str] = set()
+        self.public_host = public_host
+        self.source = ""
+        """The address from which this host's last successful check has come to a lighthouse."""
+        self.probe_listener = ProbeListener(lambda: bool(self.serving))
         self.warning = ""
         """The last warning that was reported."""
         self._closed = threading.Event()
@@ -96,6 +99,7 @@ class Discovery:
         """What this host has seen of `_observed`, the lighthouse that it last found published."""
         self._observed_at = self._published_at = self._took_over_at = -math.inf
         self._reported: LighthouseRecord | None = None
+        self._handed_over: LighthouseRecord | None = None
         self.holder = f"{socket.gethostname()} {unique_suffix()}"
         """Identifies this launcher in the file of its group numbers."""
         self.serving = 0
@@ -117,6 +121,23 @@ class Discovery:
     def first(self) -> int:
         """Number of this launcher's first group."""
         return self._slot * REPLICA_IDS_PER_LAUNCHER
+
+    @property
+    def advertised_host(self) -> str:
+        """The address at which other hosts reach this one."""
+        return self.public_host or self.host
+
+    @property
+    def dialer(self) -> Dialer:
+        """Connects to the listeners of the job's other processes."""
+        return Dialer(JobKey.from_token(self.token), self.public_host)
+
+    def move(self, host: str, public_host: str) -> None:
+        """Use this host's new addresses. If it runs the lighthouse, the next poll starts a new one there."""
+        self.host = host
+        self.public_host = public_host
+        self.source = ""
+        self.probe_listener.close()
 
     def _claim_slot(self, name: str) -> bool:
         """Try to claim a block of group numbers that is free or whose launcher has died. Return whether it worked."""
@@ -141,8 +162,12 @@ class Discovery:
 
     def gateway_of(self, lighthouse: LighthouseRecord) -> GatewayClient:
         """Return the means by which this host connects to a lighthouse."""
-        dialer = Dialer(JobKey.from_token(self.token), self._public_host)
-        return GatewayClient(GatewayAddress(lighthouse.endpoint, self.files.run_id), dialer, self.host)
+        return GatewayClient(GatewayAddress(lighthouse.endpoint, self.files.run_id), self.dialer, self.host)
+
+    def silent_lighthouse(self) -> tuple[LighthouseRecord, float] | None:
+        """Return the published lighthouse and for how long it hasn't responded, unless that is only briefly."""
+        published, silent_s = self._observed, self._seen.silent_s
+        return (published, silent_s) if published and silent_s > UNRESPONSIVE_S else None
 
     def poll(self) -> str:
         """Check on the lighthouse, and take it over if needed. Return a message if it has moved, otherwise "".
@@ -167,12 +192,16 @@ class Discovery:
             allows_partitions=self.files.allows_partitions,
             has_older=has_older,
             can_take_back=may_take_back(self._clock() - self._published_at, self._clock() - self._took_over_at),
+            is_new_neighbor=self.lighthouse is None and self._is_neighbor(published),
         )
+        if published and decision.is_partition and decision.action == "keep" and self._is_successor(published):
+            has_won = self._claim_lighthouse(published, is_takeover=False)
+            return f"the lighthouse moves here, because most hosts can't reach it at {published}" if has_won else ""
         if published and decision.is_partition and published != self._reported:
             self._reported = published
-            self._warn(f"{decision.reason}: {_find_remedy(published)}")
-            if self.lighthouse is None:
-                self.files.write(f"unreachable-{published.number}", self._public_host or self.host)
+            self.warn(f"{decision.reason}: {_find_remedy(published, self.public_host)}")
+            if self.lighthouse is None and self.files.allows_partitions:  # otherwise `PathMonitor` complains
+                self.write_complaint(published, Complaint(self.advertised_host))
         if decision.action in ("take", "take back"):
             has_won = self._claim_lighthouse(published, decision.action == "take" and bool(self._seen.silent_s))
             return decision.reason if has_won and not decision.is_partition else ""
@@ -183,6 +212,12 @@ class Discovery:
         if is_first or decision.is_partition:
             return ""
         return f"the lighthouse moved to {published}"
+
+    def _is_neighbor(self, lighthouse: LighthouseRecord | None) -> bool:
+        """Return whether a lighthouse is on another host that has this one's public address."""
+        if not (lighthouse and lighthouse.public):
+            return False
+        return lighthouse.endpoint.public_host == self.public_host and lighthouse.host != self.host
 
     def _observe(self, published: LighthouseRecord | None) -> None:
         """Probe the published lighthouse, and read its launcher's heartbeat if it doesn't respond."""
@@ -202,6 +237,9 @@ class Discovery:
         """Publish this host's lighthouse, or send its heartbeat, if it responds. Return False if its claim is gone."""
         assert self.lighthouse
         claim = f"lighthouse-{self.serving}"
+        if self._at_own_address(self.lighthouse.endpoint) != self.lighthouse.endpoint:
+            self._claim_lighthouse(self.lighthouse, is_takeover=False)
+            return True
         if published == self.lighthouse:
             self._published_at = self._clock()
             silent_s, is_listening = self._probe(self.lighthouse)
@@ -220,7 +258,7 @@ class Discovery:
         """Call a lighthouse. Return the seconds for which it has failed in this way, or 0, and whether it listens."""
         now = self._clock()
         try:
-            self.gateway_of(lighthouse).check(CONNECT_TIMEOUT_S)
+            self.source = self.gateway_of(lighthouse).check(CONNECT_TIMEOUT_S, self.holder).source
         except OSError as e:
             is_listening = isinstance(e, TimeoutError)
         else:
@@ -238,8 +276,11 @@ class Discovery:
         if self._has_outdated_token():
             raise ConfigError("another run has replaced these files, and has another token; restart this launcher")
         number = published.number + 1 if published else 1
-        # This host may have no other port than that of the lighthouse which it already runs.
-        endpoint = self.lighthouse.endpoint if self.serving and self.lighthouse else self._free_endpoint(self.host)
+        if self.serving and self.lighthouse:  # this host may have no other port than that lighthouse's
+            endpoint = self._at_own_address(self.lighthouse.endpoint)
+        else:
+            self.probe_listener.close()
+            endpoint = self._free_endpoint(self.host)
         while not self.files.create(f"lighthouse-{number}", self.holder):
             if not self._claimant_failed(published):
                 return False
@@ -251,6 +292,11 @@ class Discovery:
         public = host_port(*endpoint.public) if endpoint.public else ""
         self.lighthouse = LighthouseRecord(number, *endpoint.private, candidate_addresses(), public)
         return True
+
+    def _at_own_address(self, endpoint: Endpoint) -> Endpoint:
+        """Return one of this host's endpoints with the addresses that it has now."""
+        public = (self.public_host, endpoint.public[1]) if endpoint.public else None
+        return Endpoint((self.host, endpoint.private[1]), public)
 
     def _has_outdated_token(self) -> bool:
         """Return whether a shared directory was deleted and reused. Its new hosts couldn't use a lighthouse here."""
@@ -277,16 +323,31 @@ class Discovery:
     def _publish(self, record: LighthouseRecord) -> None:
         self.files.write("lighthouse", json.dumps(asdict(record)))
 
-    def _read_complaint(self) -> None:
-        """Warn if a new host can't reach this host's lighthouse."""
-        lighthouse = self.lighthouse
-        if not lighthouse or lighthouse.number != self.serving:
-            return
-        with contextlib.suppress(OSError):  # `poll` reports an outage
-            host = self.files.read(f"unreachable-{lighthouse.number}")
-            if host not in self._complainants:
-                self._complainants.add(host)
-                self._warn(describe_unreachable(host, [lighthouse.endpoint]))
+    # A lighthouse that is alive, but out of reach --------------------------------------------------
+
+    def write_complaint(self, lighthouse: LighthouseRecord, complaint: Complaint) -> None:
+        """Report to a lighthouse's launcher, and to the other hosts, that this one can't reach it."""
+        self.files.write(f"unreachable-{lighthouse.number}", json.dumps(asdict(complaint)))
+
+    def read_complaint(self, lighthouse: LighthouseRecord) -> Complaint | None:
+        """Return the latest complaint about a lighthouse, if there is any."""
+        try:
+            return Complaint(**bounded_json.loads(self.files.read(f"unreachable-{lighthouse.number}")))
+        except (FileNotFoundError, ValueError, TypeError):
+            return None
+
+    def hand_over(self, lighthouse: LighthouseRecord, successor: str, reason: str) -> None:
+        """Ask the launcher with the given `holder` to replace this host's lighthouse, which runs until it has."""
+        self._took_over_at = self._clock()  # so that this host doesn't take it back
+        self.files.write(f"successor-{lighthouse.number}", successor)
+        if lighthouse != self._handed_over:
+            self._handed_over = lighthouse
+            self.warn(reason)
+
+    def _is_successor(self, published: LighthouseRecord) -> bool:
+        with contextlib.suppress(FileNotFoundError):
+            return self.files.read(f"successor-{published.number}") == self.holder
+        return False
 
     # Background polling ----------------------------------------------------------------------------
 
@@ -300,9 +361,9 @@ class Discovery:
 
         self._log = on_change
         self._repeat(POLL_INTERVAL_S, poll, delay_s=0.0)
-        self._repeat(COMPLAINT_INTERVAL_S, self._read_complaint, COMPLAINT_INTERVAL_S)
 
-    def _warn(self, message: str) -> None:
+    def warn(self, message: str) -> None:
+        """Report a warning to the caller of `watch`."""
         self.warning = message
         self._log(f"warning: {message}")
 
@@ -332,7 +393,7 @@ class Discovery:
             location = self.files.location
             (self._failing.add if error else self._failing.discard)(action)
             if error and not was_failing:
-                self._warn(f"no host can join or replace the lighthouse through {location}: {error}")
+                self.warn(f"no host can join or replace the lighthouse through {location}: {error}")
             elif was_failing and not self._failing:
                 self._log(f"{location} is available again")
 
@@ -342,6 +403,7 @@ class Discovery:
         If the lighthouse ran here, publish its shutdown so that another launcher takes over immediately.
         """
         self._closed.set()
+        self.probe_listener.close()
         with contextlib.suppress(OSError, UserError):
             if self.serving:
                 published = self._read_published()  # an older one means that the others are waiting for this host's
@@ -351,8 +413,10 @@ class Discovery:
                 self.files.remove(slot)
 
 
-def _find_remedy(lighthouse: LighthouseRecord) -> str:
+def _find_remedy(lighthouse: LighthouseRecord, public_host: str) -> str:
     """Probe the other addresses of an unreachable lighthouse's host, and return what the user should do."""
+    if lighthouse.public and lighthouse.endpoint.public_host == public_host:
+        return SAME_ADDRESS_REMEDY
     if lighthouse.public:
         return f"check the firewalls, and that this address is mapped to port {lighthouse.port} of its host"
     own = candidate_addresses()

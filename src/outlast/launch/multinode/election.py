@@ -3,8 +3,11 @@
 A host that can't reach the lighthouse learns whether it is alive only from its launcher's heartbeats, and a slow write
 looks like a death. Deaths are far more common, so a few seconds of silence suffice, unless there are signs of a
 network partition. If such a takeover was a mistake, the replaced host takes the lighthouse back.
+
+A live launcher hands the lighthouse over if its own path is the bad one; see `path_monitor`.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
@@ -30,6 +33,8 @@ MAX_POLL_S = 1.5
 """The most silence that one poll can show. If it takes longer, the files are slow, and so are the heartbeats."""
 TAKE_BACK_S = 60.0
 """For how long after it last found its own lighthouse published a host may take it back."""
+CUT_OFF_S = 10.0
+"""For how long most hosts must fail to reach a live lighthouse before it is handed over to one of them."""
 
 
 @dataclass(frozen=True)
@@ -116,6 +121,46 @@ class Observation:
         return replace(self, launcher=Silence(self.launcher.heartbeat))
 
 
+@dataclass(frozen=True)
+class Complaint:
+    """A host's report that it can't reach the published lighthouse.
+
+    Attributes:
+        host: The address that it advertises.
+        holder: Identifies its launcher.
+        endpoint: The `Endpoint` of its `ProbeListener`, or empty if it has none.
+        is_member: Whether it has used any of the run's lighthouses.
+        silent_s: For how long the lighthouse hasn't responded to it.
+        reaches: The endpoints of the other complaining members that it reaches.
+    """
+
+    host: str
+    holder: str = ""
+    endpoint: str = ""
+    is_member: bool = False
+    silent_s: float = 0.0
+    reaches: Sequence[str] = ()
+
+
+def should_hand_over(complaint: Complaint, num_served: int) -> str:
+    """Return why the lighthouse should move to a complaining host, or "" if it should stay.
+
+    It moves only to where more hosts reach it, so it can't move in circles. A new host has no say, because it may
+    never be able to take part.
+
+    Args:
+        complaint: That host's latest complaint.
+        num_served: The number of hosts that reach the lighthouse, including its own.
+    """
+    num_cut_off = 1 + len(complaint.reaches)
+    if not complaint.is_member or complaint.silent_s <= CUT_OFF_S or num_cut_off <= max(1, num_served):
+        return ""
+    return (
+        f"{num_cut_off} hosts reach each other, but haven't reached this one for {complaint.silent_s:.0f} s, so the "
+        f"lighthouse moves to {complaint.host}"
+    )
+
+
 def may_take_back(since_published_s: float, since_takeover_s: float) -> bool:
     """Return whether a host whose lighthouse was replaced by an unreachable one may take it back.
 
@@ -136,6 +181,7 @@ def decide_action(
     allows_partitions: bool = True,
     has_older: bool = False,
     can_take_back: bool = False,
+    is_new_neighbor: bool = False,
 ) -> ElectionDecision:
     """Decide what a host does about the published lighthouse, and return why.
 
@@ -146,6 +192,8 @@ def decide_action(
         allows_partitions: Whether each side of a network partition may run a lighthouse.
         has_older: Whether this host uses an older lighthouse that responds.
         can_take_back: The result of `may_take_back`.
+        is_new_neighbor: Whether this host is new, and is another one behind the lighthouse's public address. Such hosts
+            often can't connect, so the lighthouse's silence says nothing.
     """
     if published is None:
         return ElectionDecision("take", "no lighthouse is running yet")
@@ -160,7 +208,8 @@ def decide_action(
         return ElectionDecision("wait", reason)
     if serving and has_older and can_take_back and not allows_partitions:
         return ElectionDecision("take back", f"taking the lighthouse back: this host was taken for lost, but {reason}")
-    is_patient = (seen.shows_partition or seen.is_new) and not allows_partitions
+    allows_partitions = allows_partitions and not is_new_neighbor
+    is_patient = (seen.shows_partition or seen.is_new or is_new_neighbor) and not allows_partitions
     timeout = OwnerTimeout(silence=PARTITION_TIMEOUT_S if is_patient else HEARTBEAT_TIMEOUT_S)
     if is_dead(timeout, silence=seen.launcher.duration):
         return ElectionDecision("take", reason)

@@ -15,6 +15,7 @@ from outlast.launch.command_line.bucket import share_settings
 from outlast.launch.command_line.options import LaunchOptions
 from outlast.launch.helpers.lighthouse import LighthouseAddress
 from outlast.launch.helpers.lighthouse_monitor import LighthouseMonitor
+from outlast.launch.multinode.address_change import AddressMonitor
 from outlast.launch.multinode.discovery import Discovery
 from outlast.launch.multinode.election import LighthouseRecord
 from outlast.launch.multinode.host_address import (
@@ -23,6 +24,7 @@ from outlast.launch.multinode.host_address import (
     with_default_detection,
     with_public_address,
 )
+from outlast.launch.multinode.path_monitor import PathMonitor
 from outlast.launch.multinode.reachability import check_reachable
 from outlast.launch.multinode.registration import Registration, register
 from outlast.launch.multinode.relay import Relay
@@ -86,13 +88,18 @@ class LighthouseFailover:
         port: The port of the local address.
         monitor: Monitors the lighthouse while it runs on this host.
         ports: The ports at which the other hosts must reach this one.
+        given: The launch options, before any address was detected.
     """
 
-    def __init__(self, discovery: Discovery, port: int, monitor: LighthouseMonitor, ports: HostPorts) -> None:
+    def __init__(
+        self, discovery: Discovery, port: int, monitor: LighthouseMonitor, ports: HostPorts, given: LaunchOptions
+    ) -> None:
         self._discovery = discovery
         self._monitor = monitor
         self._ports = ports
         self._relay = Relay(port)
+        self._paths = PathMonitor(discovery, ports, AddressMonitor(given, discovery, ports))
+        self._advertised = discovery.host, discovery.public_host
         self._record: LighthouseRecord | None = None
         self._state_dir = Path(tempfile.mkdtemp(prefix="outlast-"))  # SQLite isn't safe on a network file system
 
@@ -111,6 +118,7 @@ class LighthouseFailover:
         discovery = self._discovery
         deadline = time.monotonic() + FIND_TIMEOUT_S
         discovery.watch(on_change)
+        self._paths.start()
         while not discovery.lighthouse:
             if stopping():
                 raise StoppedError("stopped as asked, while another launcher was starting the lighthouse")
@@ -118,6 +126,7 @@ class LighthouseFailover:
                 reason = discovery.warning or "the launchers that were elected to start one haven't published it"
                 raise StorageError(f"no lighthouse after {FIND_TIMEOUT_S:g} s: {reason}")
             time.sleep(0.01)
+        discovery.probe_listener.close()
         if not discovery.serving:
             check = partial(check_reachable, self._ports, discovery.gateway_of(discovery.lighthouse))
             stopped = StoppedError("stopped as asked, while the lighthouse was checking this host's ports")
@@ -125,14 +134,20 @@ class LighthouseFailover:
         self.poll()
 
     def poll(self) -> None:
-        """If the lighthouse has moved, redirect the relay, and start or stop the local lighthouse."""
-        record = self._discovery.lighthouse
-        if record is None or record == self._record:
+        """If the lighthouse or this host has moved, redirect the relay, and start or stop the local lighthouse."""
+        discovery = self._discovery
+        record = discovery.lighthouse
+        advertised = discovery.host, discovery.public_host
+        if record is None or (record, advertised) == (self._record, self._advertised):
+            return
+        self._advertised = advertised
+        gateway = discovery.gateway_of(record)
+        self._relay.redirect(gateway)
+        if record == self._record:
             return
         self._record = record
-        gateway = self._discovery.gateway_of(record)
-        self._relay.redirect(gateway)
-        if record.number == self._discovery.serving:
+        if record.number == discovery.serving:
+            discovery.probe_listener.close()
             # Even this host's groups come through the gateway, so the plain port on loopback can be any.
             address = LighthouseAddress(f"http://{record}", LOOPBACK, 0, is_managed=True, gateway=gateway.address)
             self._monitor.start(address, self._state_dir)
@@ -144,5 +159,6 @@ class LighthouseFailover:
 
     def close(self) -> None:
         """Stop taking part in the lighthouse election, and delete the local lighthouse's state."""
+        self._paths.close()
         shutil.rmtree(self._state_dir, ignore_errors=True)
         self._discovery.close()  # last, because a stop may abandon it

@@ -14,6 +14,10 @@ from outlast.utils.background import DaemonThreadPool
 from outlast.utils.host.sockets import listen
 
 ATTEMPTS = 2
+SAME_ADDRESS_REMEDY = (
+    "both hosts have the same public address, and many data centers don't connect such hosts through it; use the "
+    "provider's private network, with --fault_tolerance.interface, or rent the hosts in different data centers"
+)
 
 
 def check_reachable(ports: HostPorts, gateway: GatewayClient) -> None:
@@ -45,7 +49,9 @@ def describe_unreachable(caller: str, endpoints: Sequence[Endpoint]) -> str:
     first = endpoints[0]
     noun = "ports" if len(endpoints) > 1 else "port"
     advertised = f"TCP {noun} {format_ports(endpoint.advertised[1] for endpoint in endpoints)}"
-    if first.public:
+    if caller == first.public_host:
+        remedy = SAME_ADDRESS_REMEDY
+    elif first.public:
         private = f"{noun} {format_ports(endpoint.private[1] for endpoint in endpoints)}"
         remedy = f"open the {noun} in the firewall, and check the mapping to {private} of {first.private[0]}"
     else:

@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 
+from outlast.config import FaultToleranceSettings
 from outlast.errors import ConfigError
 from outlast.launch.command_line.options import LaunchOptions
 from outlast.launch.helpers.lighthouse import free_port
@@ -81,6 +82,7 @@ class HostPorts:
         host: An address of this host.
 
     Attributes:
+        settings: The settings that map the ports to this host's public address.
         reserved: The reserved ports. In a pool, the last one is for the lighthouse.
         rank_env: The environment variables that keep the ranks from taking the lighthouse's port.
 
@@ -89,21 +91,34 @@ class HostPorts:
     """
 
     def __init__(self, options: LaunchOptions, host: str) -> None:
-        self._settings = options.config.fault_tolerance
+        self.settings = options.config.fault_tolerance
         self.reserved: list[int] = []
-        if self._settings.ports and not options.ray:
+        if self.settings.ports and not options.ray:
             self.reserved = _choose_ports(options, host)
         self.rank_env: dict[str, str] = {}
         if self.reserved and options.with_others:
             self.rank_env[LIGHTHOUSE_PORT] = str(self.reserved[-1])
         self._reservations: list[socket.socket] = []
+        self._reserve_all(host)
+
+    @property
+    def lighthouse_port(self) -> int:
+        """The port that a pool's host keeps for the lighthouse, or 0 if it may use any."""
+        return self.reserved[-1] if self.reserved else 0
+
+    def _reserve_all(self, host: str) -> None:
         for port in self.reserved:
             with suppress(OSError):  # another launch on this host has just taken it
                 self._reservations.append(_reserve(host, port))
 
+    def move(self, settings: FaultToleranceSettings) -> None:
+        """Use the same ports with this host's new `host` and `public_address`."""
+        self._reserve_all(settings.host)
+        self.settings = settings
+
     def endpoint(self, host: str, port: int) -> Endpoint:
         """Return the addresses of one of this host's ports."""
-        return endpoint_of(self._settings, host, port)
+        return endpoint_of(self.settings, host, port)
 
     def lighthouse_endpoint(self, host: str) -> Endpoint:
         """Return the addresses of a free port for the lighthouse.
@@ -114,7 +129,7 @@ class HostPorts:
         if not self.reserved:
             return self.endpoint(host, free_port(host))
         # If its own port is taken, search from the end of the range, because the ranks search from the start.
-        candidates = [self.reserved[-1], *reversed(self._settings.ports)]
+        candidates = [self.reserved[-1], *reversed(self.settings.ports)]
         with listen(host, candidates) as sock:
             return self.endpoint(host, sock.getsockname()[1])
 

@@ -6,16 +6,17 @@ speaks plain gRPC to a relay on its own host (`launch/multinode/relay.py`), whic
 
 import asyncio
 import socket
+import threading
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from typing import Any
 
-from outlast.network.addresses import Endpoint
-from outlast.network.connections import PROBE, Dialer
+from outlast.network.connections import Dialer
 from outlast.network.forwarding import forward
 from outlast.network.keys import JobKey
-from outlast.network.listener import Listener
-from outlast.replication.lighthouse.gateway_client import CALL_BACK, CALL_BACK_S, CALLS, HEALTH, NO, YES, GatewayAddress
+from outlast.network.listener import HANDSHAKE_S, Listener
+from outlast.replication.lighthouse.gateway_checks import GatewayChecks
+from outlast.replication.lighthouse.gateway_client import CALL_BACK, CALLS, HEALTH, GatewayAddress
 from outlast.replication.lighthouse.grpc_server import Caller, GrpcServer
 from outlast.utils.host.sockets import listen
 
@@ -51,10 +52,18 @@ class Gateway:
                 coroutine.close()
                 raise ConnectionAbortedError("the lighthouse has stopped") from None
 
+        def confirm_health(sock: socket.socket, arguments: Mapping[str, Any]) -> None:
+            has_run = threading.Event()
+            in_loop(_set(has_run))
+            if not has_run.wait(HANDSHAKE_S):
+                raise TimeoutError("the lighthouse is hung")
+            checks.confirm_health(sock, arguments)
+
+        checks = GatewayChecks(self.dialer)
         services = {
             CALLS: lambda sock, arguments: in_loop(_carry_calls(server, sock, arguments)),
-            HEALTH: lambda sock, _: in_loop(_confirm_health(sock)),
-            CALL_BACK: self._call_back,
+            HEALTH: confirm_health,
+            CALL_BACK: checks.call_back,
         }
         host, port = self.address.endpoint.private
         self._listener = Listener(listen(host, [port]), self.address.name, self.dialer.key, services=services)
@@ -63,16 +72,6 @@ class Gateway:
         """Free the port."""
         if self._listener:
             self._listener.close()
-
-    def _call_back(self, sock: socket.socket, arguments: Mapping[str, Any]) -> None:
-        with sock:
-            endpoint = Endpoint.parse(arguments["target"])
-            try:
-                self.dialer.connect(endpoint, arguments["listener"], PROBE, CALL_BACK_S).close()
-            except OSError:
-                sock.sendall(NO)
-            else:
-                sock.sendall(YES)
 
 
 async def _carry_calls(server: GrpcServer, sock: socket.socket, arguments: Mapping[str, Any]) -> None:
@@ -85,6 +84,5 @@ async def _carry_calls(server: GrpcServer, sock: socket.socket, arguments: Mappi
             await forward(sock, own_end)
 
 
-async def _confirm_health(sock: socket.socket) -> None:
-    with sock, suppress(OSError):
-        sock.sendall(YES)
+async def _set(event: threading.Event) -> None:
+    event.set()

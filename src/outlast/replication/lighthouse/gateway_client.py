@@ -1,5 +1,6 @@
 """The calls that a launcher makes to a lighthouse's `Gateway`. Imports neither gRPC nor the server."""
 
+import json
 import socket
 from dataclasses import dataclass
 
@@ -9,13 +10,47 @@ from outlast.network.connections import Dialer, receive_exactly
 CALLS = "lighthouse"
 """The service that carries a gRPC connection."""
 HEALTH = "health"
-"""The service that answers `YES` from the server's event loop."""
+"""The service that answers `YES` once the server's event loop has run, and then checks the path with full packets."""
 CALL_BACK = "call back"
 """The service that answers whether the lighthouse reaches a listener of the caller."""
 YES = b"1"
 NO = b"0"
 CALL_BACK_S = 3.0
 """The time that such a listener has to answer."""
+MAX_PACKET_BYTES = 9000
+"""The size of a jumbo frame. Only the loopback interface has larger packets."""
+
+
+def send_full_packet(sock: socket.socket) -> None:
+    """Send a message that fills a packet, and so doesn't pass a path that drops large ones."""
+    num_bytes = min(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG), MAX_PACKET_BYTES)
+    _send_message(sock, bytes(num_bytes))
+
+
+def _send_message(sock: socket.socket, body: bytes) -> None:
+    sock.sendall(len(body).to_bytes(2) + body)
+
+
+def receive_message(sock: socket.socket) -> bytearray:
+    """Receive a message of a health check. It raises as `receive_exactly` does."""
+    return receive_exactly(sock, int.from_bytes(receive_exactly(sock, 2)))
+
+
+@dataclass(frozen=True)
+class Health:
+    """The result of a health check.
+
+    Attributes:
+        source: The address from which the caller's connection has come, or "" if that isn't known.
+        num_launchers: How many launchers have recently passed such a check.
+    """
+
+    source: str = ""
+    num_launchers: int = 0
+
+    def send(self, sock: socket.socket) -> None:
+        """Send this result to the caller."""
+        _send_message(sock, json.dumps([self.source, self.num_launchers]).encode())
 
 
 @dataclass(frozen=True)
@@ -54,10 +89,21 @@ class GatewayClient:
         """Return a connection to the lighthouse's gRPC server."""
         return self._connect(CALLS, timeout_s, host=self.host, public_host=self.dialer.public_host)
 
-    def check(self, timeout_s: float) -> None:
-        """Check that the lighthouse responds."""
-        with self._connect(HEALTH, timeout_s) as sock:
+    def check(self, timeout_s: float, launcher: str = "") -> Health:
+        """Check that the lighthouse responds, and that full packets pass in both directions.
+
+        Args:
+            timeout_s: The time limit for each round trip.
+            launcher: Identifies the caller, if it is to be counted in `Health.num_launchers`.
+        """
+        with self._connect(HEALTH, timeout_s, launcher=launcher) as sock:
             receive_exactly(sock, len(YES))
+            try:
+                receive_message(sock)
+            except ConnectionError:  # an earlier release ends here, and its groups must get to reject this one's
+                return Health()
+            send_full_packet(sock)
+            return Health(*json.loads(receive_message(sock)))
 
     def reaches(self, endpoint: Endpoint, name: str) -> bool:
         """Return whether the lighthouse can connect to the listener with the given name."""

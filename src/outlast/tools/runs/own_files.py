@@ -18,7 +18,7 @@ _MEMBER = rf"g\d+\.{_ID}(?:-\d+)?"
 _EVENTS = rf"events/(?:{_MEMBER}|launch\.[0-9a-f]+|branch(?:\.\w+)?)"
 _POOL_FILES = (
     r"token|lighthouse(?:-\d+)?|place-\d+(?:\.after-[0-9a-f]+)?"
-    r"|unreachable-\d+|end-\d+|finished|roster/\w+|alive/launch\.[0-9a-f]+"
+    r"|unreachable-\d+|successor-\d+|end-\d+|finished|roster/\w+|alive/launch\.[0-9a-f]+"
 )
 _STARTUP_FILES = (
     r"(?:start|hash_seed)/values\.json|random_init\.safetensors|starting_point/record\.json|trainer/abandoned-[\w.-]+"

@@ -55,6 +55,11 @@ def test_another_token_and_another_run_are_rejected(gateway: GatewayClient) -> N
     gateway.check(TIMEOUT_S)
 
 
+def test_a_health_check_tells_its_source_and_how_many_launchers_pass_it(gateway: GatewayClient) -> None:
+    checks = [gateway.check(TIMEOUT_S, launcher) for launcher in ("a", "b", "a", "")]
+    assert [(each.source, each.num_launchers) for each in checks] == [(LOOPBACK, count) for count in (1, 2, 2, 2)]
+
+
 def test_the_lighthouse_calls_back_by_name(gateway: GatewayClient) -> None:
     sock = listen(LOOPBACK)
     endpoint = Endpoint(sock.getsockname())

@@ -7,12 +7,15 @@ from cases import by_check
 from simulated_election import Host, Simulation
 
 from outlast.launch.multinode.election import (
+    CUT_OFF_S,
     HUNG_S,
     PARTITION_TIMEOUT_S,
     UNRESPONSIVE_S,
+    Complaint,
     LighthouseRecord,
     Observation,
     decide_action,
+    should_hand_over,
 )
 from outlast.utils.files.owner_death import Silence
 
@@ -47,6 +50,32 @@ def test_an_older_lighthouse_is_kept_only_while_the_newest_lives(seen, has_older
     """Otherwise two sides with older lighthouses would never meet again."""
     decision = decide_action(SECOND, 0, seen, has_older=has_older)
     assert decision.action == action and decision.is_partition == (seen is CUT_OFF)
+
+
+@pytest.mark.parametrize("allows_partitions", [False, True])
+def test_a_new_host_with_the_same_public_address_takes_only_a_lighthouse_that_is_long_silent(allows_partitions) -> None:
+    long_lost = Observation(60.0, launcher=Silence(0.0, PARTITION_TIMEOUT_S + 1))
+    actions = [
+        decide_action(SECOND, 0, seen, allows_partitions=allows_partitions, is_new_neighbor=True).action
+        for seen in (LOST, CUT_OFF, long_lost)
+    ]
+    assert actions == ["wait", "keep", "take"]
+
+
+@pytest.mark.parametrize(
+    ("is_member", "silent_s", "reaches", "num_served", "moves"),
+    [
+        (True, CUT_OFF_S + 1, ["b"], 1, True),
+        (True, CUT_OFF_S + 1, ["b", "c"], 2, True),
+        (True, CUT_OFF_S + 1, ["b"], 2, False),
+        (True, CUT_OFF_S + 1, [], 0, False),
+        (True, CUT_OFF_S - 1, ["b"], 1, False),
+        (False, CUT_OFF_S + 1, ["b"], 1, False),
+    ],
+)
+def test_the_lighthouse_moves_only_to_where_more_members_reach_it(is_member, silent_s, reaches, num_served, moves):
+    complaint = Complaint("a", is_member=is_member, silent_s=silent_s, reaches=reaches)
+    assert bool(should_hand_over(complaint, num_served)) == moves
 
 
 @seeds
