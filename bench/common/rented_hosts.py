@@ -58,7 +58,7 @@ class RentedHosts:
 
     def __init__(self, count: int, nat: bool = True, congestion_control: str | None = "cubic") -> None:
         self._count = count
-        self._has_nat = nat
+        self.has_nat = nat
         self._congestion_control = congestion_control
         self._lines: list[DelayLine] = []
         self._processes = ExitStack()
@@ -78,7 +78,7 @@ class RentedHosts:
             self._on_router("sysctl -w net.ipv4.ip_forward=1")
             for number in range(self._count):
                 self._connect(number)
-            if self._has_nat:
+            if self.has_nat:
                 self._translate_addresses()
             yield self
 

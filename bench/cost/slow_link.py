@@ -39,7 +39,6 @@ Prints one JSON line per variant, codec and number of microbatches. The first tw
 
 import argparse
 import json
-import math
 import secrets
 import signal
 import statistics
@@ -61,6 +60,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compr
 
 import outlast
 from bench.common.netns import NamespaceError, connect, namespaces, python_in
+from bench.common.sleeping_model import GRADIENT_SCALE, SleepingModel
 from outlast.replication.transport import cross_group
 from outlast.utils.host.memory import retain_freed_memory
 from outlast.utils.processes.safe_stdout import fast_exit
@@ -78,8 +78,6 @@ DTYPES = {
 """The dtype of the weights, and the one in which their gradients are computed."""
 GROUPS = 2
 WARM_UP_STEPS = 2
-GRADIENT_SCALE = 1e-3
-STRIDE = 7919  # a prime, so that the gradients' offsets into the noise don't repeat
 
 
 @dataclass(frozen=True)
@@ -109,49 +107,6 @@ class Setting:
     def microbatch_s(self, rank: int) -> float:
         """Return how long a microbatch takes in one of the two processes."""
         return self.compute_s / self.microbatches * (self.slowdown if rank else 1)
-
-
-class SleepingLayer(torch.autograd.Function):
-    """An identity function that takes `duration_s` in its two passes, and gives its weight a prescribed gradient."""
-
-    @staticmethod
-    def forward(ctx: Any, x: Tensor, weight: Tensor, gradient: Tensor, duration_s: float) -> Tensor:
-        ctx.gradient, ctx.duration_s = gradient, duration_s
-        time.sleep(duration_s / 3)
-        return x.clone()
-
-    @staticmethod
-    def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor, Tensor, None, None]:
-        until = time.monotonic() + ctx.duration_s * 2 / 3
-        gradient = ctx.gradient * grad_outputs[0]
-        time.sleep(max(0.0, until - time.monotonic()))
-        return grad_outputs[0], gradient, None, None
-
-
-class SleepingModel(nn.Module):
-    """A model whose gradient depends only on the microbatch's number.
-
-    Each gradient is another window into one tensor of noise. That is much cheaper than drawing it, and the values that
-    are summed for an element are still independent, which matters to lossless compression. The loss isn't divided by
-    the number of microbatches, since that could fill the low bits that mixed precision leaves empty.
-    """
-
-    def __init__(self, layers: int, layer_size: int, dtype: torch.dtype, compute_dtype: torch.dtype) -> None:
-        super().__init__()
-        self.weights = nn.ParameterList(
-            torch.zeros(layer_size, dtype=dtype).view(-1, math.gcd(layer_size, 2048)) for _ in range(layers)
-        )
-        noise = GRADIENT_SCALE * torch.randn(2 * layer_size, generator=torch.Generator().manual_seed(0))
-        self.noise = noise.to(compute_dtype).to(dtype)
-
-    def forward(self, number: int, duration_s: float) -> Tensor:
-        """Return the loss of a microbatch, numbered from the start of the run."""
-        loss: Any = torch.ones(())
-        for index, weight in enumerate(self.weights, number * len(self.weights)):
-            offset = index * STRIDE % weight.numel()
-            gradient = self.noise[offset : offset + weight.numel()].view_as(weight)
-            loss = SleepingLayer.apply(loss, weight, gradient, duration_s / len(self.weights))
-        return loss
 
 
 def train_ddp(setting: Setting, model: nn.Module, update: Callable[[], None], rank: int, directory: Path) -> None:

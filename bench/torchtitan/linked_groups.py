@@ -43,6 +43,7 @@ def start(system: str, work: Workload, mbit: int, directory: Path, peer: Peer, s
                 f"--outlast.training.accumulation={work.accumulation}",
                 f"--outlast.fault_tolerance.detection={HEARTBEAT_TIMEOUT_S}",
                 f"--outlast.fault_tolerance.interface={interface}",
+                f"--outlast.fault_tolerance.min_replica_size={work.groups}",  # however slow the link is
             ]
         processes.append(start_process([*on_host(name, address), *command], directory, env))
 

@@ -96,3 +96,8 @@ def test_the_lora_benchmark_measures_all_variants() -> None:
 def test_the_benchmark_of_many_outputs_measures_both_processes() -> None:
     (result,) = run_benchmark("many_outputs", "--files", "10")
     assert result["10"]["unchanged_training_s"] > 0 and result["10"]["one_new_launcher_s"] > 0
+
+
+def test_the_links_benchmark_measures_a_pair_that_cannot_connect() -> None:
+    (result,) = run_benchmark("links", "--rows=pair", "--blocked-s=40")
+    assert result["row"] == "pair" and 0 <= result["ratio"] < 1
