@@ -167,7 +167,7 @@ class JobState:
         taken = {*self.numbers.values()}
         if not 0 <= previous < MAX_NUMBER or previous in taken:
             self._require_known_members(now)
-            groups = [_group(name)[1:] for name in (*self.last_seen, *self.gone)]
+            groups = [_group(name)[1:] for name in (*self.last_seen, *self.presumed_dead, *self.gone)]
             taken |= {
                 int(n) // REPLICA_IDS_PER_LAUNCHER * REPLICA_IDS_PER_LAUNCHER
                 for n in groups
