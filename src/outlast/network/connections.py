@@ -20,9 +20,9 @@ from functools import lru_cache
 from typing import Any, TypeVar
 
 from outlast.config import host_port
+from outlast.network import tcp_info
 from outlast.network.addresses import Address, Endpoint
 from outlast.network.keys import SERVER_NAME, JobKey
-from outlast.network.tcp_info import round_trip_s
 from outlast.utils.host.sockets import family_of
 
 PROBE = "probe"
@@ -30,6 +30,12 @@ PROBE = "probe"
 MAX_GREETING_BYTES = 4096
 KEEPALIVE_S = 15
 """The interval between TCP keepalive probes. A NAT forgets an idle connection, and a step may take minutes."""
+FREQUENT_KEEPALIVE_S = 1
+"""The same for a connection whose probes show whether its path works."""
+SMALL_SEGMENT_BYTES = 1200
+"""The data in a packet that every path carries. With its headers, it is within IPv6's minimum of 1,280 bytes."""
+STALLED = "stopped responding"
+"""What has happened at an address to which a connection is open, if nothing passes any more."""
 DISTANT_S = 0.005
 """The round-trip time from which a connection asks for BBR, which doesn't slow down for each lost packet as CUBIC does.
 Within a data center a loss costs little, whereas BBR's pacing takes CPU time, and it pauses every ten seconds."""
@@ -38,7 +44,11 @@ _NEARBY_S = 0.25
 _SECOND_TRY_S = 1.5
 """The time that it gets if the public one fails. The kernel repeats a lost packet after a second."""
 _LENGTH_BYTES = 4
+_MAX_KEEPALIVE_PROBES = 127
 _SILENT = "accepts a connection, but doesn't answer"
+
+_small_segment_hosts = set[str]()
+"""The hosts whose paths have dropped this process's large packets."""
 
 SocketT = TypeVar("SocketT", bound=socket.socket)
 
@@ -126,7 +136,7 @@ class Dialer:
             **arguments: JSON values for the service.
 
         Raises:
-            UnreachableError: No address leads to that listener.
+            UnreachableError: No address leads to that listener, or the path has lost the handshake's packets.
             TimeoutError: A connection was accepted but not answered, as by a process that is paused.
         """
 
@@ -140,6 +150,14 @@ class Dialer:
         if len(addresses) == 1:
             return connect_to(addresses[0], timeout_s)
         return _connect_behind_same_nat(connect_to, *addresses, timeout_s=timeout_s)
+
+    def use_small_segments(self, endpoint: Endpoint) -> None:
+        """Make this process's new connections to a host use small packets in both directions.
+
+        Call it when the path has dropped large ones without the ICMP message from which the kernel would learn. They
+        aren't the default, because the throughput of a path with loss is proportional to their size.
+        """
+        _small_segment_hosts.update(host for host, _ in endpoint.addresses_from(self.public_host))
 
     def _greet(self, sock: socket.socket, address: Address, greeting: Greeting) -> socket.socket:
         try:
@@ -156,7 +174,11 @@ class Dialer:
                 raise ConnectionError(f"another rank or process of {greeting.listener} listens there")
             return sock if answer.encrypts else end_encryption(sock)
         except TimeoutError:
+            is_lost = tcp_info.count_retransmissions(sock) >= tcp_info.MIN_RETRIES or tcp_info.has_missed_packets(sock)
             sock.close()
+            if is_lost:  # a paused process sends nothing, and its kernel acknowledges everything
+                _small_segment_hosts.add(address[0])
+                raise UnreachableError(address, STALLED, is_absent=False) from None
             raise TimeoutError(f"{host_port(*address)} {_SILENT}") from None
         except OSError as e:
             sock.close()
@@ -194,6 +216,8 @@ def _connect_tcp(address: Address, timeout_s: float) -> socket.socket:
     try:
         sock = close_in_children(socket.socket(family_of(address[0])))
         sock.settimeout(timeout_s)
+        if address[0] in _small_segment_hosts:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SMALL_SEGMENT_BYTES)
         sock.connect(address)
         set_options(sock)
     except OSError as e:
@@ -234,9 +258,17 @@ def set_options(sock: socket.socket) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_S)
-    if round_trip_s(sock) >= DISTANT_S:
+    if tcp_info.round_trip_s(sock) >= DISTANT_S:
         with suppress(OSError):  # the kernel lacks it, or doesn't let this container choose it
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
+
+
+def probe_frequently(sock: socket.socket) -> None:
+    """Make an idle connection send frequent keepalive probes, and give up only after two minutes."""
+    with suppress(OSError):  # it is closed already
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _MAX_KEEPALIVE_PROBES)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, FREQUENT_KEEPALIVE_S)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, FREQUENT_KEEPALIVE_S)
 
 
 def end_encryption(sock: ssl.SSLSocket) -> socket.socket:

@@ -7,6 +7,9 @@ import threading
 from collections.abc import Sequence
 from contextlib import suppress
 
+MIN_RETRIES = 3
+"""Fewer unanswered retransmissions or probes in a row are common on a path that loses packets."""
+
 
 def has_ended(sock: socket.socket) -> bool:
     """Return whether either side has closed a connection, even if some of its data is still unread."""
@@ -30,14 +33,29 @@ def has_answered(sock: socket.socket, within_s: float) -> bool:
     return bool(fields) and min(fields) < 1000 * within_s
 
 
-def is_unanswered(sock: socket.socket, silent_s: float) -> bool:
-    """Return whether the other host hasn't acknowledged data for about `silent_s`, despite three retries.
+def count_retransmissions(sock: socket.socket) -> int:
+    """Return how often in a row the oldest unacknowledged data has timed out and been sent again.
 
-    The kernel doubles its retransmission timeout each time, starting from the measured round-trip time, so three
-    retransmissions take 1.4 s on a local network.
+    The kernel doubles the timeout each time, so three retransmissions take 1.4 s on a local network.
     """
-    retransmits, timeout_us = _read(sock, "<B5xI", 2) or (0, 0)
-    return retransmits >= 3 and timeout_us >= 1e6 * silent_s
+    (count,) = _read(sock, "<B", 2) or (0,)  # tcpi_retransmits
+    return count
+
+
+def ignores_probes(sock: socket.socket, silent_s: float) -> bool:
+    """Return whether the other host has been silent for `silent_s`, despite several keepalive probes."""
+    (count,) = _read(sock, "<B", 3) or (0,)  # tcpi_probes
+    return count >= MIN_RETRIES and not has_answered(sock, silent_s)
+
+
+def has_missed_packets(sock: socket.socket) -> bool:
+    """Return whether a packet has ever arrived ahead of an earlier one."""
+    return any(_read(sock, "<I", 224))  # tcpi_rcv_ooopack
+
+
+def count_delivered(sock: socket.socket) -> int:
+    """Return the bytes that have arrived at either end of a connection, or 0 if the kernel doesn't count them."""
+    return sum(_read(sock, "<QQ", 120))  # tcpi_bytes_acked and tcpi_bytes_received
 
 
 def round_trip_s(sock: socket.socket) -> float:

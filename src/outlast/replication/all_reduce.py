@@ -80,6 +80,8 @@ class PeerCollectives:
         """The exchange of an all-reduce that has started during the backward pass."""
         self._submitted: TimedExchange | BucketExchange | None = None
         """The exchange of a fragment that has started during the inner steps."""
+        self._early: TimedExchange | BucketExchange | None = None
+        """The exchange of the swaps that have started between microbatches."""
         self._last_traffic = (0, 0)
 
     @property
@@ -133,10 +135,13 @@ class PeerCollectives:
         size = self._size_for_rank(request.active, plan)
         overlapped, self._overlapped = self._overlapped, None
         submitted, self._submitted = self._submitted, None
+        early, self._early = self._early, None
         with self._heartbeat.phase(arrival_s + 2 * timeouts.exchange, stuck=timeouts.exchange):
             try:
                 if started := overlapped or submitted:  # this thread only waits, so the other one reports progress
                     started.heartbeat = self._heartbeat
+                if early:  # its swaps may still be advancing slowly
+                    early.heartbeat = self._heartbeat
                 if not overlapped and (gone := self._membership.missing(request.active)):
                     raise TransportError(gone)
                 if not overlapped and self._transport.size != size:
@@ -222,6 +227,7 @@ class PeerCollectives:
         exchange = self._transport.exchange(None, arrival_s, overlaps=True)
         if exchange.size != len(plan.active):
             return None
+        self._early = exchange
         return EarlyExchange(exchange, partial(self._heartbeat.expect, arrival_s + 2 * exchange_s, stuck=exchange_s))
 
     def link_rate(self) -> float:

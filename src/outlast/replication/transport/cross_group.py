@@ -8,7 +8,8 @@ There is one primitive, the *swap*: an all-to-all that sends `give[r]` to each p
 runs over TCP or NCCL. The all-reduce (`add`) consists of one or two swaps over TCP. Starting an operation returns a
 `Wait`, a function that blocks until the operation is complete or raises `TransportError`.
 
-The gradient accumulators use the transport through a `TimedExchange`, which chooses each operation's timeout.
+The gradient accumulators use the transport through a `TimedExchange`, which chooses each operation's timeout. Over TCP
+it starts again whenever bytes pass between hosts, so a slow transfer never times out.
 """
 
 import gc
@@ -20,7 +21,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent import futures
 from datetime import timedelta
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -36,6 +37,7 @@ from outlast.parallel.devices import set_thread_device
 from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.transport.errors import TransportError
 from outlast.replication.transport.packing import Packer
+from outlast.replication.transport.path_monitor import PathMonitor
 from outlast.replication.transport.process_groups import Nccl, PinnedCopies, connect_store
 from outlast.replication.transport.rank_network import RankNetwork
 from outlast.replication.transport.rendezvous import Rendezvous
@@ -48,8 +50,13 @@ CONNECTIONS = 8
 loses packets limits each to a few Mbit/s."""
 MAX_DIRECT_BYTES = 1 << 17
 """The most that a rank sends in total to all-reduce integers in one swap, instead of two with fewer bytes."""
+STALL_HEARTBEATS = 3
+"""After this many heartbeat timeouts without an answer, a path counts as stalled."""
 _MIN_MEASURED_BYTES = 1 << 18
 """Fewer bytes in a step show the link's latency rather than its rate."""
+
+_Callback = Callable[[], object] | None
+"""Called by a waiting operation whenever its timeout starts again."""
 
 
 def connections_per_peer(num_peers: int) -> int:
@@ -94,6 +101,7 @@ class CrossGroupTransport:
         self.packer = Packer()
         self._names: dict[int, str] = {}
         self._group: TcpGroup | None = None
+        self._monitor: PathMonitor | None = None
         self._nccl: Nccl | None = None
         self._nccl_buffers: dict[futures.Future[str], Sequence[Tensor]] = {}
         """NCCL's operations that have neither succeeded nor been aborted, each with the tensors that it uses."""
@@ -137,6 +145,7 @@ class CrossGroupTransport:
         others = {r: peers[r] for r in self._peers()}
         outgoing, incoming = self._rendezvous.connect(attempt, rank, others, per_peer, missing)
         self._group = group = TcpGroup(outgoing, incoming, self._threads, self.packer)
+        self._monitor = PathMonitor(group, others, STALL_HEARTBEATS * self._times.heartbeat)
         if departure := missing():  # `interrupt` may have found neither the rendezvous nor the group
             raise TransportError(departure)
         if self.uses_nccl:
@@ -160,11 +169,13 @@ class CrossGroupTransport:
         """
         if group := self._group:
             group.close()
+        if monitor := self._monitor:
+            monitor.join()
         if nccl := self._nccl:
             nccl.abort()
             futures.wait(list(self._nccl_buffers))
         traffic = self.traffic()
-        self._group = self._nccl = None
+        self._group = self._monitor = self._nccl = None
         self._earlier_traffic = traffic
         self._nccl_buffers = {}
         self.rank = 0
@@ -183,58 +194,50 @@ class CrossGroupTransport:
         """Return the `Exchange` of one attempt at a step."""
         return TimedExchange(self, heartbeat, self._times, arrival_s, overlaps)
 
-    def add(self, tensor: Tensor, timeout_s: float) -> None:
+    def add(self, tensor: Tensor, timeout_s: float, on_advance: _Callback = None) -> None:
         """All-reduce a tensor in place, summing it over the connected replica groups."""
         on_cpu = tensor.cpu()  # the same tensor if it is already on the CPU
-        self.start_add(on_cpu, timeout_s)()
+        self.start_add(on_cpu, timeout_s, on_advance)()
         if on_cpu is not tensor:
             tensor.copy_(on_cpu)
 
-    def start_add(self, tensor: Tensor, timeout_s: float) -> Wait:
+    def start_add(self, tensor: Tensor, timeout_s: float, on_advance: _Callback = None) -> Wait:
         """Start `add` for a contiguous CPU tensor, and return a function that waits for the rest of it."""
         rank = self.rank
         if (group := self._group) is None:
             return lambda: None
         peers = list(group.outgoing)
+        start_swap = partial(self._start_tcp_swap, group, timeout_s, on_advance)
 
         # Integers give the same sum in any order, so each member can add up all tensors by itself, after one swap.
         if tensor.dtype is torch.int64 and (len(peers) == 1 or tensor.nbytes * len(peers) <= MAX_DIRECT_BYTES):
-            return self._start_sum(group, tensor, dict.fromkeys(peers, tensor), timeout_s)
+            return _start_sum(start_swap, tensor, dict.fromkeys(peers, tensor))
 
         # Otherwise each member sums one part (reduce-scatter), and then sends that sum to the others (all-gather).
         parts = dict(enumerate(tensor.view(-1).tensor_split(len(peers) + 1)))
         own_part = parts.pop(rank)
-        wait_for_own_part = self._start_sum(group, own_part, parts, timeout_s)
+        wait_for_own_part = _start_sum(start_swap, own_part, {peer: parts[peer] for peer in peers})
         wait_for_own_part()  # here, because all members must start their swaps in the same order
-        return self._start_tcp_swap(group, dict.fromkeys(peers, own_part), parts, timeout_s)
+        return start_swap(dict.fromkeys(peers, own_part), parts)
 
-    def _start_sum(self, group: TcpGroup, total: Tensor, give: Mapping[int, Tensor], timeout_s: float) -> Wait:
-        """Start to send `give[r]` to each peer r. Return a function that waits, and adds what they sent to `total`."""
-        summands = {peer: torch.zeros_like(total) for peer in group.outgoing}
-        wait = self._start_tcp_swap(group, give, summands, timeout_s)
-
-        def wait_and_add() -> None:
-            wait()
-            for summand in summands.values():
-                total.add_(summand)
-
-        return wait_and_add
-
-    def swap(self, give: Sequence[Tensor], take: Sequence[Tensor], timeout_s: float) -> Wait:
+    def swap(
+        self, give: Sequence[Tensor], take: Sequence[Tensor], timeout_s: float, on_advance: _Callback = None
+    ) -> Wait:
         """Start an all-to-all: send `give[r]` to each peer r, and receive `take[r]` from it. Return a wait function."""
         nccl = self._nccl
         if (group := self._group) is None:  # another thread has seen a failure
             raise TransportError(ABORTED)
         peers = list(group.outgoing)
+        start_swap = partial(self._start_tcp_swap, group, timeout_s, on_advance)
         if nccl:
             wait, received = self._start_nccl_swap(group, nccl, give, take, timeout_s)
         elif self._copies:  # GPU tensors travel over TCP through pinned memory
             sent, ready = self._copies.start_copies([give[r] for r in peers])
             received = {r: self._copies.buffer_for(take[r]) for r in peers}
             outgoing = dict(zip(peers, sent, strict=True))
-            wait = self._start_tcp_swap(group, outgoing, received, timeout_s, ready)
+            wait = start_swap(outgoing, received, ready)
         else:  # CPU tensors are sent and received in place
-            return self._start_tcp_swap(group, {r: give[r] for r in peers}, {r: take[r] for r in peers}, timeout_s)
+            return start_swap({r: give[r] for r in peers}, {r: take[r] for r in peers})
 
         def wait_and_copy() -> None:
             wait()
@@ -251,9 +254,10 @@ class CrossGroupTransport:
     def _start_tcp_swap(
         self,
         group: TcpGroup,
+        timeout_s: float,
+        on_advance: _Callback,
         give: Mapping[int, Tensor],
         take: Mapping[int, Tensor],
-        timeout_s: float,
         ready: Callable[[], None] | None = None,
     ) -> Wait:
         """Start a swap of CPU tensors over TCP, and return a function that waits for it.
@@ -263,23 +267,20 @@ class CrossGroupTransport:
         swap = group.swap(_as_bytes(give), _as_bytes(take), ready)
 
         def wait() -> None:
-            deadline = time.monotonic() + timeout_s
+            since = time.monotonic()
             while not swap.wait(self._times.heartbeat_interval / 5):
                 if group.error:  # a sending thread may be waiting for the GPU
-                    raise TransportError(group.error)
-                self._check_answers(group)
-                if time.monotonic() > deadline:
+                    raise TransportError(group.error, group.unreachable)
+                if (monitor := self._monitor) and monitor.advanced_at > since:
+                    since = monitor.advanced_at
+                    if on_advance:
+                        on_advance()
+                if time.monotonic() > since + timeout_s:
                     raise TransportError(f"timed out after waiting {timeout_s:.3g} s for another group")
             if swap.error:
-                raise TransportError(swap.error)
+                raise TransportError(swap.error, group.unreachable)
 
         return wait
-
-    def _check_answers(self, group: TcpGroup) -> None:
-        """Raise `TransportError` if a peer has stopped responding, although its connections are still open."""
-        if peers := group.find_unanswered(self._times.connect / 2):
-            unreachable = {self._names[peer]: f"{group.outgoing[peer].address} (stopped responding)" for peer in peers}
-            raise TransportError("another group stopped responding", unreachable)
 
     # NCCL ------------------------------------------------------------------------------------------
 
@@ -352,7 +353,6 @@ class CrossGroupTransport:
         while not futures.wait([future], self._times.heartbeat_interval / 5).done:
             if group.has_lost_peer() and not futures.wait([future], self._times.heartbeat_interval / 2).done:
                 raise TransportError(CLOSED)
-            self._check_answers(group)
         return future.result()
 
     # Measurements ----------------------------------------------------------------------------------
@@ -396,6 +396,19 @@ class CrossGroupTransport:
         return self._group is not None and self._group.is_limited_by_encryption()
 
 
+def _start_sum(start_swap: Callable[..., Wait], total: Tensor, give: Mapping[int, Tensor]) -> Wait:
+    """Start to send `give[r]` to each peer r. Return a function that waits, and adds what they sent to `total`."""
+    summands = {peer: torch.zeros_like(total) for peer in give}
+    wait = start_swap(give, summands)
+
+    def wait_and_add() -> None:
+        wait()
+        for summand in summands.values():
+            total.add_(summand)
+
+    return wait_and_add
+
+
 def _as_bytes(tensors: Mapping[int, Tensor]) -> dict[int, memoryview]:
     """Return the memory of each peer's tensor. Peers that have the same tensor get the same object."""
     views: dict[int, memoryview] = {}
@@ -435,22 +448,26 @@ class TimedExchange:
 
     def add(self, tensor: Tensor) -> None:
         self._check_size()
-        self._transport.add(tensor, self._announce(self._arrival_s))
+        self._transport.add(tensor, *self._begin(self._arrival_s))
 
     def start_add(self, tensor: Tensor) -> Wait:
         self._check_size()
-        return self._transport.start_add(tensor, self._announce(self._arrival_s))
+        return self._transport.start_add(tensor, *self._begin(self._arrival_s))
 
     def swap(self, give: Sequence[Tensor], take: Sequence[Tensor]) -> Wait:
-        return self._transport.swap(give, take, self._announce(self._swap_s))
+        return self._transport.swap(give, take, *self._begin(self._swap_s))
 
     def _check_size(self) -> None:
         """Raise if the process group is gone, whose transport would take this group's values for the sum."""
         if self._transport.size != self.size:
             raise TransportError(ABORTED)
 
-    def _announce(self, timeout_s: float) -> float:
-        """Tell the watchdog how long the next operation may block, and return the operation's timeout."""
+    def _begin(self, timeout_s: float) -> tuple[float, _Callback]:
+        """Announce the next operation. Return its timeout, and the function that announces it again."""
+        self._announce(timeout_s)
+        return timeout_s, partial(self._announce, timeout_s)
+
+    def _announce(self, timeout_s: float) -> None:
+        """Tell the watchdog how long an operation may block from now on."""
         if heartbeat := self.heartbeat:
             heartbeat.expect(timeout_s + 2 * self._timeouts.exchange, stuck=self._timeouts.exchange)
-        return timeout_s

@@ -32,6 +32,10 @@ class Peer:
         """Return a connection to one of its services; see `Dialer.connect`."""
         return self.dialer.connect(self.endpoint, self.name, _of_rank(service, self.rank), timeout_s, **arguments)
 
+    def use_small_segments(self) -> None:
+        """Make new connections to its host use small packets; see `Dialer.use_small_segments`."""
+        self.dialer.use_small_segments(self.endpoint)
+
 
 def _of_rank(service: str, rank: int) -> str:
     """Return a service's name in one rank, so that a wrongly mapped port never delivers another rank's shard."""

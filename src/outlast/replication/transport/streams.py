@@ -9,6 +9,7 @@ block that hasn't shrunk is sent as it is.
 import socket
 import ssl
 import struct
+import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -30,6 +31,8 @@ SMALL_BYTES = 1 << 16
 _LENGTH_BYTES = 4
 _BUFFERED_BYTES = 1 << 22
 """Fewer bytes may fit into a socket's send buffer, so the duration of their writes says nothing about the link."""
+_COUNTED_BYTES = 1 << 18
+"""The most that one call sends or receives if the kernel doesn't count bytes, so that slow progress is visible."""
 
 _Transfer = Callable[[socket.socket, range], None]
 """Sends or receives a part of a message."""
@@ -46,6 +49,7 @@ class Stream:
     Attributes:
         address: The other end's address, as `host:port`.
         meter: Measures what this end sends.
+        is_receiving: Whether `receive` is running.
         num_bytes: The bytes that have passed.
         busy_s: The time in which a large message was on its way.
         cpu_s: The CPU time of the calls that have sent or received such a message, which includes its encryption.
@@ -56,10 +60,13 @@ class Stream:
         self.address = peer_address(connections[0])
         self.is_encrypted = isinstance(connections[0], ssl.SSLSocket)
         self.is_local = not self.is_encrypted and is_local(connections[0])
+        self.is_receiving = False
         self.num_bytes = 0
         self.busy_s = 0.0
         self.cpu_s = 0.0
         self._writing_s = 0.0
+        is_counted = self.is_local or tcp_info.count_delivered(connections[0]) > 0
+        self._call_bytes = sys.maxsize if is_counted else _COUNTED_BYTES
         self._measured_writes = (0, 0.0)
         self.meter = tcp_info.SendingMeter(connections)
         self._threads = threads
@@ -96,6 +103,13 @@ class Stream:
             OSError: A connection has failed, or the message has another number or size.
             ValueError: A packed block is malformed.
         """
+        self.is_receiving = True
+        try:
+            self._receive(number, buffer)
+        finally:
+            self.is_receiving = False
+
+    def _receive(self, number: int, buffer: memoryview) -> None:
         found, length, num_stripes, is_packed = HEADER.unpack(receive_exactly(self.connections[0], HEADER.size))
         if found != number or length != len(buffer) or not 1 <= num_stripes <= len(self.connections):
             raise ConnectionError(
@@ -116,6 +130,10 @@ class Stream:
                 self._read(connection, buffer[stripe.start : stripe.stop])
 
         self._transfer_stripes(receive_stripe, length, num_stripes)
+
+    def count_delivered(self) -> int:
+        """Return the bytes that have reached the receiving host, or `num_bytes` if the kernel doesn't count them."""
+        return sum(tcp_info.count_delivered(each) for each in self.connections) or self.num_bytes
 
     def measure_writes(self) -> tuple[int, float]:
         """Return the bytes written since the last call and the duration of that, for a kernel without statistics."""
@@ -170,21 +188,22 @@ class Stream:
 
     def _write(self, connection: socket.socket, data: bytes | memoryview) -> None:
         began_at = time.perf_counter()
-        cpu_before_s = time.thread_time()
-        connection.sendall(data)
-        self._count(len(data), time.thread_time() - cpu_before_s)
+        self._pass_counted(connection.sendall, memoryview(data))
         if connection is self.connections[0]:  # the others write at the same time
             self._writing_s += time.perf_counter() - began_at
 
     def _read(self, connection: socket.socket, buffer: memoryview) -> None:
-        cpu_before_s = time.thread_time()
-        receive_into(connection, buffer)
-        self._count(len(buffer), time.thread_time() - cpu_before_s)
+        self._pass_counted(partial(receive_into, connection), buffer)
 
-    def _count(self, num_bytes: int, cpu_s: float) -> None:
-        with self._counting:
-            self.num_bytes += num_bytes
-            self.cpu_s += cpu_s
+    def _pass_counted(self, call: Callable[[memoryview], None], data: memoryview) -> None:
+        """Send or receive some bytes, and count them and their CPU time."""
+        for start in range(0, len(data), self._call_bytes):
+            part = data[start : start + self._call_bytes]
+            cpu_before_s = time.thread_time()
+            call(part)
+            with self._counting:
+                self.num_bytes += len(part)
+                self.cpu_s += time.thread_time() - cpu_before_s
 
 
 def _blocks(stripe: range) -> list[range]:

@@ -58,11 +58,14 @@ class TcpGroup:
     def __init__(self, outgoing: Connections, incoming: Connections, threads: DaemonThreadPool, packer: Packer) -> None:
         self.outgoing = {peer: Stream(connections, threads, packer) for peer, connections in outgoing.items()}
         self.incoming = {peer: Stream(connections, threads, packer) for peer, connections in incoming.items()}
-        self._remote_peers = [peer for peer, stream in self.outgoing.items() if not stream.is_local]
+        self.remote_peers = [peer for peer, stream in self.outgoing.items() if not stream.is_local]
         self._packer = packer
         self._num_swaps = 0
         self.error = ""
         """Why this group was aborted, if it was."""
+        self.unreachable: Mapping[str, str] = {}
+        """The members that have caused this; see `TransportError`."""
+        self.aborted = threading.Event()
         self._lock = threading.RLock()
         """Keeps an abort from overlapping with the start of a swap, or with the closing of a descriptor."""
         self._queues = {stream: _Queue() for stream in (*self.outgoing.values(), *self.incoming.values())}
@@ -86,8 +89,8 @@ class TcpGroup:
             buffers: Where to receive, by peer. Each has the size of its message.
             ready: Blocks until the messages may be read.
         """
-        remote = {id(messages[peer]): messages[peer] for peer in self._remote_peers}
-        is_shared = len(remote) < len(self._remote_peers)
+        remote = {id(messages[peer]): messages[peer] for peer in self.remote_peers}
+        is_shared = len(remote) < len(self.remote_peers)
         packed = {key: self._packer.prepare(message, is_shared) for key, message in remote.items()}
 
         def send(stream: Stream, number: int, message: memoryview) -> None:
@@ -106,12 +109,14 @@ class TcpGroup:
                 self._enqueue(stream, swap, partial(stream.receive, self._num_swaps, buffer))
         return swap
 
-    def abort(self, reason: str = ABORTED) -> None:
+    def abort(self, reason: str = ABORTED, unreachable: Mapping[str, str] = {}) -> None:
         """Make all pending and later swaps fail, and let the threads end. Thread-safe."""
         with self._lock:
             if self.error:
                 return
+            self.unreachable = unreachable
             self.error = reason
+            self.aborted.set()
             for stream, queue in self._queues.items():
                 stream.shut_down()
                 queue.put(None)
@@ -156,27 +161,19 @@ class TcpGroup:
         """Return whether a peer has left, or this member has aborted, even if no swap is in flight."""
         return any(tcp_info.has_ended(stream.connections[0]) for stream in self.incoming.values())
 
-    def find_unanswered(self, silent_s: float) -> list[int]:
-        """Return the peers whose hosts haven't acknowledged data for about `silent_s`."""
-        return [
-            peer
-            for peer, stream in self.outgoing.items()
-            if any(tcp_info.is_unanswered(each, silent_s) for each in stream.connections)
-        ]
-
     def sending(self, within_s: float) -> list[int]:
         """Return the peers on other hosts from which data has arrived within the last `within_s` seconds."""
         return [
             peer
-            for peer in self._remote_peers
+            for peer in self.remote_peers
             if any(tcp_info.has_received(each, within_s) for each in self.incoming[peer].connections)
         ]
 
     def measure_links(self) -> dict[int, tuple[int, float]]:
         """Return what `SendingMeter.take` finds for each peer on another host, and tell the packer the rate to all."""
-        if self.error or not self._remote_peers:
+        if self.error or not self.remote_peers:
             return {}
-        streams = {peer: self.outgoing[peer] for peer in self._remote_peers}
+        streams = {peer: self.outgoing[peer] for peer in self.remote_peers}
         by_peer = {peer: measured for peer, stream in streams.items() if (measured := stream.meter.take())}
         totals = list(by_peer.values()) or [stream.measure_writes() for stream in streams.values()]
         self._packer.record_link(sum(num_bytes for num_bytes, _ in totals), max(seconds for _, seconds in totals))
