@@ -37,13 +37,14 @@ SMALL_SEGMENT_BYTES = 1200
 STALLED = "stopped responding"
 """What has happened at an address to which a connection is open, if nothing passes any more."""
 DISTANT_S = 0.005
-"""The round-trip time from which a connection asks for BBR, which doesn't slow down for each lost packet as CUBIC does.
-Within a data center a loss costs little, whereas BBR's pacing takes CPU time, and it pauses every ten seconds."""
+"""The round-trip time from which a connection is tuned for distance. Within a data center a loss costs little, whereas
+pacing takes CPU time, and BBR pauses every ten seconds."""
 _NEARBY_S = 0.25
 """The time in which a private address must accept a connection if there is a public one to try next."""
 _SECOND_TRY_S = 1.5
 """The time that it gets if the public one fails. The kernel repeats a lost packet after a second."""
 _LENGTH_BYTES = 4
+_SO_MAX_PACING_RATE = 47
 _MAX_KEEPALIVE_PROBES = 127
 _SILENT = "accepts a connection, but doesn't answer"
 
@@ -253,14 +254,25 @@ def peer_address(sock: socket.socket) -> str:
 
 
 def set_options(sock: socket.socket) -> None:
-    """Make a connection send small messages at once, stay alive while it is idle, and use BBR if it is distant."""
+    """Make a connection send small messages at once, stay alive while it is idle, and suit its distance."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_S)
     if tcp_info.round_trip_s(sock) >= DISTANT_S:
-        with suppress(OSError):  # the kernel lacks it, or doesn't let this container choose it
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
+        _tune_for_distance(sock)
+
+
+def _tune_for_distance(sock: socket.socket) -> None:
+    """Ask for BBR, which doesn't slow down for each lost packet as CUBIC does, or else for pacing.
+
+    Without pacing, parallel connections send their windows in bursts, which overflow the queue of the slowest link.
+    """
+    try:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
+    except OSError:  # the kernel lacks it, or doesn't let this container choose it
+        with suppress(OSError):
+            sock.setsockopt(socket.SOL_SOCKET, _SO_MAX_PACING_RATE, (1 << 31) - 1)  # any limit turns pacing on
 
 
 def probe_frequently(sock: socket.socket) -> None:

@@ -9,6 +9,7 @@ import http.client
 import socket
 import threading
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 import torch
@@ -20,12 +21,12 @@ from torch import Tensor
 from outlast.network.keys import JobKey
 from outlast.replication.transfer.client import (
     ChunkScheduler,
-    DonorConnection,
     FetchedPayload,
     TransferError,
     _Download,
     fetch,
 )
+from outlast.replication.transfer.donor_connections import DonorConnection, IdleConnections
 from outlast.replication.transfer.server import CHUNK, Payload, PayloadServer, _Request, pack
 from outlast.replication.transfer.snapshot_cache import SnapshotCache, state_name, update_name
 from outlast.replication.transport.rank_network import Peer
@@ -35,7 +36,7 @@ NAME = state_name(7, "0123456789abcdef")
 
 
 def make_state(seed: int) -> dict[str, Tensor]:
-    """Return a state of a little more than three chunks."""
+    """Return a state of 26 MB, which has 16 chunks."""
     return {
         "model.w": torch.arange(seed, seed + 6_200_000, dtype=torch.float32).view(-1, 62),
         "model.none": torch.zeros(0, 5),  # an empty shard of a small tensor
@@ -87,8 +88,8 @@ def status(server: PayloadServer, path: str) -> int:
 
 def test_the_payload_server_requires_the_key_and_the_right_rank() -> None:
     with donor() as server:
-        for what in ("manifest", "0", "3", "4", "x", ""):
-            assert status(server, f"/{NAME}/{what}") == (200 if what in ("manifest", "0", "3") else 404)
+        for what in ("manifest", "0", "15", "16", "x", ""):
+            assert status(server, f"/{NAME}/{what}") == (200 if what in ("manifest", "0", "15") else 404)
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port_of(server), timeout=60)) as plain:
             plain.request("GET", f"/{NAME}/0")
             with pytest.raises((ConnectionError, http.client.BadStatusLine)):
@@ -114,8 +115,14 @@ def test_a_request_is_held_until_its_payload_is_published(monkeypatch: pytest.Mo
     for module in ("client", "server"):
         monkeypatch.setattr(f"outlast.replication.transfer.{module}.MAX_HOLD_S", 3600.0)
     statuses, respond = list[int](), _Request.respond
-    monkeypatch.setattr(_Request, "respond", lambda *args: (statuses.append(args[1]), respond(*args)))
+
+    def record(request: _Request, status: int, *args: Any) -> None:
+        if request.server is server:  # an earlier test's may still be held
+            statuses.append(status)
+        respond(request, status, *args)
+
     with donor() as server:
+        monkeypatch.setattr(_Request, "respond", record)
         update, created_at = pack("update", {"gradient": torch.ones(4)}, {}), server.last_request_at
 
         def publish_once_requested() -> None:
@@ -124,6 +131,33 @@ def test_a_request_is_held_until_its_payload_is_published(monkeypatch: pytest.Mo
 
         fetch([peer_of(server)], "update", io_s=3600.0, stall_s=3600.0, progress=publish_once_requested)
     assert set(statuses) == {200}
+
+
+@pytest.mark.parametrize(("is_remote", "expected"), [(True, 8), (False, 2)])
+def test_an_update_uses_all_connections_and_the_next_one_reuses_them(
+    is_remote: bool, expected: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("outlast.replication.transfer.client.is_loopback", lambda host: not is_remote)
+    together, respond = threading.Barrier(expected, timeout=60), _Request.respond
+    callers, paths = set[tuple[str, int]](), list[str]()
+
+    def respond_together(request: _Request, *args: Any) -> None:
+        if request.server is server:
+            callers.add(request.client_address)
+            paths.append(request.path)
+            if request.path != "/update/manifest":
+                together.wait()
+        respond(request, *args)
+
+    gradient = torch.arange(1_100_000.0)
+    with donor() as server, contextlib.closing(IdleConnections()) as idle:
+        monkeypatch.setattr(_Request, "respond", respond_together)
+        server.publish(pack("update", {"gradient": gradient}, {}))
+        server.payloads["update"].hashes.result()
+        for _ in range(2):
+            fetched = fetch([peer_of(server)], "update", io_s=60.0, stall_s=60.0, idle=idle)
+            assert fetched.tensors["gradient"].equal(gradient)
+    assert len(callers) == expected and paths.count("/update/manifest") == 2
 
 
 def with_body(genuine: Payload, body: memoryview) -> Payload:
@@ -138,7 +172,7 @@ def test_large_metadata_arrives_in_verified_chunks_with_its_own_donors_tensors()
         logs = {seed: {"log": str(seed) * (CHUNK + seed), "seed": seed} for seed in (1, 3)}
         for server, seed in ((one, 1), (other, 3)):
             server.payloads[NAME] = dataclasses.replace(server.payloads[NAME], metadata=logs[seed])
-            assert len(server.payloads[NAME].manifest) < 1000
+            assert len(server.payloads[NAME].manifest) < 2000
         fetched = fetch_from(one, other)
         assert fetched.metadata in logs.values() and is_state(fetched, fetched.metadata["seed"])
         assert sum(fetched.donors.values()) >= fetched.num_bytes > 4 * CHUNK
@@ -157,7 +191,7 @@ def test_large_metadata_arrives_in_verified_chunks_with_its_own_donors_tensors()
 
 def test_a_complete_download_stays_complete() -> None:
     """Even if a connection to its donor then fails, and another donor offers a different state."""
-    download = _Download(NAME, 30.0, 30.0, 60.0, lambda: None)
+    download = _Download(NAME, 30.0, 30.0, 60.0, lambda: None, IdleConnections())
     with donor() as one, donor("b", seed=3) as other, socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))  # bound but not listening, so connections are refused
         for peer in (peer_of(one), peer_at(refusing.getsockname()[1], "a"), peer_of(other)):

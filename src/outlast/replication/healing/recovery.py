@@ -19,6 +19,7 @@ from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed
 from outlast.replication.transfer.client import FetchedPayload, TransferError, fetch
+from outlast.replication.transfer.donor_connections import IdleConnections
 from outlast.replication.transfer.server import PayloadServer
 from outlast.replication.transfer.snapshot_cache import SnapshotCache, state_name, update_name
 from outlast.state.checkpoint.host_buffer import HostBuffer, allocate_buffer, shard_bytes
@@ -54,6 +55,7 @@ class Recovery(StateLoader):
         super().__init__(engine, heartbeat, timeouts)
         self._server = server
         self._has_left = has_left
+        self._idle_connections = IdleConnections()
         # A user program that misses an update would otherwise need a full heal in the middle of its loop body.
         self._keeps_last_update = has_custom_update(engine)
         self._buffer = engine.checkpoints.writer.buffer
@@ -77,6 +79,7 @@ class Recovery(StateLoader):
 
     def close(self, timeout_s: float) -> None:
         """Wait until the peers' downloads have ended or the time is up."""
+        self._idle_connections.close()
         self._server.drain(timeout_s, self._timeouts.heartbeat)
 
     # As a donor ------------------------------------------------------------------------------------
@@ -235,6 +238,8 @@ class Recovery(StateLoader):
                 has_left=self._has_left,
                 waits=waits,
                 allocate_body=allocate_body,
+                idle=self._idle_connections,
+                silent_s=timeouts.connect / 2,
             )
 
         self._cache.clear()

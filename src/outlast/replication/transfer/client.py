@@ -3,6 +3,9 @@
 Each donor sends chunks as fast as it can, and the others take over from one that is dead, slow or corrupt. A donor
 must have the job's key, the tensors must fit in memory, and every chunk is hashed. A download either completes or has
 no effect.
+
+A download may be as slow as its path is. If a donor on another host falls silent, a new connection shows why: a paused
+donor accepts it without answering, and is waited for. Otherwise the path has stalled, and the donor is unreachable.
 """
 
 import http.client
@@ -12,7 +15,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -21,24 +24,27 @@ import xxhash
 from torch import Tensor
 
 from outlast.gradients.numerics.tensor_hash import dtype_named
-from outlast.network.connections import UnreachableError, shut_down
-from outlast.replication.transfer.server import CHUNK, MAX_HOLD_S, SERVICE, WAIT_HEADER
+from outlast.network.connections import STALLED, UnreachableError, shut_down
+from outlast.replication.transfer.donor_connections import DonorConnection, IdleConnections
+from outlast.replication.transfer.server import MAX_HOLD_S, SERVICE, WAIT_HEADER, chunk_of, count_chunks
+from outlast.replication.transport.cross_group import connections_per_peer
 from outlast.replication.transport.rank_network import Peer
 from outlast.state.checkpoint.host_buffer import allocate_buffer
 from outlast.utils.host.memory import physical_memory
+from outlast.utils.host.sockets import is_loopback
 
 _MAX_MANIFEST = 64 << 20
 """Enough to list about 500,000 tensors. Large metadata doesn't count, because it is downloaded in chunks."""
 _PAUSE_S = 0.02
 _DONORS_GONE_WAIT_S = 3.0
 """How long a download waits for data once all donors have left the job. One that is stopping still sends it."""
-_STREAMS = 2
+_MIN_CONNECTIONS = 2
 """Connections per sending peer, so that one chunk arrives while another is hashed."""
+MIN_SILENT_S = 4.0
+"""The shortest silence after which a donor's path is tested. It is well above the time for which a request is held."""
 
 _PACE_S = 0.25
 """The assumed seconds per chunk for a peer that hasn't sent one yet."""
-_DONOR_ERRORS = (OSError, http.client.HTTPException, ValueError, KeyError, TypeError, RecursionError)
-"""What a broken connection or a malformed reply raises."""
 
 
 class TransferError(Exception):
@@ -154,6 +160,8 @@ def fetch(
     has_left: Callable[[str], bool] = lambda _: False,
     waits: bool = True,
     allocate_body: Callable[[int], memoryview] = allocate_buffer,
+    idle: IdleConnections | None = None,
+    silent_s: float = MIN_SILENT_S,
 ) -> FetchedPayload:
     """Download the named training state in parallel from all peers (donors) that have it, and verify it.
 
@@ -161,22 +169,26 @@ def fetch(
         donors: The donors to try.
         name: The payload's name.
         io_s: Time limit for a silent donor, and for one that doesn't have the payload yet.
-        stall_s: Time limit for receiving the next chunk from any donor.
+        stall_s: Time limit for receiving the next bytes of the payload from any donor.
         progress: Called in this thread after each chunk, and ten times per second while none arrives. If it raises
             `TransferError`, the download ends with that error.
         has_left: Returns whether the lighthouse has reported a donor as absent.
         waits: Whether to wait at all for a donor that doesn't have the payload yet.
         allocate_body: Returns the given number of bytes, which the returned tensors then occupy.
+        idle: Has the connections of earlier downloads, and gets those of this one. By default, they are closed.
+        silent_s: The silence after which a donor's path is tested, at least `MIN_SILENT_S`. The test takes as long.
 
     Raises:
         TransferError: No donor delivered the complete payload.
     """
-    download = _Download(name, io_s, io_s if waits else 0.0, stall_s, progress, allocate_body)
-    fetched = download.run(donors, has_left)
-    if download.metadata_name is None:
-        return fetched
-    donors = download.donors_of_metadata(donors)
-    text = _Download(download.metadata_name, io_s, 0.0, stall_s, progress).run(donors, has_left)
+    with nullcontext(idle) if idle else closing(IdleConnections()) as connections:
+        download = _Download(name, io_s, io_s if waits else 0.0, stall_s, progress, connections, allocate_body)
+        fetched = download.run(donors, has_left, silent_s)
+        if download.metadata_name is None:
+            return fetched
+        donors = download.donors_of_metadata(donors)
+        metadata_download = _Download(download.metadata_name, io_s, 0.0, stall_s, progress, connections)
+        text = metadata_download.run(donors, has_left, silent_s)
     bytes_by_donor = Counter(fetched.donors) + Counter(text.donors)
     return FetchedPayload(_parse_metadata(text), fetched.tensors, fetched.num_bytes + text.num_bytes, bytes_by_donor)
 
@@ -193,18 +205,6 @@ def _parse_metadata(text: FetchedPayload) -> dict[str, Any]:
     raise TransferError("the peer sent malformed metadata with its state: expected a JSON object")
 
 
-class DonorConnection(http.client.HTTPConnection):
-    """HTTP on an authenticated connection to a peer's `PayloadServer`."""
-
-    def __init__(self, donor: Peer, timeout_s: float) -> None:
-        super().__init__("donor")
-        self._donor = donor
-        self._timeout_s = timeout_s
-
-    def connect(self) -> None:
-        self.sock = self._donor.connect(SERVICE, self._timeout_s)
-
-
 class _Download:
     """The state of one download. Each thread reads from one connection."""
 
@@ -215,6 +215,7 @@ class _Download:
         missing_s: float,
         stall_s: float,
         progress: Callable[[], None],
+        idle: IdleConnections,
         allocate_body: Callable[[int], memoryview] = allocate_buffer,
     ) -> None:
         self._missing_s = missing_s
@@ -223,6 +224,7 @@ class _Download:
         self._io_s = io_s
         self._stall_s = stall_s
         self._progress = progress
+        self._idle = idle
         self._changed = threading.Condition()
         self._scheduler = ChunkScheduler()
         self._manifests: dict[str, dict[str, Any]] = {}
@@ -233,8 +235,8 @@ class _Download:
         self._errors: dict[str, str] = {}  # donor -> error
         self._unreachable: dict[str, str] = {}
         self._bytes_by_donor: dict[str, int] = {}
-        self._connections: list[http.client.HTTPConnection] = []
-        self._done = False
+        self._connections: list[DonorConnection] = []  # those that a thread is using
+        self._done = threading.Event()
         self._progress_at = time.monotonic()
 
     @property
@@ -249,18 +251,20 @@ class _Download:
             others = {name for name, each in self._manifests.items() if each.get("metadata") != self.metadata_name}
             return [donor for donor in donors if donor.name not in others and donor.name not in self._errors]
 
-    def run(self, donors: Sequence[Peer], has_left: Callable[[str], bool]) -> FetchedPayload:
+    def run(self, donors: Sequence[Peer], has_left: Callable[[str], bool], silent_s: float = 0.0) -> FetchedPayload:
         """Download from the donors, in threads, until all chunks have arrived or every donor has failed."""
-        threads = [
-            threading.Thread(target=self.read, args=(donor,), name=f"fetch from {donor.name}", daemon=True)
-            for donor in donors
-            for _ in range(_STREAMS)
-        ]
-        for thread in threads:
-            thread.start()
+        silent_s = max(silent_s, MIN_SILENT_S)
+        for donor in donors:
+            is_remote = not is_loopback(donor.endpoint.private[0])
+            num_connections = max(_MIN_CONNECTIONS, connections_per_peer(len(donors)) if is_remote else 0)
+            name = f"fetch from {donor.name}"
+            for index in range(num_connections):
+                threading.Thread(target=self.read, args=(donor, index == 0), name=name, daemon=True).start()
+            if is_remote:
+                threading.Thread(target=self._watch_path, args=(donor, silent_s), name=name, daemon=True).start()
         with self._changed:
             try:
-                self._wait(donors, threads, has_left)
+                self._wait(donors, has_left)
             finally:
                 self._shut_down()
             assert self._manifest is not None and self._body is not None
@@ -271,16 +275,14 @@ class _Download:
         num_bytes = sum(t["bytes"] for t in entries)
         return FetchedPayload(self._manifest.get("facts") or {}, tensors, num_bytes, self._bytes_by_donor)
 
-    def _wait(
-        self, donors: Sequence[Peer], threads: Sequence[threading.Thread], has_left: Callable[[str], bool]
-    ) -> None:
+    def _wait(self, donors: Sequence[Peer], has_left: Callable[[str], bool]) -> None:
         """Wait until all chunks have arrived, or raise `TransferError`."""
         while self._manifest is None:
-            if not any(thread.is_alive() for thread in threads):
+            remaining = [donor.name for donor in donors if donor.name not in self._errors]
+            if not remaining:
                 problems = "; ".join(f"{donor}: {problem}" for donor, problem in self._errors.items())
                 raise TransferError(problems or "no peer is available to send the state", self._unreachable)
-            remaining = [donor.name for donor in donors if donor.name not in self._errors]
-            are_gone = remaining and all(map(has_left, remaining))
+            are_gone = all(map(has_left, remaining))
             limit_s = min(self._stall_s, _DONORS_GONE_WAIT_S) if are_gone else self._stall_s
             if time.monotonic() > self._progress_at + limit_s:
                 raise TransferError(f"no data received from any peer for {limit_s:g} s")
@@ -291,48 +293,98 @@ class _Download:
         """End the download if all chunks have arrived, so that a peer that fails or disagrees later has no effect."""
         if self._manifest is None and self._scheduler.is_complete:
             self._manifest = self._manifests[next(iter(self._scheduler.offers))]
-            self._done = True
+            self._done.set()
         self._changed.notify_all()
 
     def _shut_down(self) -> None:
-        """Shut down all connections, and wait until no thread writes to the buffer."""
-        self._done = True
-        while True:
+        """End all requests, and wait until no thread writes to the buffer, and the other connections are idle."""
+        self._done.set()
+        self._changed.notify_all()
+        while self._writing or any(connection.sock for connection in self._connections):
             for connection in self._connections:
-                if sock := connection.sock:
+                if connection.is_waiting and (sock := connection.sock):
                     shut_down(sock)
-            if not self._writing:
-                return
             self._changed.wait(0.05)
 
-    def read(self, donor: Peer) -> None:
+    def _fail(self, donor: Peer, error: Exception) -> None:
+        """Stop using a donor."""
+        with self._changed:
+            if self._done.is_set() or donor.name in self._errors:
+                return
+            problem = str(error) if isinstance(error, TransferError) else f"{type(error).__name__}: {error}"
+            if isinstance(error, UnreachableError):
+                self._unreachable[donor.name] = str(error)
+                problem = f"can't connect to {error}"
+            self._errors[donor.name] = problem
+            self._scheduler.remove_donor(donor.name)
+            self._changed.notify_all()
+
+    def _has_finished_with(self, donor: Peer) -> bool:
+        return self._done.is_set() or donor.name in self._errors
+
+    # Noticing a stalled path -----------------------------------------------------------------------
+
+    def _watch_path(self, donor: Peer, silent_s: float) -> None:
+        """Stop using a donor if the path to it stalls. Runs in a thread."""
+        while not self._done.wait(silent_s / 16) and donor.name not in self._errors:
+            if not self._is_silent(donor, silent_s):
+                continue
+            began_at = time.monotonic()
+            try:
+                donor.connect(SERVICE, silent_s).close()
+            except TimeoutError:  # it is paused
+                continue
+            except UnreachableError as e:
+                if self._is_silent(donor, time.monotonic() - began_at):
+                    self._fail(donor, e)
+                continue
+            # It may have been paused until just now, or its packets may have been lost several times in a row.
+            if not self._done.wait(silent_s) and self._is_silent(donor, 2 * silent_s):
+                donor.use_small_segments()  # those of the handshake have passed
+                self._fail(donor, UnreachableError(donor.endpoint.advertised, STALLED, is_absent=False))
+
+    def _is_silent(self, donor: Peer, silent_s: float) -> bool:
+        """Return whether something is due from a donor, but none of its connections has received anything lately."""
+        with self._changed:
+            connections = [each for each in self._connections if each.donor == donor]
+        since = time.monotonic() - silent_s
+        return any(each.is_waiting for each in connections) and all(each.heard_at < since for each in connections)
+
+    # Reading from one connection -------------------------------------------------------------------
+
+    def read(self, donor: Peer, gets_manifest: bool = True) -> None:
         """Download chunks over one connection until none is left to request from this peer. Runs in a thread."""
+        connection = self._idle.take(donor) or DonorConnection(donor, self._io_s)
+        with self._changed:
+            self._connections.append(connection)
+        is_reusable = False
         try:
-            with closing(DonorConnection(donor, self._io_s)) as connection:
-                with self._changed:
-                    self._connections.append(connection)
-                self._read(connection, donor)
-        except (TransferError, *_DONOR_ERRORS) as e:
-            with self._changed:
-                if not self._done:
-                    problem = str(e) if isinstance(e, TransferError) else f"{type(e).__name__}: {e}"
-                    if isinstance(e, UnreachableError):
-                        self._unreachable[donor.name] = str(e)
-                        problem = f"can't connect to {e}"
-                    self._errors.setdefault(donor.name, problem)
-                    self._scheduler.remove_donor(donor.name)
+            connection.ensure_usable()
+            if gets_manifest:
+                self._register(connection, donor)
+            self._read(connection, donor)
+            is_reusable = donor.name not in self._errors
+        except Exception as e:  # such as from a malformed reply, or a lack of memory
+            self._fail(donor, e)
         finally:
             with self._changed:
+                self._connections.remove(connection)
+                if is_reusable:
+                    self._idle.keep(connection)
+                else:
+                    connection.close()
                 self._changed.notify_all()
 
-    def _read(self, connection: http.client.HTTPConnection, donor: Peer) -> None:
-        hashes = self._register(connection, donor)
+    def _read(self, connection: DonorConnection, donor: Peer) -> None:
         while True:
             with self._changed:
-                while (chunk := None if self._done else self._scheduler.next(donor.name, time.monotonic())) is None:
-                    if self._done or donor.name not in self._scheduler.offers:
-                        return
+                self._changed.wait_for(lambda: donor.name in self._manifests or self._has_finished_with(donor))
+                if self._has_finished_with(donor):
+                    return
+                if (chunk := self._scheduler.next(donor.name, time.monotonic())) is None:
                     self._changed.wait(_PAUSE_S)
+                    continue
+                hashes = self._scheduler.offers[donor.name]
                 buffer = self._chunk_view(chunk)
                 if is_duplicate := chunk in self._writing:
                     buffer = allocate_buffer(len(buffer))
@@ -351,7 +403,6 @@ class _Download:
                         if is_duplicate:
                             self._duplicates[chunk] = buffer
                         self._bytes_by_donor[donor.name] = self._bytes_by_donor.get(donor.name, 0) + len(buffer)
-                        self._progress_at = time.monotonic()
                         self._check_complete()
             finally:
                 with self._changed:
@@ -359,8 +410,8 @@ class _Download:
                         self._writing.discard(chunk)
                     self._changed.notify_all()
 
-    def _register(self, connection: http.client.HTTPConnection, donor: Peer) -> Sequence[str]:
-        """Read and validate a peer's list of tensors and chunk hashes (manifest), and return the hashes."""
+    def _register(self, connection: DonorConnection, donor: Peer) -> None:
+        """Read and validate a peer's list of tensors and chunk hashes (manifest)."""
         manifest = json.loads(self._get_manifest(connection))
         if manifest["name"] != self._name:
             raise TransferError(
@@ -373,7 +424,7 @@ class _Download:
             isinstance(manifest["metadata"], str) if "metadata" in manifest else isinstance(manifest["facts"], dict)
         ):
             raise TransferError("the peer sent a malformed state manifest, which has no metadata")
-        if len(hashes) != -(-size // CHUNK):
+        if len(hashes) != count_chunks(size):
             raise TransferError("the peer sent a malformed state manifest, whose chunk count doesn't match its size")
         with self._changed:
             if self._body is None:
@@ -384,9 +435,8 @@ class _Download:
                 self._manifests[donor.name] = manifest
                 self._scheduler.offers[donor.name] = hashes
                 self._check_complete()
-        return hashes
 
-    def _get_manifest(self, connection: http.client.HTTPConnection) -> bytes:
+    def _get_manifest(self, connection: DonorConnection) -> bytearray:
         """Download a peer's list of tensors and chunk hashes, retrying while the peer prepares it.
 
         The donor learns of this client from the same quorum, so it may not know of the payload yet.
@@ -395,23 +445,23 @@ class _Download:
         while True:
             wait_s = min(self._missing_s / 4, MAX_HOLD_S)
             response = _get(connection, f"/{self._name}/manifest", {WAIT_HEADER: str(round(1000 * wait_s))})
-            body = response.read(_MAX_MANIFEST + 1)
             if response.status == 200:
                 break
-            if self._done or (response.status == 404 and time.monotonic() > until):
+            if self._done.is_set() or (response.status == 404 and time.monotonic() > until):
                 raise TransferError("the peer doesn't have the requested state")
             time.sleep(_PAUSE_S)
-        if len(body) > _MAX_MANIFEST:
+        if response.length is None or response.length > _MAX_MANIFEST:
             raise TransferError(
                 f"the peer's state manifest is too large: the limit is {_MAX_MANIFEST >> 20} MiB, or about 500,000 "
                 "tensors; combine small tensors into fewer large ones"
             )
+        body = bytearray(response.length)
+        connection.read_into(response, memoryview(body), self._record_progress)
         return body
 
-    def _get_into(self, connection: http.client.HTTPConnection, chunk: int, buffer: memoryview) -> None:
+    def _get_into(self, connection: DonorConnection, chunk: int, buffer: memoryview) -> None:
         """Download a chunk directly into `buffer`, retrying while the peer is busy."""
-        while (response := _get(connection, f"/{self._name}/{chunk}")).status == 503 and not self._done:
-            response.close()
+        while (response := _get(connection, f"/{self._name}/{chunk}")).status == 503 and not self._done.is_set():
             time.sleep(_PAUSE_S)
         if response.status != 200:
             raise TransferError("the peer no longer has the requested state")
@@ -419,15 +469,14 @@ class _Download:
             raise TransferError(
                 f"chunk {chunk} of the peer's state has {response.length} bytes: expected {len(buffer)}"
             )
-        offset = 0
-        while offset < len(buffer):
-            if not (count := response.readinto(buffer[offset:])):
-                raise TransferError("the connection broke while the peer was sending its state")
-            offset += count
+        connection.read_into(response, buffer, self._record_progress)
+
+    def _record_progress(self) -> None:
+        self._progress_at = time.monotonic()
 
     def _chunk_view(self, chunk: int) -> memoryview:
         assert self._body is not None
-        return self._body[chunk * CHUNK :][:CHUNK]
+        return chunk_of(self._body, chunk)
 
 
 def _checked_size(tensors: Sequence[Mapping[str, Any]]) -> int:
@@ -450,16 +499,13 @@ def _checked_size(tensors: Sequence[Mapping[str, Any]]) -> int:
     return size
 
 
-def _get(
-    connection: http.client.HTTPConnection, path: str, headers: Mapping[str, str] = {}
-) -> http.client.HTTPResponse:
+def _get(connection: DonorConnection, path: str, headers: Mapping[str, str] = {}) -> http.client.HTTPResponse:
     """Send a GET, and return the response.
 
     Raises:
         TransferError: The request was rejected.
     """
-    connection.request("GET", path, headers=headers)
-    response = connection.getresponse()
+    response = connection.get(path, headers)
     if response.status not in (200, 404, 503):
         raise TransferError(
             f"the peer answered the request for its state with HTTP {response.status} {response.reason}"

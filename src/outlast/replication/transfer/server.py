@@ -3,7 +3,7 @@
 A payload consists of a manifest and numbered chunks. The requests arrive on connections that the rank's listener has
 authenticated. Nothing is unpickled, and the manifest has the hash of every chunk. `client.py` is the other side.
 
-Metadata that is larger than a chunk is served as a payload of its own, whose name is in the manifest.
+Metadata that is larger than the largest chunk is served as a payload of its own, whose name is in the manifest.
 """
 
 import json
@@ -27,6 +27,9 @@ from outlast.state.checkpoint.host_buffer import allocate_buffer, copy_to_host
 
 SERVICE = "payloads"
 CHUNK = 8 << 20
+"""The most bytes in a chunk."""
+_MIN_CHUNK = 1 << 17
+_MIN_CHUNKS = 16
 WAIT_HEADER = "Wait-Ms"
 """In a request, the time for which the server should hold it if the payload isn't available yet."""
 MAX_HOLD_S = 1.0
@@ -34,7 +37,6 @@ _METADATA = "/metadata/"
 """Separates a payload's name from a hash in the name of its large metadata."""
 _MAX_CLIENTS = 32
 _MAX_EVICTED = 1024
-_WRITE = 1 << 20
 _HASH_WAIT_S = 0.25
 """How long a request waits for a payload's hashes before the client is told to ask again."""
 
@@ -108,8 +110,24 @@ def pack(
     return Payload(name, entries, body, metadata)
 
 
+def chunk_bytes(body_bytes: int) -> int:
+    """Return the size of a body's chunks. Even a small body has enough of them to keep all connections busy."""
+    return min(max(-(-body_bytes // _MIN_CHUNKS), _MIN_CHUNK), CHUNK)
+
+
+def chunk_of(body: memoryview, number: int) -> memoryview:
+    """Return a chunk of a body. It is empty if there is no such chunk."""
+    size = chunk_bytes(len(body))
+    return body[number * size :][:size]
+
+
+def count_chunks(body_bytes: int) -> int:
+    """Return the number of a body's chunks."""
+    return -(-body_bytes // chunk_bytes(body_bytes))
+
+
 def _chunk_hashes(body: memoryview) -> list[str]:
-    return [xxhash.xxh3_128_hexdigest(body[i : i + CHUNK]) for i in range(0, len(body), CHUNK)]
+    return [xxhash.xxh3_128_hexdigest(chunk_of(body, number)) for number in range(count_chunks(len(body)))]
 
 
 def layout(tensors: Mapping[str, Tensor]) -> list[dict[str, Any]]:
@@ -220,8 +238,8 @@ class PayloadServer:
                 request.respond(503, "the payload is being hashed")
                 return
             body = payload.manifest
-        elif part.isascii() and part.isdigit() and int(part) * CHUNK < len(payload.body):
-            body = payload.body[int(part) * CHUNK :][:CHUNK]
+        elif part.isascii() and part.isdigit() and int(part) < count_chunks(len(payload.body)):
+            body = chunk_of(payload.body, int(part))
         else:
             request.respond(404, "no such chunk")
             return
@@ -258,5 +276,6 @@ class _Request(BaseHTTPRequestHandler):
         self.send_response_only(status, reason)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
-        for offset in range(0, len(body), _WRITE):  # the timeout applies per write, so slow links survive
-            self.wfile.write(body[offset : offset + _WRITE])
+        unsent = memoryview(body)
+        while unsent:  # the timeout of `sendall` would apply to the whole body, however slow the link
+            unsent = unsent[self.connection.send(unsent) :]
