@@ -56,6 +56,7 @@ from outlast.state.checkpoint.numerics_version import ARITHMETIC
 from outlast.state.checkpoint.resume import ResumeRequest
 from outlast.state.checkpoint.schedule import passes_multiple
 from outlast.state.checkpoint.state_dict import SavedCheckpoint, StoredState
+from outlast.trackers.leadership import leadership
 from outlast.utils.messages.log import logger, split_label
 from outlast.utils.messages.startup_notices import StartupNotice
 from outlast.utils.processes.stop_token import StopToken
@@ -447,6 +448,12 @@ class Engine:
     def is_leader(self) -> bool:
         """Return whether this group writes the run's checkpoints and metrics."""
         return self.coordinator.is_leader
+
+    def step_down(self) -> None:
+        """Stop acting as the leader between two commits, because the other groups train on without this one."""
+        self.checkpoints.set_leader(self.step, is_leader=False)
+        leadership.update(is_leader=False)
+        self._note_leader()
 
     def _note_leader(self) -> None:
         """Tell the launcher whether this host's outputs take precedence over those of other hosts."""

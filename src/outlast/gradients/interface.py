@@ -175,8 +175,13 @@ class Accumulator(ABC):
 
     @property
     def term_bytes(self) -> int:
-        """The size in which a complete term or the mean travels, if there is a `piece_bytes`. A codec reduces it."""
-        raise NotImplementedError
+        """The size in which this rank's part of a complete term or of the mean travels. A codec reduces it."""
+        return self.mean_bytes * 3 // 2  # the average of an integer sum and a float32 mean
+
+    @property
+    def mean_bytes(self) -> int:
+        """The size of the result of `export_mean`."""
+        return sum(local(p).numel() * max(4, p.element_size()) for p in self.params)
 
     def send_pieces_early(self, exchange: Exchange, transfers: Sequence[Transfer]) -> None:
         """Send and receive pieces during this attempt's microbatches, if there is a `piece_bytes`."""

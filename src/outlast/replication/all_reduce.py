@@ -111,10 +111,11 @@ class PeerCollectives:
                 unreachable = e.unreachable
             error = self._ranks.error(error)
         discard_exchange_time()
-        if not error:
-            return None
-        unreachable = dict(ChainMap(*self._ranks.all(dict(unreachable))))
-        return Failed(error, unanswered=len(unreachable), unreachable=unreachable)
+        return self._failure(error, unreachable) if error else None
+
+    def _failure(self, error: str, unreachable: Mapping[str, str]) -> Failed:
+        """Return a failure with the peers that any rank has found unreachable."""
+        return Failed(error, unreachable=dict(ChainMap(*self._ranks.all(dict(unreachable)))))
 
     @timed_as("exchanging")
     def reduce(self, request: effects.AllReduce, plan: Attempt, overlaps: bool) -> Totals | Failed:
@@ -129,7 +130,7 @@ class PeerCollectives:
         engine = self._engine
         timeouts = self._timeouts
         error = ""
-        unanswered = 0
+        unreachable: Mapping[str, str] = {}
         totals = None
         arrival_s = self._arrival_s(plan)
         size = self._size_for_rank(request.active, plan)
@@ -154,7 +155,7 @@ class PeerCollectives:
             except (TransportError, IncompleteStepError, RankZeroFailedError) as e:
                 self.disconnect()  # before the ranks agree, because a peer's rank may be waiting for this one
                 error = self._membership.missing(request.active, timeouts.heartbeat_interval / 5) or str(e)
-                unanswered = len(getattr(e, "unreachable", ()))
+                unreachable = getattr(e, "unreachable", {})
             error = self._ranks.error(error)
         if totals and not error:
             return _in_range(totals)
@@ -162,7 +163,7 @@ class PeerCollectives:
         engine.workload.accumulator.reduction.abort()
         engine.clear_gradients()
         engine.sync.abort_reduce()
-        return Failed(error, unanswered=max(self._ranks.all(unanswered)))
+        return self._failure(error, unreachable)
 
     @timed_as("exchanging")
     def exchange(self, work: Callable[[Exchange], T], microbatches: int) -> T | None:

@@ -261,7 +261,8 @@ class ReplicatedCoordinator(Coordinator):
             return False
         protocol = self.connection.protocol
         is_alone = protocol.plan is not None and len(protocol.plan.active) == 1  # so no peer could verify its update
-        return not protocol.needs_snapshot and (is_alone or not protocol.first_update)
+        is_current = not protocol.needs_snapshot and protocol.links.left_out_at is None
+        return is_current and (is_alone or not protocol.first_update)
 
     def is_serving_state(self) -> bool:
         recovery = self.connection.recovery if self.driver else None

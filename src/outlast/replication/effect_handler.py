@@ -18,6 +18,8 @@ from outlast.gradients.float.pieces import CannotSplitError
 from outlast.gradients.interface import Totals, mean_gradient_hash
 from outlast.replication.connection import Connection
 from outlast.replication.healing.state_loader import has_custom_update
+from outlast.replication.lighthouse.messages import LEFT_OUT
+from outlast.replication.link_monitor import LinkMonitor
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed
 from outlast.replication.state_hasher import StateHasher
@@ -48,8 +50,10 @@ class EffectHandler:
         self.hasher = StateHasher(engine.ranks, engine.replicated_tensors, connection.protocol)
         self.previous_lineage = self.gradient_hash = ""
         self.awaits_verification = False
+        self._links = LinkMonitor(engine, connection)
         self._overlaps = False
         self._away = ExitStack()
+        self._away_reason = ""
         self._seen_unfinished_at = -math.inf
 
     def perform(self, effect: effects.Effect) -> Any:
@@ -94,10 +98,15 @@ class EffectHandler:
     def _coordinate(self, effect: effects.PeerEffect) -> Any:
         connection = self._connection
         match effect:
-            case effects.SetAway(reason):
-                self._away.close()
-                if reason:
-                    self._away.enter_context(connection.heartbeat.away(reason))
+            case effects.SetAway(reason, is_left_out):
+                self._set_away(LEFT_OUT if is_left_out else reason)
+                if is_left_out:
+                    self._engine.step_down()
+            case effects.FindDeparted(members):
+                with self._slow_phase():  # which also tells the watchdog that this group isn't stuck
+                    return tuple(self._engine.ranks.first([*filter(connection.links.membership.has_left, members)]))
+            case effects.ProbePaths():
+                return self._links.probe(effect)
             case effects.RequestQuorum():
                 return connection.quorums.request(effect)
             case effects.Connect():
@@ -107,6 +116,13 @@ class EffectHandler:
             case effects.Disconnect():
                 connection.collectives.disconnect()
         return None
+
+    def _set_away(self, reason: str) -> None:
+        if reason != self._away_reason:  # a heartbeat in between would make the peers wait
+            self._away_reason = reason
+            self._away.close()
+            if reason:
+                self._away.enter_context(self._connection.heartbeat.away(reason))
 
     def _recover(self, effect: effects.RecoveryEffect) -> Any:
         connection = self._connection
@@ -143,7 +159,10 @@ class EffectHandler:
         protocol = self._connection.protocol
         reduction = self._engine.workload.accumulator.reduction
         meter = self._connection.splitting.meter
-        reduction.begin_attempt(AttemptInfo(protocol.expected_seal, len(protocol.rollbacks), protocol.seal, meter))
+        weights = protocol.plan.part_weights if protocol.plan else ()
+        reduction.begin_attempt(
+            AttemptInfo(protocol.expected_seal, len(protocol.rollbacks), protocol.seal, meter, weights)
+        )
         self._overlaps = effect.overlaps and reduction.can_overlap
         return self._overlaps
 
@@ -207,8 +226,9 @@ class EffectHandler:
             protocol.split = connection.splitting.describe()
         if isinstance(totals, Failed):
             return totals
+        wait_us = round(1e6 * seconds_since(began_at))
         # Without this group's time, a restarted peer doesn't warn again.
-        took_us = 0 if connection.warnings.warned_of_exchange else round(1e6 * seconds_since(began_at))
+        took_us = 0 if connection.warnings.warned_of_exchange else wait_us
         self.previous_lineage = protocol.lineage
         self.totals = totals
         self.awaits_verification = connection.replica.needs_verification
@@ -224,7 +244,7 @@ class EffectHandler:
         if not self._engine.sync.is_synchronous:
             reasons = cast("RoundTotals", totals).fragment_mean.verdict.reasons
             outliers = tuple(compress(connection.plan.active, reasons))
-        return effects.AllReduced(seal, step_hash, outliers, took_us)
+        return effects.AllReduced(seal, step_hash, outliers, took_us, self._links.measure_exchange(wait_us))
 
     def _emit(self, kind: str, fields: Mapping[str, Any]) -> None:
         """Write a protocol event to the run's event log, and log a line if it matters to the user."""
@@ -243,8 +263,15 @@ class EffectHandler:
                 engine.events.emit(kind, step=engine.step + 1, seconds=seconds, reason_code=code, **fields)
             case "heal":
                 engine.events.emit(kind, **fields)
-                engine.log(_describe_heal(fields, engine.step))
+                if not fields.get("following"):
+                    engine.log(_describe_heal(fields, engine.step))
                 engine.workload.restart_clock()
+            case "left_out":
+                engine.events.emit(kind, **fields)
+                engine.log(f"warning: {fields['reason']}")
+            case "taken_back":
+                engine.events.emit(kind, step=engine.step + 1, **fields)
+                engine.log(f"{fields['host']} ({fields['member'].partition(':')[0]}) takes part again")
             case _:
                 engine.events.emit(UncheckedKind(kind), **fields)
 
@@ -253,6 +280,7 @@ class EffectHandler:
         engine = self._engine
         connection = self._connection
         plan = self._connection.plan
+        self._links.update_sizes()
         connection.splitting.on_plan(plan)
         connection.warnings.inspect(plan.active, engine.step)
         is_on_gpu = engine.ranks.device.type == "cuda"

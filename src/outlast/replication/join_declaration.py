@@ -1,5 +1,6 @@
 """What a group declares to its peers when it joins: the settings and numerics on which they must agree."""
 
+import socket
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -65,6 +66,9 @@ def make_rules(
         address=address,
         store=ranks.first(store),
         machine=" + ".join(ranks.all(describe_hardware(device, ft.replica_id))[:: local_size or ranks.size]),
+        host=socket.gethostname(),
+        public_host=ft.public_host,
+        uses_nccl=ft.process_group == "nccl",
         max_rollback_s=ft.max_rollback_s,
         checkpoints=config.checkpoint.enable,
         has_log=bool(ft.bucket),

@@ -19,6 +19,7 @@ from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.lighthouse.membership import MembershipWatcher
 from outlast.replication.transfer.server import PayloadServer
 from outlast.replication.transport.cross_group import CrossGroupTransport
+from outlast.replication.transport.path_probe import PathProbe
 from outlast.replication.transport.rank_network import RankNetwork
 from outlast.utils.host.sockets import is_loopback, listen, serve_store
 
@@ -41,6 +42,7 @@ class PeerLinks:
         store: That store, which stops with its last reference.
         network: This rank's listener. None with a bucket.
         transport: The process group between replicas. None with a bucket.
+        probe: Tests the paths to peers. None with a bucket.
     """
 
     membership: MembershipWatcher
@@ -52,10 +54,11 @@ class PeerLinks:
     store: object = None
     network: RankNetwork | None = None
     transport: CrossGroupTransport | None = None
+    probe: PathProbe | None = None
 
     def close(self) -> None:
         """Close the connections to peers, and free this rank's port, which the program's next training may need."""
-        for each in (self.network, self.transport, self.items):
+        for each in (self.network, self.transport, self.probe, self.items):
             if each is not None:
                 each.close()
 
@@ -78,7 +81,8 @@ def direct_links(
     recovery = Recovery(engine, heartbeat, timeouts, PayloadServer(network, timeouts.exchange), membership.has_left)
     member = f"{name}/{ranks.rank}" if ranks.rank else name
     items = ItemSharing(member, timeouts, lambda: engine.step, membership.has_left, network)
-    return PeerLinks(membership, collectives, recovery, items, address, store_address, store, network, transport)
+    probe = PathProbe(network, address, timeouts.connect)
+    return PeerLinks(membership, collectives, recovery, items, address, store_address, store, network, transport, probe)
 
 
 def _open_network(engine: Engine, name: str) -> RankNetwork:

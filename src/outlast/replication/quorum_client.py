@@ -2,7 +2,6 @@
 
 import json
 import math
-import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -28,7 +27,6 @@ from outlast.replication.protocol import effects
 from outlast.replication.protocol.divergence import sharing_state
 from outlast.replication.protocol.effects import Failed, Participant, QuorumResult
 from outlast.replication.protocol.member_info import MemberInfo, parse_member
-from outlast.replication.quorum_warnings import unreachable_warning
 from outlast.utils.host.sockets import wait_for_listener
 from outlast.utils.messages.log import logger
 
@@ -126,7 +124,7 @@ class QuorumClient:
         context: The run.
         name: This incarnation's member name.
         lighthouse: The connection.
-        links: Their membership and transport learn of each quorum.
+        links: Their membership learns of each quorum.
         heartbeat: Its watchdog is told that the group is waiting, not hanging.
         timeouts: The job's timeouts.
     """
@@ -147,9 +145,7 @@ class QuorumClient:
         self._membership = links.membership
         self._heartbeat = heartbeat
         self._timeouts = timeouts
-        self._transport = links.transport
         self._logged_step = -1
-        self._warned_of_address = False
         self._logged_hosts: dict[str, str] = {}
         self.requested_at = time.perf_counter()
 
@@ -164,15 +160,12 @@ class QuorumClient:
         own = effect.request
         workload = self._context.workload
         data = dict(own.data)
-        if self._transport:
-            self._transport.measure_rate()
         if gpu := describe_gpu(self._ranks.device):
             data["gpu"] = gpu
         if (summary := workload.tracked_summary()) is not None:
             data["tracked"] = summary
         if (report := workload.main_values_report()) and (effect.is_detailed or report.get("is_main")):
             data["main_values"] = report
-        data["host"] = socket.gethostname()
         effect = replace(effect, request=replace(own, data=data))
         with self._heartbeat.phase(timeouts.busy_member + timeouts.phase):
             wait_phase = partial(self._heartbeat.phase, timeouts.phase, timeouts.exchange)  # of the other ranks
@@ -184,14 +177,12 @@ class QuorumClient:
         answer = QuorumResult(reply["key"], [Participant(**p) for p in reply["answer"]])
         self._context.reproducibility.compare_gpus("the groups", [p.data.get("gpu") for p in answer.participants])
         peers = [p for p in answer.participants if p.name != self._name]
-        workload.receive_main_values(main_value_reports(own, answer.participants), bool(peers))
+        has_peers = bool(peers) or "waiting" in data  # a group that is left out may follow in the background
+        workload.receive_main_values(main_value_reports(own, answer.participants), has_peers)
         if summary is not None:
             up_to_date = [p.data for p in answer.participants if p.step == own.step]
             workload.compare_tracked([each["tracked"] for each in up_to_date if "tracked" in each])
         self._membership.on_quorum(reply["created_ns"], [p.name for p in peers])
-        if not self._warned_of_address and (warning := unreachable_warning(self._name, peers)):
-            self._warned_of_address = True
-            self._context.log(warning)
         members = {p.name: [p.step, str(p.data.get("held", ""))] for p in answer.participants}
         fields = kinds.Quorum(
             step=self._context.step + 1, key=answer.key, members=members, seconds=seconds_since(self.requested_at)

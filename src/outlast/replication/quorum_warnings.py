@@ -1,4 +1,4 @@
-"""Warnings about what a quorum reveals: a closed port, a duplicate replica id, repeated steps, and slow steps."""
+"""Warnings about what a quorum reveals: a duplicate replica id, repeated steps, and slow steps."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -6,7 +6,6 @@ from statistics import median_low
 
 from outlast.config import FaultToleranceSettings
 from outlast.replication.protocol.decisions import Attempt
-from outlast.replication.protocol.effects import Participant
 from outlast.replication.transport.cross_group import CrossGroupTransport
 from outlast.utils.host.sockets import interfaces, is_global, is_loopback
 
@@ -15,17 +14,6 @@ MIN_SLOW_EXCHANGE_US = 50_000
 """A shorter exchange consists mostly of latency, which no setting removes."""
 MISSING_S = 30.0
 """For how much training time groups must be missing before a notice. A restart takes less."""
-
-
-def unreachable_warning(name: str, peers: Sequence[Participant]) -> str:
-    """Return a warning if a peer reports that it couldn't connect to the member with this name, or else ""."""
-    for peer in peers:
-        if isinstance(unreachable := peer.data.get("unreachable"), dict) and name in unreachable:
-            return (
-                f"warning: {peer.name.partition(':')[0]} can't connect to this group at {unreachable[name]}: open that "
-                "TCP port in the firewall, or map it to this host; see `outlast docs machines`"
-            )
-    return ""
 
 
 def slow_exchange_notice(

@@ -7,7 +7,7 @@ from functools import partial
 from outlast.sim.ending import ending_scenarios, simulate_endings
 from outlast.sim.evaluation import EvaluatingReplica
 from outlast.sim.items import ItemReplica
-from outlast.sim.replica import SimReplica
+from outlast.sim.replica import LinkedReplica, SimReplica
 from outlast.sim.runner import simulate
 from outlast.sim.semisync import BucketReplica, SemiSyncReplica
 
@@ -23,6 +23,9 @@ def main() -> int:
     work = parser.add_mutually_exclusive_group()
     work.add_argument("--items", action="store_true", help="begin each exact or float step with step.map")
     work.add_argument("--evaluation", action="store_true", help="end each exact or float step with an evaluation")
+    work.add_argument(
+        "--links", action="store_true", help="give an exact or float run slow, blocked and changing links"
+    )
     parser.add_argument("--trace", type=int, metavar="SEED", help="replay one seed and print its trace")
     args = parser.parse_args()
     if args.mode == "ending":  # it tries every pair of faults, and so needs no seeds
@@ -30,6 +33,7 @@ def main() -> int:
         print(f"{runs} endings; none violated an invariant")
         return 0
     synchronous = ItemReplica if args.items else EvaluatingReplica if args.evaluation else SimReplica
+    synchronous = LinkedReplica if args.links else synchronous
     replica_type = {"rounds": SemiSyncReplica, "bucket": BucketReplica}.get(args.mode, synchronous)
     run = partial(simulate, exact=args.mode == "exact", replica_type=replica_type)
     if args.uneven and replica_type is synchronous:

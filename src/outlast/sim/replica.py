@@ -20,7 +20,7 @@ from outlast.sim.group import SimGroup
 from outlast.sim.microbatches import MicrobatchRunner
 from outlast.sim.model import FRESH, CachedUpdate, Snapshot, add_partial_sums, mix
 from outlast.sim.process import ProcessExit, SimCoroutine
-from outlast.sim.scenario import TYPICAL_SIZE, draw
+from outlast.sim.scenario import TYPICAL_SIZE, draw, draw_with_links
 
 
 class SimReplica(SimGroup):
@@ -86,6 +86,7 @@ class SimReplica(SimGroup):
             piece_us = round(1e6 * c.piece_s)
             self.protocol.split = SplitInfo(piece_us, c.max_pieces, is_checked=False, overlap_us=max(1, piece_us // 2))
         self.protocol.needs_targets = c.needs_targets
+        self.protocol.links.sizes = c.links.sizes if c.links else None
         self.replica = Replica(self.protocol, w.times.ask)
         self.microbatches = MicrobatchRunner(self)
         self.reducer = SimAllReduce(self)
@@ -141,6 +142,10 @@ class SimReplica(SimGroup):
         match effect:
             case effects.SetAway():
                 self.set_away(effect)
+            case effects.FindDeparted():
+                return self.find_departed(effect)
+            case effects.ProbePaths():
+                return (yield from self.probe(effect))
             case effects.RequestQuorum():
                 return (yield from self.quorum(effect))
             case effects.Connect():
@@ -282,7 +287,7 @@ class SimReplica(SimGroup):
             w.fail("attempts", f"{self.name}: members of different attempts joined one all-reduce")
         self.reduced = CachedUpdate(bits, skipped, FRESH)
         self.total = total
-        return effects.AllReduced(counters.seal, f"{bits:x}")
+        return effects.AllReduced(counters.seal, f"{bits:x}", traffic=(yield from self.send_gradients()))
 
     def update(self, effect: effects.ApplyUpdate) -> SimCoroutine:
         """Apply a step's update to the simulated weights, and have the simulator check it unless it is a replay."""
@@ -304,7 +309,11 @@ class SimReplica(SimGroup):
     def cache_update(self, update: CachedUpdate) -> None:
         """Cache an update for lagging peers, up to the scenario's limit."""
         self.updates.append(update)
-        if self.cached_from is not None and self.step - self.cached_from >= self.world.scenario.keep_updates:
+        if self.cached_from is None:
+            return
+        if links := self.world.scenario.links:
+            self.cached_from = max(self.cached_from, self.step + 1 - links.sizes.num_cached)
+        elif self.step - self.cached_from >= self.world.scenario.keep_updates:
             self.cached_from = self.snapshot = None
 
     def state_hash(self) -> str:
@@ -350,7 +359,7 @@ class SimReplica(SimGroup):
         if effect.behind and (self.snapshot is None or self.key_of(self.snapshot) != self.key_of(self.make_snapshot())):
             self.snapshot = self.make_snapshot()
             self.updates.clear()
-            self.cached_from = self.step + 1 if w.scenario.keep_updates else None
+            self.cached_from = self.step + 1 if w.scenario.keep_updates or w.scenario.links else None
         return self.cached_from
 
     @staticmethod
@@ -386,3 +395,9 @@ class SimReplica(SimGroup):
         self.reduced = result
         self.protocol.load_history(result.after.history)
         return effects.FetchResult(result.after.history.window, f"{result.bits:x}", w.now - began)
+
+
+class LinkedReplica(SimReplica):
+    """A simulated replica group whose host has a link that may be slow or blocked."""
+
+    draw = staticmethod(draw_with_links)

@@ -9,10 +9,13 @@ the number of the wait that its reply belongs to.
 """
 
 import math
+from collections.abc import Mapping
 from typing import Any
 
 from outlast.replication.protocol import effects
+from outlast.replication.protocol.division.piece_ranges import pieces_in_order
 from outlast.replication.protocol.effects import Failed
+from outlast.replication.protocol.links.measurements import ExchangeTraffic, ProbeResult
 from outlast.sim.lighthouse import NumberedQuorum
 from outlast.sim.model import Snapshot
 from outlast.sim.process import SimCoroutine, SimProcess
@@ -23,6 +26,7 @@ MAX_UNASKED_S = 1.0
 """How long after its last request to the lighthouse a group may begin a step, and so keep a joiner waiting."""
 _HEARTBEATS_BEFORE_RETRY = 3
 """How many heartbeats the lighthouse must receive before a failed quorum request is repeated."""
+_MAX_PROBE_S = 2.0
 _TRANSFER_PARTS = 3
 """A state is downloaded in this many parts, between which its donors may fail."""
 
@@ -116,7 +120,7 @@ class ReplicaIO(SimProcess):
         unreachable = {name: "timed out" for name, peer in peers.items() if peer.dead or world.is_cut(self, peer)}
         if unreachable:
             yield world.between(0.0, world.times.connect)
-            return Failed("a peer can't be reached", unanswered=len(unreachable), unreachable=unreachable)
+            return Failed("a peer can't be reached", unreachable=unreachable)
         rendezvous = world.rendezvous_points.setdefault((effect.store, effect.key), Rendezvous(world))
         slot = Slot(self, self.ticket, self.quorum_number)
         rendezvous.arrive(effect.rank, size, slot)
@@ -142,10 +146,67 @@ class ReplicaIO(SimProcess):
             return
         world.last_beat(self, world.now)
         self.beat_from = math.inf
+        if effect.is_left_out and self.name in world.lighthouse.holders:
+            world.lighthouse.holders.remove(self.name)
         # Only outlast's own lighthouse takes a notice of leaving. Any other waits for the heartbeats to expire.
         can_leave = world.lighthouse.is_outlast and world.lighthouse.up and not world.is_cut(self, None)
         if can_leave and not world.unlucky(world.scenario.loss_p):
             world.after(world.delay(), world.lighthouse.leave, self.name, world.now)
+
+    def find_departed(self, effect: effects.FindDeparted) -> tuple[str, ...]:
+        """Return the members whose heartbeats have stopped. Only outlast's lighthouse announces that."""
+        world = self.world
+        if not (world.lighthouse.is_outlast and world.lighthouse.up) or world.is_cut(self, None):
+            return ()
+        alive = {process.name for process in world.alive if world.beats(process)}
+        return tuple(name for name in effect.members if name not in alive)
+
+    def probe(self, effect: effects.ProbePaths) -> SimCoroutine:
+        """Simulate a probe of the paths to some members, and return its result."""
+        world = self.world
+        began = world.now
+        world.event_counts["probe"] += 1
+        peers = [world.by_address(address) for address in effect.members.values()]
+        unreachable = {peer.name: "timed out" for peer in peers if peer.dead or world.is_cut(self, peer)}
+        yield world.times.connect if unreachable else world.delay()
+        reachable = [peer for peer in peers if peer.name not in unreachable and peer.group != self.group]
+        if not (world.scenario.links and effect.num_bytes and reachable):
+            return ProbeResult(unreachable=unreachable, took_s=world.now - began)
+        paths = [path for peer in reachable for path in ((self.group, peer.group), (peer.group, self.group))]
+        ended_s = world.scenario.links.transfer(dict.fromkeys(paths, effect.num_bytes), world.now)
+        yield min(_MAX_PROBE_S, max(ended_s.values()))
+        return ProbeResult(
+            send_rates={peer.name: round(effect.num_bytes / ended_s[self.group, peer.group]) for peer in reachable},
+            receive_rates={peer.name: round(effect.num_bytes / ended_s[peer.group, self.group]) for peer in reachable},
+            unreachable=unreachable,
+            took_s=world.now - began,
+        )
+
+    def send_gradients(self) -> SimCoroutine:
+        """Spend the time that the links need for the current attempt's all-reduce, and return its traffic."""
+        world = self.world
+        plan = self.protocol.plan
+        if not (world.scenario.links and plan and len(plan.active) > 1):
+            return None
+        links = world.scenario.links
+        rules = self.protocol.rules
+        groups = {name: world.by_address(self.protocol.peers[name]).group for name in plan.active}
+        pieces = [pieces_in_order(sorted(plan.assignment[n]), rules.num_microbatches, rules.term_size) for n in groups]
+        terms = [len(own) if rules.has_shares and own and own[0].start else min(1, len(own)) for own in pieces]
+        flows = links.all_reduce_flows(list(groups.values()), terms, plan.part_weights or [1] * len(groups))
+        ended_s = links.transfer(flows, world.now)
+        world.event_counts["unequal parts"] += bool(plan.part_weights)
+        yield (took_s := max(ended_s.values()))
+        remote = {name: (self.group, group) for name, group in groups.items() if group != self.group}
+        sent = {name: (round(flows[path]), ended_s[path]) for name, path in remote.items() if links.has_statistics}
+        return ExchangeTraffic(sent, packed_percent=100, wait_us=round(1e6 * took_s))
+
+    def _download_s(self, num_bytes: int, donors: Mapping[str, str]) -> float:
+        """Return the time that the links need for a payload from some donors."""
+        world = self.world
+        assert world.scenario.links is not None
+        flows = {(world.by_address(address).group, self.group): num_bytes / len(donors) for address in donors.values()}
+        return max(world.scenario.links.transfer(flows, world.now).values())
 
     def fetch(self, effect: effects.FetchState) -> SimCoroutine:
         """Simulate downloading the requested training state from any peer that has it. Return it, or `Failed`."""
@@ -155,6 +216,8 @@ class ReplicaIO(SimProcess):
         until = world.now + world.times.exchange
         while world.now < until and not self.donors(effect):
             yield world.times.beat
+        if links := world.scenario.links:
+            yield self._download_s(links.sizes.state_bytes, effect.donors)
         for _ in range(_TRANSFER_PARTS):
             yield world.scenario.heal_s * world.between(0.1, 0.6)
             donors = self.donors(effect)
@@ -179,6 +242,12 @@ class ReplicaIO(SimProcess):
         world = self.world
         yield world.scenario.heal_s * world.between(0.0, 0.5)
         donors = [world.by_address(address) for address in effect.donors.values()]
+        if links := world.scenario.links:
+            until = world.now + world.times.exchange  # a group that follows asks for an update before it is made
+            while world.now < until and any(donor.step == effect.step and world.beats(donor) for donor in donors):
+                yield world.times.beat
+            yield self._download_s(links.sizes.update_bytes, effect.donors)
+            donors = [donor for donor in donors if donor.step - effect.step <= links.sizes.num_cached]
         reachable = [donor for donor in donors if not donor.dead and not world.silence(self, donor)]
         cached = [update for donor in reachable for update in donor.updates if update.follows(effect)]
         return cached[0] if cached else Failed(f"no donor has cached the update after step {effect.step}")

@@ -7,7 +7,9 @@ from dataclasses import dataclass, field, replace
 
 from outlast.gradients.float.shares import Shares, divide
 from outlast.replication.protocol.leases import LeaseTable
+from outlast.replication.protocol.links.measurements import PayloadSizes
 from outlast.replication.protocol.state_machine import StepStateMachine
+from outlast.sim.links import BlockedPair, LinkChange, SimLinks
 
 FAULTS: Mapping[str, float] = {
     "crash": 4.0,  # a process dies without notice and is restarted later
@@ -104,6 +106,7 @@ class Scenario:
         items: The number of items that precede each step's microbatches, for an `ItemReplica`.
         is_reproducible: Whether an item has the same result each time.
         mixed_hardware: Whether a joiner never replays updates. Only for runs that aren't reproducible.
+        links: The network between the groups of a synchronous run. None if transfers take no measurable time.
         protocol: The state machine class under test.
     """
 
@@ -159,6 +162,7 @@ class Scenario:
     items: int = 0
     is_reproducible: bool = True
     mixed_hardware: bool = False
+    links: SimLinks | None = None
     protocol: type[StepStateMachine] = StepStateMachine
     times: SimTimeouts = SimTimeouts()
 
@@ -198,6 +202,9 @@ class Scenario:
             max_microbatches = self.leases.size
         passes = 1 + (self.overflow_p > 0) + (self.late_change_p > 0)
         step_s = (passes * num_microbatches + 3 * self.items) * microbatch_s + self.heal_s + 2 * self.save_s
+        if self.links:
+            rates = (rate for change in self.links.changes for rate in (change.send_rate, change.receive_rate))
+            step_s += num_microbatches * self.links.sizes.term_bytes / min([self.links.rate, *rates])
         return (
             3 * self.first_s
             + 12 * min(self.times.ask, 125.0)
@@ -236,6 +243,30 @@ def draw(rng: random.Random, exact: bool) -> Scenario:
         piece_s=base.microbatch_s * rng.choice((0.0, 0.01, 0.3)),
         max_pieces=rng.choice((1, 100, 100)),
         adds_twice_p=rng.choice((0.0, 0.0, 0.1)),
+    )
+
+
+def draw_with_links(rng: random.Random, exact: bool) -> Scenario:
+    """Draw random parameters for a longer run on links that change, and of which some are slow or blocked."""
+    base = draw(rng, exact)
+    rate = 1e7
+    term_bytes = round(rate * base.microbatch_s * rng.choice((0.05, 0.3, 1.0)))
+    sizes = PayloadSizes(term_bytes, base.chunks, term_bytes, 3 * term_bytes, num_cached=rng.choice((2, 4)))
+    times_s = sorted(rng.uniform(-30.0, 120.0) for _ in range(rng.randrange(6)))
+    rates = (rate, rate, rate / 3, rate / 30)
+    changes = [LinkChange(at_s, rng.randrange(base.groups), rng.choice(rates), rng.choice(rates)) for at_s in times_s]
+    blocked = [
+        BlockedPair(frozenset(rng.sample(range(base.groups), 2)), from_s, from_s + rng.uniform(1.0, 60.0))
+        for from_s in (rng.uniform(-10.0, 60.0) for _ in range(rng.randrange(3)))
+    ]
+    return replace(
+        base,
+        steps=min(150, round(120 / (base.microbatch_s * base.num_microbatches))),
+        fault_p=base.fault_p / 20,
+        faults_end_s=120.0,
+        outlast_lighthouse=True,
+        times=BUSY,
+        links=SimLinks(sizes, rate, changes, blocked, has_statistics=rng.random() < 0.9),
     )
 
 

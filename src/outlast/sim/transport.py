@@ -133,8 +133,10 @@ class SimProcessGroup:
 
     def _report_unresponsive(self, r: Collective, waiting: list[SimProcess]) -> None:
         for process in waiting:
-            if count := sum(self.world.is_cut(process, other) for other in waiting if other is not process):
-                self.world.send(process, r.waiting[process.uid], Failed("a peer stopped responding", unanswered=count))
+            if silent := {other.name: "no answer" for other in waiting if self.world.is_cut(process, other)}:
+                self.world.send(
+                    process, r.waiting[process.uid], Failed("a peer stopped responding", unreachable=silent)
+                )
 
     def _deliver(self, process: SimProcess, ticket: int, parts: list[Any]) -> None:
         broken = bool(self.left) and self.world.rng.random() < 0.3

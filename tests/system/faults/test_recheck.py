@@ -36,7 +36,7 @@ def test_a_lagging_group_waits_until_all_faulty_groups_have_left() -> None:
     rules = ProtocolRules("c", 4, steps=9, num_groups=3, min_groups=1, reproducible=True, fingerprint={}, recheck=1.0)
 
     def member(name: str, step: int, hashes: dict[int, tuple[int, ...]]) -> MemberInfo:
-        counts = dict.fromkeys(("nonce", "heals", "failures", "exclusions", "floor", "pace", "catch_ups"), 0)
+        counts = dict.fromkeys(("nonce", "heals", "failures", "floor", "pace", "catch_ups"), 0)
         texts, window = dict.fromkeys(("address", "store"), ""), {3: "x", 5: "y"}
         some = {"window": window, "fingerprint": {}, "held": frozenset(), "process_group": None, "cached_from": None}
         fields: dict[str, Any] = {**counts, **texts, **some}

@@ -56,7 +56,9 @@ CONSTANTS = {
     "Files searched for those outputs": "tools/replay/mirror_tree.py:MAX_SEARCHED_FILES",
     "Failed heals": "replication/protocol/planning.py:MAX_HEALS",
     "Consecutive failed attempts at a step": "replication/protocol/state_machine.py:MAX_FAILURES",
-    "Consecutive exclusions by peers": "replication/protocol/state_machine.py:MAX_EXCLUSIONS",
+    "Groups that are chosen by the speed of their links": (
+        "replication/protocol/links/measurements.py:MAX_MEASURED_GROUPS"
+    ),
     "Consecutive failures at the same point": "launch/replicas/restart_policy.py:MAX_FAILURES",
     "Failures of the whole run since its newest checkpoint": "launch/replicas/restart_policy.py:MAX_RESTARTS",
     "Size of an event": "events/__init__.py:MAX_EVENT_BYTES",

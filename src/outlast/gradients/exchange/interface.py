@@ -65,9 +65,11 @@ class AttemptInfo:
         num_rollbacks: The number of rollbacks that this group knows of. It grows when a host is quarantined.
         seal: This group's seal, with which it opens during a backward pass. Such an attempt has no rechecks.
         meter: Receives the duration of the all-reduce of float terms.
+        part_weights: The relative size of the part of those that each group adds. Empty if the parts are equal.
     """
 
     expected_seal: int | None = None
     num_rollbacks: int = 0
     seal: int = 0
     meter: LinkMeter | None = None
+    part_weights: tuple[int, ...] = ()

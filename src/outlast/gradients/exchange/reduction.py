@@ -87,6 +87,11 @@ class Reduction(ABC):
         self.attempt = AttemptInfo()
         self.clear()
 
+    @property
+    def num_chunks(self) -> int:
+        """The number of chunks in which the gradient travels."""
+        return self._chunks.num_chunks
+
     # Attempts --------------------------------------------------------------------------------------
 
     def begin_attempt(self, attempt: AttemptInfo) -> None:

@@ -133,6 +133,10 @@ class ShareAccumulator(Accumulator):
     def term_bytes(self) -> int:
         return self._layout.encoded_bytes
 
+    @property
+    def mean_bytes(self) -> int:
+        return self._layout.num_bytes
+
     def send_pieces_early(self, exchange: Exchange, transfers: Sequence[Transfer]) -> None:
         self.reduction.send_pieces_early(exchange, transfers)
 

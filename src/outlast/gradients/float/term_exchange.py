@@ -96,10 +96,10 @@ class _Section(NamedTuple):
     is_last: bool
 
 
-def _divide_chunk(position: int, chunk: Chunk, num_groups: int, max_terms: int) -> list[_Section]:
+def _divide_chunk(position: int, chunk: Chunk, weights: Sequence[int], max_terms: int) -> list[_Section]:
     """Return the sections of a chunk, each of which has some of every group's part."""
     count = min(chunk.size // chunk.format.block, -(-max_terms * chunk.size // chunk.capacity))
-    by_group = [chunk.divide(part, count) for part in chunk.parts(num_groups)]
+    by_group = [chunk.divide(part, [1] * count) for part in chunk.divide(range(chunk.size), weights)]
     return [_Section(position, chunk, [each[i] for each in by_group], i == count - 1) for i in range(count)]
 
 
@@ -119,6 +119,7 @@ class TermExchange(ChunkPipeline):
         out: Receives the bytes of the means.
         opening: Has the order of the chunks, and the stamp.
         early: The terms and pieces that have travelled already, by their index in `schedule.owners`.
+        part_weights: See `AttemptInfo`. Early pieces have equal parts.
     """
 
     def __init__(
@@ -130,10 +131,13 @@ class TermExchange(ChunkPipeline):
         out: Tensor,
         opening: GatheredCounters,
         early: Mapping[int, ReceivedPiece],
+        part_weights: Sequence[int] = (),
     ) -> None:
+        assert not (early and part_weights)
+        weights = part_weights or [1] * exchange.size
         self._sections = list[_Section]()
         for position in opening.chunk_order:
-            self._sections += _divide_chunk(position, layout.own[position], exchange.size, schedule.max_terms)
+            self._sections += _divide_chunk(position, layout.own[position], weights, schedule.max_terms)
         super().__init__(replace(opening, chunk_order=range(len(self._sections))))
         self._rank = exchange.rank
         self._size = exchange.size

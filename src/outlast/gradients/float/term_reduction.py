@@ -199,7 +199,8 @@ class TermReduction(Reduction):
             for index, entry in enumerate(_entries(gathered) if received else [])
             if entry.slot in received
         }
-        chunks = TermExchange(exchange, self.layout, terms, self.schedule, self.means, gathered, early)
+        weights = self.attempt.part_weights
+        chunks = TermExchange(exchange, self.layout, terms, self.schedule, self.means, gathered, early, weights)
         meter = self.attempt.meter
         with meter.timing(chunks.num_bytes()) if meter and exchange.size > 1 else nullcontext():
             chunks.run()
@@ -212,7 +213,10 @@ class TermReduction(Reduction):
         if opening.rows[:, _MUST_TIME].any():
             return None
         self.schedule = self._schedule(opening, {})
-        chunks = TermExchange(exchange, self.layout, self._opening_terms, self.schedule, self.means, opening, early={})
+        weights = self.attempt.part_weights
+        chunks = TermExchange(
+            exchange, self.layout, self._opening_terms, self.schedule, self.means, opening, {}, weights
+        )
         chunks.start(wait)
 
         def finish() -> None:

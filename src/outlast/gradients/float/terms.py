@@ -7,7 +7,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
-from itertools import pairwise
+from itertools import accumulate, pairwise
 
 import torch
 from torch import Tensor
@@ -57,15 +57,16 @@ class Chunk:
         """Return the format in which a piece or a complete term travels."""
         return NumberFormat(self.dtype) if is_piece else self.format
 
-    def divide(self, elements: range, count: int) -> list[range]:
-        """Divide some of the chunk's blocks into consecutive ranges of nearly equal lengths."""
+    def divide(self, elements: range, weights: Sequence[int]) -> list[range]:
+        """Divide some of the chunk's blocks into consecutive ranges, whose lengths are about as the weights."""
         block = self.format.block
-        bounds = [len(elements) // block * i // count * block for i in range(count + 1)]
+        total = sum(weights)
+        bounds = [len(elements) // block * weight // total * block for weight in accumulate(weights, initial=0)]
         return [elements[start:stop] for start, stop in pairwise(bounds)]
 
     def parts(self, num_groups: int) -> list[range]:
-        """Return the elements that each group adds."""
-        return self.divide(range(self.size), num_groups)
+        """Return the elements that each group adds, if their parts are equal."""
+        return self.divide(range(self.size), [1] * num_groups)
 
     def spans_in(self, elements: range) -> list[tuple[int, int, int]]:
         """Return the `spans` of some of the chunk's elements. An empty range has one empty span."""

@@ -59,14 +59,20 @@ class Recovery(StateLoader):
         # A user program that misses an update would otherwise need a full heal in the middle of its loop body.
         self._keeps_last_update = has_custom_update(engine)
         self._buffer = engine.checkpoints.writer.buffer
+        self.state_bytes = 0
+        """The size of this rank's state in synchronous training."""
         if engine.sync.is_synchronous:  # a round is long enough to hide the page faults of a first copy
-            self._buffer.reserve(shard_bytes(engine.tensors()))
+            self._reserve_buffer()
         last_update = HostBuffer(self._ranks.device) if self._keeps_last_update else None
         self._cache = SnapshotCache(server, self._buffer, timeouts.phase, last_update, not engine.sync.is_synchronous)
         self._has_updated = self._keeps_update = False
         self._serves_unsharded = False
         """Whether the lagging groups have another number of ranks."""
         self._replayed_metadata: Mapping[str, Any] = {}
+
+    def _reserve_buffer(self) -> None:
+        self.state_bytes = shard_bytes(self._engine.tensors())
+        self._buffer.reserve(self.state_bytes)
 
     @property
     def first_kept_step(self) -> int | None:
@@ -128,7 +134,7 @@ class Recovery(StateLoader):
         engine = self._engine
         if not self._has_updated:  # optimizers create their state in the first update
             self._has_updated = True
-            self._buffer.reserve(shard_bytes(engine.tensors()))
+            self._reserve_buffer()
         if not self._keeps_update:
             return
         assert plan.totals is not None
@@ -138,6 +144,7 @@ class Recovery(StateLoader):
             "details": dict(plan.totals.details),
             "made": plan.update_hash,
             "values": plan.describe_update(),
+            "main_values": engine.workload.main_values_report() if self._cache.has_lagging_peers else None,
         }
         metadata = {**engine.metadata(), **engine.state.replay_metadata(), **update}
         self._cache.add_update(engine.step - 1, previous_lineage, metadata)
@@ -196,7 +203,12 @@ class Recovery(StateLoader):
 
     def finish_replay(self) -> None:
         """Load the peer's metadata that accompanied a missed update, after that update was applied here."""
-        self._engine.load_metadata(self._replayed_metadata)
+        engine = self._engine
+        engine.load_metadata(self._replayed_metadata)
+        # A group that is left out is in no quorum of this step, and may have to take over after it.
+        reports = self._ranks.first([self._replayed_metadata["main_values"], engine.workload.main_values_report()])
+        if reports[0] and reports[0].get("is_main"):
+            engine.workload.receive_main_values([each for each in reports if each], has_peers=True)
 
     def replay_round(self, request: effects.ReplayRound) -> effects.FetchResult | Failed:
         began_at = time.perf_counter()

@@ -1,7 +1,7 @@
 """The part of healing that doesn't depend on the transport: loading a fetched state, and replaying a fetched round."""
 
 from abc import ABC, abstractmethod
-from collections import ChainMap, Counter
+from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -127,7 +127,6 @@ class StateLoader(ABC):
         """Run a download on every rank, or if it is unsharded, on rank 0. It fails on all ranks or on none."""
         fetched = None
         error = ""
-        unreachable: Mapping[str, str] = {}
         if unsharded and self._ranks.size > 1:
             return self._fetch_on_rank_zero(download)
         with self._heartbeat.phase(self._timeouts.phase):
@@ -135,11 +134,8 @@ class StateLoader(ABC):
                 fetched = download()
             except self._download_errors as e:
                 error = str(e)
-                unreachable = getattr(e, "unreachable", {})
             error = self._ranks.error(error)
-            if fetched and not error:
-                return fetched
-            return Failed(error, unreachable=dict(ChainMap(*self._ranks.all(dict(unreachable)))))
+            return fetched if fetched and not error else Failed(error)
 
     def _fetch_on_rank_zero(self, download: Callable[[], FetchedPayload]) -> FetchedPayload | Failed:
         """Download a peer's unsharded payload on rank 0. The other ranks get only its metadata."""

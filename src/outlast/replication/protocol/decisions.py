@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from outlast.events.suspect_steps import Suspects, UncheckedWork
 from outlast.replication.protocol.division.pace import SizeModel
 from outlast.replication.protocol.division.splitting import SplitLimit
+from outlast.replication.protocol.links.participation import Absence
 from outlast.replication.protocol.recheck import Recheck
 
 
@@ -26,6 +27,8 @@ class Heal:
         worthwhile_s: If the heal takes longer than this, the peers finish the step sooner without this group.
         unsharded: Whether to transfer full tensors, because the groups have different numbers of ranks.
         active: All groups that have that state.
+        must_probe: Whether this group must first probe its paths to those, which decides whether it takes part.
+        probe_bytes: The bytes that such a probe transfers on each path.
     """
 
     donors: Mapping[str, str]
@@ -37,11 +40,32 @@ class Heal:
     worthwhile_s: float = 0.0
     unsharded: bool = False
     active: tuple[str, ...] = ()
+    must_probe: bool = False
+    probe_bytes: int = 0
 
 
 @dataclass(frozen=True)
 class Replay(Heal):
     """The decision that this group catches up by applying the updates that it missed, which peers have cached."""
+
+
+@dataclass(frozen=True)
+class SitOut:
+    """The decision that the other groups train without this one, because of its links.
+
+    Attributes:
+        absence: The reason.
+        active: The groups that take part -> their addresses.
+        waiting: The other groups that are left out -> their addresses.
+        probe_bytes: The bytes that a probe transfers on each path.
+        catch_up: How this group follows the others in the background. None if it doesn't, or is up to date.
+    """
+
+    absence: Absence
+    active: Mapping[str, str]
+    waiting: Mapping[str, str]
+    probe_bytes: int
+    catch_up: Heal | None
 
 
 @dataclass(frozen=True)
@@ -96,10 +120,9 @@ class Undecidable(Leave):
 
 @dataclass(frozen=True)
 class Wait:
-    """The decision to wait for another quorum. `excluded` is set if the peers continue without this group."""
+    """The decision to wait for another quorum."""
 
     reason: str
-    excluded: bool = False
 
 
 @dataclass(frozen=True)
@@ -154,6 +177,8 @@ class Attempt:
         summarizes: Whether the groups exchange the summaries of their batches before they compute. If the attempt has
             no `exchange`, they leave both to the next one.
         moved: The microbatches that those summaries have moved to another group.
+        left_out: The members that don't take part because of their links.
+        part_weights: The relative size of each active group's part of the all-reduce. Empty if they are equal.
     """
 
     active: tuple[str, ...]
@@ -189,9 +214,11 @@ class Attempt:
     size_model: SizeModel | None = None
     summarizes: bool = False
     moved: frozenset[int] = frozenset()
+    left_out: tuple[Absence, ...] = ()
+    part_weights: tuple[int, ...] = ()
 
 
-Decision = Wait | Verify | Attempt | Heal | RollBack | Finish | Leave
+Decision = Wait | Verify | Attempt | Heal | SitOut | RollBack | Finish | Leave
 
 
 def process_group_id(key: str, active: Sequence[str]) -> str:

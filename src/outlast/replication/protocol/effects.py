@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from outlast.events.suspect_steps import Suspects
 from outlast.gradients.float.shares import Transfer
+from outlast.replication.protocol.links.measurements import ExchangeTraffic
 
 if TYPE_CHECKING:
     from outlast.replication.protocol.leases import LeaseTable
@@ -23,13 +24,11 @@ class Failed:
     Attributes:
         reason: A human-readable description.
         permanent: Whether retrying soon is pointless.
-        unanswered: The number of other groups that stopped responding, or that this one couldn't connect to.
-        unreachable: Each group that this one couldn't connect to -> what has happened at which address.
+        unreachable: Each group to which a connection has failed or stalled -> what has happened at which address.
     """
 
     reason: str
     permanent: bool = False
-    unanswered: int = 0
     unreachable: Mapping[str, str] = field(default_factory=dict)
 
 
@@ -132,9 +131,28 @@ class Sleep:
 
 @dataclass(frozen=True)
 class SetAway:
-    """Ask the lighthouse to form quorums without waiting for this group. An empty `reason` cancels that."""
+    """Ask the lighthouse to form quorums without waiting for this group. An empty `reason` cancels that.
+
+    A group that `is_left_out` also gives up the lead, and no longer counts as one that has the run's state.
+    """
 
     reason: str = ""
+    is_left_out: bool = False
+
+
+@dataclass(frozen=True)
+class FindDeparted:
+    """Find those of `members` that have left since this group's last quorum request. Result: a tuple of them."""
+
+    members: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class ProbePaths:
+    """Transfer about `num_bytes` to and from each of `members`, given by name and address. Result: `ProbeResult`."""
+
+    members: Mapping[str, str]
+    num_bytes: int
 
 
 @dataclass(frozen=True)
@@ -277,12 +295,14 @@ class AllReduced:
         gradient_hash: A hash of the summed gradient, which must be equal on all groups.
         outliers: The members whose updates were excluded from a round's mean.
         took_us: The duration to report in the next quorum, or 0. It is only sent to peers, so ranks may differ in it.
+        traffic: What this rank has sent to other hosts, if the run measures its links. Likewise.
     """
 
     seal: int
     gradient_hash: str
     outliers: tuple[str, ...] = ()
     took_us: int = 0
+    traffic: ExchangeTraffic | None = None
 
 
 @dataclass(frozen=True)
@@ -334,7 +354,7 @@ class ServeState:
     Result: the first step whose update this group has cached, or None.
 
     Attributes:
-        active: The groups at the same step as this one.
+        active: The groups that need nothing, because they are at the same step as this one, or are left out and wait.
         behind: The groups that need a snapshot of the current state.
         unsharded: Whether they need full tensors, because they have a different number of ranks.
         replaying: The groups that need the cached updates instead.
@@ -446,7 +466,7 @@ class LogRollback:
 
 
 LocalEffect = PollStatus | ScanCheckpoints | FindCheckpoints | HashState | SaveCheckpoint | SharesRunDir | Sleep
-PeerEffect = SetAway | RequestQuorum | Connect | Barrier | Disconnect
+PeerEffect = SetAway | FindDeparted | ProbePaths | RequestQuorum | Connect | Barrier | Disconnect
 StepEffect = DropGradients | ExchangeSummaries | Compute | AllReduce | ApplyUpdate
 RecoveryEffect = ServeState | FetchState | FetchUpdate | ReplayRound
 ReportEffect = Emit | ReportWaiting | ReportSuspects | LogRollback

@@ -11,9 +11,11 @@ from outlast.replication.protocol import wire_format as wire
 from outlast.replication.protocol.division.pace import SizeModel
 from outlast.replication.protocol.division.piece_costs import SplitInfo
 from outlast.replication.protocol.effects import Participant
+from outlast.replication.protocol.links.measurements import PayloadSizes
 
-PROTOCOL_VERSION = 18  # raise when old and new code would plan differently; versions then reject each other
+PROTOCOL_VERSION = 19  # raise when old and new code would plan differently; versions then reject each other
 LINEAGE_WINDOW = 8  # number of recent commits whose lineage a member reports
+BUCKET = "bucket"  # the key of `MemberInfo.unreachable` that stands for the bucket through which groups exchange rounds
 
 
 @dataclass(frozen=True)
@@ -36,6 +38,9 @@ class ProtocolRules:
     ranks: int = 1  # number of ranks in this group
     kind: str = ""  # hardware type; groups of one kind are assumed to be equally fast
     machine: str = ""  # identifies the hardware, so that a faulty machine can be quarantined
+    host: str = ""  # the name of rank 0's host, for messages
+    public_host: str = ""  # the address that NAT maps to that host, if any
+    uses_nccl: bool = False  # gradients don't travel on the paths that a probe tests
     recheck: float = 0.0  # fraction of microbatches that a second group recomputes
     max_rollback_s: float = 0.0  # training time that may be repeated to remove a faulty machine's unchecked work
     recheck_after_heal: bool = False  # a custom loop that has loaded its state must reproduce a peer's microbatch
@@ -90,13 +95,12 @@ class MemberInfo:
         num_quorums: The number of quorums that it has received.
         heals: Its failed heals since its last commit.
         failures: Its failed attempts since its last commit.
-        exclusions: How often it was excluded since its last commit.
         ran: Whether it has taken part in an attempt.
         pace: Its microseconds per microbatch, or 0 if unknown.
         cached_from: The first step whose update it has cached, if any.
         catch_ups: Its heals and replays since its last commit.
-        unresponsive: The ID of its last attempt -> the number of members that stopped responding.
-        unreachable: The members that it has just failed to connect to -> what has happened at which address.
+        unreachable: The members to which its connections have just failed -> what has happened at which address.
+        unreachable_from: The same for the members that have failed to connect to it during its probe.
         first_update: Whether its last update was a custom loop's first since a start or a heal.
         values: Values after that loop's last update, such as the learning rate.
         untried: Whether its custom loop has yet to make an update after a start or a heal.
@@ -124,6 +128,17 @@ class MemberInfo:
         read_us: The part of `pace` that it spends waiting for a batch.
         needs_targets: Whether its losses depend on the number of targets in other groups' batches.
         keeps_batches: Whether its microbatches must not move to other groups merely to balance a step.
+        sizes: What it sends. None unless the run chooses its groups by the speed of their links.
+        send_rates: Member on another host -> the bytes per second that it sends there, while it uses all its paths.
+        receive_rates: The same for receiving. Only a probe measures those.
+        wait_us: How long its all-reduces with the current members go on after its last microbatch, or 0 if unknown.
+        packed_percent: What packing leaves of its messages, or 0 if unknown.
+        is_outside: Whether it has probed its paths or been left out since it last took part.
+        probed_rate: The bytes per second of its link that its last probe has shown, or 0 if it has made none.
+        absences: How often it has been left out. Old absences stop counting, except for one.
+        was_slow: Whether it has ever been left out because of the speed of its real exchanges.
+        waiting: The groups that it has recently seen being left out -> their addresses.
+        waiting_rates: Those of them that it has probed while it was left out itself -> the rate of that path.
     """
 
     name: str
@@ -138,14 +153,13 @@ class MemberInfo:
     num_quorums: Annotated[int, wire.INT]
     heals: Annotated[int, wire.INT]
     failures: Annotated[int, wire.INT]
-    exclusions: Annotated[int, wire.INT]
     ran: Annotated[bool, wire.BOOL]
     floor: Annotated[int, wire.INT]
     pace: Annotated[int, wire.PACE]
     cached_from: Annotated[int | None, wire.optional(wire.INT)]
     catch_ups: Annotated[int, wire.INT]
-    unresponsive: Annotated[Mapping[str, int], wire.mapping(str, wire.INT)] = field(default_factory=dict)
     unreachable: Annotated[Mapping[str, str], wire.mapping(str, wire.STR)] = field(default_factory=dict)
+    unreachable_from: Annotated[Mapping[str, str], wire.mapping(str, wire.STR)] = field(default_factory=dict)
     first_update: Annotated[bool, wire.BOOL] = False
     values: Annotated[Mapping[str, str], wire.mapping(str, wire.STR)] = field(default_factory=dict)
     untried: Annotated[bool, wire.BOOL] = False
@@ -179,6 +193,19 @@ class MemberInfo:
     read_us: Annotated[int, wire.MICROSECONDS] = 0
     needs_targets: Annotated[bool, wire.BOOL] = False
     keeps_batches: Annotated[bool, wire.BOOL] = False
+    host: Annotated[str, wire.STR] = ""
+    public_host: Annotated[str, wire.STR] = ""
+    sizes: Annotated[PayloadSizes | None, wire.optional(wire.PAYLOAD_SIZES)] = None
+    send_rates: Annotated[Mapping[str, int], wire.RATES] = field(default_factory=dict)
+    receive_rates: Annotated[Mapping[str, int], wire.RATES] = field(default_factory=dict)
+    wait_us: Annotated[int, wire.MICROSECONDS] = 0
+    packed_percent: Annotated[int, wire.clamped(0, 100)] = 0
+    is_outside: Annotated[bool, wire.BOOL] = False
+    probed_rate: Annotated[int, wire.clamped(0, 1 << 50)] = 0
+    absences: Annotated[int, wire.clamped(0, 1000)] = 0
+    was_slow: Annotated[bool, wire.BOOL] = False
+    waiting: Annotated[Mapping[str, str], wire.mapping(str, wire.STR)] = field(default_factory=dict)
+    waiting_rates: Annotated[Mapping[str, int], wire.RATES] = field(default_factory=dict)
 
     @property
     def lineage(self) -> str:

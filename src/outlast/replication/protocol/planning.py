@@ -9,13 +9,15 @@ from typing import TYPE_CHECKING
 
 from outlast.events.suspect_steps import UncheckedWork, merge
 from outlast.gradients.float.shares import Transfer
-from outlast.replication.protocol.decisions import Attempt, Finish, Heal, Replay, process_group_id
+from outlast.replication.protocol.decisions import Attempt, Finish, Heal, Replay, SitOut, process_group_id
 from outlast.replication.protocol.division.assignment import accept_held
 from outlast.replication.protocol.division.balancing import balance, computing_order, may_balance
 from outlast.replication.protocol.division.pace import SizeModel, common_model
 from outlast.replication.protocol.division.piece_costs import max_early_pieces
 from outlast.replication.protocol.division.piece_ranges import early_pieces, pieces_in_order
 from outlast.replication.protocol.division.splitting import Division, divide_step
+from outlast.replication.protocol.links.participation import Absence, can_catch_up, find_absences
+from outlast.replication.protocol.links.step_time import StepModel
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
 from outlast.replication.protocol.quarantine import new_unchecked_work, typical_step_us
 from outlast.replication.protocol.recheck import GroupLoad, Recheck, heal_checks, plan_rechecks
@@ -38,6 +40,8 @@ class RemainingGroups:
         disputed: See `Attempt`.
         faulty: See `Attempt`.
         unchecked: The unchecked work that the groups have reported, including those that were just excluded.
+        left_out: The groups that are neither active nor behind because of their links, each with the reason.
+        model: Estimates step times, if links have been measured.
     """
 
     active: Sequence[MemberInfo]
@@ -45,6 +49,8 @@ class RemainingGroups:
     disputed: frozenset[int]
     faulty: Mapping[str, str]
     unchecked: Sequence[UncheckedWork]
+    left_out: Sequence[tuple[MemberInfo, Absence]] = ()
+    model: StepModel | None = None
 
     @property
     def step(self) -> int:
@@ -62,6 +68,17 @@ class RemainingGroups:
         return [m for m in self.behind if m.heals < MAX_HEALS]
 
     @property
+    def followers(self) -> list[MemberInfo]:
+        """The groups that are left out, and have updates to fetch in the background."""
+        state = self.step, self.active[0].lineage
+        return [m for m, absence in self.left_out if absence.follows and (m.step, m.lineage) != state]
+
+    @property
+    def leader(self) -> str:
+        """The group that logs and writes checkpoints in the next attempt."""
+        return next((m.name for m in self.active if not m.untried), self.active[0].name)
+
+    @property
     def differ_in_size(self) -> bool:
         """Whether the groups have different numbers of ranks, so that a heal must transfer full tensors."""
         return len({m.ranks for m in (*self.active, *self.behind)}) > 1
@@ -73,14 +90,67 @@ class RemainingGroups:
 
 def plan_next_step(
     me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules, work: "LeaseTable | None"
-) -> Attempt | Heal | Finish:
-    """Return whether `me` catches up, finishes the run, or computes its part of the next step."""
+) -> Attempt | Heal | SitOut | Finish:
+    """Return whether `me` is left out, catches up, finishes the run, or computes its part of the next step."""
+    if absence := next((absence for m, absence in groups.left_out if m is me), None):
+        return _plan_absence(me, absence, groups, rules, work)
     if me not in groups.active:
         return _plan_catch_up(me, groups, rules, work)
     if groups.are_done(rules, work) and not groups.joiners:
         reason = f"all {len(groups.active)} live groups are at the last step"
-        return Finish(is_leader=groups.active[0] is me, reason=reason, active=groups.active_names)
+        names = tuple(m.name for m in sorted(groups.active, key=lambda m: m.is_outside))  # those have led no step
+        return Finish(is_leader=names[0] == me.name, reason=reason, active=names)
     return _plan_attempt(me, groups, rules, work)
+
+
+# --- Groups that are left out ----------------------------------------------------------------------
+
+
+def leave_out(groups: RemainingGroups, rules: ProtocolRules, work: "LeaseTable | None") -> RemainingGroups:
+    """Return the groups once those with bad links are left out; see `links/participation.py`."""
+    model = StepModel.from_reports(groups.active, groups.behind, rules)
+    absences = {absence.name: absence for absence in find_absences(groups.active, groups.behind, model, rules)}
+    if groups.are_done(rules, work):  # so no exchange is left that the active groups could delay
+        absences = {m.name: absences[m.name] for m in groups.behind if m.name in absences}
+    members = [m for m in (*groups.active, *groups.behind) if m.name in absences]
+    groups = replace(
+        groups,
+        active=[m for m in groups.active if m.name not in absences],
+        behind=[m for m in groups.behind if m.name not in absences],
+        model=model,
+    )
+    left_out = [
+        (m, replace(absences[m.name], follows=_can_follow(m, absences[m.name], groups, rules))) for m in members
+    ]
+    return replace(groups, left_out=left_out)
+
+
+def _can_follow(member: MemberInfo, absence: Absence, groups: RemainingGroups, rules: ProtocolRules) -> bool:
+    """Return whether a group that is left out can keep up by replaying the updates, and still has a reason to."""
+    if absence.broken_paths or not groups.model or rules.mixed_hardware or member.catch_ups >= MAX_CATCH_UPS:
+        return False
+    copies_state = not _replay_donors(member, groups.active, rules)
+    return groups.step < rules.steps - 1 and can_catch_up(member, groups.active, groups.model, copies_state)
+
+
+def _plan_absence(
+    me: MemberInfo, absence: Absence, groups: RemainingGroups, rules: ProtocolRules, work: "LeaseTable | None"
+) -> SitOut:
+    """Return what a group does until its next quorum, if it is left out."""
+    active = {m.name: m.address for m in groups.active}
+    waiting = {name: address for name, address in groups.active[0].waiting.items() if name not in (me.name, *active)}
+    catch_up = None
+    if me in groups.followers:
+        catch_up = _plan_catch_up(me, groups, rules, work)
+        if isinstance(catch_up, Replay) and groups.leader in catch_up.donors:  # it has the main process's values
+            catch_up = replace(catch_up, donors={groups.leader: active[groups.leader]})
+    return SitOut(absence, active, waiting, _probe_bytes(groups.active), catch_up)
+
+
+def _probe_bytes(active: Sequence[MemberInfo]) -> int:
+    """Return about what an all-reduce would send on each path if one more group took part."""
+    sizes = active[0].sizes
+    return sizes.term_bytes // (len(active) + 1) if sizes else 0
 
 
 # --- Groups that are behind ------------------------------------------------------------------------
@@ -92,19 +162,24 @@ def _plan_catch_up(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules
     assignment = _divide(groups, rules, work).assignment
     replay_donors = _replay_donors(me, active, rules)
     max_catch_ups = 1 if work else MAX_CATCH_UPS  # one semi-synchronous pass follows the peers to the newest round
-    can_catch_up = me.catch_ups < max_catch_ups and not rules.mixed_hardware
+    converges = me.catch_ups < max_catch_ups and not rules.mixed_hardware
+    if converges and groups.model and me.is_outside:  # if not, the peers wait at once instead of after futile passes
+        converges = can_catch_up(me, active, groups.model, copies_state=not replay_donors)
+    has_only_missed_updates = me.ran and replay_donors
     own_microbatches = assignment.get(me.name, frozenset())
     decision_type = Replay if replay_donors else Heal
     return decision_type(
         donors={m.name: m.address for m in replay_donors or active[:MAX_DONORS]},
         step=groups.step,
         lineage=active[0].lineage,
-        away=can_catch_up and len(active) >= rules.min_groups and not groups.are_done(rules, work),
+        away=converges and len(active) >= rules.min_groups and not groups.are_done(rules, work),
         reason=f"{active[0].name} is at step {groups.step}, this group at {me.step}",
         microbatches=own_microbatches,
         worthwhile_s=_worthwhile_heal_s(len(own_microbatches), active, assignment),
         unsharded=groups.differ_in_size,
         active=groups.active_names,
+        must_probe=bool(me.heals) or not (me.is_outside or has_only_missed_updates),
+        probe_bytes=_probe_bytes(active),
     )
 
 
@@ -154,8 +229,9 @@ def _plan_attempt(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules,
     if exchanges and not work:
         unchecked.append(new_unchecked_work(active, division.assignment, checks, rules.num_microbatches))
 
-    replaying = tuple(m.name for m in joiners if _replay_donors(m, active, rules))
-    fetching = tuple(m.name for m in joiners if m.name not in replaying)
+    lagging = [*joiners, *groups.followers]
+    replaying = tuple(m.name for m in lagging if _replay_donors(m, active, rules))
+    fetching = tuple(m.name for m in lagging if m.name not in replaying)
     size_model = common_model(m.size_model for m in active)
     is_complete_step = not (only_checks or groups.are_done(rules, work))
     return Attempt(
@@ -166,7 +242,7 @@ def _plan_attempt(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules,
         exchange=exchanges,
         joiners=fetching if me in active[:MAX_DONORS] else (),
         store=active[0].store,
-        leader=next((m.name for m in active if not m.untried), active[0].name),
+        leader=groups.leader,
         reason=_describe_attempt(groups, division),
         lanes=me.ranks if len({m.ranks for m in active}) == 1 else 1,
         unsharded=groups.differ_in_size,
@@ -191,7 +267,17 @@ def _plan_attempt(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules,
         split_limit=division.split_limit,
         size_model=size_model,
         summarizes=is_complete_step and _summarizes(groups, division, size_model, rules),
+        left_out=tuple(absence for _, absence in groups.left_out),
+        part_weights=_part_weights(groups, division) if exchanges else (),
     )
+
+
+def _part_weights(groups: RemainingGroups, division: Division) -> tuple[int, ...]:
+    """Return the relative parts of the all-reduce. Pieces need equal ones, which bound their memory."""
+    if groups.model is None or division.is_split:
+        return ()
+    weights = groups.model.choose_weights(division.assignment)
+    return tuple(weights[name] for name in groups.active_names) if len(set(weights.values())) > 1 else ()
 
 
 def _summarizes(groups: RemainingGroups, division: Division, model: SizeModel | None, rules: ProtocolRules) -> bool:
@@ -222,6 +308,7 @@ def balance_attempt(plan: Attempt, active: Sequence[MemberInfo], sizes: Sequence
         is_split=division.is_split,
         checks_order=division.checks_order,
         moved=frozenset(microbatch for name, own in assignment.items() for microbatch in own - plan.assignment[name]),
+        part_weights=() if division.is_split else plan.part_weights,
     )
 
 

@@ -27,11 +27,10 @@ from outlast.replication.protocol.decisions import (
     Undecidable,
     Verify,
     Wait,
-    process_group_id,
 )
 from outlast.replication.protocol.divergence import agreeing_members, find_divergence, name_diverged_tensor
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
-from outlast.replication.protocol.planning import RemainingGroups, plan_next_step
+from outlast.replication.protocol.planning import RemainingGroups, leave_out, plan_next_step
 from outlast.replication.protocol.quarantine import plan_quarantine
 from outlast.replication.protocol.recheck import RecheckVerdict, compare_hashes, compare_summaries, failed_heal_checks
 from outlast.run_dir.run_identity import (
@@ -47,7 +46,6 @@ from outlast.run_dir.run_identity import (
 if TYPE_CHECKING:
     from outlast.replication.protocol.leases import LeaseTable
 
-FAILURES_BEFORE_EXCLUSION = 3  # consecutive failed attempts before a member is excluded; one if any was before
 START_WAIT_QUORUMS = 50  # quorums for which fresh groups wait for the remaining expected groups
 LOST_STATE_WAIT_QUORUMS = 90  # quorums for which fresh groups wait for a peer that holds the committed steps
 # The fingerprint keys that may differ with mixed hardware.
@@ -102,10 +100,13 @@ def decide(
     # Choose the history that the run continues.
     up_to_date, behind = _choose_history([m for m in credible if not m.stopping])
 
-    # Exclude the groups that compute other results than their peers, or can't reach them.
+    # Exclude the groups that compute other results than their peers.
     groups = _exclude(me, up_to_date, behind, rules)
     if not isinstance(groups, RemainingGroups):
         return groups
+
+    # Leave out the groups that can't reach the others, or whose links would make the step longer.
+    groups = leave_out(groups, rules, work)
 
     # Plan the next step, unless the run must wait for more groups.
     if decision := _check_lost_state(groups, admitted, work) or _check_attendance(groups, admitted, rules, work):
@@ -280,11 +281,6 @@ def _exclude(
         machines = " and ".join(sorted(faulty.values()))
         return Wait(f"silent data corruption on {machines}, and no other group is at step {step}")
 
-    unreachable = _member_to_exclude(active, rules.min_groups)
-    if me is unreachable:
-        return Wait("the all-reduce keeps failing; the other groups retry without this group", excluded=True)
-    active = [m for m in active if m is not unreachable]
-
     return RemainingGroups(active, behind, verdict.disputed, faulty, unchecked)
 
 
@@ -337,28 +333,6 @@ def _check_corruption(
     if quarantine.step < step or is_unrecorded:
         return RollBack(quarantine.step, faulty, quarantine.detail, quarantine.suspects)
     return None
-
-
-def _member_to_exclude(active: Sequence[MemberInfo], min_groups: int) -> MemberInfo | None:
-    """Return the group to leave out of the next attempt when all-reduces keep failing, or None.
-
-    This handles groups that reach the lighthouse but not each other.
-
-    If the same members have just failed with unresponsive connections, the member that has most of them is excluded. A
-    connection that couldn't be opened counts for both ends, and a tie goes against the member that was called.
-    Otherwise, after several joint failures, each member is excluded in turn, starting with the least successful.
-    """
-    if len(active) <= max(1, min_groups):
-        return None
-    attempt_id = process_group_id("", [m.name for m in active])
-    missed_calls = Counter(name for m in active if attempt_id in m.unresponsive for name in m.unreachable)
-    broken = {m.name: m.unresponsive.get(attempt_id, 0) + missed_calls[m.name] for m in active}
-    order = sorted(active, key=lambda m: (-broken[m.name], -missed_calls[m.name], -m.exclusions, -m.failures, m.name))
-    if broken[order[0].name]:
-        return order[0]
-    allowed_failures = 1 if any(m.exclusions for m in active) else FAILURES_BEFORE_EXCLUSION
-    excess_failures = min(m.failures for m in active) - allowed_failures
-    return order[excess_failures % len(active)] if excess_failures >= 0 else None
 
 
 # --- Wait for more groups --------------------------------------------------------------------------

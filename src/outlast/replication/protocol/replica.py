@@ -30,12 +30,15 @@ from outlast.replication.protocol.decisions import (
     Leave,
     Replay,
     RollBack,
+    SitOut,
     Undecidable,
     Verify,
 )
 from outlast.replication.protocol.division.assignment import pace_after_idle_round, pace_after_idle_step
 from outlast.replication.protocol.division.pace import PaceMeter
 from outlast.replication.protocol.effects import Failed
+from outlast.replication.protocol.links.absence import MAX_PAUSE_S, AbsenceReporter, probe, wait_and_probe
+from outlast.replication.protocol.links.measurements import ExchangeTraffic
 from outlast.replication.protocol.quorum import next_lineage
 from outlast.replication.protocol.state_machine import (
     LONG_PAUSE_S,
@@ -81,6 +84,9 @@ class Replica:
         self._patience_s = patience_s
         self._lingers_since: float | None = None
         self._meter = PaceMeter()
+        self._absences = AbsenceReporter()
+        self._traffic: ExchangeTraffic | None = None
+        """What the last all-reduce has sent, until its step is committed."""
         self._recent_step_s = deque[float](maxlen=20)
         self._has_committed = self._has_finished = self._quorum_failed = False
         self._status: effects.Status | None = None
@@ -129,7 +135,9 @@ class Replica:
             case effects.ApplyUpdate():
                 return (yield from self._commit(action))
             case Heal():
-                return (yield from self.heal(action))
+                return (yield from self._probe_before_heal(action) if action.must_probe else self.heal(action))
+            case SitOut():
+                return (yield from self._sit_out(action))
             case Verify(hashes):
                 if hashes:
                     self.protocol.state_hash = yield effects.HashState(always=True)
@@ -284,9 +292,7 @@ class Replica:
             yield effects.ReportWaiting(action.reason)
             if leave := (yield from self._check_newer_checkpoint(action.reason)):
                 return leave
-        if action.away:
-            yield from self._stay_away(action)
-        elif action.pause_s:
+        if action.pause_s:
             yield effects.Sleep(action.pause_s)
         return None
 
@@ -311,6 +317,8 @@ class Replica:
         if p.checkpoint > known:
             yield effects.Emit("checkpoint", kinds.Checkpoint(action="peer", step=p.checkpoint))
         if p.plan:
+            left_out = {absence.name: p.members[absence.name].address for absence in p.plan.left_out}
+            p.links.on_attempt(p.plan.active, left_out, self._status_before_quorum.now)
             yield from self._emit_plan(p.plan)
             if p.plan.checkpoint:
                 yield effects.SaveCheckpoint()
@@ -323,16 +331,6 @@ class Replica:
             return request
         p.restorable = yield effects.FindCheckpoints(tuple(targets))
         return p.request()
-
-    def _stay_away(self, action: AwaitQuorum) -> EffectGenerator:
-        """Sleep for the action's pause, after asking the lighthouse to form quorums without this group meanwhile."""
-        yield effects.SetAway(action.reason)
-        for _ in range(int(action.pause_s / POLL_INTERVAL_S)):
-            status = yield effects.PollStatus()
-            if status.stopping:
-                yield from self._leave()
-            yield effects.Sleep(POLL_INTERVAL_S)
-        yield effects.SetAway()
 
     def _compute(self, action: effects.Compute) -> EffectGenerator:
         """Offer the state to lagging peers, compute this group's microbatches, and return the next action."""
@@ -347,7 +345,8 @@ class Replica:
             ):
                 return leave
         if plan:  # without a plan, this group has just healed and computes its share of the peers' step
-            p.cached_from = yield effects.ServeState(plan.active, plan.joiners, plan.unsharded, plan.replaying)
+            served = (*plan.active, *(absence.name for absence in plan.left_out if not absence.follows))
+            p.cached_from = yield effects.ServeState(served, plan.joiners, plan.unsharded, plan.replaying)
             if plan.drop:
                 yield effects.DropGradients()
         if plan and plan.summarizes and plan.exchange:
@@ -390,6 +389,7 @@ class Replica:
             yield from self._drop()
             return self.protocol.on_cannot_split()
         self.protocol.exchange_us = result.took_us
+        self._traffic = result.traffic
         next_action = self.protocol.on_all_reduced(result.seal, result.gradient_hash)
         if not isinstance(next_action, effects.ApplyUpdate):
             yield effects.Disconnect()
@@ -422,6 +422,8 @@ class Replica:
         status = yield ROUTINE_POLL
         p.checkpoint = max(p.checkpoint, status.checkpoint)
         p.digest = status.digest
+        if self._traffic:
+            p.links.on_exchange(self._traffic, status.now)
         self._had_peers = self.needs_verification
         if not self.at_end and not self._should_continue(status):
             if p.work and p.work.stopping:  # a group that sees a peer leave would repeat the last sync without it
@@ -484,7 +486,7 @@ class Replica:
             status = yield effects.PollStatus()
             if status.stopping:
                 yield from self._drop()
-        return self.protocol.on_failure(failed.reason, failed.unanswered, failed.unreachable)
+        return self.protocol.on_failure(failed.reason, failed.unreachable)
 
     def _roll_back(self, action: RollBack) -> EffectGenerator:
         """Exit together with all other groups, to resume from a verified checkpoint."""
@@ -515,54 +517,124 @@ class Replica:
                 yield effects.LogRollback(doubt_key(machine, action.step), action.step)
             yield effects.ReportSuspects(action.suspects)
 
+    # Being left out --------------------------------------------------------------------------------
+
+    def _sit_out(self, action: SitOut) -> EffectGenerator:
+        """Stay away for a while, following the peers or just waiting. Then probe, and return a quorum request."""
+        p = self.protocol
+        self.is_leader = self._had_peers = False
+        yield effects.Disconnect()
+        yield effects.SetAway("left out", is_left_out=True)
+        status: effects.Status = yield effects.PollStatus()
+        p.links.on_left_out(bool(action.absence.step_s), status.now)
+        yield from self._absences.on_left_out(action.absence, p.members)
+        if action.catch_up:
+            probes = yield from self._follow(action, action.catch_up, until=status.now + MAX_PAUSE_S)
+        else:
+            probes = yield from wait_and_probe(action, p.links.left_out_at or status.now, p.links.absences)
+        status = yield effects.PollStatus()
+        yield from self._leave_if_run_is_done(status)
+        if status.stopping and not self.at_end:
+            yield from self._leave()
+        if probes:
+            p.on_probed(*probes)
+        yield effects.SetAway()
+        return p.begin()
+
+    def _follow(self, action: SitOut, catch_up: Heal, until: float) -> EffectGenerator:
+        """Copy the peers' state, or replay their updates as they are made until the given time. Return any probes."""
+        p = self.protocol
+        progress, error = yield from self._catch_up(catch_up, until if isinstance(catch_up, Replay) else -math.inf)
+        if progress.has_copied or progress.replayed:
+            yield from self._adopt(progress, following=True)
+        else:
+            p.catch_ups += 1
+        if progress.has_copied:  # the donors keep their copy until this group's next quorum
+            return None
+        if not error:
+            p.catch_ups = 0
+        if progress.step >= p.rules.steps - 1:  # the end of the run is left to the groups that have led it
+            return (yield from wait_and_probe(action, p.links.left_out_at or 0.0, p.links.absences))
+        has_lost_donor = yield effects.FindDeparted(tuple(catch_up.donors))
+        return None if has_lost_donor else (yield from probe(action))
+
     # Recovery --------------------------------------------------------------------------------------
 
-    def heal(self, action: Heal) -> EffectGenerator:
-        """Catch up with the peers by fetching their state, replaying the updates that this group missed, or both."""
+    def _probe_before_heal(self, action: Heal) -> EffectGenerator:
+        """Probe the paths to the peers, and return the heal or another quorum request."""
         p = self.protocol
-        from_step = self.protocol.step
+        self.is_leader = False
+        if action.away:
+            yield effects.SetAway("healing")
+        next_action = p.on_probed_before_heal((yield effects.ProbePaths(p.peers, action.probe_bytes)))
+        if action.away and not isinstance(next_action, Heal):
+            yield effects.SetAway()
+        return next_action
+
+    def heal(self, action: Heal) -> EffectGenerator:
+        """Catch up with the peers, and return the next action."""
         self.is_leader = False  # a custom loop reads this in every step, and the peers led these steps
         yield effects.Disconnect()
         if action.away:
             yield effects.SetAway("healing")
-        progress = CatchUp(from_step, dict(p.window), p.work)
-        error = ""
-        if not isinstance(action, Replay):
-            result = yield effects.FetchState(action.donors, action.step, action.lineage, action.unsharded)
-            if isinstance(result, Failed):
-                error = result.reason
-                p.unreachable = dict(result.unreachable)
-            else:
-                progress.add_state(action.step, result)
-        if not error:
-            error = yield from (self._replay_rounds if p.work else self._replay_steps)(action, progress)
+        progress, error = yield from self._catch_up(action)
         if error:
             yield effects.Emit("heal_failed", kinds.HealFailed(donors=list(action.donors), cause=error))
         if action.away:
             yield effects.SetAway()
         if not progress.has_copied and not progress.replayed:
-            return (yield from self._check_newer_checkpoint(error)) or p.on_heal_failure(error)
+            return (yield from self._check_newer_checkpoint(error)) or self.protocol.on_heal_failure(error)
+        return (yield from self._adopt(progress))
+
+    def _catch_up(self, action: Heal, follows_until: float = -math.inf) -> EffectGenerator:
+        """Fetch the peers' state, replay the updates that this group missed, or both.
+
+        Return the progress, and an error message or "". Until `follows_until`, later updates are replayed too.
+        """
+        p = self.protocol
+        progress = CatchUp(p.step, dict(p.window), p.work)
+        if not isinstance(action, Replay):
+            result = yield effects.FetchState(action.donors, action.step, action.lineage, action.unsharded)
+            if isinstance(result, Failed):
+                return progress, result.reason
+            progress.add_state(action.step, result)
+        if p.work:
+            return progress, (yield from self._replay_rounds(action, progress))
+        return progress, (yield from self._replay_steps(action, progress, follows_until))
+
+    def _adopt(self, progress: CatchUp, following: bool = False) -> EffectGenerator:
+        """Continue from the step that this group has caught up to, and return the next action."""
+        p = self.protocol
         fields: kinds.Heal = {
             "step": progress.step,
-            "from_step": from_step,
+            "from_step": p.step,
             "copied": progress.has_copied,
             "replayed": progress.replayed,
             "bytes": progress.bytes_by_donor.total(),
             "donors": dict(progress.bytes_by_donor),
             "seconds": progress.took_s,
         }
+        if following:
+            fields["following"] = True
         yield effects.Emit("heal", fields)
         next_action = p.on_healed(progress.step, progress.window, progress.took_s, progress.work, progress.has_copied)
         if p.rules.verifies:
             p.state_hash = yield effects.HashState(always=self.at_end)
         return replace(next_action, request=p.request()) if isinstance(next_action, AwaitQuorum) else next_action
 
-    def _replay_steps(self, action: Heal, progress: CatchUp) -> EffectGenerator:
+    def _keeps_following(self, step: int, until: float) -> EffectGenerator:
+        """Return whether a group that is left out waits for the update after `step`. It never replays the last one."""
+        if until == -math.inf or step >= self.protocol.rules.steps - 1:
+            return False
+        status: effects.Status = yield ROUTINE_POLL
+        return status.now < until and not (status.stopping or status.done)
+
+    def _replay_steps(self, action: Heal, progress: CatchUp, follows_until: float) -> EffectGenerator:
         """Fetch and apply the synchronous updates that this group missed. Return an error message, or ""."""
-        while (step := progress.step) < action.step:
+        while (step := progress.step) < action.step or (yield from self._keeps_following(step, follows_until)):
             result = yield effects.FetchUpdate(action.donors, step, progress.lineage)
             if isinstance(result, Failed):
-                return result.reason
+                return result.reason if step < action.step else ""
             before_update = next_lineage(progress.lineage, result.gradient_hash)
             if _with_outcome(before_update, result.update_hash) != result.window[step + 1]:
                 return "the update fetched from a peer doesn't continue this group's history of committed steps"
@@ -618,6 +690,7 @@ class Replica:
             "reason": plan.reason,
         }
         yield effects.Emit("plan", fields)
+        yield from self._absences.on_attempt(plan, self.name, self.protocol.members)
         yield from self._log_rollbacks(self.protocol.step, plan.faulty)
         if suspects := find_suspects(self.protocol.unchecked, self.protocol.rollbacks):
             yield effects.ReportSuspects(suspects)

@@ -19,6 +19,7 @@ from outlast.replication.protocol.decisions import (
     Leave,
     Replay,
     RollBack,
+    SitOut,
     Verify,
     Wait,
     process_group_id,
@@ -28,6 +29,7 @@ from outlast.replication.protocol.division.balancing import computing_order
 from outlast.replication.protocol.division.pace import SizeModel
 from outlast.replication.protocol.division.piece_costs import SplitInfo
 from outlast.replication.protocol.history import ROOT_LINEAGE, History
+from outlast.replication.protocol.links.measurements import LinkMeasurements, ProbeResult
 from outlast.replication.protocol.member_info import (
     LINEAGE_WINDOW,
     PROTOCOL_VERSION,
@@ -44,27 +46,24 @@ from outlast.replication.protocol.quorum import START_WAIT_QUORUMS, decide, next
 if TYPE_CHECKING:
     from outlast.replication.protocol.leases import LeaseTable
 
-EXCLUSION_S = 2.0  # duration of a group's first exclusion; each further one lasts four times as long
-MAX_EXCLUSIONS = 3  # consecutive exclusions after which a group gives up
 MAX_FAILURES = 30  # consecutive failed attempts after which a group gives up
 MAX_DETAILED = 8  # groups that send what all have in common, so that a quorum doesn't repeat it for each member
 LONG_PAUSE_S = 0.5  # seconds between quorum requests while a group waits for peers
 SEAL_MISMATCH = "the all-reduce mixed two attempts, or two groups have different results for a microbatch or an item"
+_PROBED_FIELDS = ("is_outside", "send_rates", "receive_rates", "unreachable", "unreachable_from")
 
 
 @dataclass(frozen=True)
 class AwaitQuorum:
     """The action of requesting a quorum from the lighthouse, after a pause of `pause_s`.
 
-    If `cancel` is set, the group leaves its process group first. If `away` is set, the lighthouse doesn't wait for the
-    group during the pause.
+    If `cancel` is set, the group leaves its process group first.
     """
 
     request: effects.Participant
     cancel: bool
     pause_s: float
     reason: str
-    away: bool = False
 
 
 Action = (
@@ -74,6 +73,7 @@ Action = (
     | effects.AllReduce
     | effects.ApplyUpdate
     | Heal
+    | SitOut
     | Verify
     | RollBack
     | Finish
@@ -103,13 +103,14 @@ class StepStateMachine:
     heals: int = 0
     failures: int = 0
     catch_ups: int = 0
-    exclusions: int = 0
     ran: bool = False
     work: "LeaseTable | None" = None  # the work of the next step, if it varies by step
     pace: int = 0
     cached_from: int | None = None
-    unresponsive: dict[str, int] = field(default_factory=dict)
     unreachable: dict[str, str] = field(default_factory=dict)
+    unreachable_from: dict[str, str] = field(default_factory=dict)
+    links: LinkMeasurements = field(default_factory=LinkMeasurements)
+    members: Mapping[str, MemberInfo] = field(default_factory=dict)  # what the last quorum's members have reported
     first_update: bool = False
     values: Mapping[str, str] = field(default_factory=dict)
     tensor_hashes: Mapping[str, str] = field(default_factory=dict)  # name -> short hash; only the hashes are sent
@@ -182,12 +183,12 @@ class StepStateMachine:
         self.stopping = True
         return self._await_quorum("stopping", cancel=False)
 
-    def _await_quorum(self, reason: str, cancel: bool, pause_s: float = 0.0, away: bool = False) -> AwaitQuorum:
+    def _await_quorum(self, reason: str, cancel: bool, pause_s: float = 0.0) -> AwaitQuorum:
         self.nonce += 1
         self.plan = None
         if cancel:
             self.process_group = None
-        return AwaitQuorum(self.request(), cancel, pause_s, reason, away)
+        return AwaitQuorum(self.request(), cancel, pause_s, reason)
 
     def request(self) -> effects.Participant:
         """Return this group's description of itself for a quorum request.
@@ -204,7 +205,7 @@ class StepStateMachine:
         }
         if not self.may_find_fault:
             computed |= {"unchecked": {}, "restorable": (), "changed_at": 0}
-        return encode_member(vars(self.rules) | vars(self) | computed, self.rules.run_id)
+        return encode_member(vars(self.rules) | vars(self.links) | vars(self) | computed, self.rules.run_id)
 
     @property
     def may_find_fault(self) -> bool:
@@ -226,13 +227,12 @@ class StepStateMachine:
             return []
         return retained_ranges(self.rollback_targets, self.step, self.step_us, self.rules.max_rollback_s)
 
-    def on_failure(self, reason: str, unanswered: int = 0, unreachable: Mapping[str, str] = {}) -> Action:
+    def on_failure(self, reason: str, unreachable: Mapping[str, str] = {}) -> Action:
         """Return the action after a failed attempt at a step: retry with the gradients so far, or eventually exit.
 
         The arguments are the fields of `effects.Failed`.
         """
         self.failures += 1
-        self.unresponsive = {process_group_id("", self.plan.active): unanswered} if self.plan and unanswered else {}
         self.unreachable = dict(sorted(unreachable.items())[:MAX_DETAILED])
         if self.failures > MAX_FAILURES:
             return Leave(
@@ -253,7 +253,8 @@ class StepStateMachine:
             return Leave(f"rejected by the run: {problem}", retryable=False)
 
         self.num_quorums += 1
-        self.unresponsive, self.unreachable = {}, {}  # reported only once, because the next attempt may succeed
+        self.members = {m.name: m for m in members}
+        self.unreachable, self.unreachable_from = {}, {}  # reported only once, because the next attempt may succeed
         self.exchange_us = 0
         self.key = quorum.key
         self.is_retry = any(m.failures for m in members)
@@ -275,9 +276,13 @@ class StepStateMachine:
                 self.process_group = None
                 self.heal = decision
                 return decision
+            case SitOut():
+                self.process_group = None
+                self.heal = None
+                self.failures = self.heals = 0
+                return decision
             case Attempt():
-                by_name = {m.name: m for m in members}
-                self._active = [by_name[name] for name in decision.active]
+                self._active = [self.members[name] for name in decision.active]
                 return self._begin_attempt(decision)
             case _:
                 return decision
@@ -294,24 +299,37 @@ class StepStateMachine:
                 continue  # not an outlast group; the lighthouse admits any client
         return members
 
-    def _wait(self, decision: Wait) -> AwaitQuorum | Leave:
-        """Return the next quorum request after a suitable pause, or give up if this group keeps being excluded."""
+    def _wait(self, decision: Wait) -> AwaitQuorum:
+        """Return the next quorum request, after a suitable pause."""
         if decision.reason == OTHER_ROUNDING:
             self.rules = self.rules.with_nondeterminism(decision.reason)
             self.has_found_rounding = True
             return self._await_quorum(decision.reason, cancel=True)
-        if not decision.excluded:
-            pause_s = 0.1 if self.num_quorums <= START_WAIT_QUORUMS else LONG_PAUSE_S
-            return self._await_quorum(decision.reason, cancel=True, pause_s=pause_s)
-        self.exclusions += 1
-        if self.exclusions > MAX_EXCLUSIONS:
-            return Leave(
-                f"the other groups excluded this group {MAX_EXCLUSIONS} times in a row after failed all-reduces; "
-                "check its network connection to them",
-                retryable=True,
-            )
-        pause_s = EXCLUSION_S * 4 ** (self.exclusions - 1)
-        return self._await_quorum(decision.reason, cancel=True, pause_s=pause_s, away=True)
+        pause_s = 0.1 if self.num_quorums <= START_WAIT_QUORUMS else LONG_PAUSE_S
+        return self._await_quorum(decision.reason, cancel=True, pause_s=pause_s)
+
+    def on_probed(self, to_active: ProbeResult, to_waiting: ProbeResult) -> None:
+        """Record probes of the paths to the groups that take part, and to those that are left out."""
+        self.links.on_probe(to_active, to_waiting)
+        self.unreachable = dict(to_active.unreachable)
+        self.unreachable_from = dict(to_active.unreachable_from)
+
+    def on_probed_before_heal(self, result: ProbeResult) -> Heal | AwaitQuorum:
+        """Return the heal if it may go ahead after this probe, or else a quorum request that tells the peers of it.
+
+        The group finds out by deciding again from its last quorum, which saves the wait for another.
+        """
+        assert self.heal is not None
+        self.on_probed(result, ProbeResult())
+        probed = parse_member(self.request())
+        me = replace(self.members[probed.name], **{name: getattr(probed, name) for name in _PROBED_FIELDS})
+        members = list({**self.members, me.name: me}.values())
+        decision = decide(me, members, self.rules, self.work, self.tensor_hashes)
+        # The donors have offered the state of that quorum, which is useless once they have forgotten its next update.
+        has_missed_steps = self.heal.away and result.took_s > max(LONG_PAUSE_S, max(m.step_us for m in members) / 1e6)
+        if isinstance(decision, Heal) and decision.away == self.heal.away and not has_missed_steps:
+            return replace(self.heal, must_probe=False)
+        return self._await_quorum("probed", cancel=True)
 
     def _begin_attempt(self, plan: Attempt) -> effects.Connect | effects.Compute:
         """Adopt what the groups of an attempt have agreed on, and return its first action."""
@@ -493,7 +511,7 @@ class StepStateMachine:
         self.held.clear()
         self.gradient_hashes = {}
         self.summaries = {}
-        self.failures = self.heals = self.catch_ups = self.exclusions = 0
+        self.failures = self.heals = self.catch_ups = 0
 
     def on_healed(
         self,

@@ -13,6 +13,7 @@ from outlast.events.suspect_steps import parse_unchecked
 from outlast.gradients.numerics.rounding import Summary
 from outlast.replication.protocol.division.pace import SizeModel
 from outlast.replication.protocol.division.piece_costs import SplitInfo
+from outlast.replication.protocol.links.measurements import PayloadSizes
 
 
 @dataclass(frozen=True)
@@ -86,4 +87,6 @@ HASHES = mapping(int, tuple_of(INT))
 SUMMARIES = mapping(int, tuple_of(Codec(str, Summary.decode)))  # a group keeps its own summaries as text
 UNCHECKED_WORK = Codec(mapping(str, tuple_of(INT)).encode, parse_unchecked)
 SPLIT_INFO = Codec(lambda split: list(astuple(split)), _decode_split)
+PAYLOAD_SIZES = Codec(lambda sizes: list(astuple(sizes)), lambda values: PayloadSizes(*map(SIZE.decode, values)))
+RATES = mapping(str, SIZE)
 SIZE_MODEL = Codec(lambda model: list(astuple(model)), _decode_size_model)

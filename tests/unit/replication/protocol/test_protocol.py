@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from outlast.events import to_ranges
 from outlast.replication.protocol import quorum, state_machine
-from outlast.replication.protocol.decisions import Attempt, Decision, Finish, Heal, Leave, Wait, process_group_id
+from outlast.replication.protocol.decisions import Attempt, Decision, Finish, Heal, Leave, Wait
 from outlast.replication.protocol.division.assignment import assign_microbatches, pace_after_idle_step, smoothed_pace
 from outlast.replication.protocol.effects import AllReduce, ApplyUpdate, Compute, Connect, Participant, QuorumResult
 from outlast.replication.protocol.leases import LeaseTable
@@ -76,7 +76,6 @@ def make_member(name: str, step: int = 0, branch: int = 0, **fields: Any) -> Mem
         num_quorums=1,
         heals=0,
         failures=0,
-        exclusions=0,
         ran=True,
         floor=0,
         pace=0,
@@ -425,9 +424,8 @@ def test_a_step_needs_the_minimum_number_of_groups(num_present: int, decision_ty
     ],
 )
 def test_the_group_with_the_broken_connections_is_left_out(failed_calls: dict[str, str], expected: str) -> None:
-    attempt = process_group_id("", list(failed_calls))
     members = [
-        make_member(name, 1, failures=1, unresponsive={attempt: len(called)}, unreachable=dict.fromkeys(called, "x"))
+        make_member(name, 1, failures=1, unreachable=dict.fromkeys(called, "x"))
         for name, called in failed_calls.items()
     ]
     assert [name for name, decision in decide_all(members).items() if not isinstance(decision, Attempt)] == [expected]
