@@ -4,6 +4,7 @@ Three groups and a lighthouse run in separate network namespaces, which a router
 """
 
 import os
+import re
 import subprocess
 import time
 from collections.abc import Iterator
@@ -104,7 +105,7 @@ def test_a_group_behind_a_closed_port_says_so_while_the_others_train(star: Star,
     settings = {"fault_tolerance__port_range": "30000-30099", "fault_tolerance__min_replica_size": 2}
     closed, *others = start_groups(star, tmp_path, training__steps=12, training__min_unit_ms=200, **settings)
     assert [g.end() for g in others] == [0, 0], "".join(g.output() for g in others)
-    assert closed.output().count("can't connect to this group at 10.0.0.2:300") == 1
-    assert not any("this group at" in g.output() for g in others)
+    assert len(re.findall(r"\(g0\) is left out: .* can't connect to .* at 10.0.0.2:300", closed.output())) == 1
+    assert not any(re.search(r"\(g[12]\) is left out", g.output()) for g in others)
     closed.end()
     same_bits(tmp_path / "run", reference(training__steps=12))

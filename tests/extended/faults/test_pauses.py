@@ -78,7 +78,6 @@ class CutInTwo(World):
 def test_one_of_two_mutually_unreachable_groups_continues(
     replica_type: type[SimReplica], groups: int, pause_s: float
 ) -> None:
-    """With three groups, the excluded one retries periodically, and each retry forces a new rendezvous."""
     options = {
         **CALM,
         "groups": groups,

@@ -120,7 +120,7 @@ class PathProbe:
 
     def _upload(self, name: str, address: str, num_bytes: int, num_connections: int) -> _Outcome:
         """Have a member download zeros from this rank. If that member can't be asked, its own download says why."""
-        request = {"name": self._network.name, "address": self._address, "bytes": num_bytes, "count": num_connections}
+        request = {"caller": self._network.name, "address": self._address, "bytes": num_bytes, "count": num_connections}
         with suppress(OSError, ValueError):
             peer = self._network.find_peer(name, address, rank=0)
             with peer.connect(CALL_BACK, self._timeout_s, **request) as sock:
@@ -142,6 +142,6 @@ class PathProbe:
     def _call_back(self, sock: socket.socket, arguments: Mapping[str, Any]) -> None:
         with sock:
             match arguments:
-                case {"name": str(name), "address": str(address), "bytes": int(num_bytes), "count": int(count)}:
+                case {"caller": str(name), "address": str(address), "bytes": int(num_bytes), "count": int(count)}:
                     outcome = self._download(name, address, num_bytes, min(max(count, 1), connections_per_peer(1)))
                     sock.sendall(json.dumps(outcome).encode() + b"\n")

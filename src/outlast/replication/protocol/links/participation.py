@@ -169,7 +169,8 @@ def _order_of_leaving(members: Sequence[MemberInfo], model: StepModel) -> list[s
         rate = model.network.rate(m.name)
         return rate, m.probed_rate > 2 * rate, not m.probed_rate
 
-    return [m.name for m in sorted(members[::-1], key=priority)]
+    leader_last = sorted(members, key=lambda m: m.name, reverse=True)
+    return [m.name for m in sorted(leader_last, key=priority)]
 
 
 def _ever_smaller_subsets(
@@ -201,7 +202,7 @@ def _ever_smaller_subsets(
 def _pays(member: MemberInfo, chosen: Sequence[str], model: StepModel, is_calibrated: bool) -> bool:
     """Return whether a group that is outside should join the chosen ones."""
     if not (is_calibrated or member.was_slow):  # what is unknown counts in a new group's favor
-        model = replace(model, overlap_s=model.backward_s)
+        model = replace(model, overlap_s=model.backward_s * (1 - 1 / model.sizes.num_chunks))
     slowdown = MAX_SLOWDOWN * RETURN_FACTOR**member.absences
     without = model.estimate(chosen)
     joined = model.estimate([*chosen, member.name])
