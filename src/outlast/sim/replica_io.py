@@ -168,7 +168,8 @@ class ReplicaIO(SimProcess):
         world.event_counts["probe"] += 1
         peers = [world.by_address(address) for address in effect.members.values()]
         unreachable = {peer.name: "timed out" for peer in peers if peer.dead or world.is_cut(self, peer)}
-        yield world.times.connect if unreachable else world.delay()
+        if unreachable:
+            yield world.times.connect
         reachable = [peer for peer in peers if peer.name not in unreachable and peer.group != self.group]
         if not (world.scenario.links and effect.num_bytes and reachable):
             return ProbeResult(unreachable=unreachable, took_s=world.now - began)

@@ -16,7 +16,12 @@ from outlast.replication.protocol.division.pace import SizeModel, common_model
 from outlast.replication.protocol.division.piece_costs import max_early_pieces
 from outlast.replication.protocol.division.piece_ranges import early_pieces, pieces_in_order
 from outlast.replication.protocol.division.splitting import Division, divide_step
-from outlast.replication.protocol.links.participation import Absence, can_catch_up, find_absences
+from outlast.replication.protocol.links.participation import (
+    Absence,
+    can_catch_up,
+    can_replay_within_step,
+    find_absences,
+)
 from outlast.replication.protocol.links.step_time import StepModel
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
 from outlast.replication.protocol.quarantine import new_unchecked_work, typical_step_us
@@ -161,10 +166,7 @@ def _plan_catch_up(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules
     active = groups.active
     assignment = _divide(groups, rules, work).assignment
     replay_donors = _replay_donors(me, active, rules)
-    max_catch_ups = 1 if work else MAX_CATCH_UPS  # one semi-synchronous pass follows the peers to the newest round
-    converges = me.catch_ups < max_catch_ups and not rules.mixed_hardware
-    if converges and groups.model and me.is_outside:  # if not, the peers wait at once instead of after futile passes
-        converges = can_catch_up(me, active, groups.model, copies_state=not replay_donors)
+    peers_wait = _must_peers_wait(me, groups, rules, work, copies_state=not replay_donors)
     has_only_missed_updates = me.ran and replay_donors
     own_microbatches = assignment.get(me.name, frozenset())
     decision_type = Replay if replay_donors else Heal
@@ -172,7 +174,7 @@ def _plan_catch_up(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules
         donors={m.name: m.address for m in replay_donors or active[:MAX_DONORS]},
         step=groups.step,
         lineage=active[0].lineage,
-        away=converges and len(active) >= rules.min_groups and not groups.are_done(rules, work),
+        away=not peers_wait,
         reason=f"{active[0].name} is at step {groups.step}, this group at {me.step}",
         microbatches=own_microbatches,
         worthwhile_s=_worthwhile_heal_s(len(own_microbatches), active, assignment),
@@ -181,6 +183,22 @@ def _plan_catch_up(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules
         must_probe=bool(me.heals) or not (me.is_outside or has_only_missed_updates),
         probe_bytes=_probe_bytes(active),
     )
+
+
+def _must_peers_wait(
+    me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules, work: "LeaseTable | None", copies_state: bool
+) -> bool:
+    """Return whether the active groups wait for a lagging group's next pass, instead of training on meanwhile."""
+    max_catch_ups = 1 if work else MAX_CATCH_UPS  # one semi-synchronous pass follows the peers to the newest round
+    if me.catch_ups >= max_catch_ups or rules.mixed_hardware:
+        return True
+    if len(groups.active) < rules.min_groups or groups.are_done(rules, work):
+        return True
+    if groups.model is None or me.name not in groups.model.network.receive_rates or not me.is_outside:
+        return False
+    # If the peers go on, the group is a step behind again after even the shortest pass.
+    is_last_pass = not copies_state and can_replay_within_step(me, groups.active, groups.model)
+    return is_last_pass or not can_catch_up(me, groups.active, groups.model, copies_state)
 
 
 def _worthwhile_heal_s(

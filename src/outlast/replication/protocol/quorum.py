@@ -367,7 +367,7 @@ def _check_attendance(
         return None
     if not is_done and num_present < rules.min_groups:
         return Wait(f"{num_present} of at least {rules.min_groups} groups are present")
-    is_starting = not any(m.ran or m.num_quorums > START_WAIT_QUORUMS for m in admitted)
+    is_starting = not any(m.ran or m.absences or m.num_quorums > START_WAIT_QUORUMS for m in admitted)
     if is_starting and num_present < rules.num_groups:
         return Wait(f"{num_present} of {rules.num_groups} groups have started; waiting briefly for the rest")
     return None

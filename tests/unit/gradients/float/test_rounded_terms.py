@@ -9,6 +9,7 @@ from cases import by_check
 from fake_network import FakeNetwork
 from torch import nn
 
+from outlast.gradients.exchange.interface import AttemptInfo
 from outlast.gradients.float.share_accumulator import ShareAccumulator
 from outlast.gradients.float.shares import divide
 from tests.unit.gradients.float import test_pieces, test_shares
@@ -17,7 +18,7 @@ from tests.unit.gradients.float.test_shares import small_chunks  # noqa: F401
 BOTH = pytest.mark.parametrize("codec", ["bf16", "int8"])
 
 
-def all_reduce(terms, codec):
+def all_reduce(terms, codec, part_weights=()):
     """Give each group one list of gradients. Return the means, and the messages other than the step counters."""
     network = FakeNetwork(len(terms))
 
@@ -25,6 +26,7 @@ def all_reduce(terms, codec):
         params = [nn.Parameter(torch.zeros_like(grad)) for grad in terms[rank]]
         sums = ShareAccumulator(params, len(terms), 1, codec=codec)
         sums.shares = divide(len(terms), len(terms), 1)
+        sums.reduction.begin_attempt(AttemptInfo(part_weights=part_weights))
         for p, grad in zip(params, terms[rank], strict=True):
             p.grad = grad.clone()
         sums.add(rank, torch.zeros(()), 1)
@@ -69,6 +71,16 @@ def test_terms_and_means_travel_in_the_codecs_format(codec, bytes_per_element):
     _, messages = all_reduce([[torch.randn(256)] for _ in range(2)], codec)
     stamps = 2 * 8
     assert sum(message.nbytes for message in messages) - stamps == 2 * 256 * bytes_per_element
+
+
+@pytest.mark.parametrize("codec", ["", "bf16", "int8"])
+@pytest.mark.parametrize("weights", [(16, 5, 1), (0, 1, 1), (1, 0, 1), (1, 0, 0), (0, 0, 1)])
+def test_unequal_parts_change_the_messages_but_no_bit(codec, weights):
+    terms = [[torch.randn(3) * 1e4, torch.randn(1500) * 1e-4, torch.randn(65)] for _ in range(3)]
+    expected, equal_messages = all_reduce(terms, codec)
+    means, messages = all_reduce(terms, codec, weights)
+    assert all(map(torch.equal, means, expected))
+    assert max(message.nbytes for message in messages) > max(message.nbytes for message in equal_messages)
 
 
 @BOTH

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from outlast.events import to_ranges
 from outlast.replication.protocol import quorum, state_machine
-from outlast.replication.protocol.decisions import Attempt, Decision, Finish, Heal, Leave, Wait
+from outlast.replication.protocol.decisions import Attempt, Decision, Finish, Heal, Leave, Wait, process_group_id
 from outlast.replication.protocol.division.assignment import assign_microbatches, pace_after_idle_step, smoothed_pace
 from outlast.replication.protocol.effects import AllReduce, ApplyUpdate, Compute, Connect, Participant, QuorumResult
 from outlast.replication.protocol.leases import LeaseTable
@@ -271,7 +271,7 @@ def test_a_thousand_groups_with_ten_thousand_units_stay_below_four_mebibytes() -
             rules, 1_000_000, {1_000_000 - i: next_lineage("a", str(i)) for i in range(LINEAGE_WINDOW)}
         )
         p.held, p.pace, p.cached_from = set(held.get(name, ())), paces[name], 1_000_000
-        p.process_group = quorum.process_group_id("1000000.1790000000.999999999", names)
+        p.process_group = process_group_id("1000000.1790000000.999999999", names)
         r = replace(p.request(), address="192.168.100.100:65535", store="192.168.100.100:65535")
         total += len(json.dumps(dict(r.data))) + len(r.name) + len(r.address) + len(r.store) + 32
     assert total < 4 << 20, f"{total / 2**20:.2f} MiB"

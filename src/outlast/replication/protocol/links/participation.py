@@ -246,12 +246,23 @@ def can_catch_up(member: MemberInfo, active: Sequence[MemberInfo], model: StepMo
     that it misses meanwhile.
     """
     sizes = model.sizes
+    step_bytes = _bytes_per_step(member, active, model)
+    if sizes.update_bytes > MAX_REPLAY_LOAD * step_bytes:
+        return False
+    return not copies_state or sizes.state_bytes < sizes.num_cached * step_bytes
+
+
+def can_replay_within_step(member: MemberInfo, active: Sequence[MemberInfo], model: StepModel) -> bool:
+    """Return whether a lagging group fetches all the updates that it has missed in less time than a step takes."""
+    num_missed = active[0].step - member.step
+    return num_missed * model.sizes.update_bytes < _bytes_per_step(member, active, model)
+
+
+def _bytes_per_step(member: MemberInfo, active: Sequence[MemberInfo], model: StepModel) -> float:
+    """Return what a lagging group can download while the active groups make one step."""
     names = [m.name for m in active]
     step_s = max(model.estimate(names).total_s, min(m.step_us for m in active) / 1e6)
-    rate = min(model.network.receive_rate(member.name), sum(map(model.network.send_rate, names)))
-    if sizes.update_bytes / rate > MAX_REPLAY_LOAD * step_s:
-        return False
-    return not copies_state or sizes.state_bytes / rate < sizes.num_cached * step_s
+    return step_s * min(model.network.receive_rate(member.name), sum(map(model.network.send_rate, names)))
 
 
 def _describe(

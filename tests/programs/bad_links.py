@@ -1,0 +1,33 @@
+"""A loop whose gradient takes a noticeable time on a slow link, and whose main process alone keeps a history.
+
+It sleeps in each microbatch while the file `PACE_FILE` exists, and finally saves the weights and that history.
+"""
+
+import os
+import time
+from pathlib import Path
+
+import torch
+
+import outlast
+
+SIZE = 200_000
+pace_file = Path(os.environ["PACE_FILE"])
+torch.manual_seed(0)
+model = torch.nn.ParameterList([torch.zeros(SIZE)])
+targets = torch.randn(2 * SIZE)
+optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
+led_steps = []
+
+with outlast.run("run", model, optimizer, steps=300, microbatches=1) as run:
+    for step in run:
+        for microbatch in step:
+            time.sleep(0.6 if pace_file.exists() else 0.0)
+            (model[0] - targets[microbatch.number * 7919 % SIZE :][:SIZE]).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if run.is_leader:
+            led_steps.append(int(step))
+
+if run.is_leader:
+    torch.save({"weights": model[0].detach(), "led_steps": led_steps}, "result.pt")
