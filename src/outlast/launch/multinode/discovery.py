@@ -42,7 +42,7 @@ from outlast.launch.multinode.shared_files import SharedFiles
 from outlast.network.addresses import Endpoint
 from outlast.network.connections import Dialer
 from outlast.network.keys import JobKey
-from outlast.replication.lighthouse.gateway_client import GatewayAddress, GatewayClient
+from outlast.replication.lighthouse.gateway_client import GatewayAddress, GatewayClient, Health
 from outlast.utils.files import bounded_json
 from outlast.utils.files.atomic_fs import unique_suffix
 from outlast.utils.host.sockets import address_towards, candidate_addresses, family_of
@@ -82,8 +82,8 @@ class Discovery:
         self._free_endpoint = free_endpoint
         self._clock = clock
         self.public_host = public_host
-        self.source = ""
-        """The address from which this host's last successful check has come to a lighthouse."""
+        self.health = Health()
+        """The result of this host's last successful check of a lighthouse."""
         self.probe_listener = ProbeListener(lambda: bool(self.serving))
         self.warning = ""
         """The last warning that was reported."""
@@ -136,7 +136,7 @@ class Discovery:
         """Use this host's new addresses. If it runs the lighthouse, the next poll starts a new one there."""
         self.host = host
         self.public_host = public_host
-        self.source = ""
+        self.health = Health()
         self.probe_listener.close()
 
     def _claim_slot(self, name: str) -> bool:
@@ -200,7 +200,7 @@ class Discovery:
         if published and decision.is_partition and published != self._reported:
             self._reported = published
             self.warn(f"{decision.reason}: {_find_remedy(published, self.public_host)}")
-            if self.lighthouse is None and self.files.allows_partitions:  # otherwise `PathMonitor` complains
+            if self.lighthouse is None and self.files.allows_partitions:  # otherwise `LighthousePathMonitor` complains
                 self.write_complaint(published, Complaint(self.advertised_host))
         if decision.action in ("take", "take back"):
             has_won = self._claim_lighthouse(published, decision.action == "take" and bool(self._seen.silent_s))
@@ -258,7 +258,7 @@ class Discovery:
         """Call a lighthouse. Return the seconds for which it has failed in this way, or 0, and whether it listens."""
         now = self._clock()
         try:
-            self.source = self.gateway_of(lighthouse).check(CONNECT_TIMEOUT_S, self.holder).source
+            self.health = self.gateway_of(lighthouse).check(CONNECT_TIMEOUT_S, self.holder)
         except OSError as e:
             is_listening = isinstance(e, TimeoutError)
         else:

@@ -4,7 +4,7 @@ A host that can't reach the lighthouse learns whether it is alive only from its 
 looks like a death. Deaths are far more common, so a few seconds of silence suffice, unless there are signs of a
 network partition. If such a takeover was a mistake, the replaced host takes the lighthouse back.
 
-A live launcher hands the lighthouse over if its own path is the bad one; see `path_monitor`.
+A live launcher hands the lighthouse over if its own path is the bad one; see `lighthouse_path`.
 """
 
 from collections.abc import Sequence

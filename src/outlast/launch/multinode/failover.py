@@ -24,7 +24,7 @@ from outlast.launch.multinode.host_address import (
     with_default_detection,
     with_public_address,
 )
-from outlast.launch.multinode.path_monitor import PathMonitor
+from outlast.launch.multinode.lighthouse_path import LighthousePathMonitor
 from outlast.launch.multinode.reachability import check_reachable
 from outlast.launch.multinode.registration import Registration, register
 from outlast.launch.multinode.relay import Relay
@@ -98,8 +98,9 @@ class LighthouseFailover:
         self._monitor = monitor
         self._ports = ports
         self._relay = Relay(port)
-        self._paths = PathMonitor(discovery, ports, AddressMonitor(given, discovery, ports))
+        self._paths = LighthousePathMonitor(discovery, ports, AddressMonitor(given, discovery, ports))
         self._advertised = discovery.host, discovery.public_host
+        self._has_small_segments = False
         self._record: LighthouseRecord | None = None
         self._state_dir = Path(tempfile.mkdtemp(prefix="outlast-"))  # SQLite isn't safe on a network file system
 
@@ -136,6 +137,9 @@ class LighthouseFailover:
     def poll(self) -> None:
         """If the lighthouse or this host has moved, redirect the relay, and start or stop the local lighthouse."""
         discovery = self._discovery
+        had_small_segments, self._has_small_segments = self._has_small_segments, discovery.health.has_small_segments
+        if self._has_small_segments and not had_small_segments:
+            self._relay.close_large_segments()
         record = discovery.lighthouse
         advertised = discovery.host, discovery.public_host
         if record is None or (record, advertised) == (self._record, self._advertised):

@@ -11,7 +11,7 @@ import threading
 
 from outlast.network.connections import shut_down
 from outlast.network.forwarding import forward
-from outlast.replication.lighthouse.gateway_client import GatewayClient
+from outlast.replication.lighthouse.gateway_client import GatewayClient, has_small_segments
 from outlast.utils.background import DaemonThreadPool
 from outlast.utils.host.sockets import LOOPBACK
 from outlast.utils.messages.log import logger
@@ -55,6 +55,15 @@ class Relay:
         if target != self._target:
             self._target = target
             for upstream in self._upstreams:
+                shut_down(upstream)
+
+    def close_large_segments(self) -> None:
+        """Close the connections that use large packets. They would be stuck for long, and their callers reconnect."""
+        self._loop.call_soon_threadsafe(self._close_large_segments)
+
+    def _close_large_segments(self) -> None:
+        for upstream in self._upstreams:
+            if not has_small_segments(upstream):
                 shut_down(upstream)
 
     def _run(self) -> None:

@@ -5,7 +5,7 @@ import socket
 from dataclasses import dataclass
 
 from outlast.network.addresses import Endpoint
-from outlast.network.connections import Dialer, receive_exactly
+from outlast.network.connections import SMALL_SEGMENT_BYTES, Dialer, receive_exactly
 
 CALLS = "lighthouse"
 """The service that carries a gRPC connection."""
@@ -17,6 +17,8 @@ YES = b"1"
 NO = b"0"
 CALL_BACK_S = 3.0
 """The time that such a listener has to answer."""
+FULL_PACKET_S = 2.5
+"""The least time that a full packet gets once the listener has answered. It allows for several retransmissions."""
 MAX_PACKET_BYTES = 9000
 """The size of a jumbo frame. Only the loopback interface has larger packets."""
 
@@ -43,14 +45,31 @@ class Health:
     Attributes:
         source: The address from which the caller's connection has come, or "" if that isn't known.
         num_launchers: How many launchers have recently passed such a check.
+        has_small_segments: Whether the check has used small packets. Only the caller sets this.
     """
 
     source: str = ""
     num_launchers: int = 0
+    has_small_segments: bool = False
 
     def send(self, sock: socket.socket) -> None:
         """Send this result to the caller."""
         _send_message(sock, json.dumps([self.source, self.num_launchers]).encode())
+
+
+def _exchange_full_packets(sock: socket.socket) -> Health:
+    try:
+        receive_message(sock)
+    except ConnectionError:  # an earlier release ends here, and its groups must get to reject this one's
+        return Health()
+    send_full_packet(sock)
+    source, num_launchers = json.loads(receive_message(sock))
+    return Health(source, num_launchers, has_small_segments(sock))
+
+
+def has_small_segments(sock: socket.socket) -> bool:
+    """Return whether an open connection's packets are small enough for every path."""
+    return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) <= SMALL_SEGMENT_BYTES
 
 
 @dataclass(frozen=True)
@@ -92,18 +111,20 @@ class GatewayClient:
     def check(self, timeout_s: float, launcher: str = "") -> Health:
         """Check that the lighthouse responds, and that full packets pass in both directions.
 
+        If they don't, this process's later connections to that host use small ones.
+
         Args:
             timeout_s: The time limit for each round trip.
             launcher: Identifies the caller, if it is to be counted in `Health.num_launchers`.
         """
         with self._connect(HEALTH, timeout_s, launcher=launcher) as sock:
             receive_exactly(sock, len(YES))
+            sock.settimeout(max(timeout_s, FULL_PACKET_S))
             try:
-                receive_message(sock)
-            except ConnectionError:  # an earlier release ends here, and its groups must get to reject this one's
-                return Health()
-            send_full_packet(sock)
-            return Health(*json.loads(receive_message(sock)))
+                return _exchange_full_packets(sock)
+            except TimeoutError:
+                self.dialer.use_small_segments(self.address.endpoint)
+                raise
 
     def reaches(self, endpoint: Endpoint, name: str) -> bool:
         """Return whether the lighthouse can connect to the listener with the given name."""

@@ -27,7 +27,7 @@ PATIENT_TIMEOUT_S = 4.0
 """Replaces the election's short timeout, which a saturated link may exceed."""
 
 
-class PathMonitor:
+class LighthousePathMonitor:
     """Checks this host's address and its path to the lighthouse, in a thread.
 
     Args:
@@ -71,8 +71,8 @@ class PathMonitor:
             self._answer_complaint(lighthouse)
         elif (silent := discovery.silent_lighthouse()) and not discovery.files.allows_partitions:
             self._complain(*silent)
-        elif lighthouse and self._address.is_unexpected(discovery.source):
-            self._address.verify(discovery.gateway_of(lighthouse), discovery.source, self._listen())
+        elif lighthouse and self._address.is_unexpected(source := discovery.health.source):
+            self._address.verify(discovery.gateway_of(lighthouse), source, self._listen())
         else:
             discovery.probe_listener.close()
 
