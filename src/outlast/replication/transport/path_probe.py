@@ -112,6 +112,7 @@ class PathProbe:
                 except TimeoutError:
                     if received:
                         break
+                    peer.use_small_segments()
                     raise UnreachableError(sock.getpeername()[:2], "large packets don't arrive", False) from None
                 if not count:
                     raise ConnectionError("the connection was closed")
