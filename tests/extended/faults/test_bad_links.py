@@ -95,8 +95,7 @@ def test_a_leader_whose_link_becomes_slow_hands_over_and_returns(pool: Pool) -> 
 
 
 def test_a_spare_follows_in_the_background_and_takes_over_with_the_main_values(pool: Pool) -> None:
-    pool.network.set_link(1, up_mbit=2)
-    pool.network.set_link(1, down_mbit=40)
+    pool.network.set_link(1, up_mbit=25, down_mbit=25)
     pool.launch(0, shares=1)
     pool.wait_for_step_of(0)
     pool.launch(1, shares=1)

@@ -175,6 +175,17 @@ def test_a_spare_that_cant_keep_up_waits_without_copying_the_state() -> None:
     assert run.step_s(15) < 1.05 * train(1, 1).step_s(0)
 
 
+def test_a_spare_that_only_sends_slowly_never_gets_work() -> None:
+    sizes = PayloadSizes(500_000, 1, update_bytes=500_000, state_bytes=1_500_000, num_cached=4)
+    run = train(2, 1, slow(1, up=0.01, down=1.0), starts={1: 15.0}, sizes=sizes)
+    assert run.members(0) == [{0}] and run.fields_of("left_out", 1)[0]["follows"]
+
+
+def test_the_leader_stays_if_equal_hosts_are_better_off_alone() -> None:
+    run = train(3, 3, *(slow(group) for group in range(3)), steps=20)
+    assert run.members(0) == [{0, 1, 2}, {0}]
+
+
 def test_a_spare_follows_in_the_background_and_takes_over_from_a_recent_step() -> None:
     run = train(2, 1, steps=100, starts={1: 15.0}, kills={0: 80.0}, save_every=1000, sizes=replace(SIZES, num_chunks=1))
     assert run.members(0) == [{0}, {1}]

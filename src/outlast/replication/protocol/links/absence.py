@@ -126,7 +126,7 @@ def _explain_slow_link(absence: Absence) -> str:
     if absence.follows:
         remedy = "It follows in the background as a spare; give it back unless you want one"
     else:
-        remedy = "It waits, and returns by itself if that pays; give it back, or replace it with a better connected one"
+        remedy = "It waits, and returns by itself if that pays; give it back, unless you can get it a faster link"
     return f"it {link}, so {cost}. {remedy}" if link else f"{cost}. {remedy}"
 
 
@@ -135,7 +135,8 @@ def _explain_broken_paths(absence: Absence, members: Mapping[str, MemberInfo], p
     if BUCKET in member.unreachable:
         return f"it can't reach the bucket ({member.unreachable[BUCKET]}). It returns by itself once it can"
     (caller, called), problem = min(absence.broken_paths.items(), key=lambda item: item[0][1] != member.name)
-    failure = f"{_label(members[caller])} can't connect to {_label(members[called])} at {problem}"
+    ends = ["it" if name == member.name else _label(members[name]) for name in (caller, called)]
+    failure = f"{ends[0]} can't connect to {ends[1]} at {problem}"
     if neighbors := [_label(peer) for peer in peers if member.public_host and peer.public_host == member.public_host]:
         remedy = (
             f"It shares the public address {member.public_host} with {join_some(neighbors)}, and hosts behind one "

@@ -159,18 +159,18 @@ def _without_slow_links(members: Sequence[MemberInfo], model: StepModel, min_gro
 
 
 def _order_of_leaving(members: Sequence[MemberInfo], model: StepModel) -> list[str]:
-    """Return the members' names, beginning with the slowest link.
+    """Return the members' names, beginning with the slowest link. Of about equal ones, the leader's comes last.
 
-    The path between two members doesn't show whose link is slow. A member then stays if its last probe has found
-    faster paths, and otherwise if it was there first, or leads.
+    The path between two members doesn't show whose link is slow. A member's last probe may, if it has found faster
+    paths to other groups. Otherwise the member stays that was there first, and so has made no probe.
     """
-
-    def priority(m: MemberInfo) -> tuple[float, bool, bool]:
-        rate = model.network.rate(m.name)
-        return rate, m.probed_rate > 2 * rate, not m.probed_rate
-
-    leader_last = sorted(members, key=lambda m: m.name, reverse=True)
-    return [m.name for m in sorted(leader_last, key=priority)]
+    leader = next((m for m in members if not m.untried), members[0])
+    if len(members) == 2:
+        rate = model.network.rate(leader.name)
+        return [
+            m.name for m in sorted(members, key=lambda m: (m.probed_rate > 2 * rate, not m.probed_rate, m is leader))
+        ]
+    return [m.name for m in sorted(members, key=lambda m: model.network.rate(m.name) * (1.5 if m is leader else 1))]
 
 
 def _ever_smaller_subsets(
@@ -261,7 +261,9 @@ def can_replay_within_step(member: MemberInfo, active: Sequence[MemberInfo], mod
 def _bytes_per_step(member: MemberInfo, active: Sequence[MemberInfo], model: StepModel) -> float:
     """Return what a lagging group can download while the active groups make one step."""
     names = [m.name for m in active]
-    step_s = max(model.estimate(names).total_s, min(m.step_us for m in active) / 1e6)
+    step_s = model.estimate(names).total_s
+    if member.is_outside:  # otherwise the measured steps include the time that it has cost
+        step_s = max(step_s, min(m.step_us for m in active) / 1e6)
     return step_s * min(model.network.receive_rate(member.name), sum(map(model.network.send_rate, names)))
 
 

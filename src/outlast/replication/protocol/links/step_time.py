@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from outlast.replication.protocol.division.piece_costs import SplitInfo, transfer_us
-from outlast.replication.protocol.division.splitting import divide_step, expected_paces
+from outlast.replication.protocol.division.splitting import divide_step
 from outlast.replication.protocol.links.measurements import PayloadSizes
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
 
@@ -149,11 +149,12 @@ class StepModel:
             return None
         splits = [m.split for m in up_to_date if m.split]
         split = min(splits, key=lambda info: (not info.obstacle, info.max_pieces), default=None)
+        new_pace = 0.99 * min(m.pace for m in members if m.pace)  # as in `assign_microbatches`, it gets work first
         return cls(
             network=Network.from_reports(members),
             sizes=sizes,
             packed_fraction=(max(m.packed_percent for m in members) or BEST_PACKED_PERCENT) / 100,
-            paces=expected_paces({m.name: m.pace for m in members}),
+            paces={m.name: m.pace or new_pace for m in members},
             split=split if len(splits) == len(up_to_date) else None,
             rules=rules,
             term_size=up_to_date[0].term_size,
