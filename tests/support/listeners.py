@@ -45,9 +45,10 @@ def peer_at(port: int, name: str = "g0:a", key: JobKey = KEY) -> Peer:
 
 
 def treat_loopback_as_a_network(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make ranks encrypt their connections, and open several to each peer, as they do between hosts."""
+    """Make ranks encrypt their connections, and open several to each peer, as they do between distant hosts."""
     monkeypatch.setattr("outlast.network.connections.is_local", lambda sock: False)
     monkeypatch.setattr("outlast.replication.transport.streams.is_local", lambda sock: False)
+    monkeypatch.setattr("outlast.replication.transport.streams.is_nearby", lambda sock: False)
     monkeypatch.setattr("outlast.replication.transport.cross_group.is_loopback", lambda host: False)
 
 

@@ -38,7 +38,7 @@ class FaultToleranceSettings:
     and has not been tested on GPUs yet.
     """
     process_group_timeout_ms: int | None = None
-    """Timeout for each chunk of a cross-group all-reduce, once all groups have entered it. Default: 20 times
+    """Timeout for a cross-group all-reduce in which no data passes, once all groups have entered it. Default: 20 times
     `detection`, or 120 times in semi-synchronous training, whose links are slower.
     """
     detection: Literal["lan", "wan"] | float = "lan"

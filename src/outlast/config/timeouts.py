@@ -15,7 +15,7 @@ class Timeouts:
     quorum_request: float  # wait for the lighthouse to answer, or for the other groups at the end of the run
     busy_member: float  # the lighthouse's wait for a live member that requests no quorum; clients wait longer
     connect: float  # rendezvous of a new process group
-    exchange: float  # one chunk of an all-reduce, once all groups have entered it
+    exchange: float  # an all-reduce in which no data passes, once all groups have entered it
     min_microbatch: float  # lower bound on the time that a microbatch may take before heartbeats stop
     first_microbatch: float  # the same for the first microbatch, which has no earlier timing
     phase: float  # startup, healing, computing a digest, or checkpointing

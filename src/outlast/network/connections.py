@@ -246,6 +246,11 @@ def is_local(sock: socket.socket) -> bool:
     return False
 
 
+def is_nearby(sock: socket.socket) -> bool:
+    """Return whether a connection is known to have the short round trips of a data center."""
+    return 0 < tcp_info.round_trip_s(sock) < DISTANT_S
+
+
 def peer_address(sock: socket.socket) -> str:
     """Return the other end of a connection as `host:port`, or "" if it has been reset already."""
     with suppress(OSError):

@@ -18,13 +18,15 @@ from functools import partial
 from itertools import pairwise, starmap
 
 from outlast.network import tcp_info
-from outlast.network.connections import is_local, peer_address, receive_exactly, receive_into, shut_down
+from outlast.network.connections import is_local, is_nearby, peer_address, receive_exactly, receive_into, shut_down
 from outlast.replication.transport.packing import BLOCK_BYTES, PackedMessage, Packer, unpack_block
 from outlast.utils.background import DaemonThreadPool
 
 HEADER = struct.Struct("<QQH?")
 """A message's number, its length in bytes, its number of stripes, and whether it is packed."""
 MIN_STRIPE_BYTES = 1 << 16
+MIN_NEARBY_STRIPE_BYTES = 1 << 20
+"""Within a data center, a smaller stripe costs more CPU time than another connection saves."""
 SMALL_BYTES = 1 << 16
 """A message up to this size is copied behind its header, so that both take one system call."""
 
@@ -64,6 +66,7 @@ class Stream:
         self.num_bytes = 0
         self.busy_s = 0.0
         self.cpu_s = 0.0
+        self._min_stripe_bytes = MIN_NEARBY_STRIPE_BYTES if is_nearby(connections[0]) else MIN_STRIPE_BYTES
         self._writing_s = 0.0
         is_counted = self.is_local or tcp_info.count_delivered(connections[0]) > 0
         self._call_bytes = sys.maxsize if is_counted else _COUNTED_BYTES
@@ -77,7 +80,7 @@ class Stream:
 
     def send(self, number: int, message: memoryview, packed: PackedMessage | None = None) -> None:
         """Send a message or its packed form."""
-        num_stripes = max(1, min(len(self.connections), len(message) // MIN_STRIPE_BYTES))
+        num_stripes = max(1, min(len(self.connections), len(message) // self._min_stripe_bytes))
         header = HEADER.pack(number, len(message), num_stripes, packed is not None)
         if len(message) <= SMALL_BYTES and not packed:
             self.connections[0].sendall(header + message)

@@ -25,7 +25,7 @@ from outlast.replication.transfer.server import PayloadServer, pack
 from outlast.replication.transport.cross_group import STALL_HEARTBEATS, CrossGroupTransport
 from outlast.replication.transport.errors import TransportError
 from outlast.replication.transport.rank_network import RankNetwork
-from tests.unit.replication.transport.test_connections import NEVER_S, noise
+from tests.unit.replication.transport.test_connections import NEVER_S, noise, outgoing
 
 PORT = 41000
 TIMEOUTS = Timeouts.from_config(FaultToleranceSettings(detection="wan"))
@@ -142,6 +142,14 @@ def test_a_slow_exchange_outlasts_its_timeout(
     advances = list[None]()
     pair.swap(message=MESSAGE.repeat(4), timeout_s=3.0, on_advance=lambda: advances.append(None))
     assert advances, "so that the watchdog waits too"
+
+
+def test_a_distant_path_uses_all_connections_and_paces_them_if_bbr_is_not_allowed(pair: Pair) -> None:
+    pair.connect()
+    pair.swap()
+    for connection in outgoing(pair.first.transport):
+        assert tcp_info.count_delivered(connection) > MESSAGE.nbytes / 16
+        assert connection.getsockopt(socket.SOL_SOCKET, connections._SO_MAX_PACING_RATE) > 0, "-1 means no pacing"
 
 
 def test_the_measured_rate_is_that_of_the_path(pair: Pair) -> None:
