@@ -91,10 +91,14 @@ class QuorumWarnings:
         """The most groups that have trained together, and their microbatches per process."""
         self._missing_s = 0.0
         """The time without those groups."""
+        self._left_out = set[str]()
 
     def inspect_absence(self, plan: Attempt, microbatches: int, moves_terms: bool = False) -> None:
         """Record the most microbatches that a process has in a step, and explain once why missing groups slow it."""
-        if len(plan.active) >= self._usual[0]:
+        left_out = {absence.name for absence in plan.left_out}
+        is_on_purpose = not left_out <= self._left_out  # such a group isn't missing, and has its own warning
+        self._left_out = (self._left_out | left_out) - set(plan.active)
+        if is_on_purpose or len(plan.active) >= self._usual[0]:
             self._usual = (len(plan.active), microbatches)
             self._missing_s = min(self._missing_s, 0.0)
         self._missing_s += plan.step_us / 1e6 * (len(plan.active) < self._usual[0])

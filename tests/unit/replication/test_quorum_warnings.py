@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from outlast.replication.protocol.decisions import Attempt
+from outlast.replication.protocol.decisions import Absence, Attempt
 from outlast.replication.protocol.quorum import decide
 from outlast.replication.quorum_warnings import TIMED_STEPS, QuorumWarnings, slow_exchange_notice
 from outlast.trainer.config import FaultTolerance
@@ -85,6 +85,18 @@ def test_a_missing_group_is_explained_if_it_costs_more_than_its_share(
         for each in warnings:
             each.inspect_absence(plan, max(map(len, plan.assignment.values())))
     assert [line.removeprefix("notice: ").partition(" of the usual")[0] for line in lines] == expected
+
+
+def test_a_group_that_is_left_out_is_not_missing() -> None:
+    lines = list[str]()
+    warnings = QuorumWarnings("g0:a", lines.append)
+    for step, groups in enumerate([8] + [7] * 30):
+        members = [make_member(f"g{i}:a", 1, step_us=4 * SECOND, ran=True) for i in range(groups)]
+        plan = decide(members[0], members, replace(make_rules("g0:a"), num_microbatches=8))
+        assert isinstance(plan, Attempt)
+        plan = replace(plan, left_out=(Absence("g7:a"),) if step == 1 else ())
+        warnings.inspect_absence(plan, max(map(len, plan.assignment.values())))
+    assert not lines
 
 
 def test_smaller_microbatches_are_not_recommended_if_terms_move_whole() -> None:
