@@ -19,8 +19,9 @@ Prints one JSON line per row. Its `ratio` compares two measurements of the same 
     pair        The share of the time in which nobody trains, after two of three hosts can no longer reach each other.
                 A step that takes over twice the median counts with its excess over the median.
 
-Step times are means. `slow-host` and `spare` measure them once the pool has settled: when the slow host is left out,
-or has taken part for `SETTLE_S`. They also report:
+Step times are means, but those before a slow host are medians, so that a pool's slow start can't improve a ratio.
+`slow-host` and `spare` wait until the pool has settled: the slow host is left out, or has taken part for `SETTLE_S`.
+They also report:
 
     left_out_after_s   the time from the fall of the link, or the spare's first quorum, until it was left out, or null
     settling_cost_s    by how much the steps from then until the pool had settled took longer than before
@@ -50,8 +51,8 @@ SLOW_MBIT = 5
 RTT_MS = 30
 WARM_UP_STEPS = 2
 MIN_STEPS = 4
-"""The fewest steps of which a mean is taken."""
-BASELINE_S = 15.0
+"""The fewest steps that are timed."""
+BASELINE_S = 25.0
 """For how long the steps before a new host are measured."""
 SETTLE_S = 30.0
 TIMEOUT_S = 400.0
@@ -85,7 +86,11 @@ class Pool:
         """Launch the first hosts, and wait until they have warmed up together."""
         for number in range(num_hosts):
             self.launch(number, shares, microbatch_s, flags)
-        self.wait_for(lambda: all(self.events(number, "unit") for number in range(num_hosts)), "all hosts work")
+
+        def has_joined(number: int) -> bool:
+            return bool(self.events(number, "commit") or self.events(number, "left_out"))
+
+        self.wait_for(lambda: all(map(has_joined, range(num_hosts))), "all hosts have joined")
         self.wait_for_steps(WARM_UP_STEPS, time.time())
 
     def events(self, number: int, kind: str) -> list[dict[str, Any]]:
@@ -105,14 +110,13 @@ class Pool:
         """Wait until so many steps have ended after a Unix time."""
         self.wait_for(lambda: len(self.step_ends(since)) >= count, f"{count} steps are made")
 
-    def measure_step_s(self, duration_s: float) -> float:
-        """Return the mean time of the steps that follow the latest one, over at least `duration_s` and `MIN_STEPS`."""
+    def time_steps(self, duration_s: float) -> list[float]:
+        """Return the seconds of the steps that follow the latest one, over at least `duration_s` and `MIN_STEPS`."""
         began = self.step_ends(0.0)[-1]
         time.sleep(duration_s)
         self.wait_for_steps(1, began + duration_s)
         self.wait_for_steps(1 + MIN_STEPS, began)
-        ends = self.step_ends(began)
-        return (ends[-1] - began) / (len(ends) - 1)
+        return [end - start for start, end in pairwise(self.step_ends(began))]
 
     def wait_for(self, condition: Callable[[], T], what: str) -> T:
         """Return the first true result of `condition`. Exit if that takes too long, or a host's program ends."""
@@ -149,11 +153,11 @@ def measure_loss(directory: Path, args: argparse.Namespace) -> Result:
             rank_env = env | {"RANK": str(rank), "WORLD_SIZE": "2"}
             pool.start(rank, [links_training.__file__, "ddp", str(microbatch_s)], rank_env)
         pool.wait_for_steps(WARM_UP_STEPS, 0.0)
-        ddp_s = pool.measure_step_s(args.measure_s)
+        ddp_s = statistics.fmean(pool.time_steps(args.measure_s))
     with new_pool(directory / "outlast", **path) as pool:
         settings = ["min_replica_size=2", f"interface={INTERFACE}", "detection=wan"]
         pool.form(2, 2, microbatch_s, [f"--fault_tolerance.{setting}" for setting in settings])
-        step_s = pool.measure_step_s(args.measure_s)
+        step_s = statistics.fmean(pool.time_steps(args.measure_s))
     return {"ratio": step_s / ddp_s, "step_s": step_s, "ddp_s": ddp_s}
 
 
@@ -161,7 +165,7 @@ def measure_slow_host(directory: Path, args: argparse.Namespace) -> Result:
     """Compare the step of three hosts with that after a fourth has joined, and its link has become slow."""
     with new_pool(directory, 4) as pool:
         pool.form(3, shares=4, microbatch_s=1.0)
-        before_s = pool.measure_step_s(min(BASELINE_S, args.measure_s))
+        before_s = statistics.median(pool.time_steps(min(BASELINE_S, args.measure_s)))
         pool.launch(3, shares=4, microbatch_s=1.0)
         pool.wait_for(lambda: pool.events(3, "commit"), "the fourth host takes part")
         pool.network.set_link(3, up_mbit=SLOW_MBIT, down_mbit=SLOW_MBIT)
@@ -172,7 +176,7 @@ def measure_spare(directory: Path, args: argparse.Namespace) -> Result:
     """Compare the step of one host with that after a spare has come on a slow link."""
     with new_pool(directory, 2) as pool:
         pool.form(1, shares=1, microbatch_s=1.0)
-        before_s = pool.measure_step_s(min(BASELINE_S, args.measure_s))
+        before_s = statistics.median(pool.time_steps(min(BASELINE_S, args.measure_s)))
         pool.network.set_link(1, up_mbit=SLOW_MBIT, down_mbit=SLOW_MBIT)
         pool.launch(1, shares=1, microbatch_s=1.0)
         came_at = pool.wait_for(lambda: pool.events(1, "quorum"), "the spare is in a quorum")[0]["t"]
@@ -189,7 +193,7 @@ def compare_once_settled(pool: Pool, slow_host: int, since: float, before_s: flo
     pool.wait_for(has_settled, "the slow host is left out or takes part")
     pool.wait_for_steps(1, time.time())
     ends = pool.step_ends(max(t for t in pool.step_ends(0.0) if t <= since))
-    step_s = pool.measure_step_s(measure_s)
+    step_s = statistics.fmean(pool.time_steps(measure_s))
     left_out = pool.events(slow_host, "left_out")
     return {
         "ratio": step_s / before_s,
@@ -217,6 +221,7 @@ def measure_pair(directory: Path, args: argparse.Namespace) -> Result:
     """Measure for how long a pool stands still while two of its hosts can't reach each other."""
     with new_pool(directory, 3) as pool:
         pool.form(3, 3, microbatch_s=1.0)
+        pool.wait_for(lambda: len(pool.events(0, "commit")[-1]["by"]) == 3, "all hosts take part")
         began = pool.step_ends(0.0)[-1]
         with pool.network.blocked(1, 2):
             time.sleep(args.blocked_s)
