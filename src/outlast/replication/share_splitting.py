@@ -80,6 +80,7 @@ class ShareSplitting:
         self._obstacle = ""
         self._has_logged = False
         self.meter = LinkMeter(packing)
+        self._members = set[str]()
         self._idle_steps = 0
         self._has_logged_idle = False
         self._has_trained = self._has_attempted = False
@@ -127,6 +128,9 @@ class ShareSplitting:
             )
             self._log(StartupNotice("whole_shares", message))
             self._shares.keep_whole()
+        if self._members - plan.assignment.keys():
+            self.meter.expire()
+        self._members = set(plan.assignment)
         if plan.exchange:
             self._inspect_limit(plan)
 

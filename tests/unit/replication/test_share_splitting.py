@@ -18,7 +18,7 @@ from outlast.gradients.exchange.link_meter import (
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.replication import share_splitting
 from outlast.replication.protocol.decisions import Attempt
-from outlast.replication.protocol.division.splitting import divide_step
+from outlast.replication.protocol.division.splitting import SplitLimit, divide_step
 from outlast.replication.protocol.effects import Compute
 from outlast.replication.share_splitting import IDLE_STEPS, ShareSplitting
 from outlast.replication.transport.packing import Packer
@@ -133,6 +133,21 @@ def test_one_notice_names_what_leaves_a_group_idle(
             splitting.meter.record(GRADIENT_BYTES, GRADIENT_BYTES / rate)
     assert [remedy in line for line in lines] == ([True] if remedy else [])
     assert all(division.assignment.values()) == (not remedy) and requested == num_requested
+
+
+def test_the_link_is_timed_again_once_a_group_has_left() -> None:
+    accumulator = SimpleNamespace(piece_bytes=GRADIENT_BYTES)
+    workload = SimpleNamespace(spec=SimpleNamespace(is_user_program=False), accumulator=accumulator)
+    splitting = ShareSplitting(workload, None, None, print)
+    for _ in range(NUM_SAMPLES):
+        splitting.meter.record(GRADIENT_BYTES, 100.0)
+    is_due = []
+    for members in (("g0:a", "g1:b", "g2:slow"), ("g0:a", "g1:b", "g2:slow"), ("g0:a", "g1:b")):
+        assignment = dict.fromkeys(members, frozenset()) | {"g0:a": frozenset(range(8))}
+        fields = {"drop": False, "connect": False, "exchange": True, "store": "", "leader": "g0:a", "reason": ""}
+        splitting.on_plan(Attempt(members, assignment, joiners=(), split_limit=SplitLimit.LINK, **fields))
+        is_due.append(splitting.meter.is_due)
+    assert is_due == [False, False, True]
 
 
 @pytest.mark.parametrize(

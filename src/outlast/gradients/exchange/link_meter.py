@@ -99,6 +99,10 @@ class LinkMeter:
         self._num_requests += 1
         self.is_due = not self.is_measured or self._num_requests >= REFRESH_REQUESTS
 
+    def expire(self) -> None:
+        """Have the next request granted, because a group has left whose link may have been the slowest."""
+        self._num_requests = REFRESH_REQUESTS
+
     def sample_piece(self, sample: memoryview) -> None:
         """Find out what packing leaves of some bytes of one microbatch's gradient."""
         assert self._packing is not None
