@@ -16,6 +16,7 @@ Prints one JSON line per row. Its `ratio` compares two measurements of the same 
     spare       A step of one host and a spare that has 5 Mbit/s, over a step before the spare came.
     joiner      The time from a second host's first quorum until it begins a microbatch, at 1% loss, over the time of
                 its first copy of the state. Each of the two shares takes 3 s, so that the host is worth having.
+                That microbatch may come too late for its step, so `first_commit_s` gives the time until it commits one.
     pair        The share of the time in which nobody trains, after two of three hosts can no longer reach each other.
                 A step that takes over twice the median counts with its excess over the median.
 
@@ -210,11 +211,19 @@ def measure_joiner(directory: Path, _: argparse.Namespace) -> Result:
     with new_pool(directory, 2, loss_percent=1.0) as pool:
         pool.form(1, 2, microbatch_s)
         pool.launch(1, 2, microbatch_s)
+        commit = pool.wait_for(lambda: pool.events(1, "commit"), "the new host takes part")[0]
         unit = pool.wait_for(lambda: pool.events(1, "unit"), "the new host works")[0]
-        join_s = unit["t"] - unit["seconds"] - pool.events(1, "quorum")[0]["t"]
+        came_at = pool.events(1, "quorum")[0]["t"]
         heals = [heal for heal in pool.events(1, "heal") if heal["t"] < unit["t"]]
     copy_s = next(heal["seconds"] for heal in heals if heal["copied"])
-    return {"ratio": join_s / copy_s, "join_s": join_s, "copy_s": copy_s, "passes": len(heals)}
+    join_s = unit["t"] - unit["seconds"] - came_at
+    return {
+        "ratio": join_s / copy_s,
+        "join_s": join_s,
+        "copy_s": copy_s,
+        "passes": len(heals),
+        "first_commit_s": commit["t"] - came_at,
+    }
 
 
 def measure_pair(directory: Path, args: argparse.Namespace) -> Result:
