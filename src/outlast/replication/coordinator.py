@@ -37,6 +37,7 @@ from outlast.replication.join_declaration import with_shares
 from outlast.replication.leader_results import LeaderResults
 from outlast.replication.lighthouse.client import LighthouseError
 from outlast.replication.lighthouse.heartbeat import Heartbeat
+from outlast.replication.lighthouse.messages import FINISHED
 from outlast.replication.peer_links import open_bucket
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.decisions import Attempt, Finish
@@ -121,6 +122,8 @@ class ReplicatedCoordinator(Coordinator):
             self.heartbeat.stop("stopped as asked")  # peers needn't wait for this group's checkpoint
 
     def __exit__(self, error: object, *_: object) -> None:
+        if self.driver and not error and self.connection.replica.at_end:
+            self.heartbeat.stop(FINISHED)
         Heartbeat.current.stop()  # also if the run was rejected before `__enter__`
         if self.driver is None:
             return

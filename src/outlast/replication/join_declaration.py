@@ -68,6 +68,7 @@ def make_rules(
         machine=" + ".join(ranks.all(describe_hardware(device, ft.replica_id))[:: local_size or ranks.size]),
         host=socket.gethostname(),
         public_host=ft.public_host,
+        link=ranks.first(f"{socket.gethostname()} {ft.host}"),
         uses_nccl=ft.process_group == "nccl",
         max_rollback_s=ft.max_rollback_s,
         checkpoints=config.checkpoint.enable,

@@ -43,6 +43,7 @@ class SimLinks:
         changes: In order of time.
         blocked: The pairs that can't connect.
         has_statistics: Whether the kernel measures an all-reduce, which gVisor's doesn't.
+        hosts: For each group, the first group on its host. By default, each has its own host.
     """
 
     sizes: PayloadSizes
@@ -50,26 +51,33 @@ class SimLinks:
     changes: Sequence[LinkChange] = ()
     blocked: Sequence[BlockedPair] = ()
     has_statistics: bool = True
+    hosts: Sequence[int] = ()
+
+    def host(self, group: int) -> int:
+        """Return the first group on a group's host, by which `changes` name that host."""
+        return self.hosts[group] if self.hosts else group
 
     def is_blocked(self, one: int, other: int, now: float) -> bool:
         """Return whether two groups can't connect."""
         return any(pair.groups == {one, other} and pair.from_s <= now < pair.until_s for pair in self.blocked)
 
     def transfer(self, flows: Flows, now: float) -> dict[tuple[int, int], float]:
-        """Return when each of some simultaneous flows ends. A flow between two processes of one group takes no time."""
+        """Return when each of some simultaneous flows ends. A flow within a host takes no time."""
         latest = {change.group: change for change in self.changes if change.at_s <= now}
-        remaining = {path: num_bytes for path, num_bytes in flows.items() if num_bytes and path[0] != path[1]}
+        ends = {path: (self.host(path[0]), self.host(path[1])) for path in flows}
+        remaining = {path: num_bytes for path, num_bytes in flows.items() if num_bytes and len({*ends[path]}) > 1}
         ended_s = dict.fromkeys(flows, 0.0)
         elapsed_s = 0.0
         while remaining:
-            senders = Counter(sender for sender, _ in remaining)
-            receivers = Counter(receiver for _, receiver in remaining)
+            senders = Counter(ends[path][0] for path in remaining)
+            receivers = Counter(ends[path][1] for path in remaining)
             rates = {
-                (sender, receiver): min(
+                path: min(
                     (latest[sender].send_rate if sender in latest else self.rate) / senders[sender],
                     (latest[receiver].receive_rate if receiver in latest else self.rate) / receivers[receiver],
                 )
-                for sender, receiver in remaining
+                for path, (sender, receiver) in ends.items()
+                if path in remaining
             }
             next_s = min(remaining[path] / rate for path, rate in rates.items())
             elapsed_s += next_s

@@ -68,6 +68,7 @@ class SimReplica(SimGroup):
             address=self.address,
             store=self.address,
             machine=f"machine {self.group}",
+            link=f"host {c.links.host(self.group)}" if c.links else "",
             recheck=0.0 if self.work else c.recheck,
             max_rollback_s=c.max_rollback_s,
             checkpoints=c.save_every > 0,

@@ -170,9 +170,10 @@ class ReplicaIO(SimProcess):
         unreachable = {peer.name: "timed out" for peer in peers if peer.dead or world.is_cut(self, peer)}
         if unreachable:
             yield world.times.connect
-        reachable = [peer for peer in peers if peer.name not in unreachable and peer.group != self.group]
+        reachable = [peer for peer in peers if peer.name not in unreachable and self._is_remote(peer.group)]
+        local = [peer.name for peer in peers if peer.name not in unreachable and peer not in reachable]
         if not (world.scenario.links and effect.num_bytes and reachable):
-            return ProbeResult(unreachable=unreachable, took_s=world.now - began)
+            return ProbeResult(unreachable=unreachable, took_s=world.now - began, unmeasured=local)
         paths = [path for peer in reachable for path in ((self.group, peer.group), (peer.group, self.group))]
         ended_s = world.scenario.links.transfer(dict.fromkeys(paths, effect.num_bytes), world.now)
         yield min(_MAX_PROBE_S, max(ended_s.values()))
@@ -181,6 +182,7 @@ class ReplicaIO(SimProcess):
             receive_rates={peer.name: round(effect.num_bytes / ended_s[peer.group, self.group]) for peer in reachable},
             unreachable=unreachable,
             took_s=world.now - began,
+            unmeasured=local,
         )
 
     def send_gradients(self) -> SimCoroutine:
@@ -198,9 +200,14 @@ class ReplicaIO(SimProcess):
         ended_s = links.transfer(flows, world.now)
         world.event_counts["unequal parts"] += bool(plan.part_weights)
         yield (took_s := max(ended_s.values()))
-        remote = {name: (self.group, group) for name, group in groups.items() if group != self.group}
+        remote = {name: (self.group, group) for name, group in groups.items() if self._is_remote(group)}
         sent = {name: (round(flows[path]), ended_s[path]) for name, path in remote.items() if links.has_statistics}
         return ExchangeTraffic(sent, packed_percent=100, wait_us=round(1e6 * took_s))
+
+    def _is_remote(self, group: int) -> bool:
+        """Return whether a group is on another host."""
+        links = self.world.scenario.links
+        return links is not None and links.host(group) != links.host(self.group)
 
     def _download_s(self, num_bytes: int, donors: Mapping[str, str]) -> float:
         """Return the time that the links need for a payload from some donors."""

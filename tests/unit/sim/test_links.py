@@ -57,6 +57,7 @@ def train(
     kills: dict[int, float] = {},  # noqa: B006
     blocked: tuple[BlockedPair, ...] = (),
     has_statistics: bool = True,
+    hosts: tuple[int, ...] = (),
     sizes: PayloadSizes = SIZES,
     **options: Any,
 ) -> Run:
@@ -104,7 +105,7 @@ def train(
         "steps": steps,
         "faults_end_s": 1000.0,
         "times": BUSY,
-        "links": SimLinks(sizes, RATE, changes, blocked, has_statistics),
+        "links": SimLinks(sizes, RATE, changes, blocked, has_statistics, hosts),
     }
     result = simulate(0, exact=False, world=Recording, replica_type=LinkedReplica, **scenario | options)
     assert result.violation is None
@@ -137,6 +138,20 @@ def test_a_slow_host_is_left_out_once(group: int, up: float, down: float) -> Non
 
 def test_two_slow_hosts_are_both_left_out() -> None:
     assert train(5, 5, slow(1), slow(3), steps=30).members(40) == [{0, 2, 4}]
+
+
+@pytest.mark.parametrize(
+    ("hosts", "expected"),
+    [((0, 0, 0, 3, 3, 3), {0, 1, 2}), ((0, 1, 1, 1), {1, 2, 3}), ((0, 0, 0, 3), {0, 1, 2})],
+)
+def test_the_groups_of_a_host_share_its_link(hosts: tuple[int, ...], expected: set[int]) -> None:
+    run = train(len(hosts), 6, slow(hosts[-1], up=0.05, down=0.05), hosts=hosts, steps=20)
+    assert run.members(0) == [set(range(len(hosts))), expected]
+
+
+def test_the_groups_of_a_host_return_when_its_link_recovers() -> None:
+    run = train(4, 4, slow(2, up=0.05, down=0.05), slow(2, 120.0, 2.0, 2.0), hosts=(0, 0, 2, 2), steps=100)
+    assert {0, 1} in run.members(0) and run.members(0)[-1] == {0, 1, 2, 3}
 
 
 def test_a_somewhat_slow_host_stays_and_gets_a_smaller_part() -> None:
@@ -212,6 +227,11 @@ def test_a_pair_that_cant_connect_stops_the_others_once(groups: int) -> None:
     everyone = set(range(groups))
     assert run.members(0) == [everyone, everyone - {groups - 1}, everyone]
     assert len(run.pauses(3.5)) <= 1 and not run.pauses(15.0)
+
+
+def test_a_slow_host_replaces_one_of_a_pair_if_the_minimum_needs_it() -> None:
+    run = train(3, 3, slow(2), blocked=(BlockedPair(frozenset({0, 1}), from_s=60.0),), min_groups=2, steps=40)
+    assert run.members(0) == [{0, 1, 2}, {0, 1}, {0, 2}]
 
 
 def test_a_new_host_that_cant_reach_a_member_stops_nobody() -> None:

@@ -29,7 +29,7 @@ from outlast.errors import StorageError
 from outlast.replication.lighthouse import hang_limits
 from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
 from outlast.replication.lighthouse.compilations import CompilationTracker
-from outlast.replication.lighthouse.messages import COMPILING
+from outlast.replication.lighthouse.messages import COMPILING, STOPPED
 from outlast.utils.background import run_with_timeout
 from outlast.utils.processes import forking
 from outlast.utils.processes.parent_death import die_with_parent
@@ -38,7 +38,6 @@ from outlast.utils.processes.process_state import CpuWaitTimer, state
 from outlast.utils.processes.signals import block_stop_signals
 from outlast.utils.processes.stack_dump import print_stacks_on_request, request_stacks
 
-STOPPED = "its process is stopped"
 LATE = "no progress within the expected time"
 
 
@@ -387,8 +386,9 @@ class _Watchdog:
             if action == "kill":
                 self._kill(f"{cause}; killing it so that it can be restarted")
             elif action == "silent":
-                # Report once. Ranks other than the sender repeat it, because the sender's heartbeats cancel the report.
-                if (cause != reported or not is_sender) and leave(cause, gone=False):
+                # Ranks other than the sender repeat the report, because the sender's heartbeats cancel it. The sender
+                # repeats a planned absence, which shows that the group is alive.
+                if (cause != reported or cause == away or not is_sender) and leave(cause, gone=False):
                     reported = cause
             elif is_sender:
                 reported = ""

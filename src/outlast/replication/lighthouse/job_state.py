@@ -18,6 +18,8 @@ COMPRESS_BYTES = 16 << 10
 """The size in bytes from which a quorum response is compressed."""
 STARVATION_FACTOR = 10
 """The multiple of the heartbeat timeout granted to a group that is alive but too starved of CPU to send heartbeats."""
+FINISHING_S = 300.0
+"""How long a group that is left out waits for the end of a run whose last step the others have trained."""
 
 
 class RejectedError(Exception):
@@ -94,6 +96,8 @@ class JobState:
         hosts: Live member -> host from which it calls.
         silent_since: Member -> time of its last heartbeat, for members that are silent but known to be alive.
         away: Absent group -> its last incarnation, in order of departure.
+        busy_until: Member -> the time until which it counts as busy with something else, although it has left.
+        left_out: The members that have been left out, and have been in no quorum since.
         requests: Member -> its pending quorum request.
         compiling: Group -> the time until which it counts as compiling.
         departures: Departures to announce: name, reason, whether permanent, and `created_ns`.
@@ -118,6 +122,8 @@ class JobState:
     hosts: dict[str, str] = field(default_factory=dict)
     silent_since: dict[str, float] = field(default_factory=dict)
     away: dict[str, Departed] = field(default_factory=dict)
+    busy_until: dict[str, float] = field(default_factory=dict)
+    left_out: set[str] = field(default_factory=set)
     requests: dict[str, PendingRequest] = field(default_factory=dict)
     compiling: dict[str, float] = field(default_factory=dict)
     departures: deque[tuple[str, str, bool, int]] = field(default_factory=deque)
@@ -244,6 +250,10 @@ class JobState:
                 del self.gone[next(iter(self.gone))]
         if reason == messages.LEFT_OUT:
             self._forget_state(name)
+            if name in self.last_seen:
+                self.left_out.add(name)
+        if gone:
+            self.left_out.discard(name)
         if request := self.requests.pop(name, None):
             code = "FAILED_PRECONDITION" if gone else "ABORTED"
             request.respond(RejectedError(f"{name} has {'left permanently' if gone else 'left'}: {reason}", code))
@@ -251,6 +261,15 @@ class JobState:
             return False
         self._depart(name, reason, gone, at)
         return True
+
+    def track_busy_holder(self, name: str, reason: str, gone: bool, now: float) -> None:
+        """Record why a member has left, if it has the newest state, and will either return or finish the run."""
+        if name not in self.outlast_holders:
+            return
+        if reason == messages.FINISHED:
+            self.busy_until[name] = now + FINISHING_S
+        elif not gone and reason != messages.STOPPED:
+            self.busy_until[name] = now + self.rules.heartbeat_s
 
     def presume_dead(self, name: str, reason: str) -> bool:
         """Remove a group whose process seems to have exited, until `revive`. Return whether it was alive.
@@ -380,6 +399,11 @@ class JobState:
             return QuorumDecision(
                 None, "the lighthouse has just started and is discovering live members", self.opens_at
             )
+        if self.requests and self.left_out.issuperset(self.requests):  # they would take over from an older state
+            busy = {name: until for name, until in self.busy_until.items() if now < until}
+            if busy and self.last_seen.keys().isdisjoint(self.outlast_holders):
+                reason = f"waiting for the newest state, held by {min(busy)}"
+                return QuorumDecision(None, reason, min(*busy.values(), now + self.rules.heartbeat_s))
         requested_at = {name: request.since for name, request in self.requests.items()}
         shrinking = [name for name, request in self.requests.items() if request.member.shrink_only]
         return decide(now, self.last_seen, requested_at, self.previous, self.rules, shrinking, self.outlast_holders)
@@ -405,6 +429,8 @@ class JobState:
             self.quorum_id = max(self.quorum_id + 1, created_ns // 1_000_000)
         self.previous = names
         self.left_since_quorum = {}
+        self.left_out.difference_update(names)
+        self.busy_until = {}
         self.created_ns = created_ns
         self.quorum_step = max(request.member.step for request in requests)
         self.most_advanced = [r.member.replica_id for r in requests if r.member.step == self.quorum_step]

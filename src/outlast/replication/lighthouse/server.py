@@ -242,6 +242,7 @@ class LighthouseServer:
         entry = self._job_entry(call, request.replica_id)
         name = request.replica_id
         self._remove_member(entry, name, request.reason or "no reason given", request.gone)
+        entry.job.track_busy_holder(name, request.reason, request.gone, self.clock())
         step = entry.job.peer_step(name)
         response = messages.LeaveResponse(
             others=entry.job.peer_has_state(name), peer_alive=step is not None, peer_step=step

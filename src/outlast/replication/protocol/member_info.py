@@ -40,6 +40,7 @@ class ProtocolRules:
     machine: str = ""  # identifies the hardware, so that a faulty machine can be quarantined
     host: str = ""  # the name of rank 0's host, for messages
     public_host: str = ""  # the address that NAT maps to that host, if any
+    link: str = ""  # equal for the groups on one host, which share its link to the others
     uses_nccl: bool = False  # gradients don't travel on the paths that a probe tests
     recheck: float = 0.0  # fraction of microbatches that a second group recomputes
     max_rollback_s: float = 0.0  # training time that may be repeated to remove a faulty machine's unchecked work
@@ -133,12 +134,13 @@ class MemberInfo:
         receive_rates: The same for receiving. Only a probe measures those.
         wait_us: How long its all-reduces with the current members go on after its last microbatch, or 0 if unknown.
         packed_percent: What packing leaves of its messages, or 0 if unknown.
-        is_outside: Whether it has probed its paths or been left out since it last took part.
+        is_candidate: Whether it has probed its paths or been left out since it last took part.
         probed_rate: The bytes per second of its link that its last probe has shown, or 0 if it has made none.
         absences: How often it has been left out. Old absences stop counting, except for one.
         was_slow: Whether it has ever been left out because of the speed of its real exchanges.
         waiting: The groups that it has recently seen being left out -> their addresses.
         waiting_rates: Those of them that it has probed while it was left out itself -> the rate of that path.
+        waiting_neighbors: Those of them that this probe has found on its own host.
     """
 
     name: str
@@ -195,17 +197,19 @@ class MemberInfo:
     keeps_batches: Annotated[bool, wire.BOOL] = False
     host: Annotated[str, wire.STR] = ""
     public_host: Annotated[str, wire.STR] = ""
+    link: Annotated[str, wire.STR] = ""
     sizes: Annotated[PayloadSizes | None, wire.optional(wire.PAYLOAD_SIZES)] = None
     send_rates: Annotated[Mapping[str, int], wire.RATES] = field(default_factory=dict)
     receive_rates: Annotated[Mapping[str, int], wire.RATES] = field(default_factory=dict)
     wait_us: Annotated[int, wire.MICROSECONDS] = 0
     packed_percent: Annotated[int, wire.clamped(0, 100)] = 0
-    is_outside: Annotated[bool, wire.BOOL] = False
+    is_candidate: Annotated[bool, wire.BOOL] = False
     probed_rate: Annotated[int, wire.clamped(0, 1 << 50)] = 0
     absences: Annotated[int, wire.clamped(0, 1000)] = 0
     was_slow: Annotated[bool, wire.BOOL] = False
     waiting: Annotated[Mapping[str, str], wire.mapping(str, wire.STR)] = field(default_factory=dict)
     waiting_rates: Annotated[Mapping[str, int], wire.RATES] = field(default_factory=dict)
+    waiting_neighbors: Annotated[tuple[str, ...], wire.tuple_of(wire.STR)] = ()
 
     @property
     def lineage(self) -> str:

@@ -103,7 +103,7 @@ def plan_next_step(
         return _plan_catch_up(me, groups, rules, work)
     if groups.are_done(rules, work) and not groups.joiners:
         reason = f"all {len(groups.active)} live groups are at the last step"
-        names = tuple(m.name for m in sorted(groups.active, key=lambda m: m.is_outside))  # those have led no step
+        names = tuple(m.name for m in sorted(groups.active, key=lambda m: m.is_candidate))  # those have led no step
         return Finish(is_leader=names[0] == me.name, reason=reason, active=names)
     return _plan_attempt(me, groups, rules, work)
 
@@ -147,9 +147,15 @@ def _plan_absence(
     catch_up = None
     if me in groups.followers:
         catch_up = _plan_catch_up(me, groups, rules, work)
-        if isinstance(catch_up, Replay) and groups.leader in catch_up.donors:  # it has the main process's values
-            catch_up = replace(catch_up, donors={groups.leader: active[groups.leader]})
+        if isinstance(catch_up, Replay):
+            catch_up = replace(catch_up, donors={m.name: m.address for m in _donors_of_follower(me, groups, rules)})
     return SitOut(absence, active, waiting, _probe_bytes(groups.active), catch_up)
+
+
+def _donors_of_follower(member: MemberInfo, groups: RemainingGroups, rules: ProtocolRules) -> list[MemberInfo]:
+    """Return whose updates a group that is left out replays. Only the leader's have the main process's values."""
+    donors = _replay_donors(member, groups.active, rules)
+    return [m for m in donors if m.name == groups.leader] or donors
 
 
 def _probe_bytes(active: Sequence[MemberInfo]) -> int:
@@ -180,7 +186,7 @@ def _plan_catch_up(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules
         worthwhile_s=_worthwhile_heal_s(len(own_microbatches), active, assignment),
         unsharded=groups.differ_in_size,
         active=groups.active_names,
-        must_probe=bool(me.heals) or not (me.is_outside or has_only_missed_updates),
+        must_probe=bool(me.heals) or not (me.is_candidate or has_only_missed_updates),
         probe_bytes=_probe_bytes(active),
     )
 
@@ -194,7 +200,7 @@ def _must_peers_wait(
         return True
     if len(groups.active) < rules.min_groups or groups.are_done(rules, work):
         return True
-    if groups.model is None or me.name not in groups.model.network.receive_rates or not me.is_outside:
+    if groups.model is None or not (me.is_candidate and me.receive_rates):
         return False
     # If the peers go on, the group is a step behind again after even the shortest pass.
     is_last_pass = not copies_state and can_replay_within_step(me, groups.active, groups.model)
@@ -247,9 +253,11 @@ def _plan_attempt(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules,
     if exchanges and not work:
         unchecked.append(new_unchecked_work(active, division.assignment, checks, rules.num_microbatches))
 
-    lagging = [*joiners, *groups.followers]
-    replaying = tuple(m.name for m in lagging if _replay_donors(m, active, rules))
-    fetching = tuple(m.name for m in lagging if m.name not in replaying)
+    replaying = (
+        *(m.name for m in joiners if _replay_donors(m, active, rules)),
+        *(m.name for m in groups.followers if me in _donors_of_follower(m, groups, rules)),
+    )
+    fetching = tuple(m.name for m in (*joiners, *groups.followers) if not _replay_donors(m, active, rules))
     size_model = common_model(m.size_model for m in active)
     is_complete_step = not (only_checks or groups.are_done(rules, work))
     return Attempt(

@@ -244,6 +244,8 @@ class Replica:
         self._alone_at = status.now if is_alone else -math.inf
         if is_alone:
             return status.is_overtaken or delay_s > PAUSE_S or not self._has_committed
+        if p.plan and all(p.members[name].is_candidate for name in p.plan.active):  # they take over from the others
+            return True
         return status.is_overtaken and not (self._has_committed or p.catch_ups)
 
     # Training step ---------------------------------------------------------------------------------
@@ -345,7 +347,9 @@ class Replica:
             ):
                 return leave
         if plan:  # without a plan, this group has just healed and computes its share of the peers' step
-            served = (*plan.active, *(absence.name for absence in plan.left_out if not absence.follows))
+            lagging = (*plan.joiners, *plan.replaying)
+            needs_updates = (each.name for each in plan.left_out if each.follows and self.is_leader)
+            served = (*plan.active, *{each.name for each in plan.left_out}.difference(lagging, needs_updates))
             p.cached_from = yield effects.ServeState(served, plan.joiners, plan.unsharded, plan.replaying)
             if plan.drop:
                 yield effects.DropGradients()

@@ -50,7 +50,7 @@ MAX_FAILURES = 30  # consecutive failed attempts after which a group gives up
 MAX_DETAILED = 8  # groups that send what all have in common, so that a quorum doesn't repeat it for each member
 LONG_PAUSE_S = 0.5  # seconds between quorum requests while a group waits for peers
 SEAL_MISMATCH = "the all-reduce mixed two attempts, or two groups have different results for a microbatch or an item"
-_PROBED_FIELDS = ("is_outside", "send_rates", "receive_rates", "unreachable", "unreachable_from")
+_PROBED_FIELDS = ("is_candidate", "send_rates", "receive_rates", "unreachable", "unreachable_from")
 
 
 @dataclass(frozen=True)

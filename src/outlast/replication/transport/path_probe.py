@@ -68,6 +68,7 @@ class PathProbe:
             unreachable={name: error for name, error in received.items() if isinstance(error, str)},
             unreachable_from={name: error for name, error in sent.items() if isinstance(error, str)},
             took_s=time.monotonic() - began_at,
+            unmeasured=[name for name, rate in received.items() if rate == 0],
         )
 
     def close(self) -> None:

@@ -1,12 +1,13 @@
 """The lighthouse's state of one job, driven without I/O."""
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from lighthouse_helpers import NAMES, reference_decision
 
 from outlast.replication.lighthouse import messages
-from outlast.replication.lighthouse.job_state import JobState, PendingRequest
+from outlast.replication.lighthouse.job_state import FINISHING_S, JobState, PendingRequest
 from outlast.replication.lighthouse.quorum import QuorumRules
 
 
@@ -119,3 +120,36 @@ def test_a_group_that_is_left_out_no_longer_counts_as_having_the_newest_state() 
     job.heartbeat("b", 0.1)
     assert not job.peer_has_state("a") and job.peer_step("a") is None
     assert job.outlast_holders == ["a"]
+
+
+@pytest.mark.parametrize(
+    ("reason", "gone", "expected_wait_s"),
+    [
+        ("it is evaluating", False, 20 + QuorumRules().heartbeat_s),
+        (messages.FINISHED, True, FINISHING_S),
+        (messages.STOPPED, False, 0),
+        ("exited", True, 0),
+    ],
+)
+def test_a_group_that_is_left_out_doesnt_take_over_from_a_busy_one(
+    reason: str, gone: bool, expected_wait_s: float
+) -> None:
+    job = JobState(QuorumRules())
+
+    def ask(name: str, step: int, now: float) -> None:
+        job.add_request(PendingRequest(messages.QuorumMember(replica_id=name, step=step), True, lambda _: None, now))
+
+    ask("leader", 5, 0.0)
+    ask("slow", 0, 0.0)
+    job.update(0.0, 0)
+    job.leave("slow", messages.LEFT_OUT, gone=False)
+    ask("slow", 0, 0.0)
+    now = 0
+    while job.requests:
+        if now <= (0 if gone else 20):  # the watchdog repeats its report
+            job.leave("leader", reason, gone)
+            job.track_busy_holder("leader", reason, gone, now)
+        job.heartbeat("slow", now)
+        job.update(now, 0)
+        now += bool(job.requests)
+    assert now == expected_wait_s and job.previous == ["slow"]

@@ -6,7 +6,7 @@ no rate, and counts as infinitely fast.
 """
 
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median_high, median_low
 
@@ -68,6 +68,7 @@ class ProbeResult:
         unreachable: Each member that this group can't connect to -> what has happened at which address.
         unreachable_from: Each member that can't connect to this group -> the same.
         took_s: The duration of the probe.
+        unmeasured: The members that can be reached but have no rate, because they are on this host, or paused.
     """
 
     send_rates: Mapping[str, int] = field(default_factory=dict)
@@ -75,6 +76,7 @@ class ProbeResult:
     unreachable: Mapping[str, str] = field(default_factory=dict)
     unreachable_from: Mapping[str, str] = field(default_factory=dict)
     took_s: float = 0.0
+    unmeasured: Sequence[str] = ()
 
     @property
     def slower_rates(self) -> dict[str, int]:
@@ -96,9 +98,10 @@ class LinkMeasurements:
         self.receive_rates: Mapping[str, int] = {}
         self.wait_us = 0
         self.packed_percent = 0
-        self.is_outside = False
+        self.is_candidate = False
         self.probed_rate = 0
         self.waiting_rates: Mapping[str, int] = {}
+        self.waiting_neighbors: tuple[str, ...] = ()
         self.was_slow = False
         self.absences = 0
         self.waiting: Mapping[str, str] = {}
@@ -110,10 +113,11 @@ class LinkMeasurements:
 
     def on_attempt(self, members: Collection[str], left_out: Mapping[str, str], now: float) -> None:
         """Record the groups of this one's next attempt, and the addresses of those that it leaves out."""
-        self.is_outside = False
+        self.is_candidate = False
         self.left_out_at = None
         self.receive_rates = {}
         self.waiting_rates = {}
+        self.waiting_neighbors = ()
         if members != self._members:
             self._members = members
             self._exchanges.clear()
@@ -146,10 +150,11 @@ class LinkMeasurements:
 
     def on_probe(self, to_active: ProbeResult, to_waiting: ProbeResult) -> None:
         """Replace the rates with those of probes to the groups that take part, and to others that are left out."""
-        self.is_outside = True
+        self.is_candidate = True
         self.send_rates = to_active.send_rates
         self.receive_rates = to_active.receive_rates
         self.waiting_rates = to_waiting.slower_rates
+        self.waiting_neighbors = tuple(to_waiting.unmeasured)
         self.probed_rate = max(sum(to_active.slower_rates.values()), sum(self.waiting_rates.values()))
         self.wait_us = 0
         self._members = ()
@@ -159,8 +164,8 @@ class LinkMeasurements:
         if self.left_out_at is None:
             self.left_out_at = self._forgiven_at = now
             self.absences += 1
-            self.was_slow |= is_slow and not self.is_outside
-        self.is_outside = True
+            self.was_slow |= is_slow and not self.is_candidate
+        self.is_candidate = True
         self.waiting = {}
         self._members = ()
         self._forgive(now)

@@ -3,8 +3,8 @@
 A group takes part unless it can't reach one that does, or makes steps more than a tenth longer. It is then *left out*:
 the others neither wait for it nor give it work, and it probes its paths until its return pays (`absence.py`).
 
-The groups that are *inside* have taken part since their last probe, and report their real exchanges. Those *outside*
-have just arrived or are left out. They never displace a group that is inside before they have taken part themselves.
+*Participants* have taken part since their last probe, and report their real exchanges. *Candidates* have just arrived
+or are left out. They never displace a participant before they have taken part themselves.
 """
 
 import math
@@ -25,7 +25,7 @@ TRIAL_S = 15.0
 """If the others lose less time than this by it, a new group that could share their work is tried with real steps."""
 TRUSTED_RATE = 5e7
 """Such a group is also tried if its probe reaches this many bytes per second, which a busy peer's CPU may limit."""
-MAX_CANDIDATES = 4
+MAX_ESTIMATES = 4
 """For how many of the groups with the slowest links the effect of leaving them out is estimated at a time."""
 MAX_REPLAY_LOAD = 0.7
 """The fraction of a step within which a lagging group must fetch an update in order to gain on its peers."""
@@ -68,27 +68,30 @@ def find_absences(
         rules: The protocol's settings.
     """
     min_groups = max(1, rules.min_groups)
-    inside = [m for m in up_to_date if not m.is_outside] or [up_to_date[0]]
-    outside = [m for m in (*up_to_date, *behind) if m.is_outside and m is not inside[0]]
-    unprobed = [m.name for m in behind if not m.is_outside]
-    broken = _broken_paths([*inside, *outside])
-    if len(inside) + len(outside) + len(unprobed) <= min_groups or not (broken or model or rules.uses_nccl):
+    participants = [m for m in up_to_date if not m.is_candidate] or [up_to_date[0]]
+    candidates = [m for m in (*up_to_date, *behind) if m.is_candidate and m is not participants[0]]
+    unprobed = [m.name for m in behind if not m.is_candidate]
+    broken = _broken_paths([*participants, *candidates])
+    if len(participants) + len(candidates) + len(unprobed) <= min_groups or not (broken or model or rules.uses_nccl):
         return []
 
-    chosen = _without_broken_paths(inside, broken, min_groups)
-    if rules.uses_nccl and len(chosen) == len(inside) > min_groups:
-        chosen = _without_next_in_turn(inside)
-    is_measured = model and len(chosen) == len(inside) > 1 and _have_measured_together(inside)
+    chosen = _without_broken_paths(participants, broken, max(1, min_groups - len(candidates) - len(unprobed)))
+    if rules.uses_nccl and len(chosen) == len(participants) > min_groups:
+        chosen = _without_next_in_turn(participants)
+    is_measured = model and len(chosen) == len(participants) > 1 and _have_measured_together(participants)
     if model and is_measured:
-        model = model.calibrated(chosen, min(m.wait_us for m in inside) / 1e6)
-        chosen = _without_slow_links(inside, model, min_groups)
+        model = model.calibrated(chosen, min(m.wait_us for m in participants) / 1e6)
+        chosen = _without_slow_links(participants, model, min_groups)
 
-    for member in sorted(outside, key=lambda m: -model.network.rate(m.name) if model else 0):
+    def preference(member: MemberInfo) -> tuple[bool, float]:
+        return bool(_paths_between(member.name, chosen, broken)), -model.network.rate(member.name) if model else 0
+
+    for member in sorted(candidates, key=preference):
         is_needed = len(chosen) + len(unprobed) < min_groups
         can_connect = not _paths_between(member.name, chosen, broken)
         if is_needed or (can_connect and (not model or _pays(member, chosen, model, bool(is_measured)))):
             chosen.append(member.name)
-    return [_describe(m, chosen, broken, model) for m in (*inside, *outside) if m.name not in chosen]
+    return [_describe(m, chosen, broken, model) for m in (*participants, *candidates) if m.name not in chosen]
 
 
 # Paths that can't be used --------------------------------------------------------------------------
@@ -126,7 +129,8 @@ def _without_broken_paths(members: Sequence[MemberInfo], broken: Mapping[Path, s
 
 def _without_next_in_turn(members: Sequence[MemberInfo]) -> list[str]:
     """Return the members without one, in turn, if their attempts keep failing. No probe can test NCCL's own paths."""
-    allowed_failures = 1 if any(m.absences for m in members) else FAILURES_BEFORE_TURNS
+    has_just_returned = any(m.absences and m.catch_ups for m in members)
+    allowed_failures = 1 if has_just_returned else FAILURES_BEFORE_TURNS
     turn = min(m.failures for m in members) - allowed_failures
     order = sorted(members, key=lambda m: (-m.absences, -m.failures, m.name))
     return [m.name for m in members if turn < 0 or m is not order[turn % len(order)]]
@@ -161,16 +165,21 @@ def _without_slow_links(members: Sequence[MemberInfo], model: StepModel, min_gro
 def _order_of_leaving(members: Sequence[MemberInfo], model: StepModel) -> list[str]:
     """Return the members' names, beginning with the slowest link. Of about equal ones, the leader's comes last.
 
-    The path between two members doesn't show whose link is slow. A member's last probe may, if it has found faster
-    paths to other groups. Otherwise the member stays that was there first, and so has made no probe.
+    The path between two hosts doesn't show whose link is slow. A member's last probe may, if it has found faster
+    paths to other hosts. Otherwise the member stays that was there first, and so has made no probe.
     """
     leader = next((m for m in members if not m.untried), members[0])
-    if len(members) == 2:
-        rate = model.network.rate(leader.name)
-        return [
-            m.name for m in sorted(members, key=lambda m: (m.probed_rate > 2 * rate, not m.probed_rate, m is leader))
-        ]
-    return [m.name for m in sorted(members, key=lambda m: model.network.rate(m.name) * (1.5 if m is leader else 1))]
+    network = model.network
+    has_two_hosts = len({network.link(m.name) for m in members}) == 2
+
+    def value(member: MemberInfo) -> tuple[float, ...]:
+        is_beside_leader = network.link(member.name) == network.link(leader.name)
+        if has_two_hosts:
+            is_faster = member.probed_rate > 2 * network.rate(leader.name)
+            return is_faster, not member.probed_rate, is_beside_leader, member is leader
+        return network.rate(member.name) * (1.5 if is_beside_leader else 1), member is leader
+
+    return [m.name for m in sorted(members, key=value)]
 
 
 def _ever_smaller_subsets(
@@ -188,9 +197,9 @@ def _ever_smaller_subsets(
     shortest_s = time.total_s
     while len(names) > min_groups and time.compute_s < shortest_s:
         on_slow_path = {name for path in model.network.slow_paths for name in path if {*path} <= {*names}}
-        suspects = [name for name in names if name in on_slow_path][:MAX_CANDIDATES]
-        candidates = [name for i, name in enumerate(names) if i < MAX_CANDIDATES or name in suspects]
-        options = [[name for name in names if name != candidate] for candidate in candidates]
+        suspects = [name for name in names if name in on_slow_path][:MAX_ESTIMATES]
+        leaving = [name for i, name in enumerate(names) if i < MAX_ESTIMATES or name in suspects]
+        options = [[name for name in names if name != other] for other in leaving]
         times = [model.estimate(option) for option in options]
         fastest_s = min(each.total_s for each in times)
         names, time = next(pair for pair in zip(options, times, strict=True) if pair[1].total_s <= 1.05 * fastest_s)
@@ -200,20 +209,33 @@ def _ever_smaller_subsets(
 
 
 def _pays(member: MemberInfo, chosen: Sequence[str], model: StepModel, is_calibrated: bool) -> bool:
-    """Return whether a group that is outside should join the chosen ones."""
+    """Return whether a candidate should join the chosen ones."""
     if not (is_calibrated or member.was_slow):  # what is unknown counts in a new group's favor
         model = replace(model, overlap_s=model.backward_s * (1 - 1 / model.sizes.num_chunks))
     slowdown = MAX_SLOWDOWN * RETURN_FACTOR**member.absences
     without = model.estimate(chosen)
-    joined = model.estimate([*chosen, member.name])
+    joined = min(
+        model.estimate([*chosen, member.name]), _with_neighbors(member, chosen, model), key=lambda t: t.total_s
+    )
     if _is_acceptable(joined.total_s, without.total_s, slowdown):
         return True
-    copy_s = model.sizes.state_bytes / model.network.receive_rate(member.name)
+    copy_s = model.sizes.state_bytes / model.network.download_rate(member.name, chosen)
     trial_s = copy_s + 3 * (joined.total_s - without.total_s)
     is_worth_trying = trial_s < TRIAL_S or model.network.rate(member.name) > TRUSTED_RATE
     if is_worth_trying and not member.was_slow and joined.compute_s < 0.95 * without.compute_s:
         return True
     return _shortest_with_waiting_s(member, chosen, model) < 0.75 * slowdown * without.total_s
+
+
+def _with_neighbors(member: MemberInfo, chosen: Sequence[str], model: StepModel) -> StepTime:
+    """Return the duration of a step that a group joins together with the other groups on its host."""
+    network = model.network
+    link = network.link(member.name)
+    in_quorum = [name for name in model.paces if network.link(name) == link]
+    joining = sorted({*in_quorum, *member.waiting_neighbors} - {*chosen})
+    network = replace(network, links={**network.links, **dict.fromkeys(joining, link)})
+    paces = {**dict.fromkeys(joining, model.paces[member.name]), **model.paces}
+    return replace(model, network=network, paces=paces).estimate([*chosen, *joining])
 
 
 def _shortest_with_waiting_s(member: MemberInfo, chosen: Sequence[str], model: StepModel) -> float:
@@ -226,14 +248,15 @@ def _shortest_with_waiting_s(member: MemberInfo, chosen: Sequence[str], model: S
     others = [name for name, rate in member.waiting_rates.items() if rate > fastest / 2 and name not in chosen]
     if not others:
         return math.inf
-    rates = dict.fromkeys([member.name, *others], sum(member.waiting_rates.values()))
     network = model.network
+    joining = [member.name, *others]
+    rates = dict.fromkeys(map(network.link, joining), sum(member.waiting_rates.values()))
     network = replace(
         network, send_rates={**network.send_rates, **rates}, receive_rates={**network.receive_rates, **rates}
     )
     model = replace(model, network=network, paces={**model.paces, **dict.fromkeys(others, model.paces[member.name])})
     staying = sorted(chosen, key=network.rate)
-    return min(model.estimate([*staying[i:], *rates]).total_s for i in range(len(staying) + 1))
+    return min(model.estimate([*staying[i:], *joining]).total_s for i in range(len(staying) + 1))
 
 
 # Groups that lag -----------------------------------------------------------------------------------
@@ -262,9 +285,9 @@ def _bytes_per_step(member: MemberInfo, active: Sequence[MemberInfo], model: Ste
     """Return what a lagging group can download while the active groups make one step."""
     names = [m.name for m in active]
     step_s = model.estimate(names).total_s
-    if member.is_outside:  # otherwise the measured steps include the time that it has cost
+    if member.is_candidate:  # otherwise the measured steps include the time that it has cost
         step_s = max(step_s, min(m.step_us for m in active) / 1e6)
-    return step_s * min(model.network.receive_rate(member.name), sum(map(model.network.send_rate, names)))
+    return step_s * model.network.download_rate(member.name, names)
 
 
 def _describe(
@@ -274,6 +297,7 @@ def _describe(
     if (paths := _paths_between(name, chosen, broken)) or model is None:
         return Absence(name, paths)
     network = model.network
-    send_rate, receive_rate = network.send_rates.get(name, 0.0), network.receive_rates.get(name, 0.0)
+    link = network.link(name)
+    send_rate, receive_rate = network.send_rates.get(link, 0.0), network.receive_rates.get(link, 0.0)
     step_s, step_with_s = model.estimate(chosen).total_s, model.estimate([*chosen, name]).total_s
     return Absence(name, {}, send_rate, receive_rate, step_s, step_with_s)

@@ -1,14 +1,15 @@
 """An estimate of how long a step takes with some of the groups, and each one's part of the all-reduce.
 
-Each host has a link with one rate for sending and one for receiving, which all its paths share. A single path may be
-slower than that. In an all-reduce, a group sends each peer that peer's part of its gradients (the reduce-scatter), and
-then the mean of its own part (the all-gather). Parts affect neither the order of a sum nor a codec's blocks.
+Each host has a link with one rate for sending and one for receiving, which all paths to other hosts share. A single
+path may be slower than that. In an all-reduce, a group sends each peer that peer's part of its gradients (the
+reduce-scatter), and then the mean of its own part (the all-gather). Parts affect neither the order of a sum nor a
+codec's blocks.
 """
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 from outlast.replication.protocol.division.piece_costs import SplitInfo, transfer_us
 from outlast.replication.protocol.division.splitting import divide_step
@@ -28,17 +29,19 @@ Path = tuple[str, str]
 
 @dataclass(frozen=True)
 class Network:
-    """The rates of the groups' links, in bytes per second. A group that isn't listed has no known limit.
+    """The rates of the hosts' links, in bytes per second. A link that isn't listed has no known limit.
 
     Attributes:
-        send_rates: Member -> what it can send to all others together.
-        receive_rates: Member -> what it can receive from all others together.
+        links: Member -> the link of its host. A member that isn't listed has a link of its own, under its name.
+        send_rates: Link -> what it can send to all others together.
+        receive_rates: Link -> what it can receive from all others together.
         slow_paths: The rates of the paths that are far slower than the links at their ends.
     """
 
-    send_rates: Mapping[str, float]
-    receive_rates: Mapping[str, float]
-    slow_paths: Mapping[Path, float]
+    links: Mapping[str, str]
+    send_rates: Mapping[str, float] = field(default_factory=dict)
+    receive_rates: Mapping[str, float] = field(default_factory=dict)
+    slow_paths: Mapping[Path, float] = field(default_factory=dict)
 
     @classmethod
     def from_reports(cls, members: Sequence[MemberInfo]) -> "Network":
@@ -47,33 +50,54 @@ class Network:
         A link is at least as fast as the sum of the paths that were measured through it at the same time: those of the
         groups that take part, or those of one probe.
         """
-        outside = {m.name for m in members if m.is_outside}
-        inside = [m for m in members if not m.is_outside]
-        exchange = {(m.name, peer): rate for m in inside for peer, rate in m.send_rates.items() if peer not in outside}
-        simultaneous = [exchange, *(_probed_paths(m) for m in members if m.is_outside)]
-        send_rates = _highest_totals(simultaneous, end=0)
-        receive_rates = _highest_totals(simultaneous, end=1)
+        network = cls({m.name: m.link for m in members if m.link})
+        link = network.link
+        candidates = {m.name for m in members if m.is_candidate}
+        participants = [m for m in members if not m.is_candidate]
+        exchange = {
+            (m.name, peer): rate for m in participants for peer, rate in m.send_rates.items() if peer not in candidates
+        }
+        simultaneous = [exchange, *(_probed_paths(m) for m in members if m.is_candidate)]
+        send_rates = _highest_totals(simultaneous, lambda path: link(path[0]))
+        receive_rates = _highest_totals(simultaneous, lambda path: link(path[1]))
         slow_paths: dict[Path, float] = {}
         for paths in simultaneous:
-            num_from = Counter(sender for sender, _ in paths)
-            num_to = Counter(receiver for _, receiver in paths)
-            for (sender, receiver), rate in paths.items():
-                fair = min(send_rates[sender] / num_from[sender], receive_rates[receiver] / num_to[receiver])
-                if rate < fair / 2:
-                    slow_paths[sender, receiver] = rate
-        return cls(send_rates, receive_rates, slow_paths)
+            num_from = Counter(link(sender) for sender, _ in paths)
+            num_to = Counter(link(receiver) for _, receiver in paths)
+            for path, rate in paths.items():
+                source, target = map(link, path)
+                if rate < min(send_rates[source] / num_from[source], receive_rates[target] / num_to[target]) / 2:
+                    slow_paths[path] = rate
+        return replace(network, send_rates=send_rates, receive_rates=receive_rates, slow_paths=slow_paths)
+
+    def link(self, name: str) -> str:
+        """Return the link that a member shares with the other groups on its host."""
+        return self.links.get(name, name)
+
+    def by_link(self, names: Iterable[str]) -> Collection[Sequence[str]]:
+        """Return some members, divided into those that share a link."""
+        neighbors = defaultdict[str, list[str]](list)
+        for name in names:
+            neighbors[self.link(name)].append(name)
+        return neighbors.values()
 
     def send_rate(self, name: str) -> float:
-        """Return what a member can send."""
-        return self.send_rates.get(name, math.inf)
+        """Return what a member's link can send."""
+        return self.send_rates.get(self.link(name), math.inf)
 
     def receive_rate(self, name: str) -> float:
-        """Return what a member can receive."""
-        return self.receive_rates.get(name, math.inf)
+        """Return what a member's link can receive."""
+        return self.receive_rates.get(self.link(name), math.inf)
 
     def rate(self, name: str) -> float:
         """Return the rate of the slower direction of a member's link."""
         return min(self.send_rate(name), self.receive_rate(name))
+
+    def download_rate(self, name: str, donors: Collection[str]) -> float:
+        """Return what a member can receive from some others together."""
+        if self.link(name) in map(self.link, donors):
+            return math.inf
+        return min(self.receive_rate(name), sum(self.send_rate(first) for first, *_ in self.by_link(donors)))
 
 
 def _probed_paths(member: MemberInfo) -> dict[Path, int]:
@@ -82,15 +106,15 @@ def _probed_paths(member: MemberInfo) -> dict[Path, int]:
     return outgoing | incoming
 
 
-def _highest_totals(simultaneous: Iterable[Mapping[Path, int]], end: int) -> dict[str, float]:
-    """Return the highest total rate of the paths that begin (`end` is 0) or end (1) at each member."""
+def _highest_totals(simultaneous: Iterable[Mapping[Path, int]], link_of: Callable[[Path], str]) -> dict[str, float]:
+    """Return the highest total rate of the paths through each link."""
     highest = defaultdict[str, float](float)
     for paths in simultaneous:
         totals = Counter[str]()
         for path, rate in paths.items():
-            totals[path[end]] += rate
-        for name, total in totals.items():
-            highest[name] = max(highest[name], total)
+            totals[link_of(path)] += rate
+        for link, total in totals.items():
+            highest[link] = max(highest[link], total)
     return dict(highest)
 
 
@@ -193,8 +217,10 @@ class StepModel:
         """Return what these groups would report on pieces, which have equal parts."""
         if self.split is None:
             return None
-        rates = [*map(self.network.rate, names), *(rate * (len(names) - 1) for _, rate in self._slow_paths(names))]
-        us_per_byte = 1e6 * self.packed_fraction * (len(names) - 1) / len(names) / min(rates)
+        hosts = self.network.by_link(names)
+        loads = [(len(local) * (len(names) - len(local)), self.network.rate(local[0])) for local in hosts]
+        loads += [(1, rate) for _, rate in self._slow_paths(names)]
+        us_per_byte = 1e6 * self.packed_fraction * max(num_paths / rate for num_paths, rate in loads) / len(names)
         piece_us = round(self.sizes.update_bytes * us_per_byte)
         return replace(
             self.split,
@@ -224,7 +250,7 @@ class StepModel:
         equal = dict.fromkeys(assignment, 1)
         rates = {name: self.network.rate(name) for name in assignment}
         fastest = max(rates.values())
-        if math.isinf(fastest) or len(assignment) == 1 or not self.rules.has_shares:
+        if math.isinf(fastest) or len(self.network.by_link(assignment)) == 1 or not self.rules.has_shares:
             return equal
         terms = self._count_terms(assignment)
         by_rate = {name: round(MAX_WEIGHT * rate / fastest) for name, rate in rates.items()}
@@ -237,16 +263,22 @@ class StepModel:
 
     def _all_reduce_s(self, terms: Mapping[str, int], weights: Mapping[str, int]) -> float:
         """Return the duration of an all-reduce, given how many gradients each group sends, and its relative part."""
-        if len(terms) == 1:
+        hosts = self.network.by_link(terms)
+        if len(hosts) == 1:
             return 0.0
         total_weight = sum(weights.values())
         total_terms = sum(terms.values())
         parts = {name: weight / total_weight for name, weight in weights.items()}
         # For each link and slow path: its rate, and the gradients that it carries in each of the two phases.
         loads = list[tuple[float, float, float]]()
-        for name, part in parts.items():
-            loads.append((self.network.send_rate(name), terms[name] * (1 - part), (len(parts) - 1) * part))
-            loads.append((self.network.receive_rate(name), (total_terms - terms[name]) * part, 1 - part))
+        for local in hosts:
+            part = sum(parts[name] for name in local)
+            own_terms = sum(terms[name] for name in local)
+            num_remote = len(parts) - len(local)
+            loads.append((self.network.send_rate(local[0]), own_terms * (1 - part), num_remote * part))
+            loads.append(
+                (self.network.receive_rate(local[0]), (total_terms - own_terms) * part, len(local) * (1 - part))
+            )
         for (sender, receiver), rate in self._slow_paths(terms):
             loads.append((rate, terms[sender] * parts[receiver], parts[sender]))
 
