@@ -137,7 +137,8 @@ def test_a_request_is_held_until_its_payload_is_published(monkeypatch: pytest.Mo
 def test_an_update_uses_all_connections_and_the_next_one_reuses_them(
     is_remote: bool, expected: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("outlast.replication.transfer.client.is_loopback", lambda host: not is_remote)
+    monkeypatch.setattr("outlast.replication.transfer.client.is_local", lambda sock: not is_remote)
+    monkeypatch.setattr("outlast.replication.transfer.client.is_nearby", lambda sock: not is_remote)
     together, respond = threading.Barrier(expected, timeout=60), _Request.respond
     callers, paths = set[tuple[str, int]](), list[str]()
 

@@ -24,7 +24,7 @@ import xxhash
 from torch import Tensor
 
 from outlast.gradients.numerics.tensor_hash import dtype_named
-from outlast.network.connections import STALLED, UnreachableError, shut_down
+from outlast.network.connections import STALLED, UnreachableError, is_local, is_nearby, shut_down
 from outlast.replication.transfer.donor_connections import DonorConnection, IdleConnections
 from outlast.replication.transfer.server import MAX_HOLD_S, SERVICE, WAIT_HEADER, chunk_of, count_chunks
 from outlast.replication.transport.cross_group import connections_per_peer
@@ -39,7 +39,8 @@ _PAUSE_S = 0.02
 _DONORS_GONE_WAIT_S = 3.0
 """How long a download waits for data once all donors have left the job. One that is stopping still sends it."""
 _MIN_CONNECTIONS = 2
-"""Connections per sending peer, so that one chunk arrives while another is hashed."""
+"""Connections per sending peer, so that one chunk arrives while another is hashed. Only a distant one gets more,
+because their threads compete with its training."""
 MIN_SILENT_S = 4.0
 """The shortest silence after which a donor's path is tested. It is well above the time for which a request is held."""
 
@@ -225,6 +226,7 @@ class _Download:
         self._stall_s = stall_s
         self._progress = progress
         self._idle = idle
+        self._num_distant_connections = _MIN_CONNECTIONS
         self._changed = threading.Condition()
         self._scheduler = ChunkScheduler()
         self._manifests: dict[str, dict[str, Any]] = {}
@@ -254,14 +256,11 @@ class _Download:
     def run(self, donors: Sequence[Peer], has_left: Callable[[str], bool], silent_s: float = 0.0) -> FetchedPayload:
         """Download from the donors, in threads, until all chunks have arrived or every donor has failed."""
         silent_s = max(silent_s, MIN_SILENT_S)
+        self._num_distant_connections = connections_per_peer(max(1, len(donors)))
         for donor in donors:
-            is_remote = not is_loopback(donor.endpoint.private[0])
-            num_connections = max(_MIN_CONNECTIONS, connections_per_peer(len(donors)) if is_remote else 0)
-            name = f"fetch from {donor.name}"
-            for index in range(num_connections):
-                threading.Thread(target=self.read, args=(donor, index == 0), name=name, daemon=True).start()
-            if is_remote:
-                threading.Thread(target=self._watch_path, args=(donor, silent_s), name=name, daemon=True).start()
+            self._start_reading(donor, range(_MIN_CONNECTIONS))
+            if not is_loopback(donor.endpoint.private[0]):
+                threading.Thread(target=self._watch_path, args=(donor, silent_s), name="path test", daemon=True).start()
         with self._changed:
             try:
                 self._wait(donors, has_left)
@@ -352,15 +351,26 @@ class _Download:
 
     # Reading from one connection -------------------------------------------------------------------
 
-    def read(self, donor: Peer, gets_manifest: bool = True) -> None:
-        """Download chunks over one connection until none is left to request from this peer. Runs in a thread."""
+    def _start_reading(self, donor: Peer, indices: range) -> None:
+        for index in indices:
+            threading.Thread(
+                target=self.read, args=(donor, index), name=f"fetch from {donor.name}", daemon=True
+            ).start()
+
+    def read(self, donor: Peer, index: int = 0) -> None:
+        """Download chunks over one connection until none is left to request from this peer. Runs in a thread.
+
+        The first connection also gets the manifest, and shows whether the donor is so distant that it needs more.
+        """
         connection = self._idle.take(donor) or DonorConnection(donor, self._io_s)
         with self._changed:
             self._connections.append(connection)
         is_reusable = False
         try:
             connection.ensure_usable()
-            if gets_manifest:
+            if index == 0:
+                if not (is_nearby(connection.sock) or is_local(connection.sock)):
+                    self._start_reading(donor, range(_MIN_CONNECTIONS, self._num_distant_connections))
                 self._register(connection, donor)
             self._read(connection, donor)
             is_reusable = donor.name not in self._errors

@@ -21,6 +21,7 @@ from typing import Any, cast
 import xxhash
 from torch import Tensor
 
+from outlast.network.tcp_info import count_delivered
 from outlast.parallel.shards import local
 from outlast.replication.transport.rank_network import RankNetwork
 from outlast.state.checkpoint.host_buffer import allocate_buffer, copy_to_host
@@ -37,6 +38,7 @@ _METADATA = "/metadata/"
 """Separates a payload's name from a hash in the name of its large metadata."""
 _MAX_CLIENTS = 32
 _MAX_EVICTED = 1024
+_WRITE = 1 << 20
 _HASH_WAIT_S = 0.25
 """How long a request waits for a payload's hashes before the client is told to ask again."""
 
@@ -276,6 +278,19 @@ class _Request(BaseHTTPRequestHandler):
         self.send_response_only(status, reason)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
-        unsent = memoryview(body)
-        while unsent:  # the timeout of `sendall` would apply to the whole body, however slow the link
-            unsent = unsent[self.connection.send(unsent) :]
+        _send_while_advancing(self.connection, memoryview(body))
+
+
+def _send_while_advancing(connection: socket.socket, unsent: memoryview) -> None:
+    """Send some bytes, however slowly. The connection's timeout ends this only if none has arrived since the last one.
+
+    Where the kernel doesn't count them, each write must end within the timeout.
+    """
+    delivered = 0
+    while unsent:
+        try:
+            unsent = unsent[connection.send(unsent[:_WRITE]) :]
+        except TimeoutError:  # TLS continues a write that is repeated with the same bytes
+            before, delivered = delivered, count_delivered(connection)
+            if delivered == before:
+                raise

@@ -21,6 +21,7 @@ from outlast.network import connections, tcp_info
 from outlast.network.addresses import Endpoint
 from outlast.network.connections import UnreachableError
 from outlast.replication.transfer.client import TransferError, fetch
+from outlast.replication.transfer.donor_connections import DonorConnection
 from outlast.replication.transfer.server import PayloadServer, pack
 from outlast.replication.transport.cross_group import STALL_HEARTBEATS, CrossGroupTransport
 from outlast.replication.transport.errors import TransportError
@@ -175,6 +176,15 @@ def test_a_stalled_heal_names_the_donor_and_the_next_one_avoids_large_packets(pa
 def test_a_slow_heal_needs_no_complete_chunk_within_its_limit(pair: Pair) -> None:
     pair.hosts.set_paths(mbit=1.5, rtt_ms=30)
     pair.heal(stall_s=2.0)
+
+
+@pytest.mark.timing
+def test_a_donor_keeps_sending_a_chunk_that_takes_longer_than_its_timeout(pair: Pair) -> None:
+    pair.hosts.set_paths(mbit=2, rtt_ms=30)
+    PayloadServer(pair.second.network, 1.5).publish(pack("state", {"weights": MESSAGE.repeat(8)}, {}))
+    with closing(DonorConnection(pair.donor, NEVER_S)) as connection:
+        response = pair.first.start(connection.get, "/state/0").result()
+        assert response.read() == MESSAGE[: 1 << 20].numpy().tobytes()
 
 
 def test_a_handshake_whose_packets_are_dropped_is_not_taken_for_a_paused_process(pair: Pair) -> None:
