@@ -15,8 +15,8 @@ Prints one JSON line per row. Its `ratio` compares two measurements of the same 
     slow-host   A step of four hosts after the link of one has fallen to 5 Mbit/s, over a step of the other three alone.
     spare       A step of one host and a spare that has 5 Mbit/s, over a step before the spare came.
     joiner      The time from a second host's first quorum until it begins a microbatch, at 1% loss, over the time of
-                its first copy of the state. Each of the two shares takes 3 s, so that the host is worth having.
-                That microbatch may come too late for its step, so `first_commit_s` gives the time until it commits one.
+                its first copy of the state. By default, updates are made faster than its link carries them. A
+                process checks its first microbatch, so `first_commit_s` also gives the time until it commits one.
     pair        The share of the time in which nobody trains, after two of three hosts can no longer reach each other.
                 A step that takes over twice the median counts with its excess over the median.
 
@@ -205,18 +205,17 @@ def compare_once_settled(pool: Pool, slow_host: int, since: float, before_s: flo
     }
 
 
-def measure_joiner(directory: Path, _: argparse.Namespace) -> Result:
+def measure_joiner(directory: Path, args: argparse.Namespace) -> Result:
     """Compare the time until a new host works with the time of one copy of the state."""
-    microbatch_s = 3.0
     with new_pool(directory, 2, loss_percent=1.0) as pool:
-        pool.form(1, 2, microbatch_s)
-        pool.launch(1, 2, microbatch_s)
+        pool.form(1, 2, args.joiner_share_s)
+        pool.launch(1, 2, args.joiner_share_s)
         commit = pool.wait_for(lambda: pool.events(1, "commit"), "the new host takes part")[0]
-        unit = pool.wait_for(lambda: pool.events(1, "unit"), "the new host works")[0]
+        works_at = next(plan["t"] for plan in pool.events(1, "plan") if plan["units"])
         came_at = pool.events(1, "quorum")[0]["t"]
-        heals = [heal for heal in pool.events(1, "heal") if heal["t"] < unit["t"]]
+        heals = [heal for heal in pool.events(1, "heal") if heal["t"] < commit["t"]]
     copy_s = next(heal["seconds"] for heal in heals if heal["copied"])
-    join_s = unit["t"] - unit["seconds"] - came_at
+    join_s = works_at - came_at
     return {
         "ratio": join_s / copy_s,
         "join_s": join_s,
@@ -266,6 +265,7 @@ def main() -> None:
         help="for how long steps are timed; over a minute includes what a host that is left out does now and then",
     )
     parser.add_argument("--blocked-s", type=float, default=300.0, help="for how long the pair can't connect")
+    parser.add_argument("--joiner-share-s", type=float, default=0.5, help="the time of each of `joiner`'s two shares")
     parser.add_argument("--keep", type=Path, metavar="DIRECTORY", help="saves the hosts' logs and events there")
     args = parser.parse_args()
     with results_directory(args.keep, "links") as directory:
