@@ -1,6 +1,7 @@
 """A loop whose gradient takes a noticeable time on a slow link, and whose main process alone keeps a history.
 
-It sleeps in each microbatch while the file `PACE_FILE` exists, and finally saves the weights and that history.
+It sleeps in each microbatch while the file `PACE_FILE` exists, and finally saves the weights and that history. While
+`busy` or `saving` exist beside that file, its leader is busy between two steps, or after the last.
 """
 
 import os
@@ -19,6 +20,12 @@ targets = torch.randn(2 * SIZE)
 optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
 led_steps = []
 
+
+def wait_while_exists(name):
+    while pace_file.with_name(name).exists():
+        time.sleep(0.1)
+
+
 with outlast.run("run", model, optimizer, steps=300, microbatches=1) as run:
     for step in run:
         for microbatch in step:
@@ -28,6 +35,10 @@ with outlast.run("run", model, optimizer, steps=300, microbatches=1) as run:
         optimizer.zero_grad()
         if run.is_leader:
             led_steps.append(int(step))
+            if pace_file.with_name("busy").exists():
+                with run.without_waiting():
+                    wait_while_exists("busy")
 
 if run.is_leader:
+    wait_while_exists("saving")
     torch.save({"weights": model[0].detach(), "led_steps": led_steps}, "result.pt")

@@ -58,9 +58,12 @@ class Pool:
     def output(self, number: int) -> str:
         return (self.directory / f"{hostname(number)}.out").read_text()
 
+    def hurry(self) -> None:
+        self._pace_file.unlink(missing_ok=True)
+
     def finish(self, shares: int) -> None:
         """Let the run end, and check that the store has what one host leaves."""
-        self._pace_file.unlink()
+        self.hurry()
         for number, host in self.hosts.items():
             assert host.wait(TIMEOUT_S) == 0, self.output(number)
         subprocess.run([*OUTLAST, "download", self.store, str(self.directory / "result")], check=True)
@@ -119,6 +122,22 @@ def test_a_host_that_cant_reach_its_neighbor_stops_nobody_and_ends_with_the_run(
         assert left_out["unreachable"] == [hostname(1)] and "provider's private network" in left_out["reason"]
         pool.finish(shares=3)
     assert not pool.events(0, "retry") and not pool.events(2, "commit")
+
+
+@pytest.mark.parametrize("activity", ["busy", "saving"])
+def test_a_host_that_is_left_out_doesnt_take_over_from_a_busy_leader(pool: Pool, activity: str) -> None:
+    pool.network.set_link(1, up_mbit=2, down_mbit=2)
+    pool.launch(0, shares=1)
+    pool.wait_for_step_of(0)
+    pool.launch(1, shares=1)
+    assert not pool.wait_for(1, "left_out")["follows"]
+    (pool.directory / activity).touch()
+    if activity == "saving":
+        pool.hurry()
+    eventually(lambda: "waiting for the newest state" in pool.output(1), "the second host asks for a quorum", TIMEOUT_S)
+    (pool.directory / activity).unlink()
+    pool.finish(shares=1)
+    assert not pool.events(1, "plan") and len(pool.events(1, "spawn")) == 1
 
 
 def test_a_host_that_is_left_out_doesnt_count_for_the_checkpoint_at_a_stop(pool: Pool) -> None:

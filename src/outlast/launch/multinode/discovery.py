@@ -106,6 +106,8 @@ class Discovery:
         """The generation (failover count) of the lighthouse that this launcher should run, or 0 if it runs none."""
         self.lighthouse: LighthouseRecord | None = None
         """The current lighthouse."""
+        self.before_move: Callable[[], None] = lambda: None
+        """Called before this host starts or follows another lighthouse."""
         try:
             self.token = files.open()
             self._slot = next(slot for slot in count() if self._claim_slot(f"place-{slot}"))
@@ -202,6 +204,8 @@ class Discovery:
             self.warn(f"{decision.reason}: {_find_remedy(published, self.public_host)}")
             if self.lighthouse is None and self.files.allows_partitions:  # otherwise `LighthousePathMonitor` complains
                 self.write_complaint(published, Complaint(self.advertised_host))
+        if decision.action in ("take", "take back") or (decision.action == "follow" and published != self.lighthouse):
+            self.before_move()
         if decision.action in ("take", "take back"):
             has_won = self._claim_lighthouse(published, decision.action == "take" and bool(self._seen.silent_s))
             return decision.reason if has_won and not decision.is_partition else ""

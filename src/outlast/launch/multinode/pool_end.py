@@ -101,8 +101,12 @@ class EndWatcher:
     def _watch(self) -> None:
         while not self.result:
             time.sleep(WATCH_INTERVAL_S)
-            with contextlib.suppress(OSError, UserError):  # discovery reports an outage
-                self.poll()
+            self.try_to_poll()
+
+    def try_to_poll(self) -> None:
+        """Call `poll`, and ignore an outage of the store, which discovery reports."""
+        with contextlib.suppress(OSError, UserError):
+            self.poll()
 
     def poll(self) -> None:
         """Look in the store now, and set `result` if this launch must end."""
