@@ -29,9 +29,9 @@ def ipv6_network() -> Iterator[Network]:
 
 @pytest.mark.timing
 def test_a_group_heals_over_a_slow_link_while_the_other_trains(ipv6_network: Network, tmp_path: Path) -> None:
-    """The transfer takes longer than a step, so each rank of the group replays the updates that it missed."""
+    """The state takes longer than a step and an update less, so each rank replays the updates that it missed."""
     network = ipv6_network
-    job = Job(network, tmp_path, 16, training__min_unit_ms=300)
+    job = Job(network, tmp_path, 16, training__min_unit_ms=550)
     for side in (0, 1):
         job.wait_step(side, 2)
     os.kill(job.groups[1].pid, signal.SIGKILL)

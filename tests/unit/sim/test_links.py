@@ -136,6 +136,11 @@ def test_a_slow_host_is_left_out_once(group: int, up: float, down: float) -> Non
     assert min(own["send_rate"], own["receive_rate"]) == pytest.approx(0.1 * RATE, rel=0.2)
 
 
+def test_one_very_long_exchange_is_enough_to_leave_a_host_out() -> None:
+    run = train(3, 3, slow(1, 20.0, up=0.005, down=0.005), steps=25)
+    assert run.members(0) == [{0, 1, 2}, {0, 2}] and len(run.pauses(60.0)) == 1
+
+
 def test_two_slow_hosts_are_both_left_out() -> None:
     assert train(5, 5, slow(1), slow(3), steps=30).members(40) == [{0, 2, 4}]
 

@@ -14,6 +14,8 @@ WINDOW_S = 10.0
 """The time over which exchanges are measured before they are reported, so that a short disturbance changes nothing."""
 MIN_EXCHANGES = 3
 """The fewest exchanges in that window."""
+LONG_WAIT_S = 60.0
+"""An exchange for which a group has waited this long is reported by itself, and at once."""
 MAX_MEASURED_GROUPS = 32
 """The most groups that report their rates, because a quorum has one for each pair."""
 MAX_WAITING = 8
@@ -138,9 +140,10 @@ class LinkMeasurements:
         if not self.sizes or len(self._members) > MAX_MEASURED_GROUPS:
             return
         exchanges.append((now, traffic))
-        if len(exchanges) < MIN_EXCHANGES or now - exchanges[0][0] < WINDOW_S:
+        is_long = traffic.wait_us > 1e6 * LONG_WAIT_S
+        if not is_long and (len(exchanges) < MIN_EXCHANGES or now - exchanges[0][0] < WINDOW_S):
             return
-        window = [each for _, each in exchanges]
+        window = [traffic] if is_long else [each for _, each in exchanges]
         exchanges.clear()
         min_bytes = self.sizes.term_bytes // (10 * len(self._members))  # fewer show only the path's latency
         earlier = {name: rate for name, rate in self.send_rates.items() if name in self._members}
