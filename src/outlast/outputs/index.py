@@ -134,8 +134,8 @@ class OutputIndex:
                 # The working directory itself counts only for the files directly in it.
                 parents = PurePosixPath(name).parents
                 for directory in parents[:-1] or parents:
-                    is_candidate = directory.is_relative_to(OUTSIDE)
-                    on_disk = "/" / directory.relative_to(OUTSIDE) if is_candidate else cwd / directory
+                    is_outside = directory.is_relative_to(OUTSIDE)
+                    on_disk = "/" / directory.relative_to(OUTSIDE) if is_outside else cwd / directory
                     aliases[on_disk].add(str(directory))
         several = {path for path in aliases if len(aliases[path]) > 1}
         return [sorted(aliases[path]) for path in sorted(several) if path.parent not in several - {path}]

@@ -16,6 +16,7 @@ from outlast.network.keys import job_key
 from outlast.replication.protocol.member_info import ProtocolRules
 from outlast.run_dir.rollback import load_step_floor
 from outlast.run_dir.run_identity import shared_entries
+from outlast.utils.files.file_heartbeat import boot_id
 from outlast.utils.host.sockets import is_loopback
 from outlast.utils.processes.rank_env import RankEnv
 
@@ -68,7 +69,7 @@ def make_rules(
         machine=" + ".join(ranks.all(describe_hardware(device, ft.replica_id))[:: local_size or ranks.size]),
         host=socket.gethostname(),
         public_host=ft.public_host,
-        link=ranks.first(f"{socket.gethostname()} {ft.host}"),
+        link=ranks.first(f"{boot_id()[:8]} {socket.gethostname()} {ft.host} {ft.public_host}"),
         uses_nccl=ft.process_group == "nccl",
         max_rollback_s=ft.max_rollback_s,
         checkpoints=config.checkpoint.enable,

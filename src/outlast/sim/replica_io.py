@@ -173,7 +173,7 @@ class ReplicaIO(SimProcess):
         reachable = [peer for peer in peers if peer.name not in unreachable and self._is_remote(peer.group)]
         local = [peer.name for peer in peers if peer.name not in unreachable and peer not in reachable]
         if not (world.scenario.links and effect.num_bytes and reachable):
-            return ProbeResult(unreachable=unreachable, took_s=world.now - began, unmeasured=local)
+            return ProbeResult(unreachable=unreachable, took_s=world.now - began, local=local)
         paths = [path for peer in reachable for path in ((self.group, peer.group), (peer.group, self.group))]
         ended_s = world.scenario.links.transfer(dict.fromkeys(paths, effect.num_bytes), world.now)
         yield min(_MAX_PROBE_S, max(ended_s.values()))
@@ -182,7 +182,7 @@ class ReplicaIO(SimProcess):
             receive_rates={peer.name: round(effect.num_bytes / ended_s[peer.group, self.group]) for peer in reachable},
             unreachable=unreachable,
             took_s=world.now - began,
-            unmeasured=local,
+            local=local,
         )
 
     def send_gradients(self) -> SimCoroutine:

@@ -20,8 +20,8 @@ from torch import Tensor
 
 from outlast.config.timeouts import Timeouts
 from outlast.gradients.exact.accumulator import Wait
-from outlast.replication.lighthouse.heartbeat import LATE, watchdog_action
-from outlast.replication.lighthouse.messages import STOPPED
+from outlast.replication.lighthouse.heartbeat import watchdog_action
+from outlast.replication.lighthouse.messages import LATE, STOPPED
 from outlast.replication.transport.cross_group import CrossGroupTransport, TransportError
 from outlast.replication.transport.process_groups import Nccl
 from outlast.trainer.config import FaultTolerance

@@ -234,9 +234,11 @@ def test_a_pair_that_cant_connect_stops_the_others_once(groups: int) -> None:
     assert len(run.pauses(3.5)) <= 1 and not run.pauses(15.0)
 
 
-def test_a_slow_host_replaces_one_of_a_pair_if_the_minimum_needs_it() -> None:
-    run = train(3, 3, slow(2), blocked=(BlockedPair(frozenset({0, 1}), from_s=60.0),), min_groups=2, steps=40)
-    assert run.members(0) == [{0, 1, 2}, {0, 1}, {0, 2}]
+@pytest.mark.parametrize(("pairs", "expected"), [([{0, 1}], {0, 2}), ([{0, 1}, {0, 2}], {1, 2})])
+def test_a_slow_host_replaces_one_of_a_pair_if_the_minimum_needs_it(pairs: list[set[int]], expected: set[int]) -> None:
+    blocked = tuple(BlockedPair(frozenset(pair), from_s=90.0) for pair in pairs)
+    run = train(3, 3, slow(2), blocked=blocked, min_groups=2, steps=50)
+    assert run.members(0) == [{0, 1, 2}, {0, 1}, expected]
 
 
 def test_a_new_host_that_cant_reach_a_member_stops_nobody() -> None:

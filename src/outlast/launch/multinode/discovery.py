@@ -204,13 +204,12 @@ class Discovery:
             self.warn(f"{decision.reason}: {_find_remedy(published, self.public_host)}")
             if self.lighthouse is None and self.files.allows_partitions:  # otherwise `LighthousePathMonitor` complains
                 self.write_complaint(published, Complaint(self.advertised_host))
-        if decision.action in ("take", "take back") or (decision.action == "follow" and published != self.lighthouse):
-            self.before_move()
         if decision.action in ("take", "take back"):
             has_won = self._claim_lighthouse(published, decision.action == "take" and bool(self._seen.silent_s))
             return decision.reason if has_won and not decision.is_partition else ""
         if decision.action != "follow" or published == self.lighthouse:
             return ""
+        self.before_move()
         is_first, self.serving, self.lighthouse = self.lighthouse is None, 0, published
         assert published
         if is_first or decision.is_partition:
@@ -279,6 +278,7 @@ class Discovery:
         """
         if self._has_outdated_token():
             raise ConfigError("another run has replaced these files, and has another token; restart this launcher")
+        self.before_move()
         number = published.number + 1 if published else 1
         if self.serving and self.lighthouse:  # this host may have no other port than that lighthouse's
             endpoint = self._at_own_address(self.lighthouse.endpoint)

@@ -72,11 +72,11 @@ class CheckpointFiles:
 
     def _began_elsewhere(self, saved_dir: str, own_dir: str, old_cwd: str | None) -> bool:
         """Return whether a callback's saved directory was chosen in another working directory."""
-        is_candidate = not Path(saved_dir).is_relative_to(self.cwd)
+        is_outside = not Path(saved_dir).is_relative_to(self.cwd)
         if old_cwd is None:
-            return is_candidate
+            return is_outside
         # If the run has moved before its last checkpoint, only the two directories show it.
-        return old_cwd != self.cwd or (is_candidate and Path(own_dir).is_relative_to(self.cwd))
+        return old_cwd != self.cwd or (is_outside and Path(own_dir).is_relative_to(self.cwd))
 
     def _warn_of_directory(self, saved_dir: str, own_dir: str) -> None:
         if saved_dir not in self._warned_dirs and self._trainer.local_rank == 0:

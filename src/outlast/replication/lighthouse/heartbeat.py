@@ -29,7 +29,7 @@ from outlast.errors import StorageError
 from outlast.replication.lighthouse import hang_limits
 from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
 from outlast.replication.lighthouse.compilations import CompilationTracker
-from outlast.replication.lighthouse.messages import COMPILING, STOPPED
+from outlast.replication.lighthouse.messages import COMPILING, LATE, STOPPED
 from outlast.utils.background import run_with_timeout
 from outlast.utils.processes import forking
 from outlast.utils.processes.parent_death import die_with_parent
@@ -37,8 +37,6 @@ from outlast.utils.processes.process_handle import ProcessHandle
 from outlast.utils.processes.process_state import CpuWaitTimer, state
 from outlast.utils.processes.signals import block_stop_signals
 from outlast.utils.processes.stack_dump import print_stacks_on_request, request_stacks
-
-LATE = "no progress within the expected time"
 
 
 def watchdog_action(

@@ -18,6 +18,8 @@ COMPRESS_BYTES = 16 << 10
 """The size in bytes from which a quorum response is compressed."""
 STARVATION_FACTOR = 10
 """The multiple of the heartbeat timeout granted to a group that is alive but too starved of CPU to send heartbeats."""
+BUSY_S = 15.0
+"""How long a planned absence counts after its last report, which a short fault of the network may have delayed."""
 FINISHING_S = 300.0
 """How long a group that is left out waits for the end of a run whose last step the others have trained."""
 
@@ -268,8 +270,8 @@ class JobState:
             return
         if reason == messages.FINISHED:
             self.busy_until[name] = now + FINISHING_S
-        elif not gone and reason != messages.STOPPED:
-            self.busy_until[name] = now + self.rules.heartbeat_s
+        elif not gone and reason not in messages.FAULTS:
+            self.busy_until[name] = now + BUSY_S
 
     def presume_dead(self, name: str, reason: str) -> bool:
         """Remove a group whose process seems to have exited, until `revive`. Return whether it was alive.

@@ -17,8 +17,8 @@ from outlast.replication.lighthouse.client import (
     UnknownCallError,
 )
 from outlast.replication.lighthouse.heartbeat import Heartbeat
+from outlast.replication.lighthouse.messages import NO_LARGE_PACKETS
 
-NO_LARGE_PACKETS = "its heartbeats reach the lighthouse, but larger messages don't pass"
 STALL_S = (KEEPALIVE_MS + KEEPALIVE_TIMEOUT_MS) / 1000
 """How long peers wait for a group whose messages are stuck, from the start of its request."""
 MIN_ECHO_S = 1.0

@@ -354,7 +354,8 @@ class ServeState:
     Result: the first step whose update this group has cached, or None.
 
     Attributes:
-        active: The groups that need nothing, because they are at the same step as this one, or are left out and wait.
+        active: The groups that need nothing, because they are at the same step as this one, or are left out and
+            fetch nothing from it.
         behind: The groups that need a snapshot of the current state.
         unsharded: Whether they need full tensors, because they have a different number of ranks.
         replaying: The groups that need the cached updates instead.

@@ -135,7 +135,8 @@ def _can_follow(member: MemberInfo, absence: Absence, groups: RemainingGroups, r
     if absence.broken_paths or not groups.model or rules.mixed_hardware or member.catch_ups >= MAX_CATCH_UPS:
         return False
     copies_state = not _replay_donors(member, groups.active, rules)
-    return groups.step < rules.steps - 1 and can_catch_up(member, groups.active, groups.model, copies_state)
+    can_keep_up = can_catch_up(member, groups.active, groups.model, copies_state, donor=groups.leader)
+    return can_keep_up and groups.step < rules.steps - 1
 
 
 def _plan_absence(

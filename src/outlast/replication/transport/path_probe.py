@@ -28,8 +28,8 @@ MIN_BYTES = 1 << 14
 _BLOCK = bytes(1 << 16)
 _MAX_ANSWER_BYTES = 1000
 
-_Outcome = int | str
-"""A path's bytes per second, 0 if that is unknown, or why the path can't be used."""
+_Outcome = int | str | None
+"""A path's bytes per second, which are 0 within a host, why the path can't be used, or None if the peer is silent."""
 
 
 class PathProbe:
@@ -68,7 +68,7 @@ class PathProbe:
             unreachable={name: error for name, error in received.items() if isinstance(error, str)},
             unreachable_from={name: error for name, error in sent.items() if isinstance(error, str)},
             took_s=time.monotonic() - began_at,
-            unmeasured=[name for name, rate in received.items() if rate == 0],
+            local=[name for name, rate in received.items() if rate == 0],
         )
 
     def close(self) -> None:
@@ -88,7 +88,7 @@ class PathProbe:
         if unreachable := [error for error in errors if isinstance(error, UnreachableError)]:
             return str(unreachable[0])
         if errors:
-            return 0
+            return None
         sizes, durations_s = zip(*(transfer.result() for transfer in transfers), strict=True)
         return round(sum(sizes) / max(durations_s))
 
@@ -129,8 +129,8 @@ class PathProbe:
                 sock.settimeout(4 * self._timeout_s + MAX_DOWNLOAD_S)
                 with sock.makefile("rb") as answer:
                     outcome = json.loads(answer.readline(_MAX_ANSWER_BYTES))
-                return outcome if isinstance(outcome, int | str) else 0
-        return 0
+                return outcome if isinstance(outcome, int | str) else None
+        return None
 
     def _send_zeros(self, sock: socket.socket, _: Mapping[str, Any]) -> None:
         with sock:

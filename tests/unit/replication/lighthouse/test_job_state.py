@@ -7,7 +7,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from lighthouse_helpers import NAMES, reference_decision
 
 from outlast.replication.lighthouse import messages
-from outlast.replication.lighthouse.job_state import FINISHING_S, JobState, PendingRequest
+from outlast.replication.lighthouse.job_state import BUSY_S, FINISHING_S, JobState, PendingRequest
 from outlast.replication.lighthouse.quorum import QuorumRules
 
 
@@ -125,9 +125,10 @@ def test_a_group_that_is_left_out_no_longer_counts_as_having_the_newest_state() 
 @pytest.mark.parametrize(
     ("reason", "gone", "expected_wait_s"),
     [
-        ("it is evaluating", False, 20 + QuorumRules().heartbeat_s),
+        ("it is evaluating", False, 20 + BUSY_S),
         (messages.FINISHED, True, FINISHING_S),
         (messages.STOPPED, False, 0),
+        (messages.NO_LARGE_PACKETS, False, 0),
         ("exited", True, 0),
     ],
 )

@@ -70,7 +70,7 @@ class ProbeResult:
         unreachable: Each member that this group can't connect to -> what has happened at which address.
         unreachable_from: Each member that can't connect to this group -> the same.
         took_s: The duration of the probe.
-        unmeasured: The members that can be reached but have no rate, because they are on this host, or paused.
+        local: The members that have no rate because they are on this host.
     """
 
     send_rates: Mapping[str, int] = field(default_factory=dict)
@@ -78,7 +78,7 @@ class ProbeResult:
     unreachable: Mapping[str, str] = field(default_factory=dict)
     unreachable_from: Mapping[str, str] = field(default_factory=dict)
     took_s: float = 0.0
-    unmeasured: Sequence[str] = ()
+    local: Sequence[str] = ()
 
     @property
     def slower_rates(self) -> dict[str, int]:
@@ -157,7 +157,7 @@ class LinkMeasurements:
         self.send_rates = to_active.send_rates
         self.receive_rates = to_active.receive_rates
         self.waiting_rates = to_waiting.slower_rates
-        self.waiting_neighbors = tuple(to_waiting.unmeasured)
+        self.waiting_neighbors = tuple(to_waiting.local)
         self.probed_rate = max(sum(to_active.slower_rates.values()), sum(self.waiting_rates.values()))
         self.wait_us = 0
         self._members = ()

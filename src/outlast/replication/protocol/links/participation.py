@@ -117,13 +117,15 @@ def _paths_between(name: str, others: Collection[str], broken: Mapping[Path, str
 def _without_broken_paths(members: Sequence[MemberInfo], broken: Mapping[Path, str], min_groups: int) -> list[str]:
     """Return the members that remain once no broken path is left between them.
 
-    The one with the most broken paths goes first. In a tie it is the one that was called, and not the leader.
+    The one with the most broken paths goes first. In a tie it is the one that also can't reach candidates, or else the
+    one that was called, and not the leader.
     """
+    all_ends = Counter(name for path in broken for name in path)
     remaining = [m.name for m in members]
     while len(remaining) > min_groups and (paths := [path for path in broken if {*path} <= {*remaining}]):
         ends = Counter(name for path in paths for name in path)
         called = Counter(receiver for _, receiver in paths)
-        remaining.remove(max(remaining, key=lambda name: (ends[name], called[name], name)))
+        remaining.remove(max(remaining, key=lambda name: (ends[name], all_ends[name], called[name], name)))
     return remaining
 
 
@@ -262,14 +264,16 @@ def _shortest_with_waiting_s(member: MemberInfo, chosen: Sequence[str], model: S
 # Groups that lag -----------------------------------------------------------------------------------
 
 
-def can_catch_up(member: MemberInfo, active: Sequence[MemberInfo], model: StepModel, copies_state: bool) -> bool:
-    """Return whether a lagging group would gain on the active groups while they keep training.
+def can_catch_up(
+    member: MemberInfo, active: Sequence[MemberInfo], model: StepModel, copies_state: bool, donor: str = ""
+) -> bool:
+    """Return whether a lagging group would gain on the active groups, if it fetches from all or from one `donor`.
 
     It must fetch updates faster than they are made. And if it `copies_state`, its donors must still have the updates
     that it misses meanwhile.
     """
     sizes = model.sizes
-    step_bytes = _bytes_per_step(member, active, model)
+    step_bytes = _bytes_per_step(member, active, model, donor)
     if sizes.update_bytes > MAX_REPLAY_LOAD * step_bytes:
         return False
     return not copies_state or sizes.state_bytes < sizes.num_cached * step_bytes
@@ -281,13 +285,13 @@ def can_replay_within_step(member: MemberInfo, active: Sequence[MemberInfo], mod
     return num_missed * model.sizes.update_bytes < _bytes_per_step(member, active, model)
 
 
-def _bytes_per_step(member: MemberInfo, active: Sequence[MemberInfo], model: StepModel) -> float:
+def _bytes_per_step(member: MemberInfo, active: Sequence[MemberInfo], model: StepModel, donor: str = "") -> float:
     """Return what a lagging group can download while the active groups make one step."""
     names = [m.name for m in active]
     step_s = model.estimate(names).total_s
     if member.is_candidate:  # otherwise the measured steps include the time that it has cost
         step_s = max(step_s, min(m.step_us for m in active) / 1e6)
-    return step_s * model.network.download_rate(member.name, names)
+    return step_s * model.network.download_rate(member.name, [donor] if donor else names)
 
 
 def _describe(

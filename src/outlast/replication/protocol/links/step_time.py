@@ -272,7 +272,7 @@ class StepModel:
         # For each link and slow path: its rate, and the gradients that it carries in each of the two phases.
         loads = list[tuple[float, float, float]]()
         for local in hosts:
-            part = sum(parts[name] for name in local)
+            part = sum(weights[name] for name in local) / total_weight
             own_terms = sum(terms[name] for name in local)
             num_remote = len(parts) - len(local)
             loads.append((self.network.send_rate(local[0]), own_terms * (1 - part), num_remote * part))
