@@ -164,6 +164,11 @@ class Coordinator:
         """How long it pays to wait for an idle group's first microbatch, since leaving it behind wastes a step."""
         return 0.0
 
+    @property
+    def wait_for_joiner_s(self) -> float:
+        """How long it pays to wait for this group's first microbatch, if the peers would wait for another heal."""
+        return 0.0
+
     def watching_microbatch(self) -> AbstractContextManager[Any]:
         """Return a context manager that restarts this group if a microbatch outside the step's plan hangs."""
         return nullcontext()

@@ -338,6 +338,10 @@ class ReplicatedCoordinator(Coordinator):
     def wait_for_spare_s(self) -> float:
         return min(self._attempt.step_us / 1e6, self.timeouts.join) if self._attempt else 0.0
 
+    @property
+    def wait_for_joiner_s(self) -> float:
+        return min(self.connection.replica.awaited_heal_s, self.timeouts.join) if self.driver else 0.0
+
     def watching_microbatch(self) -> AbstractContextManager[Any]:
         return self.heartbeat.microbatch(math.inf)
 

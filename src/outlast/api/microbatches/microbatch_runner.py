@@ -187,7 +187,7 @@ class MicrobatchRunner:
         coordinator = self._engine.coordinator
         timeout_s = None
         if self._loop.state.is_healed or not self._engine.sync.is_synchronous:
-            timeout_s = FIRST_MICROBATCH_WAIT_S
+            timeout_s = max(FIRST_MICROBATCH_WAIT_S, coordinator.wait_for_joiner_s)
         elif self._loop.tracker.num_commits > 0:
             timeout_s = max(FIRST_MICROBATCH_WAIT_S, coordinator.wait_for_spare_s)
         return coordinator.busy(FIRST_MICROBATCH, timeout_s)

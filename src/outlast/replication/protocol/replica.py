@@ -83,6 +83,8 @@ class Replica:
         """The current action."""
         self._patience_s = patience_s
         self._lingers_since: float | None = None
+        self.awaited_heal_s = 0.0
+        """The duration of this group's last heal, if its peers have waited for that."""
         self._meter = PaceMeter()
         self._absences = AbsenceReporter()
         self._traffic: ExchangeTraffic | None = None
@@ -582,6 +584,7 @@ class Replica:
         if action.away:
             yield effects.SetAway("healing")
         progress, error = yield from self._catch_up(action)
+        self.awaited_heal_s = 0.0 if action.away else progress.took_s
         if error:
             yield effects.Emit("heal_failed", kinds.HealFailed(donors=list(action.donors), cause=error))
         if action.away:
