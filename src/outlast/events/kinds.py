@@ -420,6 +420,7 @@ class TakenBack(MemberHeader):
     step: Needed[Count]
     member: Needed[str]
     host: Needed[str]
+    takes_over: bool
 
 
 class Nondeterminism(GroupHeader):

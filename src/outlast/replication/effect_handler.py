@@ -271,7 +271,7 @@ class EffectHandler:
                 engine.log(f"warning: {fields['reason']}")
             case "taken_back":
                 engine.events.emit(kind, step=engine.step + 1, **fields)
-                engine.log(f"{fields['host']} ({fields['member'].partition(':')[0]}) takes part again")
+                engine.log(_describe_return(fields, engine.step))
             case _:
                 engine.events.emit(UncheckedKind(kind), **fields)
 
@@ -295,6 +295,14 @@ class EffectHandler:
             microbatches = len(engine.rank_tasks(range(longest)))
             moves_terms = connection.protocol.rules.share_size > 1 and not plan.is_split
             connection.warnings.inspect_absence(plan, microbatches, moves_terms)
+
+
+def _describe_return(fields: Mapping[str, Any], step: int) -> str:
+    """Return the log line for a group that was left out, and takes part again after `step`."""
+    label = f"{fields['host']} ({fields['member'].partition(':')[0]})"
+    if fields["takes_over"]:
+        return f"{label} takes over from step {step}, because the groups that took part have left"
+    return f"{label} takes part again"
 
 
 def _describe_heal(event: Mapping[str, Any], step: int) -> str:

@@ -212,6 +212,7 @@ def test_a_spare_follows_in_the_background_and_takes_over_from_a_recent_step() -
     assert run.step_s(15, 80) < 1.05 * train(1, 1).step_s(0)
     assert sum(heal["copied"] for heal in run.fields_of("heal", 1)) == 1
     assert not run.pauses(5.0), "it has repeated no more than a step or two"
+    assert [each["takes_over"] for each in run.fields_of("taken_back", 1)] == [True]
 
 
 def test_a_waiting_host_takes_over_from_the_newest_checkpoint() -> None:

@@ -90,7 +90,8 @@ class AbsenceReporter:
         for name in self._reported.keys() & set(plan.active):
             del self._reported[name]
             if me in (name, plan.leader):
-                yield effects.Emit("taken_back", {"member": name, "host": members[name].host})
+                takes_over = all(members[other].is_candidate for other in plan.active)
+                yield effects.Emit("taken_back", {"member": name, "host": members[name].host, "takes_over": takes_over})
         for absence in plan.left_out if me == plan.leader else ():
             yield from self.on_left_out(absence, members)
 
@@ -143,7 +144,10 @@ def _explain_broken_paths(absence: Absence, members: Mapping[str, MemberInfo], p
             "address often can't reach each other's ports: use the provider's private network, or give it back"
         )
     else:
-        remedy = "It returns by itself once that works; open that TCP port in the firewall or map it, or give it back"
+        remedy = (
+            "It returns by itself once that works; if no other host reaches that TCP port either, open it in the "
+            f"firewall or map it, and otherwise give back {_label(member)}"
+        )
     return f"{failure}. {remedy}"
 
 
