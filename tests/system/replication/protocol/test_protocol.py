@@ -6,8 +6,7 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from outlast.replication.protocol import quorum
-from outlast.replication.protocol.decisions import Attempt, Heal, Leave, Replay, Wait
+from outlast.replication.protocol.decisions import Attempt, Heal, Leave, Replay, SitOut, process_group_id
 from outlast.replication.protocol.member_info import MemberInfo
 from outlast.replication.protocol.planning import MAX_CATCH_UPS, MAX_DONORS, MAX_HEALS
 from tests.unit.replication.protocol.test_protocol import NAMES, STEPS, UNITS, decide_all, make_member
@@ -30,10 +29,10 @@ def quorums(draw: st.DrawFn, branches: int = 2) -> tuple[MemberInfo, ...]:
                 process_group=draw(process_groups),
                 num_quorums=draw(st.integers(1, 30)),
                 heals=draw(st.integers(0, MAX_HEALS)),
-                failures=draw(
-                    st.sampled_from([0, 0, quorum.FAILURES_BEFORE_EXCLUSION, quorum.FAILURES_BEFORE_EXCLUSION + 1])
+                failures=draw(st.sampled_from([0, 0, 3, 4])),
+                unreachable=draw(
+                    st.sampled_from([{}, {}, {}, *({peer: "timed out"} for peer in NAMES[:2] if peer != name)])
                 ),
-                exclusions=draw(st.sampled_from([0, 0, 0, 1])),
                 ran=draw(st.booleans()),
                 floor=draw(st.sampled_from([0, 0, 0, 3])),
                 pace=draw(st.sampled_from([0, 100, 100, 250])),
@@ -45,7 +44,7 @@ def quorums(draw: st.DrawFn, branches: int = 2) -> tuple[MemberInfo, ...]:
     same = draw(st.sampled_from([None, None, "live"]))
     if same:  # all share one process group, so it can be reused
         names = sorted(m.name for m in out)
-        out = [replace(m, process_group=quorum.process_group_id("7.7.7", names)) for m in out]
+        out = [replace(m, process_group=process_group_id("7.7.7", names)) for m in out]
     return tuple(sorted(out, key=lambda m: m.name))
 
 
@@ -58,15 +57,16 @@ def test_all_members_come_to_the_same_plan(
     by_name = {m.name: m for m in members}
     runs = {name: d for name, d in decisions.items() if isinstance(d, Attempt)}
     heals = {name: d for name, d in decisions.items() if isinstance(d, Heal)}
-    excluded = [name for name, d in decisions.items() if isinstance(d, Wait) and d.excluded]
-    others = {type(d) for name, d in decisions.items() if name not in excluded} - {Attempt, Heal, Replay, Leave}
-    assert len(excluded) <= 1 and all(by_name[name].failures for name in excluded)
+    left_out = {name: d.absence for name, d in decisions.items() if isinstance(d, SitOut)}
+    others = {type(d) for d in decisions.values()} - {Attempt, Heal, Replay, Leave, SitOut}
+    assert all(by_name[name].unreachable or any(name in m.unreachable for m in members) for name in left_out)
     assert len(others) + bool(runs) <= 1, "members disagree on whether an attempt takes place"
 
     for run in runs.values():
         first = next(iter(runs.values()))
         assert replace(run, drop=first.drop, joiners=first.joiners) == first
         assert run.active == tuple(sorted(runs)), "the plan must list exactly the participating members"
+        assert {absence.name: absence for absence in run.left_out} == left_out
     for name, run in runs.items():
         me = by_name[name]
         assert run.drop or me.held <= run.assignment[name]
