@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import Any
 
 _PREFIX = "rollback: "
+LOST_LEADER = "the leader was lost"
+"""How the cause of a rollback begins that only recovers what the leader alone had. The discarded steps were correct."""
 _DOUBT = "possible silent data corruption on "
 
 
@@ -31,6 +33,11 @@ class Rollback:
     machine: str
     step: int
     t: float = 0.0
+
+    @property
+    def discards_outputs(self) -> bool:
+        """Whether the files of the later steps are wrong. Otherwise they stay, as they do after a kill."""
+        return not self.machine.startswith(_PREFIX + LOST_LEADER)
 
 
 def rollback_key(cause: str, tag: object) -> str:

@@ -171,6 +171,8 @@ class CheckpointDirs:
         if self._best and self._trainer.is_world_process_zero():
             if self._trainer.args.save_only_model:  # it may be another host's, and must outlast the next best one
                 trainer_checkpoints.note_only_weights(self._best)
+            if not self._best_weights:
+                trainer_checkpoints.note_irreplaceable(self._best)
             trainer_checkpoints.note_best(self._best, self._training)
 
     def _is_incomplete(self, path: Path) -> bool:

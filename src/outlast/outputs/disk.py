@@ -58,6 +58,12 @@ def find_logs(journal: Journal, history: History) -> dict[str, LocalFile]:
     return {name: file for name, file in select_outputs(history, disk).outputs.items() if file.is_log}
 
 
+def find_outputs(journal: Journal, history: History, paths: Collection[str]) -> dict[str, LocalFile]:
+    """Return the outputs among some of the program's files by name, without looking at the others."""
+    files = _files(paths, Namer(journal), history, _shared_dirs(journal))
+    return select_outputs(history, Disk(files)).outputs if files else {}
+
+
 def traceless_paths(history: History, disk: Disk) -> set[str]:
     """Return the paths that `tempfile` has chosen and the program has deleted, if nothing of them is in the store."""
     if not (deleted := history.launch.deleted_unique):

@@ -10,11 +10,13 @@ from typing import Self, TypeVar
 
 from outlast.outputs.names import root_of
 from outlast.outputs.records import (
+    Capture,
     Checkpoint,
     Delete,
     Directory,
     FileVersion,
     Finding,
+    Indexed,
     Launch,
     Leader,
     LogTransfer,
@@ -70,6 +72,10 @@ class History:
     preparations_ns: list[tuple[int, int]] = field(default_factory=list)
     """The earlier periods in which a group ran the part of the program before training."""
     published: list[Sources] = field(default_factory=list)
+    captures: dict[tuple[int, int], Capture] = field(default_factory=dict)
+    """By training and step."""
+    newest_stored: tuple[int, int] = (0, 0)
+    """The training and the step of the last checkpoint that this host has uploaded."""
 
     written: set[str] = field(default_factory=set)
     """All files that the program has opened for writing. The next four are subsets."""
@@ -77,6 +83,8 @@ class History:
     logs: set[str] = field(default_factory=set)
     tensor_files: set[str] = field(default_factory=set)
     models: set[str] = field(default_factory=set)
+    saved_ns: dict[str, int] = field(default_factory=dict)
+    """Each of the `tensor_files` -> when it was last saved."""
     preparing: set[str] = field(default_factory=set)
     """The files that a process has opened before its training, if no group has begun to train since."""
     prepared: dict[str, FileVersion | None] = field(default_factory=dict)
@@ -92,6 +100,7 @@ class History:
     best: dict[tuple[int, str], str] = field(default_factory=dict)
     """A training and a callback -> their best checkpoint."""
     ever_best: set[str] = field(default_factory=set)
+    irreplaceable: set[str] = field(default_factory=set)
 
     transfers: dict[str, Transfer] = field(default_factory=dict)
     """The last one of each name."""
@@ -99,6 +108,7 @@ class History:
     downloaded_s: dict[str, float] = field(default_factory=dict)
     log_transfers: dict[str, LogTransfer] = field(default_factory=dict)
     removed_s: dict[str, float] = field(default_factory=dict)
+    indexed_s: float = 0.0
 
     @classmethod
     def of(cls, records: Iterable[Record]) -> Self:
@@ -136,6 +146,12 @@ class History:
             case Step():
                 first = bisect.bisect_left(self.steps, record.time_ns, key=_TIME)
                 self.steps[first : bisect.bisect_right(self.steps, record.time_ns, key=_TIME)] = [record]
+            case Capture() if record.is_stored:
+                self.newest_stored = record.training, record.step
+            case Capture():
+                self.captures[record.training, record.step] = record
+            case Indexed():
+                self.indexed_s = record.time_s
             case Leader():
                 self.launch.leaders.pop(record.rank, None)
                 self.launch.leaders[record.rank] = record.leads
@@ -160,6 +176,7 @@ class History:
             self.logs.add(write.path)
         if write.kind in ("tensors", "model"):
             self.tensor_files.add(write.path)
+            self.saved_ns[write.path] = write.time_ns
         if write.kind == "model":
             self.models.add(write.path)
         if write.in_training and write.replaces:  # otherwise the program may only read it, as through a memory map
@@ -185,6 +202,8 @@ class History:
             case "best":
                 self.best[checkpoint.training, checkpoint.callback] = checkpoint.path
                 self.ever_best.add(checkpoint.path)
+            case "irreplaceable":
+                self.irreplaceable.add(checkpoint.path)
             case "lost best" | "lost last":
                 self.launch.lost[checkpoint.path] = checkpoint
 
@@ -264,6 +283,12 @@ class History:
     def sent_log_bytes(self, name: str) -> int | None:
         """Return the size that a log had in the store when this host last uploaded or downloaded it."""
         return self.log_transfers[name].num_bytes if name in self.log_transfers else None
+
+    def lacking(self, checkpoint: tuple[int, int]) -> dict[str, int]:
+        """Return those of the `Capture.unstored` files of a training and step that this host still hasn't uploaded."""
+        unstored = self.captures[checkpoint].unstored if checkpoint in self.captures else {}
+        uploaded_ns = {name: self.uploaded[name].mtime_ns for name in unstored if name in self.uploaded}
+        return {name: mtime_ns for name, mtime_ns in unstored.items() if uploaded_ns.get(name, -1) < mtime_ns}
 
     def steps_since(self, time_ns: int) -> list[Step]:
         """Return the steps that were noted at or after a time."""

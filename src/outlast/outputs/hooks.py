@@ -5,18 +5,22 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 
 from outlast.config import Settings
 from outlast.config.context.launch_context import launch_context
+from outlast.config.context.placement import Local
+from outlast.config.context.rank_plan import OutputLocation
 from outlast.events import rollback_log
-from outlast.outputs.copy_requests import request_copy
+from outlast.outputs.copy_requests import mark_step_end, request_copy
 from outlast.outputs.disk import version_of
 from outlast.outputs.index import OutputIndex, describe_lost, withdraw
 from outlast.outputs.journal import Journal, note
 from outlast.outputs.names import path_of
-from outlast.outputs.records import Finding, Leader, Preparation, Sources, Start, Step
+from outlast.outputs.records import Capture, Finding, Leader, Preparation, Sources, Start, Step
 from outlast.outputs.restore import FileRestorer, restore_logs
+from outlast.outputs.saved_models import SavedModels
+from outlast.outputs.selection import LocalFile
 from outlast.outputs.transfer import FileUploader
 from outlast.store.client.remote_fs import describe_error
 from outlast.store.client.retries import backoff, retry
@@ -26,6 +30,7 @@ from outlast.utils.background import run_briefly, run_cancellable
 from outlast.utils.files.file_lock import file_lock
 from outlast.utils.messages.formatting import join_some
 from outlast.utils.messages.log import logger
+from outlast.utils.processes.shutdown import flush_files
 
 CHECKPOINT_WAIT_S = 10.0
 """How long a checkpoint's upload waits for the files that were written before it."""
@@ -62,6 +67,7 @@ def note_start(config: Settings, rank: int, step: int) -> None:
             group=launch_context.group,
             rank=rank,
             step=step,
+            has_other_hosts=not isinstance(launch_context.plan.placement, Local),
         )
         journal.note(start, *(Finding(path, "prepared", version_of(path)) for path in journal.read().preparing))
         if not _sources and (program := launch_context.plan.program):
@@ -152,12 +158,63 @@ def on_commit(rank_name: str, is_leader: bool, step: int) -> None:
     """Tell the launcher whether this host's outputs take precedence over those of other hosts."""
     global _step_noted_at, _committed_step
     has_healed, _committed_step = step > _committed_step + 1 and not launch_context.is_semi_sync, step
+    if is_leader and (journal := Journal.of_this_rank()):
+        mark_step_end(journal)
     if (note(Leader(rank_name, is_leader)) or has_healed) and is_leader:
         note_step(step)
     elif not is_leader and time.monotonic() > _step_noted_at + FOLLOWER_NOTE_S:
         _step_noted_at = time.monotonic()
         if (journal := Journal.of_this_rank()) and not journal.read().leads:
             note_step(step)
+
+
+def unstored_models() -> list[str]:
+    """Return the names of the model and tensor files that this host has saved, and that the store lacks as they are.
+
+    A trainer's checkpoints count only if they are results that no other host could rebuild. Unless something has
+    changed, this takes microseconds. The first call after a save starts the upload.
+    """
+    return sorted(_unstored_files())
+
+
+def _unstored_files() -> dict[str, LocalFile]:
+    location = launch_context.plan.outputs
+    return _saved_models(location).unstored() if location else {}
+
+
+@cache
+def _saved_models(location: OutputLocation) -> SavedModels:
+    return SavedModels(Journal(**vars(location)))
+
+
+def store_for_next_leader(timeout_s: float) -> bool:
+    """Have all of this host's outputs and logs uploaded, and return whether the store had them in time.
+
+    Rank 0 of a leader calls this between two steps, before it steps down. Without a store, the result is true.
+    """
+    if not (journal := Journal.of_this_rank()):
+        return True
+    flush_files()
+    mark_step_end(journal)
+    return request_copy(journal, "handover", timeout_s)
+
+
+def is_complete_checkpoint(step: int) -> bool:
+    """Return whether the store has the model and tensor files that were saved before one of its checkpoints.
+
+    Without a store, the result is true. It is false if the store doesn't answer.
+    """
+    if not (journal := Journal.of_this_rank()):
+        return True
+    index = run_briefly(lambda: OutputIndex.read(journal.store))
+    return index is not None and index.is_complete(launch_context.training, step)
+
+
+def on_capture(step: int) -> None:
+    """Record that the leader takes a checkpoint, which the files that were written until now belong to."""
+    note_step(step, has_led=True)
+    if unstored := {name: file.version.mtime_ns for name, file in _unstored_files().items()}:
+        note(Capture(launch_context.training, step, unstored))
 
 
 def on_taking_the_end(rank_name: str, step: int, has_other_hosts: bool) -> None:
@@ -188,6 +245,6 @@ def checkpoint_upload(is_urgent: bool) -> Iterator[None]:
     with ExitStack() as stack:
         if journal := Journal.of_this_rank():
             stack.enter_context(file_lock(journal.lock_file("checkpoint"), 0.0))
-            if not request_copy(journal, URGENT_WAIT_S if is_urgent else CHECKPOINT_WAIT_S, is_urgent):
+            if not request_copy(journal, "checkpoint", URGENT_WAIT_S if is_urgent else CHECKPOINT_WAIT_S, is_urgent):
                 FileUploader(journal, logger.info).update_index()
         yield

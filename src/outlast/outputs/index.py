@@ -21,7 +21,7 @@ from outlast.events.rollback_log import Rollback
 from outlast.outputs.history import History
 from outlast.outputs.journal import Journal
 from outlast.outputs.names import FINISHED, OUTSIDE, upwards
-from outlast.outputs.records import OutputVersion, Sources
+from outlast.outputs.records import Indexed, OutputVersion, Sources
 from outlast.outputs.selection import Reason
 from outlast.run_dir.rollback import archive_of
 from outlast.store.checkpoint_store import CheckpointStore
@@ -41,6 +41,7 @@ class OutputIndex:
     Attributes:
         uploads: Name -> the last version that each host has uploaded, oldest first.
         awaited: Name -> the newest version that was written before a checkpoint, but not uploaded before it.
+        lacking: A checkpoint's training and step -> what `History.lacking` returns for it.
         deleted_at: Name -> the last time at which a host has listed it as deleted by the program.
         working_dirs: Name -> the working directories of the hosts that have uploaded it. Releases up to 0.4.0 didn't
             record them.
@@ -51,6 +52,7 @@ class OutputIndex:
 
     uploads: dict[str, list[OutputVersion]] = field(default_factory=lambda: defaultdict(list))
     awaited: dict[str, OutputVersion] = field(default_factory=dict)
+    lacking: dict[tuple[int, int], dict[str, int]] = field(default_factory=lambda: defaultdict(dict))
     deleted_at: dict[str, float] = field(default_factory=dict)
     working_dirs: dict[str, set[PurePosixPath]] = field(default_factory=lambda: defaultdict(set))
     left_out: dict[str, str] = field(default_factory=dict)
@@ -79,6 +81,8 @@ class OutputIndex:
             version = OutputVersion(*fields)
             if name not in self.awaited or self.awaited[name].time_s < version.time_s:
                 self.awaited[name] = version
+        for training, step, files in host.get("lacking", ()):
+            self.lacking[training, step] |= files
         for name, fields in host["deleted"].items():
             self.deleted_at[name] = max(self.deleted_at.get(name, 0.0), OutputVersion(*fields).time_s)
         for reason, names in host.get("left_out", {}).items():
@@ -108,6 +112,11 @@ class OutputIndex:
             if version.step < before_step and version.time_s > settled_at and not version.discarded_by(rollbacks):
                 found.append(name)
         return found
+
+    def is_complete(self, training: int, step: int) -> bool:
+        """Return whether the model and tensor files from before a checkpoint, or later versions, have been stored."""
+        files = self.lacking.get((training, step), {})
+        return all(any(each.mtime_ns >= files[name] for each in self.uploads.get(name, ())) for name in files)
 
     def left_out_by_reason(self, names: Collection[str]) -> dict[str, list[str]]:
         """Return each reason -> what is left out for it, unless another host has stored that.
@@ -178,6 +187,7 @@ def write_index(
     contents = {
         "stored": {name: version.to_list() for name, version in history.uploaded.items()},
         "awaited": {name: version.to_list() for name, version in awaited.items()},
+        "lacking": [[*each, files] for each in history.captures if (files := history.lacking(each))],
         "deleted": {name: [time_s] for name, time_s in deleted_at.items()},
         "left_out": by_reason(left_out),
         "published": [vars(sources) for sources in history.published],
@@ -185,6 +195,8 @@ def write_index(
     if any(contents.values()):
         host = f"{journal.file.stem}-{history.launched_ns}"  # a new disk may have the same paths
         RemoteFS(journal.store).publish(f"{INDEX}/{host}.json", json.dumps(contents | {"cwd": journal.cwd}).encode())
+    if (time_s := max((each.time_s for each in history.uploaded.values()), default=0.0)) != history.indexed_s:
+        journal.note(Indexed(time_s))
 
 
 def by_reason(left_out: Mapping[str, str]) -> dict[str, list[str]]:

@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Collection, Hashable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
@@ -22,7 +23,7 @@ from outlast.config.context.rank_plan import OutputLocation
 from outlast.outputs import legacy_records
 from outlast.outputs.history import History, compact
 from outlast.outputs.names import SHARED_MEMORY
-from outlast.outputs.records import Launch, Record, decode, encode, key_of
+from outlast.outputs.records import Launch, Record, Write, decode, encode, key_of
 from outlast.utils.files.atomic_fs import unique_suffix, write_atomic
 from outlast.utils.files.file_lock import file_lock
 from outlast.utils.messages.log import logger
@@ -139,6 +140,8 @@ def note(record: Record, may_be_forgotten: bool = False) -> bool:
 
     A record that `may_be_forgotten` by a compaction always counts as new.
     """
+    if isinstance(record, Write) and record.kind in ("tensors", "model"):
+        record = replace(record, time_ns=time.time_ns())
     if _noted.get(key := key_of(record)) == record or not (journal := Journal.of_this_rank()):
         return False
     if not may_be_forgotten:

@@ -5,7 +5,7 @@ A `path` is absolute, a `name` is relative to `STORE/outputs`, and a `time_ns` i
 
 import json
 from collections.abc import Collection, Hashable, Iterable, Mapping
-from dataclasses import astuple, dataclass, field
+from dataclasses import astuple, dataclass, field, replace
 from typing import Any, Literal, NamedTuple, get_args
 
 from outlast.events.rollback_log import Rollback
@@ -43,7 +43,8 @@ class OutputVersion:
 
     def discarded_by(self, rollbacks: Iterable[Rollback]) -> Rollback | None:
         """Return a rollback to a point before this version was written, or None."""
-        return next((each for each in rollbacks if self.step >= each.step and each.machine not in self.rollbacks), None)
+        later = (each for each in rollbacks if each.discards_outputs and self.step >= each.step)
+        return next((each for each in later if each.machine not in self.rollbacks), None)
 
     def to_list(self) -> list[Any]:
         """Return the fields in order. `astuple` would be slow for a large index."""
@@ -65,12 +66,14 @@ class Write:
             "tensors" is anything else that `torch.save` writes.
         in_training: Whether training has begun in that process. Releases up to 0.5.0 didn't record that.
         replaces: Whether none of the file's earlier contents remain.
+        time_ns: When tensors or a model are saved, which makes each save a new record.
     """
 
     path: str
     kind: WriteKind = "file"
     in_training: bool | None = True
     replaces: bool = False
+    time_ns: int = 0
 
 
 @dataclass(frozen=True)
@@ -109,15 +112,16 @@ class Checkpoint:
     Attributes:
         path: The checkpoint.
         kind: The trainer could resume from a "resumable" one, and one that has "only weights" is a result. The "best"
-            one replaces the previous one of its training and callback. The "lost" kinds say that this launch has ended
-            training without a file of the best checkpoint or, if there is none, of the last one.
+            one replaces the previous one of its training and callback, and is "irreplaceable" if no other host could
+            rebuild it. The "lost" kinds say that this launch has ended training without a file of the best checkpoint
+            or, if there is none, of the last one.
         step: The step of a resumable checkpoint. Releases up to 0.4.0 didn't record it.
         training: The number of the program's training, for a best or lost checkpoint.
         callback: The key of the callback that names a best checkpoint, if the trainer has such callbacks.
     """
 
     path: str
-    kind: Literal["resumable", "only weights", "best", "lost best", "lost last"]
+    kind: Literal["resumable", "only weights", "best", "irreplaceable", "lost best", "lost last"]
     step: int | None = None
     training: int = 1
     callback: str = ""
@@ -161,7 +165,10 @@ class Preparation:
 
 @dataclass(frozen=True)
 class Start:
-    """A rank has begun to train at a step, with the settings `upload_trainer_checkpoints` and `max_restore_gb`."""
+    """A rank has begun to train at a step, with the settings `upload_trainer_checkpoints` and `max_restore_gb`.
+
+    `has_other_hosts` says that the lead may move to a group on another host.
+    """
 
     time_ns: int
     training: int = 1
@@ -170,6 +177,7 @@ class Start:
     group: int = 0
     rank: int = 0
     step: int = 0
+    has_other_hosts: bool = False
 
 
 @dataclass(frozen=True)
@@ -187,6 +195,23 @@ class Step:
     step: int
     rollbacks: Collection[str] = ()
     has_led: bool = True
+
+
+@dataclass(frozen=True)
+class Capture:
+    """The leader takes one of outlast's checkpoints, or has uploaded it.
+
+    Attributes:
+        training: The number of the program's training.
+        step: The checkpoint's step.
+        unstored: The name of each model or tensor file that the store lacks when it is taken -> its modification time.
+        is_stored: Whether this record is the one after the upload.
+    """
+
+    training: int
+    step: int
+    unstored: Mapping[str, int] = field(default_factory=dict)
+    is_stored: bool = False
 
 
 @dataclass(frozen=True)
@@ -263,10 +288,17 @@ class Removal:
     time_s: float
 
 
+@dataclass(frozen=True)
+class Indexed:
+    """The index lists this host's uploads up to the one with this `OutputVersion.time_s`."""
+
+    time_s: float
+
+
 Record = (
     (Write | Delete | Directory | Checkpoint | Finding)
-    | (Launch | Preparation | Start | Step | Leader | Overtaken | Sources)
-    | (Transfer | LogTransfer | Removal)
+    | (Launch | Preparation | Start | Step | Capture | Leader | Overtaken | Sources)
+    | (Transfer | LogTransfer | Removal | Indexed)
 )
 _TYPES = {each.__name__: each for each in get_args(Record)}
 _NESTED = {"version": FileVersion, "uploaded": OutputVersion}
@@ -275,6 +307,12 @@ _NESTED = {"version": FileVersion, "uploaded": OutputVersion}
 def key_of(record: Record) -> Hashable:
     """Return a value that two records share if the later one makes the earlier one redundant."""
     match record:
+        case Write() if record.time_ns:
+            return replace(record, time_ns=0)
+        case Capture():
+            return Capture, record.training, None if record.is_stored else record.step
+        case Indexed():
+            return Indexed
         case Checkpoint():
             return Checkpoint, record.path, record.kind, record.training, record.callback
         case Finding():

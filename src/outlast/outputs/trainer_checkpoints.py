@@ -25,6 +25,11 @@ def note_only_weights(path: str | Path) -> None:
     note(Checkpoint(_absolute(path), "only weights"))
 
 
+def note_irreplaceable(path: str | Path) -> None:
+    """Record that no other host could rebuild a best checkpoint."""
+    note(Checkpoint(_absolute(path), "irreplaceable"))
+
+
 def adopt(path: str | Path) -> None:
     """Record that a checkpoint is known to be this run's, even if it was written before this launch."""
     for file in files_in(Path(_absolute(path))):

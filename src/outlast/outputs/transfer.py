@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from outlast.events import rollback_log
+from outlast.outputs.copy_requests import last_step_end_ns
 from outlast.outputs.disk import describe_file, has_foreign_file, scan, traceless_paths
 from outlast.outputs.history import History
 from outlast.outputs.index import OutputIndex, withdraw, write_index
@@ -76,7 +77,7 @@ class _Survey:
     def changed_files(self) -> list[LocalFile]:
         """Return the outputs other than logs that this host hasn't uploaded or downloaded as they are now."""
         files = self.selection.outputs.values()
-        return [file for file in files if not file.is_log and not _is_sent(file, self.history)]
+        return [file for file in files if not file.is_log and not is_sent(file, self.history)]
 
 
 class FileUploader:
@@ -127,6 +128,7 @@ class FileUploader:
         with self._journal.lock("files", timeout_s):
             rollbacks = rollback_log.read_all(self._journal.run_dir)
             withdraw(self._journal.store, rollbacks)
+            complete_ns = math.inf if is_last else last_step_end_ns(self._journal)
             survey = _Survey.take(self._journal, is_finished)
             removals = survey.emptied, survey.deleted, survey.former_best, survey.history.leads, len(rollbacks)
             is_due = time.monotonic() > self._compared_at + COMPARISON_INTERVAL_S
@@ -139,7 +141,7 @@ class FileUploader:
             stored = remote.files() if compares_all else stored_sizes(remote, [file.name for file in files])
             has_rivals = any(file.name in stored for file in files)
             index = OutputIndex.read(self._journal.store) if has_rivals else OutputIndex()
-            plan = _plan_uploads(files, survey.history, stored, index, is_last, is_finished, max_checkpoint_bytes)
+            plan = _plan_uploads(files, survey.history, stored, index, complete_ns, is_finished, max_checkpoint_bytes)
             for name in plan.dropped:
                 del outputs[name]
             self._announce({file.name for file in plan.uploads} & survey.selection.prepared - stored.keys())
@@ -259,24 +261,27 @@ def _plan_uploads(
     history: History,
     stored: Mapping[str, int],
     index: OutputIndex,
-    is_last: bool,
+    complete_ns: float,
     is_finished: bool,
     max_checkpoint_bytes: float,
 ) -> _UploadPlan:
-    """Decide which files to upload, given the sizes of the stored ones. See `FileUploader.copy` for the options."""
+    """Decide which files to upload, given the sizes of the stored ones. See `FileUploader.copy` for the options.
+
+    A file that hasn't changed since the Unix time `complete_ns` is known to be complete.
+    """
     plan = _UploadPlan([], [])
     checkpoints = history.checkpoints
     for file in sorted(files, key=lambda each: each.version):  # small files go first, in case the time runs out
         name = file.name
         if name not in stored:
-            is_dropped = _is_sent(file, history) and (name in history.downloaded_s or not history.leads)
-        elif _is_sent(file, history) and not (history.leads and was_displaced(name, index, history)):
+            is_dropped = is_sent(file, history) and (name in history.downloaded_s or not history.leads)
+        elif is_sent(file, history) and not (history.leads and was_displaced(name, index, history)):
             continue
         else:
             is_behind = is_behind_store(name, file.ctime_ns, index, history, is_finished)
             is_dropped = is_behind or _keeps_stored_version(file, stored[name], history)
         is_old = abs(time.time() - file.version.mtime_ns / 1e9) > SETTLED_S
-        is_complete = is_last or is_old or _precedes_step(file, history)
+        is_complete = file.ctime_ns <= complete_ns or is_old or _precedes_step(file, history)
         if is_dropped:
             plan.dropped.append(name)
         elif root_of(file.path, checkpoints) and (file.version.num_bytes > max_checkpoint_bytes or not is_complete):
@@ -286,7 +291,7 @@ def _plan_uploads(
     return plan
 
 
-def _is_sent(file: LocalFile, history: History) -> bool:
+def is_sent(file: LocalFile, history: History) -> bool:
     """Return whether this host has uploaded or downloaded a file as it is now."""
     if not (sent := history.transfers.get(file.name)) or sent.version != file.version:
         return False

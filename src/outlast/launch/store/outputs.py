@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import get_args
 
 from outlast.events import rollback_log
 from outlast.launch.multinode.pool_end import EndWatcher
@@ -16,7 +17,7 @@ from outlast.lifecycle import effects
 from outlast.lifecycle.effects import drive
 from outlast.lifecycle.ending import store_outputs
 from outlast.outputs import copy_requests
-from outlast.outputs.copy_requests import CopyRequest
+from outlast.outputs.copy_requests import CopyRequest, Purpose
 from outlast.outputs.disk import scan, traceless_paths, version_of
 from outlast.outputs.finished import differs_from_results, finishing_launches, is_edited
 from outlast.outputs.finished import is_finished as is_store_finished
@@ -27,7 +28,7 @@ from outlast.outputs.log_transfer import MAX_CHUNK_BYTES, copy_logs, join_chunks
 from outlast.outputs.names import FINISHED, path_of, upwards
 from outlast.outputs.records import OutputVersion, Overtaken, Sources, Transfer
 from outlast.outputs.selection import UNEXPECTED, Selection, is_in_lost_model
-from outlast.outputs.transfer import FileUploader
+from outlast.outputs.transfer import FileUploader, is_sent
 from outlast.store.checkpoint_store import CheckpointStore
 from outlast.store.client.remote_fs import RemoteFS, describe_error
 from outlast.store.client.retries import backoff, retry
@@ -38,6 +39,10 @@ from outlast.utils.messages.formatting import join_some, pluralize
 
 INTERVAL_S = 30.0
 """Interval between copies while the program runs."""
+PROMPT_INTERVAL_S = 2.0
+"""The shortest one, for a leader that another host may have to replace."""
+PROMPT_SHARE = 0.1
+"""The part of its time that such a host spends on those copies, which must leave the link to the gradients."""
 CHECKPOINT_TURN_S = 600.0
 """The longest time for which such a copy leaves the link to a checkpoint's upload."""
 RETRY_DELAYS_S = tuple(backoff(patience_s=15))
@@ -75,8 +80,8 @@ class OutputCopier:
         self._lock = threading.Lock()
         self._is_due = threading.Event()
         self._compacted_bytes = 0
-        self._known_request = copy_requests.pending_request(journal)
-        """The last request that needs no further answer. At first, that is one of an earlier launch."""
+        self._known_requests = {each: copy_requests.pending_request(journal, each) for each in get_args(Purpose)}
+        """The last requests that need no further answer. At first, those are an earlier launch's."""
         journal.note_launch()
         threading.Thread(target=self._maintain_journal, name="journal", daemon=True).start()
         threading.Thread(target=self._answer_requests, name="output requests", daemon=True).start()
@@ -134,11 +139,35 @@ class OutputCopier:
     def _answer_requests(self) -> None:
         while True:
             time.sleep(copy_requests.POLL_S)
-            if (request := copy_requests.pending_request(self.journal)) and request != self._known_request:
-                self._known_request = request
-                with suppress(Exception):  # without an answer, the rank meets the error itself
-                    self._copy_before_checkpoint(request)
-                    copy_requests.answer(self.journal, request)
+            for purpose, known in self._known_requests.items():
+                if (request := copy_requests.pending_request(self.journal, purpose)) and request != known:
+                    self._known_requests[purpose] = request
+                    threading.Thread(target=self._answer, args=(purpose, request), name=purpose, daemon=True).start()
+
+    def _answer(self, purpose: Purpose, request: CopyRequest) -> None:
+        with suppress(Exception):  # without an answer, the rank meets the error itself, or does without the copy
+            if purpose == "checkpoint":
+                self._copy_before_checkpoint(request)
+            elif purpose == "handover":
+                self._copy_for_next_leader(request)
+            else:
+                self._is_due.set()
+            copy_requests.answer(self.journal, purpose, request)
+
+    def _copy_for_next_leader(self, request: CopyRequest) -> None:
+        """Upload all outputs and logs. Raises `TimeoutError` if the time is up first, or the driver's error."""
+        deadline = time.monotonic() + request.timeout_s
+
+        def is_late() -> bool:
+            return time.monotonic() > deadline
+
+        while not is_late():
+            outputs = self._copy(is_late, is_last=False, is_finished=False).outputs.values()
+            history = self.journal.read()
+            if all(file.is_log or is_sent(file, history) for file in outputs) and not is_late():
+                return
+            time.sleep(copy_requests.POLL_S)  # another thread of the program is still writing a file
+        raise TimeoutError
 
     def _copy_before_checkpoint(self, request: CopyRequest) -> None:
         """Upload logs and other outputs side by side until a request's time is up, and list the rest in the store."""
@@ -169,14 +198,29 @@ class OutputCopier:
         logs.join(max(0.0, deadline - time.monotonic()))
 
     def _copy_periodically(self) -> None:
+        duration_s = 0.0
         while True:
-            self._is_due.wait(INTERVAL_S)
+            self._await_next_copy(duration_s)
             with suppress(OSError), file_lock(self.journal.lock_file("checkpoint"), CHECKPOINT_TURN_S):
                 pass
             self._is_due.clear()
+            started_at = time.monotonic()
             with suppress(Exception):  # the ranks report an outage, and the last copy anything else
                 if not self.is_paused and self.journal.read().launch.leaders and not self._has_come_too_late():
                     self._copy(lambda: self.is_paused, is_last=False, is_finished=False)
+            duration_s = time.monotonic() - started_at
+
+    def _await_next_copy(self, duration_s: float) -> None:
+        """Wait until a periodic copy is due, given how long the last one took."""
+        ended_at = time.monotonic()
+        while not self._is_due.wait(min(PROMPT_INTERVAL_S, INTERVAL_S)):
+            interval_s = INTERVAL_S
+            with suppress(OSError):
+                history = self.journal.read()
+                if history.last_start.has_other_hosts and history.leads:
+                    interval_s = min(INTERVAL_S, duration_s / PROMPT_SHARE)
+            if time.monotonic() >= ended_at + interval_s:
+                return
 
     def _has_come_too_late(self) -> bool:
         """Return whether this host has only waited for the launch that finished the run, or joined its pool later."""

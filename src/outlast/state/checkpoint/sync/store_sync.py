@@ -111,7 +111,7 @@ class StoreSync:
 
     def on_capture(self, step: int) -> None:
         """Note that a step's checkpoint is being taken, so that the files written until now are stored with it."""
-        hooks.note_step(step, has_led=True)
+        hooks.on_capture(step)
 
     @property
     def retries_exhausted(self) -> bool:
