@@ -45,6 +45,13 @@ class StartupUploader:
                 self._uploaded.add(file)
 
 
+def first_startup_file(store: str, path: str, own: bytes) -> bytes:
+    """Return what the first host has stored under a path, storing `own` if none has. The driver's errors propagate."""
+    remote = RemoteFS(store)
+    name = f"{DIRECTORY}/{path}"
+    return own if remote.create(name, own) else remote.read(name, _MAX_BYTES)
+
+
 def read_startup_files(store: str, run_dir: Path, patterns: Collection[str]) -> dict[str, bytes]:
     """Return the stored files that match some of this module's patterns, by their paths in a run directory.
 

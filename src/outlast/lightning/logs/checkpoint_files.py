@@ -105,11 +105,17 @@ class CheckpointFiles:
             self._note_newest()
 
     def _note_newest(self) -> None:
-        """Keep the file in the store that a callback without a metric calls its best, as `ckpt_path="best"` does."""
+        """Keep the files in the store that a callback names as its last one or, without a metric, as its best.
+
+        A resumed run may write neither of them again.
+        """
         for callback in self._callbacks:
             path = str(callback.best_model_path)
             if path and "://" not in path and not (callback.monitor or callback.save_weights_only):
                 trainer_checkpoints.note_best(path, self._training, callback.state_key)
+            path = str(callback.last_model_path)
+            if path and "://" not in path and not (_links_last(callback) or callback.save_weights_only):
+                trainer_checkpoints.note_best(path, self._training, f"{callback.state_key} last")
 
     def write_again(self, is_needed: Callable[[str], bool] = lambda _: True) -> None:
         """Write the files of the current step. All ranks of the leader group call this, as hooks may communicate."""
@@ -117,6 +123,8 @@ class CheckpointFiles:
             self._note_newest()
         for callback in self._callbacks:
             last, step = _last_save(callback)
+            if last and callback.last_model_path and _links_last(callback):  # a store keeps no link
+                callback._link_checkpoint(self._trainer, last, callback.last_model_path)
             if not last or step != self._trainer.global_step or (last, step) in self._earlier_saves:
                 continue
             others = [path for path in _kept_paths(callback) if self.recent.get(path) == step and path != last]
@@ -150,6 +158,10 @@ def _model_checkpoints(trainer: Any) -> list[Any]:
 def _last_save(callback: Any) -> tuple[str, int]:
     """Return the path and the step of a callback's last file. The path is empty if there is none."""
     return str(callback._last_checkpoint_saved), callback._last_global_step_saved
+
+
+def _links_last(callback: Any) -> bool:
+    return callback.save_last == "link" and callback.save_top_k != 0
 
 
 def _kept_paths(callback: Any) -> list[str]:

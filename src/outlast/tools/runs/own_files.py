@@ -21,7 +21,8 @@ _POOL_FILES = (
     r"|unreachable-\d+|successor-\d+|end-\d+|finished|roster/\w+|alive/launch\.[0-9a-f]+"
 )
 _STARTUP_FILES = (
-    r"(?:start|hash_seed)/values\.json|random_init\.safetensors|starting_point/record\.json|trainer/abandoned-[\w.-]+"
+    r"(?:start|start/output-[0-9a-f-]+|hash_seed)/values\.json|random_init\.safetensors"
+    r"|starting_point/record\.json|trainer/abandoned-[\w.-]+"
 )
 _IN_BOTH = (
     r"stop\.json|arguments\.json|sources\.json|next_losses\.json",

@@ -1,6 +1,6 @@
 """Keeps a script's output in the run's first directories, if each process names others, as with a timestamp.
 
-RUN/start/output-COMMAND/     the names that the first process of a command chose
+RUN/start/output-COMMAND/     the names that the first process of a command chose; the store has a copy for other hosts
 RUN/start/output-dirs/        an empty file for each directory that a process created before training
 """
 
@@ -18,11 +18,14 @@ import xxhash
 from outlast.config.context.launch_context import launch_context, training_suffix
 from outlast.launch.rank.unmodified.detection import imports_outlast
 from outlast.run_dir.script_start import first_value
+from outlast.utils.background import run_briefly
 from outlast.utils.messages.log import logger
 from outlast.utils.user_sources import is_installed
 
 RESTARTS = "_restarts"
 """The subdirectory for the files that later processes wrote before training, under names that were taken."""
+_CWD = "$CWD"
+"""Stands for the working directory in the store's copy of the names."""
 
 
 class OutputDirs:
@@ -38,16 +41,15 @@ class OutputDirs:
     def share(self, trainer: Any) -> None:
         """Point a trainer, its loggers and checkpoint callbacks, and the script's paths to the first directories."""
         places = [(owner, name) for owner, name in _places(trainer) if isinstance(getattr(owner, name, 0), str | Path)]
-        # Other arguments or an edited script may name another directory on purpose.
-        command = xxhash.xxh3_64(json.dumps([sys.argv, str(self._cwd), [name for _, name in places]]).encode())
-        with suppress(OSError):
-            command.update((self._cwd / sys.argv[0]).read_bytes())
-        key = f"output-{command.hexdigest()}{training_suffix(launch_context.training)}"
+        key = self._key(str(self._cwd), [name for _, name in places])
         own = [*_directories(trainer)]
         values = [str(getattr(owner, name)) for owner, name in places]
         callbacks = [each for each in getattr(trainer, "checkpoint_callbacks", ()) if getattr(each, "filename", None)]
         # One record, so that all names come from one process. Earlier versions stored only the values.
-        first: Any = first_value(self._records, key, [*values, str(Path.cwd()), *(c.filename for c in callbacks)])
+        names = [*values, str(Path.cwd()), *(c.filename for c in callbacks)]
+        if launch_context.plan.outputs and not (self._records / key).exists():
+            names = self._names_of_first_host(launch_context.plan.outputs.store, [name for _, name in places], names)
+        first: Any = first_value(self._records, key, names)
         cwd, *filenames = first[len(places) :] or [Path.cwd()]
         for (owner, name), mine, shared in zip(places, values, first, strict=False):
             if mine != shared:
@@ -61,6 +63,38 @@ class OutputDirs:
         if RESTARTS in Path.cwd().parts:  # the script had entered its output directory, as Hydra can
             os.chdir(cwd)
 
+    def _key(self, cwd: str, attributes: list[str]) -> str:
+        """Return the name of this command's record. Other arguments or an edit may choose a directory on purpose."""
+        command = xxhash.xxh3_64(json.dumps([sys.argv, cwd, attributes]).encode())
+        with suppress(OSError):
+            command.update((self._cwd / sys.argv[0]).read_bytes())
+        return f"output-{command.hexdigest()}{training_suffix(launch_context.training)}"
+
+    def _names_of_first_host(self, store: str, attributes: list[str], own: list[str]) -> list[str]:
+        """Return the record of the run's first host, or `own` if this is the first or can't use those directories."""
+        from outlast.frameworks.relocation import replace_dirs  # only a run with a store loads its code
+        from outlast.store.startup_files import first_startup_file
+
+        path = f"start/{self._key(_CWD, attributes)}/values.json"
+        data = json.dumps(replace_dirs(own, {str(self._cwd): _CWD})).encode()
+
+        def exchange() -> list[str]:
+            first = replace_dirs(json.loads(first_startup_file(store, path, data)), {_CWD: str(self._cwd)})
+            return first if all(self._may_rename(*map(Path, pair)) for pair in zip(own, first, strict=True)) else own
+
+        return run_briefly(exchange) or own
+
+    def _may_rename(self, mine: Path, theirs: Path) -> bool:
+        """Return whether two paths differ only in what the run creates, and so not in a volume, for example."""
+        if len(mine.parts) != len(theirs.parts):
+            return False
+        levels = zip((mine, *mine.parents), (theirs, *theirs.parents), strict=True)
+        differing = [(new, old) for new, old in levels if new.name != old.name]
+        return all(old.name not in ("", "..") and self._is_new(new) for new, old in differing)
+
+    def _is_new(self, directory: Path) -> bool:
+        return not directory.exists() or self._marker(directory).exists()
+
     def _link(self, mine: Path, shared: Path) -> None:
         """Make one path lead to another, with a link at the last component in which they differ."""
         levels = zip((mine, *mine.parents), (shared, *shared.parents), strict=False)
@@ -68,7 +102,7 @@ class OutputDirs:
         try:
             for new, old in reversed(differing):
                 # The parent in TIME/model-TIME is this run's too, but that in DATE/TIME holds other runs.
-                is_own = new.name in differing[0][0].name and (not new.exists() or self._marker(new).exists())
+                is_own = new.name in differing[0][0].name and self._is_new(new)
                 if is_own and len(mine.parts) == len(shared.parts):
                     _replace_with_link(new, old)
         except OSError as e:

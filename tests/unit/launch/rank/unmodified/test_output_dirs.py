@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from outlast.config.context.launch_context import launch_context
+from outlast.config.context.rank_plan import OutputLocation, RankPlan
 from outlast.launch.rank.unmodified.output_dirs import OutputDirs
 
 Start = Callable[[], Callable[[object], None]]
@@ -67,3 +68,23 @@ def test_only_the_runs_own_directories_are_moved_or_created_again(
     train = start()
     with tempfile.TemporaryDirectory(dir=tmp_path) as temporary:
         train(temporary)
+
+
+@pytest.mark.parametrize("is_volume", [False, True])
+def test_another_host_takes_the_first_name_unless_its_own_is_a_volume(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_volume: bool
+) -> None:
+    monkeypatch.setattr(os, "mkdir", mkdir := os.mkdir)
+    monkeypatch.setattr(launch_context, "has_begun", False)
+    monkeypatch.setattr(launch_context, "plan", RankPlan(outputs=OutputLocation(str(tmp_path / "store"), "", "")))
+    for host, name in (("a", "10"), ("b", "11")):
+        os.mkdir = mkdir
+        (tmp_path / host / "run/start").mkdir(parents=True)
+        monkeypatch.chdir(tmp_path / host)
+        if is_volume:
+            Path(name).mkdir()
+        dirs = OutputDirs(tmp_path / host / "run")
+        Path(name).mkdir(exist_ok=True)
+        dirs.share(trainer := SimpleNamespace(args=SimpleNamespace(output_dir=str(tmp_path / host / name))))
+        expected = tmp_path / host / (name if is_volume else "10")
+        assert Path(trainer.args.output_dir) == Path(name).resolve() == expected
