@@ -64,10 +64,10 @@ def store_config(run_dir: Path, address: str, **checkpoint: Any) -> Config:
     return tiny_config(run_dir, checkpoint={"store": address, "keep_latest_k": 2, **checkpoint})
 
 
-def write_checkpoint(run_dir: Path, step: int, seed: int = 0) -> None:
+def write_checkpoint(run_dir: Path, step: int, seed: int = 0, **metadata: object) -> None:
     """Write a small fake checkpoint, without torch."""
     with staging_dir(checkpoint_files.checkpoint_path(run_dir, step)) as folder:
-        (folder / "state.json").write_text(json.dumps({"trajectory": {}, "step": step}))
+        (folder / "state.json").write_text(json.dumps({"trajectory": {}, "step": step, **metadata}))
         (folder / "tensors").write_bytes(random.Random(step + seed).randbytes(999))
         checkpoint_files.install(
             folder, run_dir, step, {path.name: checkpoint_files.manifest_entry(path) for path in folder.iterdir()}

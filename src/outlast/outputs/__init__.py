@@ -7,7 +7,7 @@ Every file that the program writes during or after training is in the store, or 
 3. `selection` is the pure function from these two to the outputs, and to the reason for each other file.
 4. The launcher copies the outputs with `transfer` and `log_transfer`. A rank only makes `copy_requests`.
 5. The `index` ties each stored file to a point of the run, and lists the files that the store lacks.
-6. `restore` brings files back to a new host.
+6. `restore` brings files back to a new host, and `verification` compares a download with the index.
 
 `hooks` has what a rank calls, and `trainer_checkpoints` what an integration calls.
 """

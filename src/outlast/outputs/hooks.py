@@ -140,6 +140,11 @@ def _restore_files(journal: Journal, step: int, is_cancelled: Callable[[], bool]
             f"warning: this disk has another version of {join_some(restorer.conflicts)} than the run has stored, "
             "perhaps another run's: if the script reads that, move it away and repeat the command"
         )
+    if restorer.damaged:
+        logger.warning(
+            f"warning: the store's copy of {join_some(restorer.damaged)} is damaged, so this host doesn't get it: if "
+            "the script needs that, repeat the step that wrote it with an earlier --checkpoint.load_step"
+        )
     if lost := lost_outputs(journal, index, step):
         logger.warning(describe_lost(lost))
     return num_bytes

@@ -1,18 +1,19 @@
-"""The point of the run to which each stored output belongs, and the files that the store lacks.
+"""The size and hash of each stored output, the point of the run to which it belongs, and what the store lacks.
 
     STORE/output-index/HOST.json       written by one host only; readers merge all
     STORE/output-index/withdrawn-KEY   empty; says that the outputs which a rollback discards are gone
     STORE/rolled-back/TAG/outputs/     those outputs, if `checkpoint.load_step` was the cause
 
-Logs aren't indexed, because they continue through a rollback.
+Logs belong to no step, because they continue through a rollback. They are listed only once the run has finished.
 """
 
+import hashlib
 import json
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 import xxhash
@@ -40,6 +41,9 @@ class OutputIndex:
 
     Attributes:
         uploads: Name -> the last version that each host has uploaded, oldest first.
+        replacements: Name -> the versions with which hosts have begun to replace it. A host that was killed may have
+            stored one without listing it among the uploads.
+        logs: Name -> each version with which a leader has finished the run. The hash is `log_transfer.hash_of`.
         awaited: Name -> the newest version that was written before a checkpoint, but not uploaded before it.
         lacking: A checkpoint's training and step -> what `History.lacking` returns for it.
         deleted_at: Name -> the last time at which a host has listed it as deleted by the program.
@@ -51,6 +55,8 @@ class OutputIndex:
     """
 
     uploads: dict[str, list[OutputVersion]] = field(default_factory=lambda: defaultdict(list))
+    replacements: dict[str, list[OutputVersion]] = field(default_factory=lambda: defaultdict(list))
+    logs: dict[str, list[OutputVersion]] = field(default_factory=lambda: defaultdict(list))
     awaited: dict[str, OutputVersion] = field(default_factory=dict)
     lacking: dict[tuple[int, int], dict[str, int]] = field(default_factory=lambda: defaultdict(dict))
     deleted_at: dict[str, float] = field(default_factory=dict)
@@ -73,10 +79,15 @@ class OutputIndex:
 
     def _add(self, host: Mapping[str, Any]) -> None:
         cwd = PurePosixPath(host["cwd"]) if "cwd" in host else None
+        hashes = host.get("hashes", {})
         for name, fields in host["stored"].items():
-            self.uploads[name].append(OutputVersion(*fields))
+            self.uploads[name].append(OutputVersion(*fields, hash=hashes.get(name, "")))
             if cwd:
                 self.working_dirs[name].add(cwd)
+        for name, fields in host.get("replacing", {}).items():
+            self.replacements[name].append(OutputVersion(*fields))
+        for name, fields in host.get("logs", {}).items():
+            self.logs[name].append(OutputVersion(**fields))
         for name, fields in host["awaited"].items():
             version = OutputVersion(*fields)
             if name not in self.awaited or self.awaited[name].time_s < version.time_s:
@@ -97,18 +108,21 @@ class OutputIndex:
 
     def is_deleted(self, name: str) -> bool:
         """Return whether the program has deleted an output, or its directory, since it was last uploaded."""
-        stored = self.stored(name)
-        return self._deletion_time(name) > (stored.time_s if stored else 0.0)
+        return self.deletion_time(name) > self.upload_time(name)
 
-    def _deletion_time(self, name: str) -> float:
+    def upload_time(self, name: str) -> float:
+        """Return the Unix time of an output's last upload, or 0."""
+        return stored.time_s if (stored := self.stored(name)) else 0.0
+
+    def deletion_time(self, name: str) -> float:
+        """Return the last Unix time at which an output or its directory was listed as deleted, or 0."""
         return max((self.deleted_at.get(each, 0.0) for each in upwards(name)), default=0.0)
 
     def missing(self, rollbacks: Collection[Rollback], before_step: float) -> list[str]:
         """Return the outputs that were written before a step, and whose newest version has never reached the store."""
         found = list[str]()
         for name, version in sorted(self.awaited.items()):
-            stored = self.stored(name)
-            settled_at = max(stored.time_s if stored else 0.0, self._deletion_time(name))
+            settled_at = max(self.upload_time(name), self.deletion_time(name))
             if version.step < before_step and version.time_s > settled_at and not version.discarded_by(rollbacks):
                 found.append(name)
         return found
@@ -119,7 +133,7 @@ class OutputIndex:
         return all(any(each.mtime_ns >= files[name] for each in self.uploads.get(name, ())) for name in files)
 
     def left_out_by_reason(self, names: Collection[str]) -> dict[str, list[str]]:
-        """Return each reason -> what is left out for it, unless another host has stored that.
+        """Return each reason -> what is left out for it and may be a result, unless another host has stored that.
 
         Args:
             names: The outputs in the store.
@@ -127,7 +141,8 @@ class OutputIndex:
         stored = {each for name in names for each in upwards(name)}
         # Of a cache, the store has at most the saved tensors.
         stored -= {name for name, reason in self.left_out.items() if reason == Reason.CACHE and name not in names}
-        return by_reason({name: reason for name, reason in self.left_out.items() if name not in stored})
+        absent = {name for name in self.left_out.keys() - stored if not self.is_deleted(name)}
+        return by_reason({name: self.left_out[name] for name in absent if self.left_out[name] != Reason.RESUME})
 
     def directory_aliases(self, names: Iterable[str]) -> list[list[str]]:
         """Return the names of each directory on disk that hosts with different working directories have named apart.
@@ -176,16 +191,27 @@ def describe_lost(names: list[str]) -> str:
     return StartupNotice("missing_outputs", message)
 
 
+def hash_output(path: Path) -> str:
+    """Return the hash that the index has of an output other than a log."""
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, xxhash.xxh3_128).hexdigest()
+
+
 def write_index(
     journal: Journal,
     history: History,
     awaited: Mapping[str, OutputVersion],
     deleted_at: Mapping[str, float],
     left_out: Mapping[str, str],
+    replacing: Mapping[str, OutputVersion],
+    logs: Mapping[str, OutputVersion],
 ) -> None:
-    """Replace this host's file in the index. The driver's errors propagate."""
+    """Replace this host's file in the index. See `OutputIndex` for the arguments. The driver's errors propagate."""
     contents = {
         "stored": {name: version.to_list() for name, version in history.uploaded.items()},
+        "hashes": {name: version.hash for name, version in history.uploaded.items() if version.hash},
+        "replacing": {name: version.to_list() for name, version in replacing.items()},
+        "logs": {name: vars(version) for name, version in logs.items()},
         "awaited": {name: version.to_list() for name, version in awaited.items()},
         "lacking": [[*each, files] for each in history.captures if (files := history.lacking(each))],
         "deleted": {name: [time_s] for name, time_s in deleted_at.items()},

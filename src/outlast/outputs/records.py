@@ -28,6 +28,7 @@ class OutputVersion:
         rollbacks: The keys of the rollbacks that were known then.
         num_bytes: The file's size.
         mtime_ns: Its modification time on the host that wrote it.
+        hash: A hash of its contents, if it was uploaded by a later release than 0.6.0.
     """
 
     time_s: float
@@ -35,6 +36,7 @@ class OutputVersion:
     rollbacks: Collection[str] = ()
     num_bytes: int = 0
     mtime_ns: int = 0
+    hash: str = ""
 
     @property
     def file_version(self) -> FileVersion:
@@ -47,7 +49,7 @@ class OutputVersion:
         return next((each for each in later if each.machine not in self.rollbacks), None)
 
     def to_list(self) -> list[Any]:
-        """Return the fields in order. `astuple` would be slow for a large index."""
+        """Return the fields that all releases can read, in order. `astuple` would be slow for a large index."""
         return [self.time_s, self.step, self.rollbacks, self.num_bytes, self.mtime_ns]
 
 

@@ -26,6 +26,7 @@ from outlast.outputs.names import APPENDED, LOGS, Namer, is_run_file, path_of, r
 from outlast.outputs.precedence import is_behind_store, was_displaced
 from outlast.outputs.records import Directory, Finding, LogTransfer, OutputVersion, Transfer
 from outlast.outputs.restore_progress import RestoreProgress
+from outlast.outputs.verification import OutputVerifier
 from outlast.run_dir.checkpoint_files import checkpoints_dir
 from outlast.store.client.remote_fs import RemoteFS
 from outlast.utils.background import run_briefly, run_cancellable
@@ -42,6 +43,7 @@ class FileRestorer:
 
     Attributes:
         conflicts: The outputs in whose place this host has another file, which is kept.
+        damaged: The outputs that aren't restored, because they differ from what was uploaded.
     """
 
     def __init__(self, journal: Journal, index: OutputIndex, step: int, is_cancelled: Callable[[], bool]) -> None:
@@ -53,8 +55,11 @@ class FileRestorer:
         _, self._places = _known_paths(journal, self._history)
         namer = Namer(journal)
         self._deleted = {namer.name_of(path) for path in self._history.launch.deleted if not Path(path).exists()}
-        self._unsent = index.missing(rollback_log.read_all(journal.run_dir), step)
+        rollbacks = rollback_log.read_all(journal.run_dir)
+        self._unsent = index.missing(rollbacks, step)
+        self._verifier = OutputVerifier(journal.store, index, rollbacks)
         self.conflicts = list[str]()
+        self.damaged = list[str]()
 
     def restore(self, max_bytes: float = math.inf) -> int:
         """Download those of the newest outputs, up to a total size, that this host lacks. Return that total."""
@@ -104,6 +109,9 @@ class FileRestorer:
                 self._note_restored(name, path)
 
     def _receive(self, name: str, file: Path) -> None:
+        if self._verifier.is_damaged(name, file):
+            self.damaged.append(name)
+            return
         path = path_of(self._journal, name)
         if has_foreign_file(path, self._history) and not _is_outdated(name, path, self._index, self._history):
             if filecmp.cmp(file, path, shallow=False):

@@ -10,16 +10,18 @@ import math
 import os
 import time
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from outlast.events import rollback_log
 from outlast.outputs.copy_requests import last_step_end_ns
 from outlast.outputs.disk import describe_file, has_foreign_file, scan, traceless_paths
 from outlast.outputs.history import History
-from outlast.outputs.index import OutputIndex, withdraw, write_index
+from outlast.outputs.index import OutputIndex, hash_output, withdraw, write_index
 from outlast.outputs.journal import LOCK_TIMEOUT_S, Journal
-from outlast.outputs.names import PARTIAL, path_of, root_of
+from outlast.outputs.log_chunks import stored_outputs
+from outlast.outputs.names import LOGS, PARTIAL, path_of, root_of
 from outlast.outputs.precedence import is_behind_store, was_displaced
 from outlast.outputs.records import OutputVersion, Removal, Transfer
 from outlast.outputs.selection import LocalFile, Selection, select_outputs
@@ -103,6 +105,8 @@ class FileUploader:
         self._indexed: object = None
         """What the index had to say when it was last written."""
         self._announced = set[str]()
+        self._replacing = dict[str, OutputVersion]()
+        """The uploads in progress that replace a stored version."""
 
     def copy(
         self,
@@ -146,9 +150,12 @@ class FileUploader:
                 del outputs[name]
             self._announce({file.name for file in plan.uploads} & survey.selection.prepared - stored.keys())
             checkpoints = survey.history.checkpoints
-            if any(root_of(file.path, checkpoints) for file in plan.uploads):
-                self.update_index(is_finished)  # so that no host takes a part of a checkpoint for all of it
+            self._replacing = _replacements(plan.uploads, stored, index)
+            # If this host is killed, none may take a part of a checkpoint for all of it, or a new version for damage.
+            if self._replacing or any(root_of(file.path, checkpoints) for file in plan.uploads):
+                self.update_index(is_finished)
             self._upload(remote, plan.uploads, stored, survey.history, is_last)
+            self._replacing = {}
             if compares_all and not plan.has_postponed:  # a checkpoint stays until its successor has arrived
                 if survey.history.leads:
                     self._remove_obsolete(remote, survey, stored.keys() - outputs.keys(), is_finished)
@@ -167,7 +174,10 @@ class FileUploader:
             deleted_at = dict.fromkeys(survey.deleted | survey.former_best, time.time()) if history.leads else {}
             if new := deleted_at.keys() - history.removed_s.keys():
                 journal.note(*(Removal(name, deleted_at[name]) for name in new))
-            write_index(journal, history, awaited, history.removed_s | deleted_at, survey.selection.left_out)
+            deleted_at = {name: max(time_s, history.removed_s.get(name, 0.0)) for name, time_s in deleted_at.items()}
+            logs = self._stored_logs(history) if is_finished and history.leads else {}
+            left_out = survey.selection.left_out
+            write_index(journal, history, awaited, history.removed_s | deleted_at, left_out, self._replacing, logs)
             self._indexed = _index_contents(survey)
             self.has_awaited = bool(awaited)
 
@@ -183,6 +193,13 @@ class FileUploader:
                 if is_behind_store(name, files[name].ctime_ns, index, history, is_finished):
                     del awaited[name]
         return dict.fromkeys(survey.selection.lost, _ANY_VERSION) | awaited
+
+    def _stored_logs(self, history: History) -> dict[str, OutputVersion]:
+        """Return the program's logs that the store has as this host has last sent or received them."""
+        logs = [log for name, log in history.log_transfers.items() if not name.startswith(f"{LOGS}/")]
+        stored = stored_outputs(RemoteFS(f"{self._journal.store}/outputs").files()) if logs else {}
+        own = (log for log in logs if log.name in stored and stored[log.name][-1].end == log.num_bytes)
+        return {log.name: OutputVersion(time.time(), num_bytes=log.num_bytes, hash=log.hash) for log in own}
 
     def _announce(self, prepared: set[str]) -> None:
         if names := sorted(prepared - self._announced):
@@ -202,12 +219,14 @@ class FileUploader:
 
         def on_done(target: str) -> None:
             file = targets[target]
-            current = describe_file(Path(file.path))
-            is_intact = current is not None and current.version == file.version
+            file_hash = _hash_if_unchanged(file)
+            is_intact = file_hash is not None
             if is_intact:
                 if target != file.name:
                     remote.copy(target, file.name)
-                self._journal.note(Transfer(file.name, file.version, file.ctime_ns, _output_version(file, history)))
+                time_s = _time_after(history.removed_s.get(file.name, 0.0))
+                version = replace(_output_version(file, history), time_s=time_s, hash=file_hash)
+                self._journal.note(Transfer(file.name, file.version, file.ctime_ns, version))
             elif is_last:
                 raise OSError(f"{file.path} has changed during its upload")
             if target != file.name or not is_intact:
@@ -218,11 +237,24 @@ class FileUploader:
     def _remove_obsolete(self, remote: RemoteFS, survey: _Survey, stored: set[str], is_finished: bool) -> None:
         """Remove the stored files that are no longer outputs. In a finished run, also remove what lost hosts left."""
         index = OutputIndex.read(self._journal.store) if is_finished else OutputIndex()
+        obsolete = list[str]()
         for name in stored:
             is_deleted = root_of(name, survey.emptied) or (index.stored(name) and index.is_deleted(name))
             is_obsolete = root_of(name, survey.former_best) or (is_deleted and self._is_gone(name, survey.history))
-            if is_obsolete or (is_finished and name.startswith(PARTIAL)):
+            if is_obsolete:
+                obsolete.append(name)
+            elif is_finished and name.startswith(PARTIAL):
                 remote.remove(name)
+        self._list_as_deleted(obsolete, is_finished)
+        for name in obsolete:
+            remote.remove(name)
+
+    def _list_as_deleted(self, names: Collection[str], is_finished: bool) -> None:
+        """Make sure that the index doesn't count some outputs as missing once they are removed."""
+        if names:
+            index = OutputIndex.read(self._journal.store)
+            self._journal.note(*(Removal(name, _time_after(index.upload_time(name))) for name in names))
+            self.update_index(is_finished)
 
     def _is_gone(self, name: str, history: History) -> bool:
         path = path_of(self._journal, name)
@@ -234,6 +266,30 @@ def stored_sizes(remote: RemoteFS, names: Collection[str]) -> dict[str, int]:
     if len(names) > MAX_LOOKUPS:
         return remote.files()
     return {name: size for name in names if (size := remote.size(name)) is not None}
+
+
+def _hash_if_unchanged(file: LocalFile) -> str | None:
+    """Return the hash of a file that has just been uploaded, or None if the store may have received other bytes."""
+    with suppress(FileNotFoundError):
+        file_hash = hash_output(Path(file.path))
+        current = describe_file(Path(file.path))
+        if current and (current.version, current.ctime_ns) == (file.version, file.ctime_ns):
+            return file_hash
+    return None
+
+
+def _replacements(uploads: list[LocalFile], stored: Collection[str], index: OutputIndex) -> dict[str, OutputVersion]:
+    """Return the index's entries for those of some uploads that replace a stored file."""
+    return {
+        file.name: OutputVersion(_time_after(index.upload_time(file.name)), num_bytes=file.version.num_bytes)
+        for file in uploads
+        if file.name in stored
+    }
+
+
+def _time_after(earlier_s: float) -> float:
+    """Return the Unix time, but at least one after an earlier event's, which may be by a clock that is ahead."""
+    return max(time.time(), math.nextafter(earlier_s, math.inf))
 
 
 def _index_contents(survey: _Survey) -> object:

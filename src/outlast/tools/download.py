@@ -1,11 +1,11 @@
 """`outlast download`, which fetches a run's outputs or a checkpoint's weights from its store, on any system.
 
 A run's hosts may be gone when the user wants its result. The store has the *outputs*, which are copies of the files
-that the script wrote, and the checkpoints. The command lists the store, downloads into a temporary directory, moves
-the files into place, and reports what is missing.
+that the script wrote, and the checkpoints. The command lists the store, downloads into a temporary directory,
+verifies the files, moves them into place, and reports what is missing.
 
-A download of outputs exits with 0 only if the run has finished and none of them was lost. Weights can be fetched from
-a run that is still training.
+A download of outputs exits with 0 only if the run has finished and none of them is missing or damaged. Weights can be
+fetched from a run that is still training.
 """
 
 import argparse
@@ -13,25 +13,24 @@ import re
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 
 from outlast.config.context.launch_context import training_location
 from outlast.config.store_urls import check_store
 from outlast.errors import EXIT_FAILED, EXIT_OK, UserError, report_exit
-from outlast.events.rollback_log import Rollback
-from outlast.outputs.finished import finished_step
-from outlast.outputs.index import INDEX, OutputIndex, describe_lost, pending_rollbacks
-from outlast.outputs.log_chunks import fetch_outputs, stored_outputs
+from outlast.outputs.index import INDEX, describe_lost
 from outlast.run_dir import checkpoint_files
 from outlast.store.checkpoint_store import CheckpointStore
-from outlast.store.client.remote_fs import RemoteFS, explain_read_errors
+from outlast.store.client.remote_fs import explain_read_errors
+from outlast.tools.runs.store_listing import StoreListing
 from outlast.utils.background import run_briefly
 from outlast.utils.messages.cli_args import Parser
 from outlast.utils.messages.formatting import join_some, pluralize
 from outlast.utils.messages.log import logger
 from outlast.utils.messages.plain_text import escape_controls
 
+DAMAGED_SUFFIX = ".damaged"
+"""Added to the name of a damaged file, which may still be of use, but must not be loaded by mistake."""
 MAX_LISTED = 20
 """The most files that are named for each reason for which the store lacks some."""
 _MODEL_TENSOR = re.compile(r"(rank0/|stage\d+/)?model\.")
@@ -40,46 +39,16 @@ _DROPPED_PREFIX = re.compile(r"^(rank0/)?model\.")
 """The part of such a name that the model's own state dict doesn't have."""
 
 
-@dataclass(frozen=True)
-class _StoreListing:
-    """What a run's store holds.
-
-    Attributes:
-        outputs: The name of each object under `outputs/` that no rollback has discarded -> its size in bytes.
-        steps: The steps of the valid checkpoints.
-        index: The run's own record of its outputs, which also knows those that never reached the store.
-        rollbacks: The run's rollbacks.
-        final_step: The step at which the run has finished, or None if it hasn't.
-    """
-
-    outputs: dict[str, int]
-    steps: list[int]
-    index: OutputIndex
-    rollbacks: list[Rollback]
-    final_step: int | None
-
-    @property
-    def is_finished(self) -> bool:
-        """Whether the run has finished and copied its last outputs."""
-        return self.final_step is not None
-
-    @property
-    def newest_step(self) -> int:
-        """The final step, or else the step of the newest checkpoint, or else 0."""
-        return self.final_step or max(self.steps, default=0)
-
-
 def download_command(args: Sequence[str]) -> int:
     """Run `outlast download`, and return the exit code."""
     parsed = _parse_args(args)
     check_store("STORE", parsed.store)
     store = CheckpointStore(parsed.store)
-    remote = RemoteFS(parsed.store)
     directory = parsed.directory
     if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
         raise UserError(f"{directory} already exists: expected a new or empty directory")
-    listing = _list_store(store, remote)
-    if not (listing.steps or listing.outputs):
+    listing = StoreListing.read(store.address)
+    if not (listing.steps or listing.objects):
         raise UserError(f"{store.address} has no outputs and no checkpoint: expected a run's checkpoint.store")
     if parsed.weights or parsed.step is not None:
         step = listing.newest_step if parsed.step is None else parsed.step
@@ -96,19 +65,7 @@ def _parse_args(args: Sequence[str]) -> argparse.Namespace:
     return parser.parse_args(args)
 
 
-def _list_store(store: CheckpointStore, remote: RemoteFS) -> _StoreListing:
-    with explain_read_errors(store.address):
-        sizes = {name.removeprefix("outputs/"): size for name, size in remote.files("outputs").items()}
-        steps = store.valid_steps()
-        index = OutputIndex.read(store.address)
-        rollbacks = store.rollbacks()
-        names = set(sizes)
-        names -= index.discarded(names, pending_rollbacks(store.address, rollbacks), steps).keys()
-    outputs = {name: sizes[name] for name in names}
-    return _StoreListing(outputs, steps, index, rollbacks, finished_step(outputs, steps))
-
-
-def _download_weights(store: CheckpointStore, listing: _StoreListing, step: int, directory: Path) -> int:
+def _download_weights(store: CheckpointStore, listing: StoreListing, step: int, directory: Path) -> int:
     """Download the weights of one checkpoint, and return the exit code."""
     second_store = training_location(store.address, 2)
     if run_briefly(CheckpointStore(second_store).valid_steps):
@@ -123,20 +80,33 @@ def _download_weights(store: CheckpointStore, listing: _StoreListing, step: int,
     return EXIT_OK
 
 
-def _download_outputs(store: str, listing: _StoreListing, directory: Path) -> int:
+def _download_outputs(store: str, listing: StoreListing, directory: Path) -> int:
     """Download the files that the script wrote, report those that are missing, and return the exit code."""
     with _staging_directory(directory, store) as staging:
-        description = _fetch_outputs(store, listing.outputs, staging)
-    logger.info(f"downloaded {description} to {directory}")
-    names = set(listing.outputs)
+        num_intact, damaged = _fetch_outputs(listing, staging)
+    logger.info(f"downloaded {pluralize(num_intact, 'file')} to {directory}")
+    if listing.predates_hashes:
+        logger.info("the files that releases up to 0.6.0 have stored have no hashes, so they weren't verified")
+    names = set(listing.objects)
     _list_left_out(listing.index.left_out_by_reason(names), store)
     _warn_of_aliases(listing.index.directory_aliases(names), directory)
     if not listing.is_finished:
         _report_unfinished(listing, suggests_weights=True)
-    if lost := listing.index.missing(listing.rollbacks, listing.newest_step):
-        logger.warning(describe_lost(lost))
-        return EXIT_FAILED
-    return EXIT_OK if listing.is_finished else EXIT_FAILED
+    if listing.lost:
+        logger.warning(describe_lost(listing.lost))
+    if listing.absent:
+        _report_damage(f"the store no longer has {join_some(listing.absent)}, which the run has uploaded")
+    if damaged:
+        _report_damage(
+            f"the store's copy of {join_some(damaged)} differs from what the run has uploaded, and was saved with the "
+            f"suffix {DAMAGED_SUFFIX}"
+        )
+    return EXIT_OK if listing.is_finished and not (listing.lost or listing.absent or damaged) else EXIT_FAILED
+
+
+def _report_damage(problem: str) -> None:
+    remedy = "repeat the launch to run the code after training again, or fetch a checkpoint's weights with --weights"
+    report_exit(escape_controls(f"{problem}: {remedy}"))
 
 
 @contextmanager
@@ -156,8 +126,10 @@ def _staging_directory(directory: Path, store: str) -> Iterator[Path]:
             path.rename(directory / path.name)
 
 
-def _report_unfinished(listing: _StoreListing, suggests_weights: bool) -> None:
+def _report_unfinished(listing: StoreListing, suggests_weights: bool) -> None:
     message = "the run hasn't finished, or hasn't copied its last outputs"
+    if listing.is_reopened:
+        message = f"the run had finished at step {listing.final_step}, but a later launch of it hasn't finished"
     if listing.steps:
         message += f"; its newest checkpoint is of step {listing.newest_step}"
         if suggests_weights:
@@ -179,20 +151,22 @@ def _warn_of_aliases(aliases: list[list[str]], directory: Path) -> None:
         )
 
 
-def _fetch_outputs(store: str, objects: Mapping[str, int], directory: Path) -> str:
-    """Fetch the outputs that some objects of a store hold, and return a description of them."""
-    outputs = stored_outputs(objects)
-    for name in sorted(outputs):
-        if directory.resolve() not in (directory / name).resolve().parents:
+def _fetch_outputs(listing: StoreListing, directory: Path) -> tuple[int, list[str]]:
+    """Fetch a store's outputs, and return the number of the intact ones and the names of the damaged ones."""
+    names = list[str]()
+    for name in sorted(listing.outputs):
+        if directory.resolve() in (directory / name).resolve().parents:
+            names.append(name)
+        else:
             logger.warning(f"warning: skipping {name!r}, which would be outside the directory")
-            del outputs[name]
 
-    def move(name: str, file: Path) -> None:
-        (directory / name).parent.mkdir(parents=True, exist_ok=True)
-        file.replace(directory / name)
+    def move(name: str, file: Path, is_damaged: bool) -> None:
+        path = directory / (name + DAMAGED_SUFFIX if is_damaged else name)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        file.replace(path)
 
-    fetch_outputs(RemoteFS(f"{store}/outputs"), outputs, directory, move)
-    return pluralize(len(outputs), "file")
+    damaged = listing.fetch(names, directory, move)
+    return len(names) - len(damaged), damaged
 
 
 def _fetch_weights(store: CheckpointStore, steps: list[int], step: int, directory: Path) -> str:

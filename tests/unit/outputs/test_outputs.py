@@ -61,9 +61,7 @@ def test_the_store_says_what_it_lacks_and_the_launch_only_what_is_unexpected(tmp
     host.copy()
     main(["download", host.journal.store, str(tmp_path / "result")])
     output = capsys.readouterr().out
-    assert (
-        f"({Reason.RESUME}): out/checkpoint-4/model\n" in output and f"({Reason.UNOBSERVED}): out/model.onnx" in output
-    )
+    assert "checkpoint-4" not in output and f"({Reason.UNOBSERVED}): out/model.onnx" in output
 
 
 def test_a_file_from_before_training_is_named_once(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
 """The commands that manage runs from any machine: `outlast ls`, `status`, `logs`, `stop` and `rm`. None imports torch.
 
-Start reading at `report.py`.
+Start reading at `report.py`. `outlast download` uses `store_listing.py` too.
 """

@@ -7,12 +7,13 @@ if its whole path has a form that outlast writes, or if the run has recorded it 
 import re
 from collections.abc import Collection, Mapping
 from enum import IntEnum
+from typing import NamedTuple
 
 _LOG_MARKERS = "outputs/_appended/"
 _TRAINING = r"(?:trainings/\d+/)?"
 _ARCHIVE = r"rolled-back/\d+-[0-9a-f]{8}/"
 _STEP = rf"(?:{_ARCHIVE})?checkpoints/step-\d{{8,}}/"
-_CURRENT_STEP = re.compile(rf"(?P<training>{_TRAINING})checkpoints/step-(?P<step>\d+)/")
+_CHECKPOINT = re.compile(rf"(?P<prefix>{_TRAINING}(?:{_ARCHIVE})?)checkpoints/step-(?P<step>\d+)/")
 _ID = r"[0-9a-f]{8}"
 _MEMBER = rf"g\d+\.{_ID}(?:-\d+)?"
 _EVENTS = rf"events/(?:{_MEMBER}|launch\.[0-9a-f]+|branch(?:\.\w+)?)"
@@ -49,6 +50,19 @@ class Part(IntEnum):
 
 CHECKPOINT_PARTS = (Part.MANIFESTS, Part.CHECKPOINTS)
 """What a finished run needs only in order to be extended, rolled back or exported."""
+
+
+class CheckpointId(NamedTuple):
+    """A checkpoint. Its prefix is the directory of a later training or of rolled-back checkpoints, or ""."""
+
+    prefix: str
+    step: int
+
+
+def checkpoint_of(name: str) -> CheckpointId | None:
+    """Return the checkpoint in whose directory a file lies, if any."""
+    match = _CHECKPOINT.match(name)
+    return CheckpointId(match["prefix"], int(match["step"])) if match else None
 
 
 def _compile(forms: dict[Part, tuple[str, ...]]) -> dict[Part, re.Pattern[str]]:
@@ -145,8 +159,8 @@ def last_checkpoints(parts: Mapping[str, Part]) -> set[str]:
     """
     newest = dict[str, int]()
     for name, part in parts.items():
-        if part is Part.MANIFESTS and (match := _CURRENT_STEP.match(name)):
-            newest[match["training"]] = max(newest.get(match["training"], 0), int(match["step"]))
+        if part is Part.MANIFESTS and (found := checkpoint_of(name)) and re.fullmatch(_TRAINING, found.prefix):
+            newest[found.prefix] = max(newest.get(found.prefix, 0), found.step)
     folders = [f"{training}checkpoints/step-{step:08d}/" for training, step in newest.items()]
     folders += [f"{training}startup/" for training in newest]
     return {name for name, part in parts.items() if part in CHECKPOINT_PARTS and name.startswith(tuple(folders))}

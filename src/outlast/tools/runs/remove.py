@@ -3,7 +3,9 @@
 import contextlib
 import shlex
 import sys
+import tempfile
 import time
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,14 +14,24 @@ from outlast.config.store_urls import is_folder
 from outlast.errors import EXIT_FAILED, EXIT_OK, StorageError, UserError
 from outlast.events import HEARTBEAT_S, SILENCE_S
 from outlast.outputs.index import OutputIndex
+from outlast.run_dir import checkpoint_files
 from outlast.run_dir.run_lock import find_lock_holders
+from outlast.store.checkpoint_store import CheckpointStore, valid_checkpoints
 from outlast.store.client.remote_fs import describe_error, explain_read_errors
 from outlast.tools.dashboard.run_model import RunState
 from outlast.tools.dashboard.status import RUNNING_STATES
 from outlast.tools.runs.location import RunLocation, find_run, in_parallel, make_parser
-from outlast.tools.runs.own_files import CHECKPOINT_PARTS, Part, last_checkpoints, parts_of_run_dir, parts_of_store
+from outlast.tools.runs.own_files import (
+    CHECKPOINT_PARTS,
+    Part,
+    checkpoint_of,
+    last_checkpoints,
+    parts_of_run_dir,
+    parts_of_store,
+)
 from outlast.tools.runs.reader import read_status
 from outlast.tools.runs.report import print_table
+from outlast.tools.runs.store_listing import StoreListing
 from outlast.utils.messages.formatting import format_age, format_bytes, join_some, pluralize
 from outlast.utils.messages.plain_text import single_line
 
@@ -27,6 +39,7 @@ WATCH_S = 2 * HEARTBEAT_S
 """How long a store must stay unchanged if the end of a launch is unknown. The hosts' clocks may be wrong."""
 CLOCK_ERROR_S = 86_400.0
 """A host whose last sign of life is older than this is gone, however wrong its clock was."""
+MAX_LISTED_STEPS = 30
 _WHY_SPARED = "may be the only copy of its final model"
 _LABELS = {
     "checkpoints": CHECKPOINT_PARTS,
@@ -44,16 +57,19 @@ class Removal:
         own: The part of each file that outlast has written.
         parts: The parts to delete.
         spared: The files of those parts that stay, because they may be the only copy of the run's final model.
+        best: Those that stay because they are its best checkpoint, if that isn't the last one.
     """
 
     location: RunLocation
     own: Mapping[str, Part]
     parts: Collection[Part]
     spared: Collection[str] = ()
+    best: Collection[str] = ()
 
     def names_in(self, parts: Collection[Part]) -> list[str]:
-        """Return the files of some parts, except for the spared ones."""
-        return sorted(name for name, part in self.own.items() if part in parts and name not in self.spared)
+        """Return the files of some parts, except for those that stay."""
+        kept = {*self.spared, *self.best}
+        return sorted(name for name, part in self.own.items() if part in parts and name not in kept)
 
     def describe(self, names: Collection[str]) -> str:
         """Return the number of some files and their size."""
@@ -63,12 +79,13 @@ class Removal:
 def rm_command(args: Sequence[str]) -> int:
     """Run `outlast rm RUN [--last] [--all] [--yes]`, and return the exit code."""
     parser = make_parser(
-        "rm", "Delete a finished run's checkpoints, except the last. Files that outlast hasn't written always stay."
+        "rm",
+        "Delete a finished run's checkpoints, except the last and the best. Files that outlast hasn't written stay.",
     )
     parser.add_argument(
         "--last",
         action="store_true",
-        help="also delete the last checkpoint of a script's store; first check that its outputs have your model",
+        help="also delete the last checkpoint of a script's store, after verifying the hashes of its outputs",
     )
     parser.add_argument("--all", action="store_true", help="delete the whole run with its outputs, finished or not")
     parser.add_argument("-y", "--yes", action="store_true", help="don't ask for confirmation")
@@ -90,6 +107,7 @@ def rm_command(args: Sequence[str]) -> int:
     removal = _plan_removal(location, state, is_whole_run=options.all, includes_last=options.last)
     if not (names := removal.names_in(removal.parts)):
         found = f"only its last checkpoint, which {_WHY_SPARED}" if removal.spared else "no checkpoints"
+        found += ", and its best one" if removal.best else ""
         remedy = "--last deletes that, and --all" if removal.spared and allows_last else "--all deletes"
         print(single_line(f"{location.address} has {found}; {remedy} the whole run"))
         return EXIT_OK
@@ -101,6 +119,8 @@ def rm_command(args: Sequence[str]) -> int:
     if not (options.yes or _confirm(f"Delete {removal.describe(names)}? This can't be undone.")):
         print("nothing was deleted")
         return EXIT_FAILED
+    if options.last and not options.all:
+        _verify_outputs(location.address)
     _check_unchanged(location, state)
     _delete(removal)
     print(f"deleted {removal.describe(names)}")
@@ -126,7 +146,41 @@ def _plan_removal(location: RunLocation, state: RunState, is_whole_run: bool, in
         own = parts_of_store(names, index.uploads.keys(), bool(state.rounds))
     if is_whole_run:
         return Removal(location, own, tuple(Part))
-    return Removal(location, own, CHECKPOINT_PARTS, spared=() if includes_last else last_checkpoints(own))
+    spared = set[str]() if includes_last else last_checkpoints(own)
+    best_step = _best_step(location)
+    best = {name for name in own if checkpoint_of(name) == ("", best_step)}
+    return Removal(location, own, CHECKPOINT_PARTS, spared, best - spared)
+
+
+def _best_step(location: RunLocation) -> int | None:
+    """Return the step of the checkpoint with the lowest validation loss, which only the built-in trainer records."""
+    address = location.address
+    if location.is_run_dir:
+        steps = checkpoint_files.complete_steps(address, damaged=())
+        found = {step: checkpoint_files.read_metadata(address, step) for step in steps}
+        return checkpoint_files.best_step(valid_checkpoints(found))
+    store = CheckpointStore(address)
+    with explain_read_errors(address):
+        return checkpoint_files.best_step(valid_checkpoints(store.steps(), store.rollbacks()))
+
+
+def _verify_outputs(store: str) -> None:
+    """Raise `StorageError` unless a store has all outputs as they were uploaded. This downloads each of them."""
+    listing = StoreListing.read(store)
+    if not (problems := listing.lost + listing.absent):
+        num_bytes = sum(chunks[-1].end for chunks in listing.outputs.values())
+        print(
+            f"verifying the outputs: {pluralize(len(listing.outputs), 'file')}, {format_bytes(num_bytes)}", flush=True
+        )
+        with tempfile.TemporaryDirectory() as staging, explain_read_errors(store):
+            problems = listing.fetch(listing.outputs, Path(staging), lambda name, file, is_damaged: file.unlink())
+    if problems:
+        raise StorageError(
+            f"nothing was deleted, because {single_line(join_some(problems))} in {store}/outputs is missing or "
+            f"damaged, so the last checkpoint {_WHY_SPARED}: omit --last, and see what `outlast download` reports"
+        )
+    if listing.predates_hashes:
+        print("The files that releases up to 0.6.0 have stored have no hashes, so they weren't verified.")
 
 
 def _is_behind_link(address: str, name: str) -> bool:
@@ -171,12 +225,14 @@ def _check_unchanged(location: RunLocation, state: RunState) -> None:
 
 def _print_plan(removal: Removal, is_whole_run: bool) -> None:
     rows = [
-        ("delete" if set(parts) <= set(removal.parts) else "keep", label, removal.describe(names))
+        ("delete" if set(parts) <= set(removal.parts) else "keep", label, _describe_with_steps(removal, names))
         for label, parts in _LABELS.items()
         if (names := removal.names_in(parts))
     ]
     if removal.spared:
-        rows.append(("keep", "last checkpoint", f"{removal.describe(removal.spared)}: it {_WHY_SPARED}"))
+        rows.append(("keep", "last checkpoint", f"{_describe_with_steps(removal, removal.spared)}: it {_WHY_SPARED}"))
+    if removal.best:
+        rows.append(("keep", "best checkpoint", _describe_with_steps(removal, removal.best)))
     if others := sorted(removal.location.files.keys() - removal.own.keys()):
         rows.append(("keep", "other files", f"{removal.describe(others)}: {join_some(others, limit=3)}"))
     print_table(rows)
@@ -190,6 +246,18 @@ def _print_plan(removal: Removal, is_whole_run: bool) -> None:
     else:
         print("Without checkpoints, the run can't be extended, rolled back, replayed or exported.")
         print("Weights that the script hasn't saved among its outputs will be lost.")
+
+
+def _describe_with_steps(removal: Removal, names: Collection[str]) -> str:
+    """Return the number of some files, their size, and the steps of the checkpoints among them."""
+    steps = defaultdict[str, list[str]](list)
+    for prefix, step in sorted({found for name in names if (found := checkpoint_of(name))}):
+        steps[prefix].append(str(step))
+    lists = list[str]()
+    for prefix, numbers in steps.items():
+        place = f" in {prefix.removesuffix('/')}" if prefix else ""
+        lists.append(f"{'step' if len(numbers) == 1 else 'steps'} {join_some(numbers, MAX_LISTED_STEPS)}{place}")
+    return removal.describe(names) + (f" ({'; '.join(lists)})" if lists else "")
 
 
 def _confirm(question: str) -> bool:

@@ -193,11 +193,8 @@ def check_files(job: Job, root: Path, download_output: str) -> list[str]:
                 if plain[name].is_symlink()
                 else Reason.RESUME
             )
-            assert reason and reason == excuse and f"not in the store ({reason})" in download_output, (
-                job,
-                name,
-                reason,
-            )
+            assert reason and reason == excuse, (job, name, reason)
+            assert (f"not in the store ({reason})" in download_output) == (reason != Reason.RESUME), (job, name)
         elif name in NAMES["append"]:  # the steps that are trained again repeat their lines
             lines, expected = ([*dict.fromkeys(each[name].read_text().splitlines())] for each in (found, plain))
             assert lines == expected, (job, name)

@@ -10,7 +10,7 @@ from remote_stores import write_checkpoint
 
 from outlast.audit import audit_command
 from outlast.cli import main
-from outlast.errors import EXIT_HALTED, EXIT_REFUSED
+from outlast.errors import EXIT_FAILED, EXIT_HALTED, EXIT_REFUSED
 from outlast.events import to_line
 from outlast.run_dir.checkpoint_files import checkpoint_path
 from outlast.store.checkpoint_store import CheckpointStore
@@ -79,6 +79,36 @@ def test_a_rerun_that_has_joined_and_fails_leaves_the_run_failed(tmp_path: Path,
     assert status(capsys, store)[0] == EXIT_RUN_FAILED
     audit_command([store])
     assert "the run has failed" in capsys.readouterr().out
+
+
+def download(tmp_path: Path, store: str) -> int:
+    fill(Path(store), {"outputs/_finished/8", "outputs/model.pt"})
+    return main(["download", store, str(tmp_path / "result")])
+
+
+@pytest.mark.parametrize("step", [8, 12])
+@pytest.mark.parametrize("age_s", [30, 3600], ids=["training", "lost"])
+def test_the_download_of_an_extended_run_fails_before_its_next_checkpoint(
+    tmp_path: Path, capsys: Capture, age_s: int, step: int
+) -> None:
+    run = finished()
+    run.t = time.time() - age_s
+    run.steps = 20
+    run.start(0, step=8)
+    assert download(tmp_path, stored(tmp_path, run.run(step))) == EXIT_FAILED
+    assert "had finished at step 8" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("code", "is_live"), [(None, True), (None, False), (143, False), (1, False), (2, False)])
+def test_a_late_host_fails_a_download_only_while_it_runs(tmp_path: Path, code: int | None, is_live: bool) -> None:
+    run = finished()
+    store = stored(tmp_path, run)
+    add_launch(store, time.time() - 30 if is_live else run.t + 100, code)
+    assert download(tmp_path, store) == is_live
+
+
+def test_a_download_need_not_wait_for_the_launchers_exit(tmp_path: Path) -> None:
+    assert download(tmp_path, stored(tmp_path, launched().run(8))) == 0
 
 
 @pytest.mark.parametrize("order", [1, -1])

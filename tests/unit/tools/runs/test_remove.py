@@ -1,19 +1,25 @@
 """`outlast rm` deletes what outlast has written, of a run that nothing uses, after asking. It deletes nothing else."""
 
 import json
+import re
 import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from fake_run import FakeRun, with_trainer, write_run
 from paths import DATA_DIR
+from remote_stores import write_checkpoint
 
 from outlast.cli import main
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED
 from outlast.events import SCRIPT_TRAINER
+from outlast.outputs.index import hash_output
+from outlast.run_dir.checkpoint_files import checkpoint_path, complete_steps
 from outlast.run_dir.run_lock import LockHolder
+from outlast.store.checkpoint_store import CheckpointStore
 from outlast.store.client.remote_fs import RemoteFS
 from outlast.tools.runs import own_files, remove
 from tests.unit.tools.runs.test_commands import Capture, add_launch, launched, stored
@@ -48,8 +54,9 @@ def make_store(tmp_path: Path, run: FakeRun) -> Path:
         event |= {"life": "0123abcd"} if "life" in event else {}
     store = Path(stored(tmp_path, run))
     fill(store, CHECKPOINT | RESULTS | USERS | {"output-index/0123abcd-1.json"})
-    versions = {"model.pt": [1.0, 8], "../notes.txt": [1.0]}
-    index = {"stored": versions, "awaited": {}, "deleted": {}}
+    versions = {"model.pt": [1.0, 8, [], 2], "../notes.txt": [1.0]}
+    hashes = {"model.pt": hash_output(store / "outputs/model.pt")}
+    index = {"stored": versions, "hashes": hashes, "awaited": {}, "deleted": {}}
     (store / "output-index/0123abcd-1.json").write_text(json.dumps(index))
     return store
 
@@ -84,6 +91,35 @@ def test_the_last_checkpoint_stays_by_default(tmp_path: Path, capsys: Capture) -
         assert main(["rm", str(store), "--yes"]) == 0 and names_in(store) == before
         output = capsys.readouterr().out
         assert "only copy of its final model" in output and "--last deletes" in output
+
+
+@pytest.mark.parametrize("is_store", [True, False])
+def test_the_best_checkpoint_stays_and_the_deleted_steps_are_listed(
+    tmp_path: Path, capsys: Capture, is_store: bool
+) -> None:
+    run, run_dir = finished("outlast.trainer:Trainer"), tmp_path / "local"
+    write_run(run_dir, run.events)
+    store = CheckpointStore(stored(tmp_path, run))
+    for step in (2, 4, 6, 8):
+        write_checkpoint(run_dir, step, losses=[(each, abs(each - 4)) for each in range(2, step + 1, 2)])
+        store.send(checkpoint_path(run_dir, step), step)
+    address = store.address if is_store else str(run_dir)
+    for _ in range(2):
+        assert main(["rm", address, "--yes"]) == 0
+        assert (store.valid_steps() if is_store else [*complete_steps(run_dir, ())]) == [8, 4]
+    assert re.search(r"delete .*\(steps 2, 6\)\n(.*\n)*keep +best .*\(step 4\)", capsys.readouterr().out)
+
+
+@pytest.mark.parametrize("contents", [None, "[]"], ids=["missing", "damaged"])
+def test_the_last_checkpoint_stays_unless_the_outputs_are_intact(
+    tmp_path: Path, capsys: Capture, contents: str | None
+) -> None:
+    store = make_store(tmp_path, finished())
+    (store / "outputs/model.pt").unlink()
+    if contents:
+        (store / "outputs/model.pt").write_text(contents)
+    assert main(["rm", str(store), "--last", "--yes"]) == EXIT_FAILED and names_in(store) > CHECKPOINT
+    assert "model.pt" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("trainer", "is_marked"), [(SCRIPT_TRAINER, False), ("outlast.trainer:Trainer", True)])
@@ -147,9 +183,10 @@ def test_a_host_whose_clock_is_behind_is_noticed(tmp_path: Path, monkeypatch: py
         with (store / "events/launch.2.00000000.jsonl").open("a") as file:
             file.write("\n")
 
-    monkeypatch.setattr(time, "sleep", report_while_waiting)
+    clock = SimpleNamespace(time=time.time, sleep=report_while_waiting)  # other tests have left threads that sleep
+    monkeypatch.setattr(remove, "time", clock)
     assert main(["rm", str(store), "--all", "--yes"]) == EXIT_REFUSED and names_in(store) == before
-    monkeypatch.setattr(time, "sleep", lambda seconds: None)
+    clock.sleep = lambda seconds: None
     assert main(["rm", str(store), "--all", "--yes"]) == 0 and names_in(store) == USERS
 
 
