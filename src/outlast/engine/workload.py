@@ -158,6 +158,13 @@ class Workload:
     def receive_main_values(self, reports: Sequence[Mapping[str, Any]], has_peers: bool) -> None:
         """Take the `main_values_report` of the groups that have this commit. `has_peers` counts lagging ones too."""
 
+    def leader_state(self) -> str:
+        """Return the values of the last commit that the followers adopt, if this group has led it."""
+        return ""
+
+    def adopt_leader_state(self, text: str) -> None:
+        """Take the `leader_state` of a group that has this commit."""
+
     def main_value_names(self) -> Sequence[str]:
         """Return the names of the values that only the leader is known to change."""
         return ()

@@ -13,6 +13,7 @@ from outlast.api.checks.collectives import Connect
 from outlast.api.microbatches.microbatch_hook import MicrobatchHook
 from outlast.api.resume.round_verification import RoundVerifier
 from outlast.api.run import RUN_CLASS, run
+from outlast.api.state.leader_state import LeaderOwned
 from outlast.api.state.shared_weights import SharedWeights
 from outlast.api.step import Microbatch, Step
 from outlast.api.steps.leader_metrics import LeaderMetrics
@@ -205,6 +206,10 @@ class IntegrationRun(Run):
         `opening_code`, and calls `restore` afterwards.
         """
         return self._loop.tracker
+
+    def follow_leader(self, values: LeaderOwned) -> None:
+        """Have the followers adopt some of the leader's values after each synchronous step, without a round trip."""
+        self._loop.state.leader_state.source = values
 
     def repeating(self) -> AbstractContextManager[None]:
         """Return a context manager for a start hook that runs again, which undoes its changes to the stateful objects.

@@ -47,7 +47,7 @@ class CheckpointDirs:
         trainer_checkpoints.note_location(self._output_dir, "checkpoint-*")
 
     def on_save(self) -> None:
-        """Record that the trainer saves the current step. Every group calls this, because any may lead at the end."""
+        """Record that the trainer saves the current step. Followers call this too, as any may lead at the end."""
         state = self._trainer.state
         self._history.saved_step = state.global_step
         self._has_saved = True
@@ -55,7 +55,7 @@ class CheckpointDirs:
             self._note_best()  # the store must drop this one, also if another host has uploaded it
             state.best_model_checkpoint = str(self._path(state.global_step))
             if self._best_weights:
-                self._best_weights.save()
+                self._best_weights.save(state.global_step)
 
     def on_becoming_leader(self) -> None:
         """Have this host upload the best checkpoint if the store lacks it, as when the run continues a plain one."""
@@ -121,9 +121,10 @@ class CheckpointDirs:
                 trainer_checkpoints.note_lost(last / TRAINER_STATE_NAME, self._training, is_best=False)
         if best and not self.has_best_weights and self._ranks.first(not (best in self._written or self._is_own(best))):
             if t.args.load_best_model_at_end:
+                origin = "is from before this run" if _step_of(best) < self._first_step else "another group has saved"
                 raise exit_for_error(
                     UnsavedError(
-                        f"load_best_model_at_end needs {best}, which is from before this run, but this host lacks it: "
+                        f"load_best_model_at_end needs {best}, which {origin}, but this host lacks it: "
                         "copy it there or raise checkpoint.max_restore_gb, and repeat the command"
                     )
                 )
@@ -138,7 +139,8 @@ class CheckpointDirs:
     @property
     def has_best_weights(self) -> bool:
         """Whether the best checkpoint's weights are in memory. Those from before the run's first step aren't."""
-        return bool(self._best_weights and self._best and _step_of(self._best) >= self._first_step)
+        step = _step_of(self._best) if self._best else -1
+        return step >= self._first_step and bool(self._best_weights and self._best_weights.is_of_step(step))
 
     def write_best_if_lost(self) -> None:
         """Save the model, which has the best weights by now, unless this host has their checkpoint."""

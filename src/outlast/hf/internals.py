@@ -17,6 +17,7 @@ from transformers import ProgressCallback, Trainer
 from transformers.trainer_utils import get_last_checkpoint
 
 from outlast.frameworks.rejection import check_version
+from outlast.hf.decisions import FLAGS
 from outlast.hf.session import Session
 from outlast.hf.sharding import FsdpSharding, accelerate_states
 from outlast.utils.default_env import default_env_vars
@@ -63,19 +64,25 @@ class TrainerOverrides(Trainer):
         assert session
         tr_loss.fill_(session.state.totals.loss)  # even if this process made no step, for the final mean loss
         if session.skips_epoch_end:
-            for name in ("should_log", "should_evaluate", "should_save"):
+            for name in FLAGS:
                 setattr(self.control, name, False)
         else:
+            session.state.decisions.share_with_ranks()
             with self._evaluated_weights(session):
                 super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
             session.state.totals.loss = float(tr_loss)
         session.after_log_save_evaluate()
+        tr_loss.fill_(session.state.totals.loss)  # the run's last quorum may have brought the leader's
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         """Make a scheduled evaluation, whose result on every process has the main process's metrics."""
         session = self._session
-        with session.metrics.scheduled() if session and session.run else nullcontext():
+        if not (session and session.run):
             return super()._evaluate(*args, **kwargs)
+        with session.metrics.scheduled():
+            metrics = super()._evaluate(*args, **kwargs)
+        session.state.decisions.share_with_ranks()  # `on_evaluate` may have asked for a checkpoint
+        return metrics
 
     def _determine_best_metric(self, metrics: dict[str, float], *args: Any, **kwargs: Any) -> bool:
         """Report a scheduled evaluation to the run. `on_evaluate` would also see those that a callback makes."""

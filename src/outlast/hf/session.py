@@ -144,7 +144,7 @@ class Session:
         """Enter `outlast.run` with the trainer's model, optimizer and other state."""
         t = self._trainer
         broadcast_weights([t.model], self._ranks)  # before `BestWeights` copies them
-        self.state = state = TrainingState(t, self.data, self._notify, self._stack)
+        self.state = state = TrainingState(t, self.data, self._ranks, self._notify, self._stack)
         self.checkpoint_dirs = CheckpointDirs(t, self.context.number, self._ranks, state.history, state.best)
         run = self._selector.open(self.steps, state.objects)
         self.microbatches = self._new_runner(run)
@@ -167,6 +167,7 @@ class Session:
         run.watch_data(self.steps.source, [self.steps.loader])
         run.expect_evaluations(partial(_next_evaluation, self._trainer, self.steps))
         run.declare_step_setup(self.state.epochs.has_hook("on_step_begin"))
+        run.follow_leader(self.state.decisions)
         run.report_batch_size(self._trainer.args.per_device_train_batch_size)
 
     def _begin_first_step(self, run: IntegrationRun) -> None:

@@ -7,16 +7,19 @@ from typing import Any
 
 import transformers.trainer
 
+from outlast.config.context.launch_context import launch_context
 from outlast.errors import ConfigError
 from outlast.hf import fingerprint
 from outlast.hf.attributes import TrainerAttributes
 from outlast.hf.batches.step_loader import StepLoader
 from outlast.hf.batches.trainer_data import TrainerData
+from outlast.hf.decisions import LeaderDecisions, has_user_code
 from outlast.hf.epochs import EpochHooks
 from outlast.hf.state import BestWeights, LogHistory, TrainerCounters
 from outlast.hf.step.totals import TrainerTotals
 from outlast.hf.subclasses import trl
 from outlast.hf.subclasses.trl_buffer import GenerationBuffer
+from outlast.parallel import Ranks
 from outlast.parallel.shards import reshard
 from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.utils.patching import replaced
@@ -28,6 +31,7 @@ class TrainingState:
     Args:
         trainer: The trainer, before `on_train_begin`.
         data: Its data, after the loop has got its loader.
+        ranks: The ranks of this group.
         notify: Calls the callbacks' hook of a given name.
         stack: An exit stack that is closed when `train` returns.
 
@@ -35,10 +39,13 @@ class TrainingState:
         trl_metrics: The metrics of a TRL trainer, or None.
         generations: The completions of a TRL trainer that generates them before the microbatches, or None.
         best: The copy of the best weights, which exists with `load_best_model_at_end`.
+        decisions: Deals with groups and ranks that disagree on when to log, evaluate or save.
         objects: The objects that are checkpointed besides the model. Their order is part of the checkpoint format.
     """
 
-    def __init__(self, trainer: Any, data: TrainerData, notify: Callable[[str], Any], stack: ExitStack) -> None:
+    def __init__(
+        self, trainer: Any, data: TrainerData, ranks: Ranks, notify: Callable[[str], Any], stack: ExitStack
+    ) -> None:
         self._trainer = trainer
         steps = data.steps
         teacher = trl.moving_teacher(trainer)
@@ -51,10 +58,14 @@ class TrainingState:
         counted = metrics if metrics and metrics.name == "_metrics" else None  # stored counters hold no others
         self._counters = TrainerCounters(trainer, self.totals, counted)
         self._fresh_callbacks = copy.deepcopy(self._counters.state_dict()["callbacks"])
-        self.history = LogHistory(trainer)
+        self.best = None
+        if trainer.args.load_best_model_at_end:
+            self.best = BestWeights(trainer.model, trainer.state.global_step)
+        may_disagree = ranks.any(has_user_code(trainer, self.attributes)) and not launch_context.is_semi_sync
+        self.history = LogHistory(trainer, [*filter(None, (self._counters, metrics, self.best))], may_disagree)
+        self.decisions = LeaderDecisions(trainer, ranks, self._counters, self.history, metrics)
         stack.enter_context(replaced(transformers.trainer, "speed_metrics", self.history.speed_metrics))
         self.epochs = EpochHooks(trainer, steps, self.attributes, notify)
-        self.best = BestWeights(trainer.model) if trainer.args.load_best_model_at_end else None
         self.objects = self._list_objects(steps, entries)
         added = [None if counted else metrics, self.generations, *teacher]
         self.objects += [each for each in added if each is not None]

@@ -287,6 +287,13 @@ class StatefulObjects:
             plain, structure, tensors, shared, list(parameters), in_eval_mode, constant, non_persistent, all_extra
         )
 
+    def with_current_uncompared(self, capture: CapturedState) -> CapturedState:
+        """Return a capture in which the objects with `compared = False` have their current state."""
+        tensors = dict(capture.tensors)
+        keys = [key for key in self.named if not getattr(self.named[key], "compared", True)]
+        plain = {key: flatten(_step_state(self.named[key]), key, tensors, self.references) for key in keys}
+        return replace(capture, plain=capture.plain | plain, tensors=tensors)
+
     def completed(self, capture: CapturedState) -> CapturedState:
         """Return the newest capture with the extra entries of the frozen layers, which `capture` omits."""
         constant = capture.constant_parameters

@@ -121,7 +121,7 @@ def test_a_step_captures_only_its_own_log_entries_and_a_checkpoint_all_of_them(m
         state = SimpleNamespace(log_history=entries, global_step=999, best_model_checkpoint=source)
         args = SimpleNamespace(restore_callback_states_from_checkpoint=True, output_dir="out")
         handler = SimpleNamespace(callbacks=[])
-        return entries, LogHistory(SimpleNamespace(state=state, args=args, callback_handler=handler))
+        return entries, LogHistory(SimpleNamespace(state=state, args=args, callback_handler=handler), [], False)
 
     (entries, donor), (replayed, replayer) = history("donor"), history("replayer")
     entries[0]["edited"] = True
@@ -129,6 +129,7 @@ def test_a_step_captures_only_its_own_log_entries_and_a_checkpoint_all_of_them(m
     entries.append({"step": 1000})
     assert len(json.dumps(summary | {"working directory": ""})) < 300
     assert donor.expand(summary) == {
+        "may disagree": False,
         "log_history": committed,
         "runtime_s": 0.0,
         "best_model_checkpoint": "donor",

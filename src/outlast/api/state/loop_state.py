@@ -19,6 +19,7 @@ from outlast.api.resume.resume_verification import ResumeVerifier
 from outlast.api.resume.round_verification import RoundVerifier
 from outlast.api.resume.unseeded_resume import UnseededResume, unseeded_draw_notices
 from outlast.api.state.gradients import GradientManager
+from outlast.api.state.leader_state import LeaderState
 from outlast.api.state.step_results import RecentResults
 from outlast.effects.state_copy import StateCopy
 from outlast.engine.core import Engine
@@ -60,6 +61,7 @@ class CustomLoopState:
 
     Attributes:
         loss: The loss of the last step.
+        leader_state: The values that a follower takes from the leader after each step.
         recent_results: The results of this process's last steps. Peers get them, but checkpoints don't.
         is_ending: The script has called `run.end()`.
         is_healed: The state that was loaded last is a peer's.
@@ -99,6 +101,7 @@ class CustomLoopState:
         self._is_sharded = is_sharded(objects.model)
         self.gradients = GradientManager(engine, objects, config.fault_tolerance.share_of(microbatches), frees)
         self.loss = math.nan
+        self.leader_state = LeaderState()
         self.recent_results = RecentResults()
         self.is_ending = self.is_healed = False
         self.last_rates: dict[str, list[float]] = {}
@@ -172,6 +175,11 @@ class CustomLoopState:
                 f"resumed or healed after step {self._engine.step}: build all modules before training, and freeze "
                 "those that are trained later"
             )
+
+    def adopt_leader_state(self, text: str) -> None:
+        """Make the values in a leader's quorum request part of the last commit's state."""
+        if self.leader_state.receive(text):
+            self._captured = self.objects.with_current_uncompared(self._captured)
 
     def _check_replicas(self) -> None:
         """Check that a mesh's replicated parameters are still equal, or without a mesh, the optimizers' state.
@@ -315,6 +323,7 @@ class CustomLoopState:
         if outer:
             with_outer_state(stored, outer).read_into(outer)
         self._captured = restore_state(self.objects, stored, skipped=outer.keys())
+        self.leader_state.on_load()
         self.is_healed = not _is_checkpoint(metadata)
         self._is_loaded = True
 

@@ -162,6 +162,12 @@ class CustomLoop(Workload):
     def receive_main_values(self, reports: Sequence[Mapping[str, Any]], has_peers: bool) -> None:
         self.tracker.receive(reports, has_peers, self.engine.sync.is_synchronous)
 
+    def leader_state(self) -> str:
+        return self.state.leader_state.text
+
+    def adopt_leader_state(self, text: str) -> None:
+        self.state.adopt_leader_state(text)
+
     def main_value_names(self) -> Sequence[str]:
         return self.tracker.main.names()
 
@@ -171,6 +177,7 @@ class CustomLoop(Workload):
     def open_step(self, may_export: bool) -> None:
         """Note that a step begins. `may_export` says whether the last commit's state may be needed during it."""
         self.batches = self.undo_microbatches = None
+        self.state.leader_state.open_step()
         self.tracker.open_step(may_export)
         self._versions = self.state.versions() if may_export else None
 

@@ -283,6 +283,7 @@ class StepSequence:
         state.capture_update()
         engine.advance(state.describe_values)
         state.hash_update(plan)
+        state.leader_state.commit(engine.is_leader(), has_peers=engine.coordinator.num_groups > 1)
         self._commit_tracked(engine.step, engine.reached_multiple(engine.checkpoints.interval))
         if state.is_ending:
             engine.end_run()
