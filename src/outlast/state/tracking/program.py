@@ -1,6 +1,7 @@
 """The tracked objects of a program: where the search for them starts, what has changed, and how to change it back."""
 
 import dataclasses
+import itertools
 import sys
 import types
 from collections import Counter
@@ -197,6 +198,18 @@ class TrackedProgram:
         """Return the object of an installed package that a change is in, directly or through its collections."""
         owner = next((o for o in reversed(change.entry.owners) if o.kind in (Kind.OBJECT, Kind.VARIABLES)), None)
         return owner if owner and self.scope.is_in_library(owner.value) else None
+
+    def is_model_metadata(self, change: Change) -> bool:
+        """Return whether a change is in a record that a library's model keeps for itself, such as its model card.
+
+        That is an attribute which the library has defined, of an object that only the library's classes lead to.
+        """
+        owner = self.library_owner(change)
+        owners = change.entry.owners
+        in_model = [*itertools.dropwhile(lambda entry: id(entry.value) not in self.scope.registered, owners)]
+        if not (owner and in_model) or any(self.scope.is_users(type(entry.value).__module__) for entry in in_model):
+            return False
+        return owner is not change.entry or change.old is not MISSING or hasattr(type(owner.value), str(change.key))
 
     def is_library_internal(self, change: Change) -> bool:
         """Return whether a change is in a private attribute of an object whose class an installed package defines."""

@@ -385,6 +385,9 @@ class StateTracker:
                 may_differ = is_log or name in program.clocks.names or program.is_per_group(name)
                 # The groups compare a `state_dict()` itself. Only one that has loaded it may see new objects there.
                 may_differ = may_differ or program.was_loaded(change)
+                # Saving a model, or timing its evaluation, changes its metadata. A flag must still be seen to differ.
+                is_data = type(change.value) is not bool and change.entry.kind is not Kind.GENERATOR
+                may_differ = may_differ or (is_data and program.is_model_metadata(change))
                 is_new = earlier.get(name) != digest
                 summary[name] = ["" if may_differ else digest, type(change.value).__name__, is_new, record.is_optional]
         return summary
