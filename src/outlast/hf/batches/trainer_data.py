@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping
 from contextlib import ExitStack
-from dataclasses import astuple
 from pathlib import Path
 from typing import Any
 
@@ -63,11 +62,8 @@ class TrainerData:
         if self.view.num_ranks > 1:
             stack.enter_context(checking_world_size_in_updates())
         # A generation batch is that of all ranks, so its trainer reads and scales as one process that has them all.
-        self.sampling = (
-            DdpSampling()
-            if trl.generates_completions(trainer)
-            else DdpSampling(*ranks.first(astuple(DdpSampling.of_run(run_dir, context))))
-        )
+        sampling = DdpSampling() if trl.generates_completions(trainer) else DdpSampling.of_run(run_dir, context)
+        self.sampling = DdpSampling(*ranks.first([sampling.num_ranks, sampling.is_outdated]))
         with exit_on_user_error():
             split_batches(trainer, self.sampling.num_ranks, stack)
 
