@@ -80,12 +80,17 @@ def train_lightning() -> None:
         def configure_optimizers(self) -> Any:
             return torch.optim.SGD(self.parameters(), 0.1)
 
+    class TimedCheckpoint(lightning.pytorch.callbacks.ModelCheckpoint):
+        def _should_skip_saving_checkpoint(self, trainer: Any) -> bool:
+            return trainer.global_step not in (IN_MAIN if trainer.is_global_zero else IN_OTHERS)["should_save"]
+
     module = Module()
-    trainer = lightning.Trainer(max_steps=STEPS, accelerator="cpu", enable_progress_bar=False, log_every_n_steps=1)
+    newest = TimedCheckpoint("out", "checkpoint-{step}", every_n_train_steps=1)
+    trainer = lightning.Trainer(max_steps=STEPS, accelerator="cpu", enable_progress_bar=False, callbacks=[newest])
     trainer = trainer if "plain" in HABITS else outlast.lightning.survive(trainer)
     trainer.fit(module, torch.utils.data.DataLoader(torch.randn(48, 3), 2))
     if trainer.is_global_zero:
-        report(module, logged_at=float(trainer.callback_metrics["logged_at"]))
+        report(module, newest=Path(newest.best_model_path).name, logged_at=float(trainer.callback_metrics["logged_at"]))
 
 
 def report(model: Any, **values: Any) -> None:

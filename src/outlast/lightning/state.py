@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from outlast.frameworks.relocation import WORKING_DIR
+from outlast.lightning.hooks import inherits, is_builtin
 from outlast.lightning.logs.checkpoint_files import CheckpointFiles
 from outlast.lightning.shared_clock import SharedClock
 from outlast.utils.stored_types import SCALARS
@@ -137,6 +138,21 @@ class CallbackStates(DeferredState):
                 callback.load_state_dict(state)
             if saved := values.get(_LAST_SAVED, {}).get(callback.state_key):
                 callback._last_checkpoint_saved, callback._last_global_step_saved = saved
+
+    def export(self) -> dict[str, Any] | None:
+        """Return the committed states of the user's subclasses of `ModelCheckpoint`, which may watch a clock."""
+        subclasses = [c for c in self._callbacks if inherits(c, ["ModelCheckpoint"]) and not is_builtin(type(c))]
+        if not subclasses:
+            return None
+        saved = {c.state_key: [str(c._last_checkpoint_saved), c._last_global_step_saved] for c in subclasses}
+        states = {key: self._values[key] for key in saved}
+        return states | {_LAST_SAVED: saved, _RECENT_FILES: self._files.recent, WORKING_DIR: self._files.cwd}
+
+    def adopt(self, values: Mapping[str, Any]) -> None:
+        """Replace those states with the leader's, which name the files that have really been written."""
+        if self.loaded is None and values != self.export():
+            self.write(values)
+            self.commit()
 
     def is_limit_raised(self) -> bool:
         """Return whether a limit is higher than in the state that was just loaded, or has been removed."""

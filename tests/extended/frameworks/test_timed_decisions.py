@@ -1,6 +1,7 @@
 """Groups may disagree on when a trainer logs, evaluates or saves, and the leader's decisions count."""
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -13,9 +14,10 @@ SCRIPT = PROGRAMS_DIR / "timed_decisions.py"
 
 
 def launch(directory: Path, flags: list[str], *arguments: str) -> tuple[int, str]:
-    """Launch the script on two groups, which both make the first steps, and return the exit code and the output."""
+    """Launch two groups that both make the first and the last steps. Return the exit code and the output."""
     words = [*OUTLAST, "launch", SCRIPT, "--groups=2", "--run-dir=run", "--page=off", *flags, "--", *arguments]
-    return FRAMEWORKS.run(directory, words, **hold_env(Hold(0, groups=2)))
+    holds = Hold(0, groups=2), Hold(9, groups=2, deaths=int("kill" in arguments))
+    return FRAMEWORKS.run(directory, words, **hold_env(*holds))
 
 
 def result_of(directory: Path) -> dict[str, Any]:
@@ -24,7 +26,12 @@ def result_of(directory: Path) -> dict[str, Any]:
 
 @pytest.mark.parametrize(
     "framework, ranks, habits",
-    [("transformers", 1, ()), ("transformers", 1, ("kill",)), ("transformers", 2, ()), ("lightning", 1, ("kill",))],
+    [
+        ("transformers", 1, ()),
+        ("transformers", 1, ("kill",)),
+        ("transformers", 2, ("kill",)),
+        ("lightning", 1, ("kill",)),
+    ],
 )
 def test_the_results_are_those_of_the_main_process(
     tmp_path: Path, framework: str, ranks: int, habits: tuple[str, ...]
@@ -34,7 +41,7 @@ def test_the_results_are_those_of_the_main_process(
     code, output = FRAMEWORKS.run(tmp_path / "alone", [SCRIPT, framework, "plain"] if ranks == 1 else one_group)
     assert code == 0, output
     code, output = launch(tmp_path / "groups", flags, framework, *habits)
-    assert code == 0 and "diverged" not in output and "warning:" not in output, output
+    assert code == 0 and not re.search("diverged|warning:|Traceback", output), output
     assert (tmp_path / "groups/killed").exists() == ("kill" in habits)
     assert result_of(tmp_path / "groups") == result_of(tmp_path / "alone")
 
