@@ -63,7 +63,7 @@ class TrainerData:
             stack.enter_context(checking_world_size_in_updates())
         # A generation batch is that of all ranks, so its trainer reads and scales as one process that has them all.
         sampling = DdpSampling() if trl.generates_completions(trainer) else DdpSampling.of_run(run_dir, context)
-        self.sampling = DdpSampling(*ranks.first([sampling.num_ranks, sampling.is_outdated]))
+        self.sampling = DdpSampling(*ranks.first((sampling.num_ranks, sampling.is_outdated)))
         with exit_on_user_error():
             split_batches(trainer, self.sampling.num_ranks, stack)
 
