@@ -212,6 +212,8 @@ def check(job: Job, root: Path) -> None:
     download = outlast("download", root / "store", root / "result")
     lost = check_files(job, root, download.stdout + download.stderr)
     assert download.returncode == bool(lost) == ("warning: " in download.stdout + download.stderr), (job, download)
+    reasons = {*re.findall(r"not in the store \((.*?)\)", download.stdout)}
+    assert job.operations or reasons <= {Reason.LINK}, (job, download.stdout)  # the script halts with a link
     assert job.unsent_step or "warning: " not in output, (job, output)
     assert "not copied" not in output or any(each.name in EXCUSES for each in job.operations), (job, output)
 
