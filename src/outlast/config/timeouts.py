@@ -14,6 +14,7 @@ class Timeouts:
     join: float  # wait for a quorum before a warning names the missing groups
     quorum_request: float  # wait for the lighthouse to answer, or for the other groups at the end of the run
     busy_member: float  # the lighthouse's wait for a live member that requests no quorum; clients wait longer
+    leader: float  # wait for the return of a leader that has something which no other group has
     connect: float  # rendezvous of a new process group
     exchange: float  # an all-reduce in which no data passes, once all groups have entered it
     min_microbatch: float  # lower bound on the time that a microbatch may take before heartbeats stop
@@ -42,6 +43,7 @@ class Timeouts:
             quorum_request=join + 10 * beat,
             # A group that makes no progress stops its heartbeats, so one that still sends them is worth a long wait.
             busy_member=wait(config.join_timeout_ms, 1200),
+            leader=3 * beat,
             connect=4 * beat,
             exchange=wait(config.process_group_timeout_ms, 120 if is_semi_sync else 20),
             min_microbatch=2 * beat,

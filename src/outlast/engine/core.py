@@ -500,6 +500,7 @@ class Engine:
             is_leader=is_leader or self.coordinator.writes_checkpoints,
             was_leader=self.checkpoints.schedule.is_leader,
             has_checkpoints=self.config.checkpoint.enable,
+            is_incomplete=self.coordinator.lacks_main_values(),
             marks_done=mark_done,
             run_dir=str(self.run_dir),
             store=self.config.checkpoint.store,

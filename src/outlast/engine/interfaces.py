@@ -105,6 +105,13 @@ class Coordinator:
         """Return whether live groups hold the run's newest state. Call this on rank 0."""
         return False
 
+    def lacks_main_values(self) -> bool:
+        """Return whether only the leader's checkpoints have all of the main process's values, so this group's mustn't.
+
+        All ranks call this together.
+        """
+        return False
+
     def relies_on_peers(self) -> bool:
         """Return whether this group, after it has left the run on a stop signal, needn't save its state."""
         return False

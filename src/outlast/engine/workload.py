@@ -91,6 +91,44 @@ class TrainState(Protocol):
         ...
 
 
+class MainProcess:
+    """What only a program's main process has, which the leader plays. The defaults are for a program without any."""
+
+    def report(self) -> Mapping[str, Any] | None:
+        """Return JSON for a quorum about the values that only the leader changes, and the files that only it has.
+
+        The leader's own has the key "leader".
+        """
+        return None
+
+    def receive(self, reports: Sequence[Mapping[str, Any]], has_peers: bool) -> None:
+        """Take the `report` of the groups that have this commit. `has_peers` counts lagging ones too."""
+
+    def value_names(self) -> Sequence[str]:
+        """Return the names of the values that only the leader is known to change."""
+        return ()
+
+    @property
+    def is_informed(self) -> bool:
+        """Whether this group has led the last commit, has the leader's report of it, or has loaded its checkpoint."""
+        return False
+
+    @property
+    def lacks(self) -> str:
+        """The values and files that the leader's last report has named, and that this follower can't get."""
+        return ""
+
+    @property
+    def lacks_values(self) -> bool:
+        """Whether there are values among those."""
+        return False
+
+    @property
+    def is_irreplaceable(self) -> bool:
+        """Whether this group leads, and has anything that its peers lack."""
+        return False
+
+
 class Workload:
     """Interface through which the engine calls back into a `Trainer` or a custom training loop.
 
@@ -107,6 +145,7 @@ class Workload:
 
     It has then started its loader's workers and passed its checks by the time that it gets a piece of a share.
     """
+    main_process = MainProcess()
     batches: StepBatches | None = None
     """The batches of the current synchronous step, if the front end has declared them."""
 
@@ -149,25 +188,7 @@ class Workload:
         return None
 
     def compare_tracked(self, summaries: Sequence[Mapping[str, Any]]) -> None:
-        """Compare the groups' results of `tracked_summary`."""
-
-    def main_values_report(self) -> Mapping[str, Any] | None:
-        """Return JSON about the values that only the leader changes, for each quorum request."""
-        return None
-
-    def receive_main_values(self, reports: Sequence[Mapping[str, Any]], has_peers: bool) -> None:
-        """Take the `main_values_report` of the groups that have this commit. `has_peers` counts lagging ones too."""
-
-    def leader_state(self) -> str:
-        """Return the values of the last commit that the followers adopt, if this group has led it."""
-        return ""
-
-    def adopt_leader_state(self, text: str) -> None:
-        """Take the `leader_state` of a group that has this commit."""
-
-    def main_value_names(self) -> Sequence[str]:
-        """Return the names of the values that only the leader is known to change."""
-        return ()
+        """Compare the groups' results of `tracked_summary`, beginning with the leader's."""
 
     def on_replayed_round(self) -> None:
         """Handle a round of semi-synchronous training that the peers have committed without this group."""

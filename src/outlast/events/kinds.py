@@ -423,6 +423,18 @@ class TakenBack(MemberHeader):
     takes_over: bool
 
 
+class Handover(GroupHeader):
+    """The leader has left, and no other group has all that the main process had."""
+
+    kind: NotRequired[Literal["handover"]]
+    step: Needed[Count]
+    """The step from which the run continues."""
+    lacks: Needed[str]
+    """The names of those values and files."""
+    is_lost: Needed[bool]
+    """Whether the run continues without them. Otherwise the group restarts from the checkpoint of that step."""
+
+
 class Nondeterminism(GroupHeader):
     """A group has learned that the run isn't reproducible."""
 
@@ -669,7 +681,7 @@ Event = (
     (Start | Unit | Commit | Digest | Validation | Evaluation | Times | Prompts)
     | (Change | Numerics | Range | Undo | Exit | Checkpoint)
     | (Quorum | Plan | Retry | Snapshot | Heal | HealFailed | Nondeterminism | Batch | Shares)
-    | (LeftOut | TakenBack | Refused | Wrong | Suspect)
+    | (LeftOut | TakenBack | Handover | Refused | Wrong | Suspect)
     | (Fragment | Bucket | Excluded | Round)
     | (Launch | Alive | Spawn | Died | Lost | Chaos | Lighthouse | Join | Leave | Stop | End | Branch)
 )

@@ -51,6 +51,7 @@ class LeavingGroup:
         is_leader: Whether it writes the checkpoints of its run directory.
         was_leader: Whether it has done so until its last commit, and so may have one that isn't uploaded.
         has_checkpoints: Whether the run writes checkpoints.
+        is_incomplete: Whether it lacks values of the main process, and so must leave the checkpoint to the leader.
         marks_done: Whether the leader of a finished run writes the end marker.
         run_dir: The run directory, for messages.
         store: The store's address, or "".
@@ -62,6 +63,7 @@ class LeavingGroup:
     is_leader: bool
     was_leader: bool = False
     has_checkpoints: bool = True
+    is_incomplete: bool = False
     marks_done: bool = True
     run_dir: str = ""
     store: str = ""
@@ -88,7 +90,7 @@ def store_last_step(group: LeavingGroup) -> Stage[Departure]:
     """
     is_stored = True
     if group.has_checkpoints:
-        is_writer = (yield from _save(group)) or group.is_leader or group.was_leader
+        is_writer = not group.is_incomplete and ((yield from _save(group)) or group.is_leader or group.was_leader)
         is_uploaded = (yield from _upload(group, is_writer)) if group.store and group.commit.step else True
         is_stored = is_writer and is_uploaded
     marks_done = group.is_finished and group.is_leader and group.marks_done
@@ -201,6 +203,7 @@ class FinishedGroup:
         is_in_pool: Whether hosts share only a store.
         may_train_again: Whether the script may begin another training.
         has_peers: Whether the launch has other groups.
+        is_incomplete: Whether it lacks values of the main process, which only the leader's checkpoints have.
     """
 
     number: int
@@ -210,6 +213,7 @@ class FinishedGroup:
     is_in_pool: bool = False
     may_train_again: bool = False
     has_peers: bool = True
+    is_incomplete: bool = False
 
 
 class Role(Enum):
@@ -247,6 +251,8 @@ def claim_rest_of_script(group: FinishedGroup) -> Stage[Continuation]:
         if status.state is JobState.DONE:
             return when_done
         is_leader = status.holder == group.number
+        if is_leader and group.is_incomplete:
+            return Continuation(Role.RESTART)
         if is_leader and not group.is_leader:
             yield effects.Log("finishing the run in place of the leader")
 
@@ -267,6 +273,8 @@ def claim_rest_of_script(group: FinishedGroup) -> Stage[Continuation]:
         return Continuation(Role.RESTART)
     if status.has_next_training:
         return Continuation(Role.FOLLOW, has_next_training=True)
+    if group.is_incomplete:
+        return Continuation(Role.RESTART)
     if not is_leader:
         yield effects.Log("taking over the rest of the script from the leader")
     return Continuation(Role.LEAD)

@@ -31,13 +31,14 @@ from outlast.gradients.exchange.interface import Exchange
 from outlast.parallel import Ranks
 from outlast.parallel.devices import check_nccl
 from outlast.replication.connection import Connection, connect
+from outlast.replication.handover import can_return_to_checkpoints
 from outlast.replication.healing.recovery import Recovery
 from outlast.replication.item_sharing import Key
 from outlast.replication.join_declaration import with_shares
 from outlast.replication.leader_results import LeaderResults
 from outlast.replication.lighthouse.client import LighthouseError
 from outlast.replication.lighthouse.heartbeat import Heartbeat
-from outlast.replication.lighthouse.messages import FINISHED
+from outlast.replication.lighthouse.messages import FINISHED, STOPPED_AS_ASKED
 from outlast.replication.peer_links import open_bucket
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.decisions import Attempt, Finish
@@ -114,12 +115,12 @@ class ReplicatedCoordinator(Coordinator):
         self.warm_up()
         yield from self.driver
         is_finished = engine.step == engine.total_steps
-        if is_finished and engine.config.checkpoint.enable and self.writes_checkpoints:
+        if is_finished and engine.config.checkpoint.enable and self.writes_checkpoints and not self.lacks_main_values():
             self.perform(effects.SaveCheckpoint())  # now, because the user's code after the loop may change the model
         if engine.has_next_step():
             engine.stop.requested = True  # the peers have finished without this group
         if not is_finished:
-            self.heartbeat.stop("stopped as asked")  # peers needn't wait for this group's checkpoint
+            self.heartbeat.stop(STOPPED_AS_ASKED)  # peers needn't wait for this group's checkpoint
 
     def __exit__(self, error: object, *_: object) -> None:
         if self.driver and not error and self.connection.replica.at_end:
@@ -251,6 +252,13 @@ class ReplicatedCoordinator(Coordinator):
         except LighthouseError:  # torchft's lighthouse lacks this call
             return False
 
+    def lacks_main_values(self) -> bool:
+        engine = self.engine
+        if self.driver is None or self.connection.protocol.leads:
+            return False
+        lacks_values = self.ranks.first(engine.workload.main_process.lacks_values)
+        return lacks_values and can_return_to_checkpoints(engine, self.connection.protocol.leader)
+
     def relies_on_peers(self) -> bool:
         if not self._may_save_state():
             return True
@@ -330,7 +338,8 @@ class ReplicatedCoordinator(Coordinator):
     def busy(self, reason: str = "", timeout_s: float | None = None) -> Iterator[None]:
         with ExitStack() as stack:
             stack.enter_context(self.heartbeat.phase(self.timeouts.phase))
-            if reason:
+            # Peers that went on without such a leader would have to return to a checkpoint.
+            if reason and not (self.is_leader and self.engine.workload.main_process.is_irreplaceable):
                 stack.enter_context(self.heartbeat.away(reason, self.timeouts.join if timeout_s is None else timeout_s))
             yield
 

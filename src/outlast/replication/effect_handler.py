@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 from outlast.engine.core import Engine
 from outlast.engine.interfaces import FIRST_MICROBATCH
 from outlast.events import has_events, rollback_log, seconds_since
+from outlast.events.leader_losses import describe_loss
 from outlast.events.phase_clock import timed_as
 from outlast.events.reason_codes import ReasonCode
 from outlast.events.typed_emit import UncheckedKind
@@ -17,6 +18,7 @@ from outlast.gradients.exchange.interface import AttemptInfo
 from outlast.gradients.float.pieces import CannotSplitError
 from outlast.gradients.interface import Totals, mean_gradient_hash
 from outlast.replication.connection import Connection
+from outlast.replication.handover import find_complete_checkpoint, hand_over
 from outlast.replication.healing.state_loader import has_custom_update
 from outlast.replication.lighthouse.messages import LEFT_OUT
 from outlast.replication.link_monitor import LinkMonitor
@@ -81,6 +83,13 @@ class EffectHandler:
                 return self._scan_checkpoints()
             case effects.FindCheckpoints(steps):
                 return checkpoints.loader.newest_until(steps) if engine.ranks.rank == 0 else ()
+            case effects.FindCompleteCheckpoint(leader):
+                with self._slow_phase():
+                    has_notice = self._connection.links.membership.has_left_with_notice(leader)
+                    return effects.CompleteCheckpoint(find_complete_checkpoint(engine, leader), has_notice)
+            case effects.HandOver(is_left_out):
+                with self._slow_phase():
+                    return hand_over(engine, is_left_out)
             case effects.HashState(always):
                 with self._slow_phase():
                     return self.hasher.hash_state() if always or checkpoints.is_due(engine.step) else ""
@@ -269,6 +278,11 @@ class EffectHandler:
             case "left_out":
                 engine.events.emit(kind, **fields)
                 engine.log(f"warning: {fields['reason']}")
+            case "handover":
+                step = engine.step if fields["is_lost"] else fields["step"]  # the protocol may count rounds
+                engine.events.emit(kind, step=step, lacks=fields["lacks"], is_lost=fields["is_lost"])
+                if fields["is_lost"]:
+                    engine.log(f"warning: {describe_loss(fields['lacks'], step)}")
             case "taken_back":
                 engine.events.emit(kind, step=engine.step + 1, **fields)
                 engine.log(_describe_return(fields, engine.step))

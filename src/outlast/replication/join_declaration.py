@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config import is_folder, job_token
+from outlast.config.timeouts import Timeouts
 from outlast.engine.run_context import RunContext
 from outlast.events import is_progress_lost, last_commit, rollback_log
 from outlast.gradients.numerics.host_description import describe_hardware, describe_processor
@@ -72,6 +73,8 @@ def make_rules(
         link=ranks.first(f"{boot_id()[:8]} {socket.gethostname()} {ft.host} {ft.public_host}"),
         uses_nccl=ft.process_group == "nccl",
         max_rollback_s=ft.max_rollback_s,
+        leader_wait_s=Timeouts.from_config(ft).leader,
+        stop_grace_s=config.checkpoint.stop_grace_s,
         checkpoints=config.checkpoint.enable,
         has_log=bool(ft.bucket),
         ranks=ranks.size,

@@ -66,6 +66,7 @@ class ProtocolDriver:
         protocol = self.connection.protocol
         engine.reproducibility.note_nondeterminism(protocol.rules.nondeterminism, protocol.has_found_rounding)
         protocol.record_nondeterminism(engine.reproducibility.nondeterminism)
+        protocol.record_main_process(engine.workload.main_process.is_informed, engine.workload.main_process.lacks)
         try:
             self.effect = self._effects.send(self._result)
         except StopIteration:

@@ -105,9 +105,9 @@ def _parse(data: str) -> dict[str, Any]:
     return parsed if isinstance(parsed, dict) else {}
 
 
-def main_value_reports(own: Participant, participants: Sequence[Participant], key: str = "main_values") -> list[Any]:
+def main_value_reports(own: Participant, participants: Sequence[Participant]) -> list[Any]:
     """Return the reports about the main process's values, of the groups whose state is known to be this group's."""
-    reports = {p.name: p.data[key] for p in participants if key in p.data}
+    reports = {p.name: p.data["main_values"] for p in participants if "main_values" in p.data}
     if not reports:
         return []
     members = list[MemberInfo]()
@@ -164,10 +164,8 @@ class QuorumClient:
             data["gpu"] = gpu
         if (summary := workload.tracked_summary()) is not None:
             data["tracked"] = summary
-        if (report := workload.main_values_report()) and (effect.is_detailed or report.get("is_main")):
+        if (report := workload.main_process.report()) and (effect.is_detailed or "leader" in report):
             data["main_values"] = report
-        if leader_state := workload.leader_state():
-            data["leader_state"] = leader_state
         effect = replace(effect, request=replace(own, data=data))
         with self._heartbeat.phase(timeouts.busy_member + timeouts.phase):
             wait_phase = partial(self._heartbeat.phase, timeouts.phase, timeouts.exchange)  # of the other ranks
@@ -180,11 +178,10 @@ class QuorumClient:
         self._context.reproducibility.compare_gpus("the groups", [p.data.get("gpu") for p in answer.participants])
         peers = [p for p in answer.participants if p.name != self._name]
         has_peers = bool(peers) or "waiting" in data  # a group that is left out may follow in the background
-        workload.receive_main_values(main_value_reports(own, answer.participants), has_peers)
-        for leader_state in main_value_reports(own, answer.participants, "leader_state"):
-            workload.adopt_leader_state(leader_state)
+        workload.main_process.receive(main_value_reports(own, answer.participants), has_peers)
         if summary is not None:
             up_to_date = [p.data for p in answer.participants if p.step == own.step]
+            up_to_date.sort(key=lambda each: not each.get("leads"))
             workload.compare_tracked([each["tracked"] for each in up_to_date if "tracked" in each])
         self._membership.on_quorum(reply["created_ns"], [p.name for p in peers])
         members = {p.name: [p.step, str(p.data.get("held", ""))] for p in answer.participants}

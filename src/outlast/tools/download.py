@@ -18,6 +18,7 @@ from pathlib import Path
 from outlast.config.context.launch_context import training_location
 from outlast.config.store_urls import check_store
 from outlast.errors import EXIT_FAILED, EXIT_OK, UserError, report_exit
+from outlast.events.leader_losses import describe_loss
 from outlast.outputs.index import INDEX, describe_lost
 from outlast.run_dir import checkpoint_files
 from outlast.store.checkpoint_store import CheckpointStore
@@ -94,6 +95,8 @@ def _download_outputs(store: str, listing: StoreListing, directory: Path) -> int
         _report_unfinished(listing, suggests_weights=True)
     if listing.lost:
         logger.warning(describe_lost(listing.lost))
+    for lacks in listing.lost_with_leader:
+        logger.warning(escape_controls(f"warning: {describe_loss(lacks)}"))
     if listing.absent:
         _report_damage(f"the store no longer has {join_some(listing.absent)}, which the run has uploaded")
     if damaged:

@@ -3,8 +3,11 @@
 from pathlib import Path
 
 import pytest
+import torch
 from cases import in_full
 from forked import FRAMEWORKS, TORCH, outlast
+
+from outlast.events import read_events
 
 PRELUDE = """
 import json, os, signal, torch
@@ -156,3 +159,54 @@ def test_the_main_process_outlives_its_first_leader(tmp_path: Path, name: str, r
     assert done.returncode == 0 and output.count("; restarting") == 1, output
     assert (launched / "journal.json").read_text() == (plain / "journal.json").read_text(), output
     assert "main process" not in output and "differs between" not in output, output
+
+
+LARGE_VALUE = """
+import copy, os, signal, torch, outlast
+torch.manual_seed(0)
+model, data = torch.nn.Linear(200, 200), list(torch.randn(24, 4, 200))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+model.register_buffer("updates", torch.tensor(0))
+best = copy.deepcopy(model.state_dict())
+with outlast.run("run", model, optimizer, data=data, steps=12, checkpoint_every=4) as run:
+    for step in run:
+        if step == int(os.environ["STEP"]) and run.is_leader and os.path.exists("preempt"):
+            os.remove("preempt")
+            signal.raise_signal(signal.Signals[os.environ["SIGNAL"]])
+        for x in step:
+            model(x).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        model.updates += 1
+        if run.is_leader and step in (2, 6):
+            best = copy.deepcopy(model.state_dict())
+if run.is_leader:
+    torch.save(best, "best.pt")
+"""
+
+
+def lose_leader(directory: Path, signal_name: str, step: int, *options: str) -> tuple[int, list[dict], str]:
+    """Return the step of the best weights that a run has saved, its `handover` events and its output."""
+    (directory / "train.py").write_text(LARGE_VALUE)
+    (directory / "preempt").touch()
+    options += ("--run-dir=run", "--page=off", "--data-parallel=2", "--fault_tolerance.detection=1.0")
+    done = outlast("launch", "train.py", *options, cwd=directory, SIGNAL=signal_name, STEP=str(step))
+    output = done.stdout + done.stderr
+    assert done.returncode == 0 and not (directory / "preempt").exists(), output
+    handovers = [event for event in read_events(directory / "run") if event["kind"] == "handover"]
+    return int(torch.load(directory / "best.pt")["updates"]), handovers, output
+
+
+@pytest.mark.parametrize(("signal_name", "steps"), [("SIGKILL", {0, 4}), ("SIGTERM", {7})])
+def test_a_large_value_reaches_the_next_leader_through_a_checkpoint(tmp_path: Path, signal_name: str, steps) -> None:
+    best_step, (handover, *_), output = lose_leader(tmp_path, signal_name, 7)
+    assert best_step == 6 and "best" in handover["lacks"] and handover["step"] in steps, output
+    assert ("rolling back" in output) == (signal_name == "SIGKILL") and "warning" not in output, output
+    assert "consecutive failure" not in output
+
+
+def test_a_large_value_that_is_out_of_reach_is_named(tmp_path: Path) -> None:
+    best_step, (handover,), output = lose_leader(tmp_path, "SIGKILL", 7, "--fault_tolerance.max_rollback_s=0")
+    assert best_step != 6 and handover["is_lost"], output
+    status = outlast("status", "run", cwd=tmp_path).stdout
+    assert all("only it had the latest best" in text for text in (output, status))

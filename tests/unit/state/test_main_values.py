@@ -13,6 +13,7 @@ from outlast.state.tracking import frames
 from outlast.state.tracking.early_changes import EarlyChanges
 from outlast.state.tracking.main_values import MAX_BYTES
 from outlast.state.tracking.ownership import Comparison, Owner, find_owner
+from outlast.state.tracking.records import RecordWriter
 from outlast.state.tracking.tracker import StateTracker, TrackedState
 
 
@@ -60,7 +61,7 @@ class Group:
 
     def load(self, state: TrackedState, restores: bool = True) -> None:
         self.tracker.loaded = state
-        self.tracker.main.on_load(state.main_names)
+        self.tracker.main.on_load(state.main_names, state.hidden_names)
         if restores:
             self.tracker.restore()
 
@@ -170,18 +171,82 @@ def test_a_value_that_the_follower_has_changed_since_is_not_replaced():
     assert len(second.lines) == 1 and "latest callback.total," in second.lines[0]
 
 
-@pytest.mark.parametrize(
-    ("value", "reason"), [(torch.zeros(MAX_BYTES), "128 KiB"), ([lambda: 0], "holds an object of type function")]
-)
-def test_a_value_that_cannot_be_sent_is_named(value, reason):
+def assign_in_step_3(value: Any, in_all: bool = False) -> Update:
     def update(callback: Callback, step: int, is_main: bool) -> None:
-        if is_main and step == 3:
+        if (is_main or in_all) and step == 3:
             callback.extra = value
 
+    return update
+
+
+def test_a_follower_knows_that_it_lacks_a_large_value():
     first, second = Group(), Group()
+    train(assign_in_step_3(torch.zeros(MAX_BYTES)), range(1, 3), first, second)
+    assert not second.tracker.main.lacking
+    for steps in (range(3, 4), range(4, 10)):
+        train(assign_in_step_3(torch.zeros(MAX_BYTES)), steps, first, second)
+        assert second.tracker.main.lacking == first.tracker.main.unsent_names() == ["callback.extra"]
+    assert first.lines == second.lines == []
+
+
+def test_a_follower_does_not_lack_a_large_value_that_all_groups_change():
+    first, second = Group(), Group()
+    train(assign_in_step_3(torch.zeros(MAX_BYTES), in_all=True), range(1, 4), first, second)
+    assert not second.tracker.main.lacking and not first.tracker.main.unsent_names()
+
+
+@pytest.mark.parametrize("in_all", [False, True])
+def test_a_joiner_finds_out_whether_it_has_the_large_value_of_a_lone_leader(in_all):
+    update = assign_in_step_3(torch.ones(MAX_BYTES), in_all)
+    first, joiner = Group(), Group()
+    train(update, range(1, 3), first, has_joiner=True)
+    joiner.load(first.tracker.state())
+    train(update, range(3, 4), first, has_joiner=True)
+    joiner.step(3, update, is_leader=False)
+    train(update, range(4, 6), first, joiner)
+    assert joiner.tracker.main.lacking == ([] if in_all else ["callback.extra"])
+
+
+def test_a_value_that_only_a_full_examination_finds_is_lacking_after_a_restart_too():
+    def update(callback: Callback, step: int, is_main: bool) -> None:
+        if is_main:
+            callback.layer.note = step
+
+    groups = first, second, restarted, other = [Group(lambda callback: None) for _ in range(4)]
+    for group in groups:
+        group.callback.layer = nn.Identity()
+        group.tracker.begin()
     train(update, range(1, 4), first, second)
-    (line,) = first.lines
-    assert "only the main process changes callback.extra, which a new leader won't get" in line and reason in line
+    assert second.tracker.main.lacking == ["callback.layer.note"] and first.lines == second.lines == []
+    for group in (restarted, other):
+        group.load(first.tracker.state())
+    train(lambda *_: None, range(4, 5), restarted, other)
+    assert other.tracker.main.lacking == ["callback.layer.note"]
+
+
+def test_a_value_that_no_checkpoint_holds_is_named_and_causes_no_rollback():
+    first, second = Group(), Group()
+    train(assign_in_step_3([lambda: 0]), range(1, 5), first, second)
+    assert "callback.extra has changed, but holds an object of type function" in first.lines[0]
+    assert not second.tracker.main.lacking
+
+
+def test_only_the_new_items_of_a_growing_list_are_encoded(monkeypatch):
+    def update(callback: Callback, step: int, is_main: bool) -> None:
+        if is_main:
+            callback.history.append({"step": step, "losses": (0.5, [step])})
+            if step == 60:
+                callback.history[40]["losses"][1].append("edited")
+
+    first, second = Group(), Group()
+    train(update, range(1, 34), first, second)
+    lengths = []
+    write = RecordWriter.write
+    monkeypatch.setattr(RecordWriter, "write", lambda self, c: lengths.append(len(c.value)) or write(self, c))
+    train(update, range(34, 64), first, second)
+    assert lengths == [1] * 26 + [60] + [1] * 3
+    second.tracker.main.set_role(is_leader=True)
+    assert second.callback.values() == plain(update, 63)
 
 
 def test_a_flag_and_a_file_stay_with_the_process(tmp_path):

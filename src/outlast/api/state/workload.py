@@ -7,6 +7,7 @@ from typing import Any
 import torch
 
 from outlast.api.state.loop_state import CustomLoopState
+from outlast.api.state.main_process import ScriptMainProcess
 from outlast.api.state.shared_weights import SharedWeights
 from outlast.config import Settings
 from outlast.effects.buffers.recorder import running_statistics
@@ -113,6 +114,7 @@ class CustomLoop(Workload):
             self,
             lambda engine: make_strategy(engine, objects.model, objects.trained_parameters, objects.named_modules),
         )
+        self.main_process = ScriptMainProcess(self.state, self.engine.sync.is_synchronous)
         self.shared_weights = SharedWeights(self.engine.sync, ranks, self.state, self.log_once)
         self._compared = self.tracker if self.engine.sync.is_synchronous else self.shared_weights
         """Describes the values that groups are expected to share, and compares those descriptions."""
@@ -155,21 +157,6 @@ class CustomLoop(Workload):
             self._compared.compare(summaries)
         for _, unsaved in (summary[UNSAVED_TENSORS] for summary in summaries if UNSAVED_TENSORS in summary):
             self.state.compare_unsaved(unsaved)
-
-    def main_values_report(self) -> Mapping[str, Any] | None:
-        return self.tracker.main.report()
-
-    def receive_main_values(self, reports: Sequence[Mapping[str, Any]], has_peers: bool) -> None:
-        self.tracker.receive(reports, has_peers, self.engine.sync.is_synchronous)
-
-    def leader_state(self) -> str:
-        return self.state.leader_state.text
-
-    def adopt_leader_state(self, text: str) -> None:
-        self.state.adopt_leader_state(text)
-
-    def main_value_names(self) -> Sequence[str]:
-        return self.tracker.main.names()
 
     def on_replayed_round(self) -> None:
         self.tracker.main.on_replayed_round()

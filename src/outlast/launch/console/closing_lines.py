@@ -48,6 +48,8 @@ class ClosingLines:
         yield from self._next_steps(stop_request)
         for suspect in progress.summary.suspect_steps.suspects():
             yield f"warning: {suspect.describe(self._loop.training_dir)}"
+        for loss in progress.summary.leader_losses.describe():
+            yield f"warning: {loss}"
 
     def _describe_skipped_updates(self) -> str:
         """Return the total of this launch's skipped updates, or "" if there are none."""

@@ -3,6 +3,7 @@
 import math
 
 from outlast.events import kinds, known_steps
+from outlast.events.leader_losses import LeaderLosses
 from outlast.events.skipped_updates import SkippedUpdates
 from outlast.events.suspect_steps import SuspectTracker
 from outlast.launch.console.lost_time import Interruptions
@@ -22,6 +23,7 @@ class RunSummary:
         self.left_out = self.interruptions.left_out
         self.phase_times = PhaseTimes()
         self.skipped_updates = SkippedUpdates()
+        self.leader_losses = LeaderLosses()
         self.suspect_steps = SuspectTracker()
 
     def add(self, event: kinds.Event) -> None:
@@ -33,4 +35,5 @@ class RunSummary:
         self.interruptions.add(event)
         self.phase_times.add(event)
         self.skipped_updates.add(event)
+        self.leader_losses.add(event)
         self.suspect_steps.add(event)

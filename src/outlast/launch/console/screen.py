@@ -84,6 +84,8 @@ class Progress:
         """Incarnations that have completed a microbatch or a step, or have left the training loop."""
         self._left_behind_t: dict[str | None, float] = {}
         """For the other incarnations, the time of a peer's first commit since their own last event."""
+        self.reloading = set[str]()
+        """Incarnations that exit only to load what the previous leader has left in a checkpoint."""
         self.holders: dict[int, str] = {}
         """Incarnation id of each group that holds trained weights."""
         self.committed = Counter[str]()
@@ -173,6 +175,8 @@ class Progress:
                 self._digests[event["life"]] = event["step"], self._lineages.get(event["life"]), event["sha256"]
             case "exit":
                 self.has_finished |= event.get("code") == EXIT_OK
+            case "handover" if not event["is_lost"]:
+                self.reloading.add(event["life"])
             case "undo":
                 self._roll_back(event["step"])
 

@@ -439,6 +439,7 @@ class ReplicaPool:
     def _on_group_exit(self, group: ReplicaGroup) -> None:
         """Decide on the restart of a group whose ranks have all exited."""
         self._finish_events(group)
+        group.killed |= group.incarnation in self._loop.progress.reloading  # which is no failure either
         rank, code, detail = restart_policy.first_failure(group.exits)
         group.raised = group.member(rank).output.raised if code == EXIT_FAILED else None
         self._note_error(group, rank, code, detail)
@@ -462,7 +463,7 @@ class ReplicaPool:
         """Set `last_error` if the exit that has ended a group is a failure. Its rank may have run on another host."""
         output = next((member.output for member in group.members if member.rank == rank), None)
         last_line = output.last if output else ""
-        if code in (EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING):
+        if code in (EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING) and not group.killed:
             self.last_error = detail or (output.raised.text if output and output.raised else last_line)
         elif code < 0 and not (group.killed or group.leaving or self.ending):
             self.last_error = detail or _describe_signal(code, last_line)

@@ -144,7 +144,7 @@ class Recovery(StateLoader):
             "details": dict(plan.totals.details),
             "made": plan.update_hash,
             "values": plan.describe_update(),
-            "main_values": engine.workload.main_values_report() if self._cache.has_lagging_peers else None,
+            "main_values": engine.workload.main_process.report() if self._cache.has_lagging_peers else None,
         }
         metadata = {**engine.metadata(), **engine.state.replay_metadata(), **update}
         self._cache.add_update(engine.step - 1, previous_lineage, metadata)
@@ -206,9 +206,9 @@ class Recovery(StateLoader):
         engine = self._engine
         engine.load_metadata(self._replayed_metadata)
         # A group that is left out is in no quorum of this step, and may have to take over after it.
-        reports = self._ranks.first([self._replayed_metadata["main_values"], engine.workload.main_values_report()])
-        if reports[0] and reports[0].get("is_main"):
-            engine.workload.receive_main_values([each for each in reports if each], has_peers=True)
+        reports = self._ranks.first([self._replayed_metadata["main_values"], engine.workload.main_process.report()])
+        if reports[0] and "leader" in reports[0]:
+            engine.workload.main_process.receive([each for each in reports if each], has_peers=True)
 
     def replay_round(self, request: effects.ReplayRound) -> effects.FetchResult | Failed:
         began_at = time.perf_counter()

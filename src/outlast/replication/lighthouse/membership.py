@@ -4,6 +4,7 @@ import threading
 from collections.abc import Callable, Collection
 
 from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
+from outlast.replication.lighthouse.messages import FINISHED, LEFT_OUT, STOPPED_AS_ASKED
 
 
 class MembershipWatcher:
@@ -38,6 +39,7 @@ class MembershipWatcher:
         self._interrupt = interrupt
         self._changed = threading.Condition()
         self._departed: dict[str, tuple[str, int]] = {}
+        self._with_notice = set[str]()
         self._created = 0
         self._watched: Collection[str] = ()
         self._sending = sending
@@ -62,6 +64,7 @@ class MembershipWatcher:
         self._peers = list(peers)
         with self._changed:
             self._created = created_ns
+            self._with_notice.difference_update(peers)
             self._departed = {
                 name: (reason, after) for name, (reason, after) in self._departed.items() if not 0 < after < created_ns
             }
@@ -91,6 +94,10 @@ class MembershipWatcher:
         """Return whether a member has left since the quorum request."""
         return member in self._departed
 
+    def has_left_with_notice(self, member: str) -> bool:
+        """Return whether a member has been absent since it was asked to stop or was left out, or since it finished."""
+        return member in self._with_notice
+
     def close(self) -> None:
         """Close the connection and stop the threads."""
         self._closed.set()
@@ -115,6 +122,8 @@ class MembershipWatcher:
             try:
                 for name, reason, gone, after in self._client.attend(self._name, self._probe, self._peers):
                     with self._changed:
+                        if reason in (STOPPED_AS_ASKED, LEFT_OUT, FINISHED):
+                            self._with_notice.add(name)
                         if 0 < after < self._created:  # 0 comes from a lighthouse that has just started
                             continue
                         self._departed[name] = reason, after

@@ -29,6 +29,7 @@ class Heal:
         active: All groups that have that state.
         must_probe: Whether this group must first probe its paths to those, which decides whether it takes part.
         probe_bytes: The bytes that such a probe transfers on each path.
+        leads: Whether this group is the leader of the one step that it replays, and stays that.
     """
 
     donors: Mapping[str, str]
@@ -42,6 +43,7 @@ class Heal:
     active: tuple[str, ...] = ()
     must_probe: bool = False
     probe_bytes: int = 0
+    leads: bool = False
 
 
 @dataclass(frozen=True)
@@ -83,13 +85,35 @@ class RollBack:
 
 
 @dataclass(frozen=True)
+class AwaitLeader:
+    """The decision to wait for an absent leader, and to look meanwhile for a checkpoint that has what only it has."""
+
+    reason: str
+
+
+@dataclass(frozen=True)
+class Reload:
+    """The decision that all groups restart from a checkpoint, because none of them can replace the leader otherwise.
+
+    Attributes:
+        step: The checkpoint's step, or 0 for the beginning.
+        lacks: What only the leader had.
+        key: The key of the rollback, or "" if no step is discarded.
+    """
+
+    step: int
+    lacks: str
+    key: str = ""
+
+
+@dataclass(frozen=True)
 class Finish:
     """The decision to end training, because every live group is at the last step or this group is stopping.
 
     Attributes:
         is_leader: Whether this group is the leader.
         reason: A human-readable explanation.
-        active: The groups that finish together.
+        active: The groups that finish together, beginning with the leader.
     """
 
     is_leader: bool
@@ -127,7 +151,7 @@ class Wait:
 
 @dataclass(frozen=True)
 class Verify:
-    """The decision to request another quorum, so that a stopping group can compare state hashes with its peers.
+    """The decision to request another quorum, so that a group can compare state hashes or hand over before it leaves.
 
     If `hashes` is set, this group must hash its own state first.
     """
@@ -147,7 +171,7 @@ class Attempt:
         exchange: Whether the attempt ends in an all-reduce. If not, the groups compute and request another quorum.
         joiners: The groups that fetch this group's state.
         store: The address of NCCL's rendezvous store, if there is one.
-        leader: The group that logs and writes checkpoints for the run.
+        leader: The group that logs and writes checkpoints for the run. It is active if the attempt has an `exchange`.
         reason: A human-readable explanation.
         lanes: The number of ranks per group that all-reduce with their counterparts: all of them, or only rank 0 if the
             groups differ in size.
@@ -218,7 +242,7 @@ class Attempt:
     part_weights: tuple[int, ...] = ()
 
 
-Decision = Wait | Verify | Attempt | Heal | SitOut | RollBack | Finish | Leave
+Decision = Wait | Verify | Attempt | Heal | SitOut | AwaitLeader | Reload | RollBack | Finish | Leave
 
 
 def process_group_id(key: str, active: Sequence[str]) -> str:

@@ -98,6 +98,40 @@ class FindCheckpoints:
 
 
 @dataclass(frozen=True)
+class FindCompleteCheckpoint:
+    """Find the newest checkpoint for which the store also has the models that the program saved before it.
+
+    Result: `CompleteCheckpoint`. `leader` is the absent group that may have written it.
+    """
+
+    leader: str
+
+
+@dataclass(frozen=True)
+class CompleteCheckpoint:
+    """The result of `FindCompleteCheckpoint`.
+
+    Attributes:
+        step: Its step, 0 for the beginning, or `OUT_OF_REACH` if this group can't get at the leader's checkpoints.
+        has_notice: Whether the leader is known to have left in order, and so may still be storing a newer one. It only
+            affects the quorum request, so ranks may differ in it.
+    """
+
+    step: int
+    has_notice: bool = False
+
+
+@dataclass(frozen=True)
+class HandOver:
+    """Store the program's files for the next leader. Result: whether the next leader needs this one's last report.
+
+    If `is_left_out` is set, there is no such report. A checkpoint is then started if the previous one named anything.
+    """
+
+    is_left_out: bool = False
+
+
+@dataclass(frozen=True)
 class HashState:
     """Hash the training state, for comparison with peers, if a checkpoint is due or `always` is set.
 
@@ -466,7 +500,8 @@ class LogRollback:
     step: int
 
 
-LocalEffect = PollStatus | ScanCheckpoints | FindCheckpoints | HashState | SaveCheckpoint | SharesRunDir | Sleep
+CheckpointEffect = ScanCheckpoints | FindCheckpoints | FindCompleteCheckpoint | SaveCheckpoint | HandOver
+LocalEffect = PollStatus | CheckpointEffect | HashState | SharesRunDir | Sleep
 PeerEffect = SetAway | FindDeparted | ProbePaths | RequestQuorum | Connect | Barrier | Disconnect
 StepEffect = DropGradients | ExchangeSummaries | Compute | AllReduce | ApplyUpdate
 RecoveryEffect = ServeState | FetchState | FetchUpdate | ReplayRound

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from outlast.events.leader_losses import LOST_WITH_LEADER
 from outlast.events.suspect_steps import StepRange, UncheckedWork, stored_unchecked
 
 ROOT_LINEAGE = "0" * 16  # lineage of the initial weights
@@ -20,6 +21,7 @@ class History:
     step_us: int = 0
     trusted: int | None = None
     retained_ranges: Sequence[StepRange] = ()
+    losses: Sequence[str] = ()
 
     def metadata(self) -> dict[str, Any]:
         """Return the history as JSON."""
@@ -31,6 +33,7 @@ class History:
             "step_us": self.step_us,
             "trusted": self.trusted,
             "retained": [[*steps] for steps in self.retained_ranges],
+            **({LOST_WITH_LEADER: [*self.losses]} if self.losses else {}),
         }
 
     @classmethod
@@ -42,4 +45,5 @@ class History:
             {str(key): int(s) for key, s in metadata.get("barred", {}).items()},
             stored_unchecked(metadata, step),
             int(metadata.get("step_us", 0)),
+            losses=[*map(str, metadata.get(LOST_WITH_LEADER, ()))],
         )

@@ -13,8 +13,9 @@ from outlast.replication.protocol.division.piece_costs import SplitInfo
 from outlast.replication.protocol.effects import Participant
 from outlast.replication.protocol.links.measurements import PayloadSizes
 
-PROTOCOL_VERSION = 19  # raise when old and new code would plan differently; versions then reject each other
+PROTOCOL_VERSION = 20  # raise when old and new code would plan differently; versions then reject each other
 LINEAGE_WINDOW = 8  # number of recent commits whose lineage a member reports
+OUT_OF_REACH = -1  # the step of a checkpoint if a group can't return to any, not even to the beginning
 BUCKET = "bucket"  # the key of `MemberInfo.unreachable` that stands for the bucket through which groups exchange rounds
 
 
@@ -43,7 +44,9 @@ class ProtocolRules:
     link: str = ""  # equal for the groups on one host, which share its link to the others
     uses_nccl: bool = False  # gradients don't travel on the paths that a probe tests
     recheck: float = 0.0  # fraction of microbatches that a second group recomputes
-    max_rollback_s: float = 0.0  # training time that may be repeated to remove a faulty machine's unchecked work
+    max_rollback_s: float = 0.0  # training time that may be repeated because of a faulty machine or a lost leader
+    leader_wait_s: float = 0.0  # how long groups that can't replace the leader wait for its return
+    stop_grace_s: float = 0.0  # how much longer they wait for its checkpoint if it has left with notice
     recheck_after_heal: bool = False  # a custom loop that has loaded its state must reproduce a peer's microbatch
     checkpoints: bool = False  # whether the run writes checkpoints
     has_log: bool = False  # committed rounds are kept in a bucket, which a lagging group tries to replay first
@@ -120,7 +123,7 @@ class MemberInfo:
         unchecked: The unchecked work that it knows of. It is only sent if `StepStateMachine.may_find_fault`.
         exchange_us: The microseconds from its last microbatch to the end of that all-reduce. It is reported once.
         restorable: The steps of the checkpoints that it could roll back to. They are sent with `unchecked`.
-        changed_at: The last step after which a setting was deliberately changed. It is sent with `unchecked`.
+        changed_at: The last step after which a setting was deliberately changed. It is sent if a rollback may follow.
         step_us: Its microseconds per step, or 0 if unknown.
         items_hash: A hash of the items' results that its microbatches use, or None before those begin.
         term_size: This, `share_size` and `reproducible` are part of the state, so a group that is behind may differ.
@@ -141,6 +144,11 @@ class MemberInfo:
         waiting: The groups that it has recently seen being left out -> their addresses.
         waiting_rates: Those of them that it has probed while it was left out itself -> the rate of that path.
         waiting_neighbors: Those of them that this probe has found on its own host.
+        leads: Whether it was the leader of its last attempt, and hasn't fallen behind or been left out since.
+        is_informed: Whether it has the main process's report of this step, or has loaded this step's checkpoint.
+        lacks: What only the main process has, according to the last report that it has seen.
+        complete_step: The step of the newest complete checkpoint that it has found since the leader is absent.
+        has_waited: Whether it has waited long enough for that leader.
     """
 
     name: str
@@ -210,6 +218,11 @@ class MemberInfo:
     waiting: Annotated[Mapping[str, str], wire.mapping(str, wire.STR)] = field(default_factory=dict)
     waiting_rates: Annotated[Mapping[str, int], wire.RATES] = field(default_factory=dict)
     waiting_neighbors: Annotated[tuple[str, ...], wire.tuple_of(wire.STR)] = ()
+    leads: Annotated[bool, wire.BOOL] = False
+    is_informed: Annotated[bool, wire.BOOL] = False
+    lacks: Annotated[str, wire.STR] = ""
+    complete_step: Annotated[int, wire.clamped(OUT_OF_REACH, 1 << 50)] = OUT_OF_REACH
+    has_waited: Annotated[bool, wire.BOOL] = False
 
     @property
     def lineage(self) -> str:

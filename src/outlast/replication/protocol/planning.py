@@ -16,6 +16,7 @@ from outlast.replication.protocol.division.pace import SizeModel, common_model
 from outlast.replication.protocol.division.piece_costs import max_early_pieces
 from outlast.replication.protocol.division.piece_ranges import early_pieces, pieces_in_order
 from outlast.replication.protocol.division.splitting import Division, divide_step
+from outlast.replication.protocol.leadership import choose_leader, has_missed_own_update
 from outlast.replication.protocol.links.participation import (
     Absence,
     can_catch_up,
@@ -47,6 +48,7 @@ class RemainingGroups:
         unchecked: The unchecked work that the groups have reported, including those that were just excluded.
         left_out: The groups that are neither active nor behind because of their links, each with the reason.
         model: Estimates step times, if links have been measured.
+        lagging_leader: The leader, if it is among the groups that are behind and can replay the update that it missed.
     """
 
     active: Sequence[MemberInfo]
@@ -56,6 +58,7 @@ class RemainingGroups:
     unchecked: Sequence[UncheckedWork]
     left_out: Sequence[tuple[MemberInfo, Absence]] = ()
     model: StepModel | None = None
+    lagging_leader: str = ""
 
     @property
     def step(self) -> int:
@@ -81,7 +84,7 @@ class RemainingGroups:
     @property
     def leader(self) -> str:
         """The group that logs and writes checkpoints in the next attempt."""
-        return next((m.name for m in self.active if not m.untried), self.active[0].name)
+        return self.lagging_leader or choose_leader(self.active).name
 
     @property
     def differ_in_size(self) -> bool:
@@ -103,9 +106,18 @@ def plan_next_step(
         return _plan_catch_up(me, groups, rules, work)
     if groups.are_done(rules, work) and not groups.joiners:
         reason = f"all {len(groups.active)} live groups are at the last step"
-        names = tuple(m.name for m in sorted(groups.active, key=lambda m: m.is_candidate))  # those have led no step
-        return Finish(is_leader=names[0] == me.name, reason=reason, active=names)
+        leader = groups.leader
+        names = tuple(m.name for m in sorted(groups.active, key=lambda m: (m.name != leader, m.is_candidate)))
+        return Finish(is_leader=leader == me.name, reason=reason, active=names)
     return _plan_attempt(me, groups, rules, work)
+
+
+def keep_lagging_leader(groups: RemainingGroups, rules: ProtocolRules) -> RemainingGroups:
+    """Return the groups of a synchronous step, with a leader that stays one although it has missed an update."""
+    for m in groups.joiners:
+        if has_missed_own_update(m, groups.active) and _replay_donors(m, groups.active, rules):
+            return replace(groups, lagging_leader=m.name)
+    return groups
 
 
 # --- Groups that are left out ----------------------------------------------------------------------
@@ -189,6 +201,7 @@ def _plan_catch_up(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules
         active=groups.active_names,
         must_probe=bool(me.heals) or not (me.is_candidate or has_only_missed_updates),
         probe_bytes=_probe_bytes(active),
+        leads=me.name == groups.lagging_leader,
     )
 
 
@@ -197,7 +210,7 @@ def _must_peers_wait(
 ) -> bool:
     """Return whether the active groups wait for a lagging group's next pass, instead of training on meanwhile."""
     max_catch_ups = 1 if work else MAX_CATCH_UPS  # one semi-synchronous pass follows the peers to the newest round
-    if me.catch_ups >= max_catch_ups or rules.mixed_hardware:
+    if me.catch_ups >= max_catch_ups or rules.mixed_hardware or me.name == groups.lagging_leader:
         return True
     if len(groups.active) < rules.min_groups or groups.are_done(rules, work):
         return True

@@ -19,18 +19,21 @@ from outlast.gradients.numerics.mismatch_message import (
 )
 from outlast.gradients.numerics.rounding import OTHER_ROUNDING, required_error_suffix
 from outlast.replication.protocol.decisions import (
+    AwaitLeader,
     Decision,
     Faulty,
     Finish,
     Leave,
+    Reload,
     RollBack,
     Undecidable,
     Verify,
     Wait,
 )
 from outlast.replication.protocol.divergence import agreeing_members, find_divergence, name_diverged_tensor
+from outlast.replication.protocol.leadership import check_successor
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
-from outlast.replication.protocol.planning import RemainingGroups, leave_out, plan_next_step
+from outlast.replication.protocol.planning import RemainingGroups, keep_lagging_leader, leave_out, plan_next_step
 from outlast.replication.protocol.quarantine import plan_quarantine
 from outlast.replication.protocol.recheck import RecheckVerdict, compare_hashes, compare_summaries, failed_heal_checks
 from outlast.run_dir.run_identity import (
@@ -107,6 +110,11 @@ def decide(
 
     # Leave out the groups that can't reach the others, or whose links would make the step longer.
     groups = leave_out(groups, rules, work)
+
+    # Make sure that the leader has what the main process had.
+    groups = groups if work else keep_lagging_leader(groups, rules)
+    if decision := _check_leader(me, groups, rules, rollbacks):
+        return decision
 
     # Plan the next step, unless the run must wait for more groups.
     if decision := _check_lost_state(groups, admitted, work) or _check_attendance(groups, admitted, rules, work):
@@ -218,13 +226,16 @@ def _check_divergence(
 
 
 def _check_stopping(me: MemberInfo, credible: Sequence[MemberInfo]) -> Verify | Finish | None:
-    """Let a stopping group finish once all groups at its step have compared their state hashes with it."""
-    stopping_steps = {m.step for m in credible if m.stopping}
+    """Let a stopping group finish once all groups at its step have compared their state hashes with it.
+
+    If it is the leader, the others request another quorum, in which they say what they lack after its last report.
+    """
+    stopping_steps = {m.step for m in credible if m.stopping and m.state_hash}
     if unhashed := [m for m in credible if m.step in stopping_steps and not m.state_hash]:
         return Verify(hashes=me in unhashed)
     if me.stopping:
         return Finish(is_leader=False, reason="no peer contradicts this group's state")
-    return None
+    return Verify(hashes=False) if any(m.stopping and m.leads for m in credible) else None
 
 
 # --- Choose a history ------------------------------------------------------------------------------
@@ -333,6 +344,21 @@ def _check_corruption(
     if quarantine.step < step or is_unrecorded:
         return RollBack(quarantine.step, faulty, quarantine.detail, quarantine.suspects)
     return None
+
+
+# --- Change the leader -----------------------------------------------------------------------------
+
+
+def _check_leader(
+    me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules, rollbacks: ReportedRollbacks
+) -> Verify | AwaitLeader | Reload | None:
+    """Return what `me` does before the lead can move, or None if it goes on."""
+    left_out = [m for m, _ in groups.left_out]
+    if me in left_out or groups.lagging_leader or any(m.leads for m in groups.active):
+        return None
+    if any(m.leads for m in left_out):  # the next quorum waits until it has stored its files
+        return Verify(hashes=False)
+    return check_successor(groups.active, rules, rollbacks)
 
 
 # --- Wait for more groups --------------------------------------------------------------------------

@@ -24,10 +24,12 @@ from outlast.replication.protocol import effects
 from outlast.replication.protocol.catch_up import CatchUp
 from outlast.replication.protocol.decisions import (
     Attempt,
+    AwaitLeader,
     Faulty,
     Finish,
     Heal,
     Leave,
+    Reload,
     Replay,
     RollBack,
     SitOut,
@@ -83,6 +85,7 @@ class Replica:
         """The current action."""
         self._patience_s = patience_s
         self._lingers_since: float | None = None
+        self._awaits_leader_since: float | None = None
         self.awaited_heal_s = 0.0
         """The duration of this group's last heal, if its peers have waited for that."""
         self._meter = PaceMeter()
@@ -117,7 +120,7 @@ class Replica:
         """
         with suppress(ReplicaExit):
             while True:
-                if self.at_end and not isinstance(self.action, RollBack | Leave):
+                if self.at_end and not isinstance(self.action, Reload | RollBack | Leave):
                     yield from self._linger(self.action)
                 self.action = yield from self._perform(self.action)
 
@@ -147,6 +150,10 @@ class Replica:
             case Finish():
                 yield effects.Sleep(POLL_INTERVAL_S)
                 return self.protocol.begin()
+            case AwaitLeader():
+                return (yield from self._await_leader(action))
+            case Reload():
+                return (yield from self._reload(action))
             case RollBack():
                 return (yield from self._roll_back(action))
             case Leave(reason, retryable):
@@ -189,9 +196,9 @@ class Replica:
 
     def _leave(self) -> EffectGenerator:
         """Stop without finishing the current step."""
-        self.is_leader |= self.at_end  # no quorum will name the group that writes the last checkpoint
+        self.is_leader |= self.at_end and not self._lacks  # no quorum will name the writer of the last checkpoint
         yield from self._drop()
-        yield from self._verify_before_stop()
+        yield from self._announce_stop()
         raise ReplicaExit
 
     def _leave_if_run_is_done(self, status: effects.Status) -> EffectGenerator:
@@ -213,6 +220,10 @@ class Replica:
         state = JobState.DONE if status.done else JobState.OPEN
         is_named = isinstance(action, Finish) and action.is_leader
         self.is_leader = may_claim(state, is_named, status.now - self._lingers_since, self._patience_s)
+        if self.is_leader and self._lacks and not self.protocol.leads:
+            if self._quorum_failed:  # so no quorum can decide that
+                yield from self._reload(Reload(self.protocol.step, self._lacks))
+            self.is_leader = False
         if status.done or self.is_leader:
             raise ReplicaExit
         if isinstance(action, Finish):  # a group only sees the end marker of a peer in the same run directory
@@ -317,7 +328,12 @@ class Replica:
         """Pass a quorum to the state machine, log the plan, save any planned checkpoint, and return the next action."""
         p = self.protocol
         known = p.checkpoint
+        has_led = p.leads
         next_action = p.on_quorum(quorum)
+        if p.plan or isinstance(next_action, Finish):
+            self._awaits_leader_since = None
+        if p.leads and not has_led and self._lacks:
+            yield effects.Emit("handover", kinds.Handover(step=p.step, lacks=self._lacks, is_lost=True))
         if p.checkpoint > known:
             yield effects.Emit("checkpoint", kinds.Checkpoint(action="peer", step=p.checkpoint))
         if p.plan:
@@ -434,7 +450,7 @@ class Replica:
         if not self.at_end and not self._should_continue(status):
             if p.work and p.work.stopping:  # a group that sees a peer leave would repeat the last sync without it
                 yield effects.Barrier()
-            yield from self._verify_before_stop()
+            yield from self._announce_stop()
             raise ReplicaExit
         if self._had_peers and p.plan:
             p.state_hash = yield effects.HashState(always=self.at_end or p.plan.hash_next)
@@ -447,14 +463,22 @@ class Replica:
         p = self.protocol
         return p.rules.verifies and p.plan is not None and len(p.plan.active) > 1
 
-    def _verify_before_stop(self) -> EffectGenerator:
-        """Compare state hashes with the peers before a stopping group's checkpoint. Roll back if they differ."""
+    def _announce_stop(self) -> EffectGenerator:
+        """Hand over the lead, and compare state hashes with the peers before a stopping group's checkpoint.
+
+        Roll back if they differ.
+        """
         p = self.protocol
+        has_peers = len(p.members) > 1 or p.links.waiting
+        has_report = p.leads and has_peers and not self.at_end and (yield effects.HandOver())
         status: effects.Status = yield effects.PollStatus()
-        if not self._had_peers or p.verified == p.step or status.out_of_time or status.done:
+        if status.out_of_time or status.done:
             return
-        p.state_hash = p.state_hash or (yield effects.HashState(always=True))
-        if not p.state_hash:
+        if self._had_peers and p.verified != p.step:
+            p.state_hash = p.state_hash or (yield effects.HashState(always=True))
+        else:
+            p.state_hash = ""
+        if not (p.state_hash or has_report):
             return
         # Peers that aren't stopping hash their state only after the first quorum, so a second one may be needed.
         for is_first in (True, False):
@@ -523,13 +547,41 @@ class Replica:
                 yield effects.LogRollback(doubt_key(machine, action.step), action.step)
             yield effects.ReportSuspects(action.suspects)
 
+    # A lost leader ---------------------------------------------------------------------------------
+
+    @property
+    def _lacks(self) -> str:
+        """What only the main process has, as this group's last quorum request has said for all of its ranks."""
+        me = self.protocol.members.get(self.name)
+        return me.lacks if me else ""
+
+    def _await_leader(self, action: AwaitLeader) -> EffectGenerator:
+        """Look for a checkpoint that can replace the absent leader, and return the next quorum request."""
+        p = self.protocol
+        status: effects.Status = yield effects.PollStatus()
+        if self._awaits_leader_since is None:
+            self._awaits_leader_since = status.now
+            yield effects.ReportWaiting(action.reason)
+        found = yield effects.FindCompleteCheckpoint(p.leader)
+        return p.on_leader_awaited(action.reason, found, status.now - self._awaits_leader_since)
+
+    def _reload(self, action: Reload) -> EffectGenerator:
+        """Exit together with all other groups, to resume from a checkpoint that has what only the leader had."""
+        yield effects.Emit("handover", kinds.Handover(step=action.step, lacks=action.lacks, is_lost=False))
+        if action.key:
+            yield from self._roll_back(RollBack(action.step, {self.name: action.key}))
+        yield effects.Disconnect()
+        raise StorageError(f"only the previous leader had {action.lacks}: loading its checkpoint of step {action.step}")
+
     # Being left out --------------------------------------------------------------------------------
 
     def _sit_out(self, action: SitOut) -> EffectGenerator:
         """Stay away for a while, following the peers or just waiting. Then probe, and return a quorum request."""
         p = self.protocol
-        self.is_leader = self._had_peers = False
         yield effects.Disconnect()
+        if p.leads:
+            yield effects.HandOver(is_left_out=True)
+        self.is_leader = p.leads = self._had_peers = False
         yield effects.SetAway("left out", is_left_out=True)
         status: effects.Status = yield effects.PollStatus()
         p.links.on_left_out(bool(action.absence.step_s), status.now)
@@ -579,7 +631,7 @@ class Replica:
 
     def heal(self, action: Heal) -> EffectGenerator:
         """Catch up with the peers, and return the next action."""
-        self.is_leader = False  # a custom loop reads this in every step, and the peers led these steps
+        self.is_leader = action.leads  # a custom loop reads this in the steps that it replays
         yield effects.Disconnect()
         if action.away:
             yield effects.SetAway("healing")
@@ -590,6 +642,7 @@ class Replica:
         if action.away:
             yield effects.SetAway()
         if not progress.has_copied and not progress.replayed:
+            self.is_leader = False
             return (yield from self._check_newer_checkpoint(error)) or self.protocol.on_heal_failure(error)
         return (yield from self._adopt(progress))
 

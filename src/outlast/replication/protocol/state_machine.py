@@ -14,9 +14,12 @@ from outlast.gradients.numerics.rounding import OTHER_ROUNDING
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.decisions import (
     Attempt,
+    AwaitLeader,
+    Decision,
     Finish,
     Heal,
     Leave,
+    Reload,
     Replay,
     RollBack,
     SitOut,
@@ -32,6 +35,7 @@ from outlast.replication.protocol.history import ROOT_LINEAGE, History
 from outlast.replication.protocol.links.measurements import LinkMeasurements, ProbeResult
 from outlast.replication.protocol.member_info import (
     LINEAGE_WINDOW,
+    OUT_OF_REACH,
     PROTOCOL_VERSION,
     MemberInfo,
     ProtocolRules,
@@ -75,6 +79,8 @@ Action = (
     | Heal
     | SitOut
     | Verify
+    | AwaitLeader
+    | Reload
     | RollBack
     | Finish
     | Leave
@@ -142,6 +148,14 @@ class StepStateMachine:
     keeps_batches: bool = False
     peers: Mapping[str, str] = field(default_factory=dict)  # name -> address of the last quorum's up-to-date groups
     is_retry: bool = False  # a member of the last quorum had a failed attempt at this step
+    leader: str = ""  # the last group that was known to lead
+    has_notice: bool = False  # that group has announced that it leaves
+    losses: Sequence[str] = ()  # what each leader has taken with it, if the run has gone on nevertheless
+    leads: bool = False
+    is_informed: bool = False
+    lacks: str = ""
+    complete_step: int = OUT_OF_REACH
+    has_waited: bool = False
 
     def __post_init__(self) -> None:
         self.verified = self.step
@@ -157,7 +171,7 @@ class StepStateMachine:
     def history(self) -> History:
         """A copy of what is stored with the weights."""
         records = dict(self.window), dict(self.verified_steps), dict(self.rollbacks), dict(self.unchecked)
-        return History(*records, self.step_us, self.trusted, self.retained_ranges)
+        return History(*records, self.step_us, self.trusted, self.retained_ranges, self.losses)
 
     def load_history(self, history: History, changed_at: int = 0, logged: Mapping[str, int] = {}) -> None:
         """Adopt what a loaded state records about the machines that computed it. `on_healed` takes its lineages.
@@ -172,6 +186,7 @@ class StepStateMachine:
         self.rollbacks = dict(self._loaded_rollbacks)
         self.unchecked = dict(history.unchecked)
         self.step_us = history.step_us
+        self.losses = history.losses
         self.changed_at = changed_at
 
     def begin(self) -> Action:
@@ -204,7 +219,7 @@ class StepStateMachine:
             "verified_steps": self.verified_steps if self.is_detailed or self.may_find_fault else {},
         }
         if not self.may_find_fault:
-            computed |= {"unchecked": {}, "restorable": (), "changed_at": 0}
+            computed |= {"unchecked": {}, "restorable": (), "changed_at": self.changed_at if self.has_waited else 0}
         return encode_member(vars(self.rules) | vars(self.links) | vars(self) | computed, self.rules.run_id)
 
     @property
@@ -269,6 +284,7 @@ class StepStateMachine:
             # Groups that have finished the step's items come first, so that a joiner doesn't compute them again.
             hosts = sorted(members, key=lambda m: (m.items_hash is None, m.name))
             self.peers = {m.name: m.address for m in hosts if m.name in decision.active}
+        self._follow_leader(decision)
         match decision:
             case Wait():
                 return self._wait(decision)
@@ -286,6 +302,37 @@ class StepStateMachine:
                 return self._begin_attempt(decision)
             case _:
                 return decision
+
+    def _follow_leader(self, decision: Decision) -> None:
+        """Note who leads after a decision, or else whether the leader is leaving with notice."""
+        self.leader = next((m.name for m in self.members.values() if m.leads), self.leader)
+        if isinstance(decision, Attempt | Finish) and decision.active:
+            self.leader = decision.leader if isinstance(decision, Attempt) else decision.active[0]
+            self.leads = self.leader == self.rules.name
+            successor = self.members[self.leader]
+            if successor.lacks and not successor.leads and successor.lacks not in self.losses:
+                self.losses = (*self.losses, successor.lacks)
+            self.has_notice = self.has_waited = False
+            self.complete_step = OUT_OF_REACH
+        elif isinstance(decision, Heal):
+            self.leads = decision.leads
+            self.lacks = max(self.members[name].lacks for name in decision.active)  # any of them may be the donor
+        elif isinstance(decision, Verify) and not decision.hashes:
+            self.has_notice = True
+
+    def record_main_process(self, is_informed: bool, lacks: str) -> None:
+        """Record what this group knows of the main process. What it has learned in a heal holds until it knows more."""
+        self.is_informed = is_informed
+        if is_informed or lacks:
+            self.lacks = lacks
+
+    def on_leader_awaited(self, reason: str, found: effects.CompleteCheckpoint, waited_s: float) -> AwaitQuorum:
+        """Return the next quorum request of a group that has waited for an absent leader, and found a checkpoint."""
+        self.complete_step = max(self.complete_step, found.step)
+        self.has_notice |= found.has_notice
+        expects_checkpoint = self.has_notice and self.complete_step != OUT_OF_REACH
+        self.has_waited = waited_s >= self.rules.leader_wait_s + (self.rules.stop_grace_s if expects_checkpoint else 0)
+        return self._await_quorum(reason, cancel=True, pause_s=0.0 if self.complete_step >= self.step else 0.25)
 
     def _parse_members(self, quorum: effects.QuorumResult) -> list[MemberInfo]:
         """Return the participants that are outlast groups of this run."""
@@ -548,6 +595,7 @@ class StepStateMachine:
 
     def on_heal_failure(self, reason: str) -> Action:
         """Return the action after a failure to fetch a peer's state: retry, or exit after `MAX_HEALS` failures."""
+        self.leads = False
         if self.rules.has_log and isinstance(self.heal, Replay):  # the log may just not reach back that far
             self.needs_snapshot = True
             return self._await_quorum(reason, cancel=True)

@@ -226,6 +226,10 @@ class CheckpointLoader:
         found = {next((step for step in known if step <= until and is_usable(step)), 0) for until in steps}
         return tuple(sorted(found - {0}))
 
+    def newest_step_until(self, step: int) -> int:
+        """Return the step of the newest usable checkpoint at or before `step`, on disk or in the store, or 0."""
+        return max(self.newest_until([step]), default=0)
+
     def is_on_disk(self, step: int) -> bool:
         """Return whether a step's checkpoint is complete and usable. A mounted bucket may list an unfinished one."""
         return (

@@ -310,6 +310,11 @@ class CheckpointManager:
         if not is_last and self.settings.async_mode != "async":
             self._finish_write()
 
+    def save_now(self, step: int, get_state: Callable[[], StateSnapshot]) -> None:
+        """Start a step's checkpoint, which isn't due, once the running write has ended."""
+        if self.settings.enable and self.await_write(lambda: False) and step != self.saved_step:
+            self.start_write(step, get_state, is_interim=True)
+
     def await_write(self, is_out_of_time: Callable[[], bool]) -> bool:
         """Wait for the running write, if any. Return False if a rank's time is up first, or its write has stalled."""
         if write := self.writer.running:

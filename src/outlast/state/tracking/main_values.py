@@ -3,7 +3,8 @@
 A program has one main process for its whole life, but the leader that plays it changes. So after a commit, each group
 adds a `Report` to its quorum request. It names what the group has changed, and the leader's also has the records of the
 main process's values. Followers keep those records beside their own values, export them in place of their own, and
-assign them when they become the leader. Every report has all the values, so no group depends on an earlier one.
+assign them when they become the leader. Every report has all the values, so no group depends on an earlier one. A value
+that is too large for that is only named, and a follower can then replace the leader only by loading its checkpoint.
 
 A full examination is too slow for every step, so `ChangeProbe` finds the changes. It runs once the program has tested
 for the main process, if the group has peers or already knows of such values. `ownership.find_owner` decides from the
@@ -27,6 +28,7 @@ from torch import Tensor
 
 from outlast.gradients.numerics.tensor_hash import dtype_named, tensor_bytes, tensor_from_bytes
 from outlast.state.tracking.change_probe import ChangeProbe, holder_name
+from outlast.state.tracking.growing_lists import GrowingList
 from outlast.state.tracking.objects import MISSING, Kind
 from outlast.state.tracking.ownership import DIFFERS, Owner, find_owner, prefixes
 from outlast.state.tracking.program import TrackedProgram
@@ -35,11 +37,6 @@ from outlast.state.tracking.snapshot import Change, Snapshot
 
 MAX_BYTES = 128 << 10
 """The size of all values in a report, which goes through the lighthouse in every step."""
-_TOO_LARGE = f"the values that are sent may have only {MAX_BYTES >> 10} KiB"
-_UNSENT = (
-    "warning: only the main process changes {{}}, which a new leader won't get, because {}. If a result depends on "
-    "it, change it in every process, and test for the main process only where you write files"
-)
 _OUTDATED = (
     "warning: this group is now the leader, but the previous one didn't send its latest {}, which only the main "
     "process changes. Its last changes are lost"
@@ -61,6 +58,8 @@ class Report:
         is_main: Whether the group has led the last update. Only then does it send the remaining fields, unless it
             passes them on for a leader that was lost.
         values: The encoded records of each value that belongs to the main process, or whose owner is unknown.
+        unsent: The names of further such values, which only a checkpoint can hold. Each has a hash if its owner is
+            unknown.
         owned: The names that belong to the main process.
         shared: The names of further `values`, which all semi-synchronous groups have changed so far.
         optional: The names that a new leader can do without, such as flags, files and the loop's temporary variables.
@@ -71,6 +70,7 @@ class Report:
     is_equal: Mapping[str, bool] = field(default_factory=dict)
     is_main: bool = False
     values: Mapping[str, str] = field(default_factory=dict)
+    unsent: Mapping[str, str] = field(default_factory=dict)
     owned: Sequence[str] = ()
     shared: Sequence[str] = ()
     optional: Sequence[str] = ()
@@ -88,6 +88,10 @@ class MainValues:
         is_asked: Whether the program has tested for the main process. Until it does, all processes run the same code,
             and a step costs nothing here. A framework's loop does so in every step.
         lacks_trial: The names that this process has changed in a trial as a follower, until it gets the main process's.
+        is_main: Whether this process has the role of the main process.
+        is_current: Whether it has that role, or the report or the state of the last commit.
+        lacking: The names that the last report hasn't carried, if this process is a follower.
+        hidden: The names that only a full examination has found to be the main process's, and that no report carries.
         follows_within_step: Whether the run calls `set_role` after a step's all-reduce. A front end that is still
             observing the step's batches at that time does so itself, later.
     """
@@ -106,22 +110,25 @@ class MainValues:
         self._report: Report | None = None
         self._changed_before_update: Collection[str] = ()
         """What this follower has changed in the last step until the end of its microbatches."""
-        self._has_peers = self._is_main = self._is_loaded = False
+        self._has_peers = self.is_main = self._is_loaded = False
+        self.lacking: Sequence[str] = ()
+        self.hidden = set[str]()
         self._is_synchronous = True
         self._was_main_absent = False
         """Whether the last quorum had no report of the main process."""
         self._owners: dict[str, Owner] = {}
         self._values: dict[str, str] = {}
         """The encoded records that this group sends, or has received."""
-        self._is_current = True
-        """Whether a follower has the main process's values of the last commit."""
+        self.is_current = True
         self._own_digests: dict[str, str] = {}
         """A follower's own value of each received name, when the leader's was last known to replace it."""
         self._is_equal: dict[str, bool] = {}
         self._pending = set[str]()
         """The names that the leader encodes at its next commit, even if they don't change again."""
-        self._problems: dict[str, str] = {}
-        """Why each of some values can't be sent."""
+        self._unsent: dict[str, str] = {}
+        self._unrestorable = set[str]()
+        """The names that neither a report nor a checkpoint takes to another process."""
+        self._lists: dict[str, GrowingList] = {}
         self._optional = set[str]()
         self._assigned = set[str]()
         """The names whose values this process has taken over from an earlier main process."""
@@ -134,17 +141,24 @@ class MainValues:
         """Release the program's objects."""
         self._probe = None
         self._values = {}
+        self._lists = {}
 
     def is_followed(self, name: str) -> bool:
         """Return whether a difference in a name needs no other warning, because it is a value of the main process."""
         return any(
-            prefix in self._values or (self._owners.get(prefix) is Owner.MAIN and prefix not in self._optional)
+            prefix in self._values
+            or prefix in self.hidden
+            or (self._owners.get(prefix) is Owner.MAIN and prefix not in self._optional)
             for prefix in prefixes(name)
         )
 
     def names(self) -> list[str]:
         """Return the names that are known to belong to the main process, and that a new leader needs."""
         return sorted(self._owned() - self._optional)
+
+    def unsent_names(self) -> list[str]:
+        """Return the names that the leader's reports can't carry, and that a new leader may need."""
+        return sorted({*self._unsent, *filter(self._is_sendable, self.hidden)})
 
     def _owned(self) -> set[str]:
         return {name for name, owner in self._owners.items() if owner is Owner.MAIN and self._is_sendable(name)}
@@ -156,7 +170,7 @@ class MainValues:
 
     def end_microbatches(self) -> None:
         """Note what a follower has changed in a synchronous step so far, when the groups had different work."""
-        is_watching = self._report is not None and self._is_synchronous and not self._is_main
+        is_watching = self._report is not None and self._is_synchronous and not self.is_main
         self._changed_before_update = self._probe.peek() if self._probe and is_watching else ()
 
     def commit(self, number: int, is_thorough: bool) -> None:
@@ -168,13 +182,15 @@ class MainValues:
         """
         self._report = None
         self._is_loaded = False
-        self._is_current = self._is_main
-        has_values = bool(self._values or self._pending or Owner.MAIN in self._owners.values())
+        self.is_current = self.is_main
+        has_values = bool(self._values or self._pending or self.hidden or Owner.MAIN in self._owners.values())
         if not (self._probe and (has_values or (self.is_asked and self._has_peers))):
             return
         changed = {name: mark for name, mark in self._probe.take().items() if self._is_sendable(name)}
         since, self._probed_at = self._probed_at, number
-        if self._is_main:
+        if self.is_main:
+            if is_thorough:
+                self._lists = {}
             self._encode_changed([*changed, *self._values] if is_thorough else changed)
         self._report = Report(since, changed, self._is_equal)
 
@@ -186,41 +202,44 @@ class MainValues:
         names = {*self._pending, *changed}
         if self._is_synchronous or not self._has_peers:
             names = {name for name in names if self._owners.get(name, Owner.MAIN) is Owner.MAIN}
-        names = {name for name in names if self._is_sendable(name) and self._problems.get(name) != _TOO_LARGE}
-        self._pending = names - self._owners.keys()
         owned = self._owned()
+        # A value of the main process that has once been too large isn't encoded again.
+        names = {name for name in names if self._is_sendable(name) and not (name in self._unsent and name in owned)}
+        self._pending = names - self._owners.keys()
         unchanged = owned - names
         self._values = {name: text for name, text in self._values.items() if name in unchanged}
         changes = self._changes_of(names if self._has_peers else names - self._pending)
-        records = self._program.write_apart(changes)
-        encoded = {name: self._encode(name, changes[name], records[name]) for name in changes}
+        records = self._write(changes, owned)
+        texts = {
+            name: _to_text(records[name]) for name in changes if self._classify(name, changes[name], records[name])
+        }
         spare_bytes = MAX_BYTES - sum(map(len, self._values.values()))
-        for name, text in sorted(encoded.items(), key=lambda item: (item[0] not in owned, len(item[1]))):
-            if len(text) > spare_bytes:
-                self._problems[name] = _TOO_LARGE
-            elif text:
+        for name, text in sorted(texts.items(), key=lambda item: (item[0] not in owned, len(item[1]))):
+            if text and len(text) <= spare_bytes:
                 self._values[name] = text
                 spare_bytes -= len(text)
-        self._pending -= self._problems.keys()
+            elif not (name in self._optional or self._is_recreated(name)):
+                self._unsent[name] = "" if name in owned else _digest(records[name])
+        self._pending -= changes.keys() - self._values.keys()
 
-    def _encode(self, name: str, changes: Sequence[Change], records: Sequence[Record]) -> str:
-        """Return the records of a name's changes as text, or an empty string if they aren't sent."""
-        tensors = [t for record in records for t in record.tensors]
-        is_flag = _has_flag(changes)
-        problem = next((f"it {record.problem}" for record in records if record.problem), "")
-        if is_flag:
-            problem = "it may stand for something that the process has set up"
-        elif any(type(t) is not Tensor or t.layout is not torch.strided for t in tensors):
-            problem = "it holds a sharded or sparse tensor"
-        elif sum(t.nbytes for t in tensors) > MAX_BYTES:
-            problem = _TOO_LARGE
-        is_optional = is_flag or any(record.is_optional for record in records) or (problem and self._is_recreated(name))
+    def _write(self, changes: Mapping[str, Sequence[Change]], owned: Collection[str]) -> dict[str, list[Record]]:
+        """Return the records of each name's changes. Of a list that has only grown, just the new items are encoded."""
+        grown = dict[str, list[Record]]()
+        for name in changes.keys() & owned:
+            growing = self._lists.setdefault(name, GrowingList(lambda change: self._program.write([change])[0]))
+            if record := growing.record(changes[name]):
+                grown[name] = [record]
+        return grown | self._program.write_apart({name: each for name, each in changes.items() if name not in grown})
+
+    def _classify(self, name: str, changes: Sequence[Change], records: Sequence[Record]) -> bool:
+        """Note whether a new leader needs a value, and return whether another process could take it over."""
+        is_flag = _has_flag(changes)  # which may stand for something that the process has set up
+        has_problem = any(record.problem for record in records)
+        is_optional = is_flag or any(r.is_optional for r in records) or (has_problem and self._is_recreated(name))
         self._optional = self._optional | {name} if is_optional else self._optional - {name}
-        if problem:
-            self._problems[name] = problem
-            return ""
-        self._problems.pop(name, None)
-        return _to_text(records)
+        self._unrestorable = self._unrestorable | {name} if is_flag or has_problem else self._unrestorable - {name}
+        self._unsent.pop(name, None)
+        return name not in self._unrestorable
 
     def report(self) -> dict[str, Any] | None:
         """Return the report for this group's next quorum request, if it has anything to say."""
@@ -229,10 +248,11 @@ class MainValues:
         fields = {name: getattr(self._report, name) for name in ("since", "changed", "is_equal")}
         # A group that replays the rounds since its checkpoint leads at once, perhaps before any other has led.
         passes_on = self._was_main_absent and not self._is_synchronous
-        if self._is_main or passes_on:
+        if self.is_main or passes_on:
             owned = self._owned()
             shared = (self._values.keys() & self._owners.keys()) - owned
-            fields |= {"is_main": self._is_main, "values": self._values}
+            fields |= {"is_main": self.is_main, "values": self._values}
+            fields["unsent"] = dict.fromkeys(self.unsent_names() if self.is_main else self.lacking, "") | self._unsent
             fields |= {"owned": sorted(owned), "shared": sorted(shared), "optional": sorted(self._optional)}
         return fields
 
@@ -251,29 +271,30 @@ class MainValues:
         self._is_synchronous = is_synchronous
         main = next((report for report in reports if report.is_main), None)
         self._was_main_absent = main is None
-        if main is None and not (self._report or self._is_main):
+        if main is None and not (self._report or self.is_main):
             main = next((replace(report, since=None) for report in reports if report.values), None)
         if main is None:
             return False
         self.lacks_trial = ()
         self._update_owners(main, [report for report in reports if not report.is_main], is_synchronous)
         owned = self._owned()
-        if self._is_main:
+        if self.is_main:
             shared = self._owners.keys() - owned
             self._values = {name: text for name, text in self._values.items() if name not in shared}
-            self._pending = (self._pending - shared) | (owned - self._values.keys() - self._problems.keys())
-            for name in sorted(owned & self._problems.keys() - self._optional):
-                self._warn([name], _UNSENT.format(self._problems[name]))
+            self._unsent = {name: "" if name in owned else x for name, x in self._unsent.items() if name not in shared}
+            self._pending = (self._pending - shared) | (owned - {*self._values, *self._unsent, *self._unrestorable})
+            self.lacking = ()
             return False
         self._optional = set(main.optional)
-        if self._is_current:  # a repeated quorum may come in the middle of the next step
+        self.lacking = [name for name in main.unsent if self._owners.get(name, Owner.MAIN) is Owner.MAIN]
+        if self.is_current:  # a repeated quorum may come in the middle of the next step
             return False
         self._report_own_changes(main, owned)
         unknown = () if only_owned else [*filter(self._is_sendable, main.values.keys() - self._owners.keys())]
         values = {name: text for name, text in main.values.items() if name in owned or name in unknown}
-        self._note_own_values(values)
+        self._note_own_values(values, {} if only_owned else main.unsent)
         previous, self._values = self._values, values
-        self._is_current = True
+        self.is_current = True
         return bool(previous or values)
 
     def _update_owners(self, main: Report, followers: Sequence[Report], is_synchronous: bool) -> None:
@@ -304,13 +325,15 @@ class MainValues:
             if not (is_of_process or any(record.problem or record.is_optional for record in records)):
                 self._warn([name], DIFFERS.format("groups"))
 
-    def _note_own_values(self, values: Mapping[str, str]) -> None:
-        """Record which of this follower's values the received ones replace."""
+    def _note_own_values(self, values: Mapping[str, str], unsent: Mapping[str, str]) -> None:
+        """Record which of this follower's values the received ones replace, and which ones equal the leader's."""
         changed = self._report.changed if self._report else values
         names = [name for name, text in values.items() if name in changed or text != self._values.get(name)]
         self._own_digests |= self._digests(names)
         unknown = (name for name in values if name not in self._owners)
         self._is_equal = {name: self._own_digests[name] == _digest(_from_text(values[name])) for name in unknown}
+        large = self._digests([name for name, digest in unsent.items() if digest and name not in self._owners])
+        self._is_equal |= {name: digest == unsent[name] for name, digest in large.items()}
 
     def _changes_of(self, names: Collection[str]) -> dict[str, list[Change]]:
         return self._probe.changes_of(names) if self._probe and names else {}
@@ -333,7 +356,7 @@ class MainValues:
             changes: All changes of this process.
             at: See `RecordWriter`.
         """
-        if self._is_main or not self._values:
+        if self.is_main or not self._values:
             return [*changes], []
         by_name = {name: [c for c in changes if holder_name(c.entry, c.key) == name] for name in self._values}
         received = self._received(by_name, at)
@@ -344,21 +367,22 @@ class MainValues:
 
     def set_role(self, is_leader: bool, warns: bool = True) -> None:
         """Note whether this group leads. A new leader assigns the main process's values."""
-        if is_leader == self._is_main:
+        if is_leader == self.is_main:
             return
         if is_leader:
             self._adopt(warns)
         else:
             self._own_digests = self._digests(self._values)
-        self._is_main = is_leader
+        self.is_main = is_leader
         self._pending = self._owned() | self._values.keys() if is_leader else set()
+        self._unsent = {}
 
     def _adopt(self, warns: bool) -> None:
         own = self._changes_of(self._values)
         received = self._received(own)
         if warns and not self._is_loaded:
-            outdated = self._owned() - received.keys() if self._is_current else self._owned()
-            self._warn(sorted(outdated - self._optional), _OUTDATED)
+            outdated = self._owned() - received.keys() if self.is_current else self._owned()
+            self._warn(sorted(outdated - {*self._optional, *self.lacking}), _OUTDATED)
             self._warn(sorted(self.lacks_trial), _LACKS_TRIAL)
         self._values = {name: self._values[name] for name in received}
         self._assign(received, own)
@@ -378,22 +402,24 @@ class MainValues:
         self._warn([record.name for record in failed if not record.is_optional], _OUTDATED)
         self._assigned |= records.keys()
 
-    def on_load(self, names: Iterable[str]) -> None:
+    def on_load(self, names: Iterable[str], hidden: Iterable[str] = ()) -> None:
         """Note that this process has loaded a state, which has the main process's values and their known `names`."""
         self._owners |= dict.fromkeys(names, Owner.MAIN)
+        self.hidden.update(hidden)
+        self._unsent = {}
         self.lacks_trial = ()
         self._pending = set()
         self._values = {}
         self._is_equal = {}
         self._report = None
-        self._is_main = False
-        self._is_loaded = self._is_current = True
+        self.is_main = False
+        self._is_loaded = self.is_current = True
 
     def on_replayed_round(self) -> None:
         """Note that the peers have committed a round without this group, which so lacks the main process's values."""
         self.set_role(is_leader=False)
         self._report = self._probed_at = None
-        self._is_loaded = self._is_current = False
+        self._is_loaded = self.is_current = False
 
     def on_restore(self, records: Iterable[Record]) -> None:
         """Note that the loaded values have been assigned, which isn't a change that the program has made.
@@ -424,6 +450,12 @@ def _has_flag(changes: Iterable[Change]) -> bool:
 
 
 def _to_text(records: Sequence[Record]) -> str:
+    """Return records as text, or an empty string if they hold a tensor that is too large, sharded or sparse."""
+    tensors = [t for record in records for t in record.tensors]
+    is_dense = all(type(t) is Tensor and t.layout is torch.strided for t in tensors)
+    if not is_dense or sum(t.nbytes for t in tensors) > MAX_BYTES:
+        return ""
+
     def as_json(t: Tensor) -> list[Any]:
         return [str(t.dtype), t.shape, base64.b64encode(tensor_bytes(t.resolve_conj().resolve_neg())).decode()]
 

@@ -85,6 +85,12 @@ def differing_names(hashes: Sequence[Mapping[str, str]]) -> list[str]:
     return sorted(name for name, found in by_name.items() if len(found) > 1 and "" not in found)
 
 
+def is_changed_by_first(name: str, summaries: Sequence[Mapping[str, Sequence[Any]]]) -> bool:
+    """Return whether only the first process has changed a name since its last summary. See `Comparison.differing`."""
+    first, *others = (name in summary and summary[name][2] for summary in summaries)
+    return first and not any(others)
+
+
 class Owner(Enum):
     """Which processes change a value."""
 

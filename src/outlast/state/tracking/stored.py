@@ -34,6 +34,7 @@ class TrackedState:
         guards: A flag -> a value that can't be stored and appeared together with it.
         has_early_changes: Whether the records include `EarlyChanges`. Up to 0.5.0, those counted as initial values.
         main_names: The names that are known to belong to the main process, and that a new leader needs.
+        hidden_names: See `MainValues.hidden`.
     """
 
     records: Sequence[Record] = ()
@@ -43,6 +44,7 @@ class TrackedState:
     guards: Mapping[str, str] = field(default_factory=dict)
     has_early_changes: bool = False
     main_names: Sequence[str] = ()
+    hidden_names: Sequence[str] = ()
 
     def export(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return tensors and metadata for `read`. The records' text is a tensor too, because it may be long."""

@@ -37,7 +37,7 @@ from outlast.state.tracking.frames import user_frames
 from outlast.state.tracking.hook_flags import HookFlags
 from outlast.state.tracking.main_values import MainValues, Report
 from outlast.state.tracking.objects import MISSING, Kind, holds_resource, is_native_or_process
-from outlast.state.tracking.ownership import DIFFERS, Comparison, is_listed, summarize
+from outlast.state.tracking.ownership import DIFFERS, Comparison, is_changed_by_first, is_listed, summarize
 from outlast.state.tracking.program import TrackedProgram
 from outlast.state.tracking.records import ITERATOR, SECRET, Record
 from outlast.state.tracking.snapshot import Change, Entry, Limits, Snapshot, is_exhausted, is_same
@@ -294,9 +294,15 @@ class StateTracker:
             self._records, _ = self._examine()
         records = [record for record in self._records if program.is_tracked(record.name)]
         roots = [*program.initial.roots]
-        has_early_changes = self.early.was_observed
         return TrackedState(
-            records, self._epoch_starts, roots, program.ignored, self._guards, has_early_changes, self.main.names()
+            records,
+            self._epoch_starts,
+            roots,
+            program.ignored,
+            self._guards,
+            has_early_changes=self.early.was_observed,
+            main_names=self.main.names(),
+            hidden_names=sorted(self.main.hidden),
         )
 
     def report_saved(self) -> None:
@@ -443,6 +449,8 @@ class StateTracker:
             if is_own:
                 self.program.ignored[name] = "" if is_optional else f"it differs between {between}"
         self._differing[between] = [name for name, is_own, is_optional in found if not (is_own or is_optional)]
+        if between == "groups" and len(complete) == len(summaries):
+            self.main.hidden.update(name for name in self._differing[between] if is_changed_by_first(name, compared))
         if between == "groups":  # ranks are compared before the quorum that may show a value to be the main process's
             self._report_differences(between)
 
@@ -465,7 +473,7 @@ class StateTracker:
         self._digests = {record.name: record.digest() for record in state.records}
         self.summary = None
         self.program.ignored |= state.ignored
-        self.main.on_load(state.main_names)
+        self.main.on_load(state.main_names, state.hidden_names)
 
     def restored_library_names(self) -> list[str]:
         """Return the names of the loaded values that belong to objects of installed packages, until the next commit."""

@@ -55,6 +55,7 @@ class StatusLine:
             status["why"] if status["why"] != status["state"] else "",
             status["skipped"],
             *status["suspect"],
+            *status["lost_with_leader"],
             f"left out: {join_some([each['host'] for each in status['left_out']])}" if status["left_out"] else "",
             status["damaged"],
             f"lost to failures: {lost_time}" if lost_time else "",

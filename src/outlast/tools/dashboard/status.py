@@ -130,6 +130,7 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
         "rounds": round_status(rounds) if rounds else None,
         "damaged": _describe_damage(run),
         "suspect": [suspect.describe(location) for suspect in summary.suspect_steps.suspects()],
+        "lost_with_leader": summary.leader_losses.describe(),
         "heard": run.last_event_at,
         "now": now,
     }

@@ -109,7 +109,7 @@ class ReplayCoordinator(LocalCoordinator):
 
     def _reject_main_values(self) -> None:
         """Raise a `UserError` if the checkpoint would have outdated values of the main process."""
-        if names := self.engine.workload.main_value_names():
+        if names := self.engine.workload.main_process.value_names():
             raise UserError(
                 f"only the main process changes {summarize(names)}, and a replay has none, so step {self._request.end} "
                 f"would get the values of step {self.engine.step}: choose a step that has a checkpoint"

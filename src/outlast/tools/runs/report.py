@@ -110,6 +110,7 @@ def _details(status: Mapping[str, Any]) -> dict[str, Any]:
         "left_out": status["left_out"],
         "machine_hours": status["machine_hours"],
         "skipped_updates": status["num_skipped"],
+        "lost_with_leader": status["lost_with_leader"],
         "last_failure": status["last_failure"],
         "is_stop_requested": bool(status["stop"]),
     }
@@ -155,7 +156,7 @@ def _status_rows(location: RunLocation, status: Mapping[str, Any]) -> Iterator[t
     if status["machine_hours"] is not None:
         yield "machine-hours", f"{status['machine_hours']:,.2f}"
     yield "last seen", _format_last_seen(summary)
-    for warning in filter(None, (*status["suspect"], status["damaged"])):
+    for warning in filter(None, (*status["suspect"], *status["lost_with_leader"], status["damaged"])):
         yield "warning", warning
     if status["state"] == "failed":
         yield "to see the log", f"outlast logs {shlex.quote(location.address)}"

@@ -7,12 +7,13 @@ from pathlib import Path
 
 from outlast.config.store_urls import absolute_location
 from outlast.events.launch_ends import is_finished
+from outlast.events.leader_losses import LOST_WITH_LEADER
 from outlast.events.rollback_log import Rollback
 from outlast.outputs.finished import finished_step
 from outlast.outputs.index import OutputIndex, pending_rollbacks
 from outlast.outputs.log_chunks import Chunk, fetch_outputs, stored_outputs
 from outlast.outputs.verification import OutputVerifier
-from outlast.store.checkpoint_store import CheckpointStore
+from outlast.store.checkpoint_store import CheckpointStore, valid_checkpoints
 from outlast.store.client.remote_fs import RemoteFS, explain_read_errors
 from outlast.tools.dashboard.status import RUNNING_STATES
 from outlast.tools.runs.location import RunLocation
@@ -31,6 +32,7 @@ class StoreListing:
         rollbacks: The run's rollbacks.
         final_step: The step at which the store marks the run as finished, or None if it doesn't.
         is_reopened: Whether a later launch is changing that result, or has left it half changed.
+        lost_with_leader: What the run has continued without, according to its newest checkpoint.
     """
 
     store: str
@@ -40,6 +42,7 @@ class StoreListing:
     rollbacks: list[Rollback]
     final_step: int | None
     is_reopened: bool
+    lost_with_leader: list[str]
 
     @classmethod
     def read(cls, store: str) -> "StoreListing":
@@ -48,13 +51,15 @@ class StoreListing:
         with explain_read_errors(store):
             index = OutputIndex.read(store)  # first, so that it has no upload that the listing lacks
             sizes = {name.removeprefix("outputs/"): size for name, size in RemoteFS(store).files("outputs").items()}
-            steps = checkpoints.valid_steps()
             rollbacks = checkpoints.rollbacks()
+            metadata = valid_checkpoints(checkpoints.steps(), rollbacks)
+            steps = sorted(metadata, reverse=True)
             discarded = index.discarded(sizes, pending_rollbacks(store, rollbacks), steps)
         objects = {name: size for name, size in sizes.items() if name not in discarded}
         final_step = finished_step(objects, steps)
         is_reopened = final_step is not None and _is_reopened(store, final_step)
-        return cls(store, objects, steps, index, rollbacks, final_step, is_reopened)
+        lost_with_leader = metadata[steps[0]].get(LOST_WITH_LEADER, []) if steps else []
+        return cls(store, objects, steps, index, rollbacks, final_step, is_reopened, lost_with_leader)
 
     @property
     def is_finished(self) -> bool:

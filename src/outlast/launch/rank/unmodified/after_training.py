@@ -130,6 +130,7 @@ class AfterTraining:
             is_in_pool=plan.is_in_pool,
             may_train_again=plan.allows_several_trainings,
             has_peers=launch_context.num_groups > 1,
+            is_incomplete=context.coordinator.lacks_main_values(),
         )
         if group.may_train_again:
             launch_context.training += 1

@@ -280,11 +280,13 @@ class StoreSync:
         self.newest_step = newest if is_usable else 0
         return rollbacks
 
-    def refresh(self) -> None:
-        """Update `newest_step`, unless the store was just listed or doesn't answer soon."""
-        if time.monotonic() > self._listed_at + REFRESH_S:
-            run_briefly(lambda: self._acquire(self.store.steps()), REFRESH_S)
-            self._listed_at = time.monotonic()
+    def refresh(self, max_age_s: float = REFRESH_S) -> bool:
+        """Update `stored` and `newest_step` unless they are recent. Return False if the store doesn't answer soon."""
+        if time.monotonic() < self._listed_at + max_age_s:
+            return True
+        rollbacks = run_briefly(lambda: self._acquire(self.store.steps()), REFRESH_S)
+        self._listed_at = time.monotonic()
+        return rollbacks is not None
 
     def claim(self) -> None:
         """Mark the remote store as this run's before the first step, so that no other run writes to it.

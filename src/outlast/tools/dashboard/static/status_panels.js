@@ -91,7 +91,7 @@ export function now(view) {
   // Replacing unchanged text would clear the selection of someone who is copying the command.
   const failure = n.state !== "failed" && n.last_failure;
   const warnings = [
-    ...n.suspect.map((text) => `Warning: ${text}`),
+    ...[...n.suspect, ...n.lost_with_leader].map((text) => `Warning: ${text}`),
     ...n.left_out.map((each) => each.reason),
     failure && `A launch failed on ${clock(failure.t, true)} with exit code ${failure.code}: ${failure.reason}`,
     n.skipped,
