@@ -7,6 +7,7 @@ from functools import partial
 from outlast.sim.ending import ending_scenarios, simulate_endings
 from outlast.sim.evaluation import EvaluatingReplica
 from outlast.sim.items import ItemReplica
+from outlast.sim.main_process import MainProcessReplica
 from outlast.sim.replica import LinkedReplica, SimReplica
 from outlast.sim.runner import simulate
 from outlast.sim.semisync import BucketReplica, SemiSyncReplica
@@ -26,6 +27,7 @@ def main() -> int:
     work.add_argument(
         "--links", action="store_true", help="give an exact or float run slow, blocked and changing links"
     )
+    work.add_argument("--main", action="store_true", help="give an exact or float run a value of the main process")
     parser.add_argument("--trace", type=int, metavar="SEED", help="replay one seed and print its trace")
     args = parser.parse_args()
     if args.mode == "ending":  # it tries every pair of faults, and so needs no seeds
@@ -34,6 +36,7 @@ def main() -> int:
         return 0
     synchronous = ItemReplica if args.items else EvaluatingReplica if args.evaluation else SimReplica
     synchronous = LinkedReplica if args.links else synchronous
+    synchronous = MainProcessReplica if args.main else synchronous
     replica_type = {"rounds": SemiSyncReplica, "bucket": BucketReplica}.get(args.mode, synchronous)
     run = partial(simulate, exact=args.mode == "exact", replica_type=replica_type)
     if args.uneven and replica_type is synchronous:

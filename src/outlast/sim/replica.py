@@ -71,6 +71,8 @@ class SimReplica(SimGroup):
             link=f"host {c.links.host(self.group)}" if c.links else "",
             recheck=0.0 if self.work else c.recheck,
             max_rollback_s=c.max_rollback_s,
+            leader_wait_s=3 * w.times.heartbeat,
+            stop_grace_s=4 * c.save_s,
             checkpoints=c.save_every > 0,
             has_log=self.has_log,
             kind=f"{self.microbatch_s} s a unit" if self.work else "",
@@ -128,6 +130,12 @@ class SimReplica(SimGroup):
                 return effects.CheckpointScan(newest, any(getattr(process, "saving", False) for process in w.alive))
             case effects.FindCheckpoints(steps):
                 return w.checkpoints.newest_until(steps)
+            case effects.FindCompleteCheckpoint():
+                return effects.CompleteCheckpoint(w.saved.step if w.saved else 0)
+            case effects.HandOver(is_left_out):
+                if is_left_out and w.scenario.save_every and self.step:
+                    yield from self.save()
+                return True
             case effects.HashState(always):
                 return self.state_hash() if always or self.is_due() else ""
             case effects.SaveCheckpoint():
