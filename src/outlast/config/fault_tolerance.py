@@ -94,6 +94,7 @@ class FaultToleranceSettings:
     max_rollback_s: float = 3600.0
     """Seconds of training that may be repeated to remove all unchecked work of a host that proves faulty. If that would
     take longer, only its work since its last passed recheck is repeated, and the rest is reported as suspect steps.
+    The same limit applies to a rollback that recovers what only a lost leader had.
     """
     codec: Literal["", "fp32", "bf16", "int8", "int4", "e3m0"] = trajectory("")
     """Number format in which groups send their gradients or updates, for a slow link. Synchronous training rounds its

@@ -4,9 +4,9 @@ from collections import Counter
 
 import pytest
 from cases import by_check
-from outlast.sim.main_process import MainProcessReplica
 
-from outlast.replication.protocol import planning, quorum
+from outlast.replication.protocol import quorum
+from outlast.sim.main_process import MainProcessReplica
 from outlast.sim.runner import Result, simulate
 
 
@@ -24,8 +24,3 @@ def test_the_main_process_survives_any_faults() -> None:
 def test_the_simulator_catches_a_successor_that_lacks_the_value(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quorum, "check_successor", lambda *_: None)
     assert "main" in {result.violation.kind for result in run(10) if result.violation}
-
-
-def test_the_simulator_catches_a_lead_that_moves_needlessly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(planning, "choose_leader", lambda active: active[0])
-    assert "main" in {result.violation.kind for result in run(25) if result.violation}

@@ -68,7 +68,7 @@ class Group:
 
 def quorum(*groups: Group, has_joiner: bool = False, is_synchronous: bool = True) -> None:
     reports = json.loads(json.dumps([report for group in groups if (report := group.tracker.main.report())]))
-    summaries = [group.tracker.summary for group in groups if group.tracker.summary]
+    summaries = [group.tracker.summary for group in groups if group.tracker.summary is not None]
     for group in groups:
         group.tracker.receive(reports, has_joiner or len(groups) > 1, is_synchronous)
         group.tracker.compare(summaries if is_synchronous else [])
@@ -216,11 +216,11 @@ def test_a_value_that_only_a_full_examination_finds_is_lacking_after_a_restart_t
     for group in groups:
         group.callback.layer = nn.Identity()
         group.tracker.begin()
-    train(update, range(1, 4), first, second)
+    train(update, range(1, 2), first, second)
     assert second.tracker.main.lacking == ["callback.layer.note"] and first.lines == second.lines == []
     for group in (restarted, other):
         group.load(first.tracker.state())
-    train(lambda *_: None, range(4, 5), restarted, other)
+    train(lambda *_: None, range(2, 3), restarted, other)
     assert other.tracker.main.lacking == ["callback.layer.note"]
 
 

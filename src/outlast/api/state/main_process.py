@@ -33,7 +33,6 @@ class ScriptMainProcess(MainProcess):
         """Equal for the groups of one launcher."""
         self._files = ""
         """The files that the leader's last report has named, unless they are on a follower's own disk."""
-        self._lacks = ""
 
     def report(self) -> Mapping[str, Any] | None:
         if not (values := self._values.report()):
@@ -56,9 +55,7 @@ class ScriptMainProcess(MainProcess):
             return
         if leader["state"]:
             self._state.adopt_leader_state(leader["state"])
-        is_main = self._values.is_main
-        self._files = leader["files"] if is_main or leader["disk"] != self._disk else ""
-        self._lacks = "" if is_main else " and ".join(filter(None, [summarize(self._values.lacking), self._files]))
+        self._files = leader["files"] if self._values.is_main or leader["disk"] != self._disk else ""
 
     def value_names(self) -> Sequence[str]:
         return self._values.names()
@@ -70,7 +67,9 @@ class ScriptMainProcess(MainProcess):
 
     @property
     def lacks(self) -> str:
-        return self._lacks
+        if self._values.is_main or not (self._values.lacking or self._files):
+            return ""
+        return " and ".join(filter(None, [summarize(self._values.lacking), self._files]))
 
     @property
     def lacks_values(self) -> bool:

@@ -297,6 +297,12 @@ class MainValues:
         self.is_current = True
         return bool(previous or values)
 
+    def add_hidden(self, names: Sequence[str]) -> None:
+        """Note that a comparison of all values has found some that only the leader changes, and that no probe sees."""
+        self.hidden.update(names)
+        if names and not self.is_main:
+            self.lacking = [*self.lacking, *names]
+
     def _update_owners(self, main: Report, followers: Sequence[Report], is_synchronous: bool) -> None:
         owners = self._owners
         owners |= dict.fromkeys(main.owned, Owner.MAIN)

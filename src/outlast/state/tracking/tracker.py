@@ -450,7 +450,7 @@ class StateTracker:
                 self.program.ignored[name] = "" if is_optional else f"it differs between {between}"
         self._differing[between] = [name for name, is_own, is_optional in found if not (is_own or is_optional)]
         if between == "groups" and len(complete) == len(summaries):
-            self.main.hidden.update(name for name in self._differing[between] if is_changed_by_first(name, compared))
+            self.main.add_hidden([name for name in self._differing[between] if is_changed_by_first(name, compared)])
         if between == "groups":  # ranks are compared before the quorum that may show a value to be the main process's
             self._report_differences(between)
 
