@@ -153,10 +153,12 @@ class Wait:
 class Verify:
     """The decision to request another quorum, so that a group can compare state hashes or hand over before it leaves.
 
-    If `hashes` is set, this group must hash its own state first.
+    If `hashes` is set, this group must hash its own state first. If the leader is left out, its successor gets
+    `left_out` to report, because the next quorum lacks those groups.
     """
 
     hashes: bool
+    left_out: tuple[Absence, ...] = ()
 
 
 @dataclass(frozen=True)

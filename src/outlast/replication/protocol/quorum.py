@@ -357,7 +357,8 @@ def _check_leader(
     if me in left_out or groups.lagging_leader or any(m.leads for m in groups.active):
         return None
     if any(m.leads for m in left_out):  # the next quorum waits until it has stored its files
-        return Verify(hashes=False)
+        absences = tuple(absence for _, absence in groups.left_out)
+        return Verify(hashes=False, left_out=absences if me.name == groups.leader else ())
     return check_successor(groups.active, rules, rollbacks)
 
 

@@ -143,7 +143,9 @@ class Replica:
                 return (yield from self._probe_before_heal(action) if action.must_probe else self.heal(action))
             case SitOut():
                 return (yield from self._sit_out(action))
-            case Verify(hashes):
+            case Verify(hashes, left_out):
+                for absence in left_out:
+                    yield from self._absences.on_left_out(absence, self.protocol.members)
                 if hashes:
                     self.protocol.state_hash = yield effects.HashState(always=True)
                 return self.protocol.begin()
