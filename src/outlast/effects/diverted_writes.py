@@ -24,14 +24,16 @@ import torch
 
 from outlast.config.context.launch_context import launch_context
 from outlast.errors import UserError
+from outlast.run_dir.own_files import is_own_path
+from outlast.utils.files.own_writes import is_own_write, own_writes
 from outlast.utils.patching import assigned, replaced
 
 _CACHING_MODULES = (
-    *("outlast.", "importlib.", "_frozen_importlib", "tempfile."),
+    *("importlib.", "_frozen_importlib", "tempfile."),
     *("torch._", "torch.hub.", "torch.utils.cpp_extension.", "triton.", "huggingface_hub.", "datasets."),
 )
 """The files that these write aren't the program's results, and a compiler or other native code reads them."""
-_INTERMEDIARIES = ("outlast.effects.", "fsspec.", "filelock.")
+_INTERMEDIARIES = ("outlast.", "fsspec.", "filelock.")
 """Like the standard library, these write on behalf of their caller."""
 _NATIVE_SAVERS = (
     (torch.serialization, "_open_zipfile_writer", 0, "name_or_buffer"),
@@ -47,19 +49,22 @@ _active: list["_Diversion"] = []
 
 
 @contextmanager
-def diverting_writes() -> Iterator[None]:
+def diverting_writes(run_dir: Path) -> Iterator[None]:
     """Context manager in which this thread writes, renames and removes only temporary copies of files.
 
     It reads what it has written. New directories are real, and a file that it has removed still seems to exist.
+    outlast's own files in the run directory are real too.
 
     Raises:
         UserError: The code was about to change a file through a function that can't be diverted.
     """
     _install_audit_hook()
     with ExitStack() as stack:
-        diversion = _Diversion(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="outlast-"))))
+        with own_writes():
+            root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="outlast-")))
+        diversion = _Diversion(root, run_dir)
         stack.callback(diversion.redirect_open_files)
-        stack.enter_context(assigned(launch_context, "diverts_writes", True))
+        stack.enter_context(assigned(launch_context, "diverted_thread", threading.get_ident()))
         _active.append(diversion)
         stack.callback(_active.remove, diversion)
         for owner, name, substitute in diversion.substitutes():
@@ -76,7 +81,7 @@ def _install_audit_hook() -> None:
     def on_event(event: str, args: tuple[Any, ...]) -> None:
         if not _active or event not in _CHANGED_ARGUMENTS or (event == "open" and not args[2] & _WRITE_FLAGS):
             return
-        if _active[-1].is_in_effect and _is_called_by_program():
+        if _active[-1].diverts(args[0]):
             for path in map(_file_path, args[: _CHANGED_ARGUMENTS[event]]):
                 if path and os.path.isfile(path):  # noqa: PTH113  (`Path` raises for some names)
                     raise UserError(
@@ -90,17 +95,26 @@ def _install_audit_hook() -> None:
 class _Diversion:
     """The temporary copies below a directory, and the functions that use them. Each takes the original one first."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, run_dir: Path) -> None:
         self._root = root
+        self._run_dir = str(_file_path(run_dir))
         self._thread = os.getpid(), threading.get_ident()
         self._is_busy = False
         self._removed_dirs = set[Path]()
-        self._written = weakref.WeakKeyDictionary[IO[Any], Path]()
+        self._files = weakref.WeakSet[IO[Any]]()
+        self._descriptors = dict[int, tuple[Path, bool]]()
+        """Each one that was opened for writing -> the real file, and whether it is updated in place."""
 
     @property
     def is_in_effect(self) -> bool:
         """Whether the present call is one of the checked code, rather than of another thread or of this class."""
         return self in _active and not self._is_busy and self._thread == (os.getpid(), threading.get_ident())
+
+    def diverts(self, name: Any) -> bool:
+        """Return whether the present call, whose first argument is given, is the checked code's and not outlast's."""
+        if not self.is_in_effect or is_own_write() or is_own_path(str(_file_path(name)), self._run_dir):
+            return False
+        return _is_called_by_program()
 
     def substitutes(self) -> Iterator[tuple[Any, str, Callable[..., Any]]]:
         """Yield the owner and the name of each of Python's functions for files, with the method that stands in."""
@@ -118,7 +132,7 @@ class _Diversion:
 
         @functools.wraps(original)
         def call(*args: Any, **kwargs: Any) -> Any:
-            if not (self.is_in_effect and _is_called_by_program()):
+            if not self.diverts(args[0] if args else None):
                 return original(*args, **kwargs)
             with replaced(self, "_is_busy", True):
                 return substitute(original, *args, **kwargs)
@@ -139,12 +153,18 @@ class _Diversion:
         return call
 
     def redirect_open_files(self) -> None:
-        """Make the files that stay open, such as a log that is opened at its first use, append to the real ones."""
-        for file, path in [*self._written.items()]:
+        """Make the files that stay open, such as a log that is opened at its first use, continue the real ones."""
+        for file in [*self._files]:
             with suppress(OSError, ValueError):  # as if it is closed
                 file.flush()
-                with path.open("ab") as real:
-                    os.dup2(real.fileno(), file.fileno(), inheritable=False)
+        for descriptor, (path, is_in_place) in self._descriptors.items():
+            with suppress(OSError):  # it is closed, or the copy is gone
+                if os.path.samestat(os.fstat(descriptor), Path(self._readable(path)).stat()):
+                    flags = os.O_RDWR | os.O_CREAT | (0 if is_in_place else os.O_APPEND)
+                    real = os.open(path, flags, os.fstat(descriptor).st_mode)
+                    os.lseek(real, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
+                    os.dup2(real, descriptor, inheritable=False)
+                    os.close(real)
 
     def _copy_of(self, name: Any) -> Path | None:
         path = _file_path(name)
@@ -165,18 +185,24 @@ class _Diversion:
     def _open(self, original: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         if kwargs.get("opener"):  # it decides which file that is
             with replaced(self, "_is_busy", False):
-                return original(file, mode, *args, **kwargs)
+                self._files.add(opened := original(file, mode, *args, **kwargs))
+                return opened
         if not set(mode) & set("wax+"):
             return original(self._readable(file), mode, *args, **kwargs)
         opened = original(self._writable(file, keeps_contents="w" not in mode), mode, *args, **kwargs)
-        if "+" not in mode and (path := _file_path(file)):
-            self._written[opened] = path
+        self._files.add(opened)
+        if path := _file_path(file):
+            self._descriptors[opened.fileno()] = path, "r" in mode
         return opened
 
     def _open_descriptor(self, original: Callable[..., int], path: Any, flags: int, *args: Any, **kwargs: Any) -> int:
-        if kwargs.get("dir_fd") is None:
-            path = self._writable(path, keeps_contents=True) if flags & _WRITE_FLAGS else self._readable(path)
-        return original(path, flags, *args, **kwargs)
+        if kwargs.get("dir_fd") is not None or not (real := _file_path(path)):
+            return original(path, flags, *args, **kwargs)
+        if not flags & _WRITE_FLAGS:
+            return original(self._readable(path), flags, *args, **kwargs)
+        descriptor = original(self._writable(path, keeps_contents=True), flags, *args, **kwargs)
+        self._descriptors[descriptor] = real, not flags & (os.O_APPEND | os.O_TRUNC)
+        return descriptor
 
     def _read(self, original: Callable[..., Any], path: Any = None, **kwargs: Any) -> Any:
         return original(self._readable(path) if kwargs.get("dir_fd") is None else path, **kwargs)

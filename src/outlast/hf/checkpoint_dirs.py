@@ -16,6 +16,7 @@ from outlast.hf.state import BestWeights, LogHistory
 from outlast.outputs import trainer_checkpoints
 from outlast.outputs.selection import INCOMPLETE_PREFIX
 from outlast.parallel import Ranks
+from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.log import logger
 from outlast.utils.patching import assigned
 
@@ -73,18 +74,20 @@ class CheckpointDirs:
         is_leader = self._trainer.is_world_process_zero()
         if is_leader:
             self._output_dir.mkdir(parents=True, exist_ok=True)
-            if clears:
+            with own_writes():
+                if clears:
+                    _marker(path).touch()
+                for marker in [*self._output_dir.glob(f"{INCOMPLETE_PREFIX}*")]:
+                    shutil.rmtree(marker.with_name(marker.name.removeprefix(INCOMPLETE_PREFIX)), ignore_errors=True)
+                    marker.unlink(missing_ok=True)
                 _marker(path).touch()
-            for marker in [*self._output_dir.glob(f"{INCOMPLETE_PREFIX}*")]:
-                shutil.rmtree(marker.with_name(marker.name.removeprefix(INCOMPLETE_PREFIX)), ignore_errors=True)
-                marker.unlink(missing_ok=True)
-            _marker(path).touch()
         self._ranks.any(False)  # a barrier
         yield
         self._ranks.any(False)
         self._written.add(path)
         if is_leader:
-            _marker(path).unlink(missing_ok=True)
+            with own_writes():
+                _marker(path).unlink(missing_ok=True)
         self._note_best()
 
     def on_resume(self) -> None:

@@ -26,6 +26,7 @@ from outlast.outputs.names import SHARED_MEMORY
 from outlast.outputs.records import Launch, Record, Write, decode, encode, key_of
 from outlast.utils.files.atomic_fs import unique_suffix, write_atomic
 from outlast.utils.files.file_lock import file_lock
+from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.log import logger
 
 LOCK_TIMEOUT_S = 120.0
@@ -74,6 +75,7 @@ class Journal(OutputLocation):
             return bool(self.overflow and Path(self.overflow).stat().st_size)
         return False
 
+    @own_writes()
     def note(self, *records: Record) -> None:
         """Append records. This never fails, because that would stop training."""
         # The first line break ends a line that a kill or a full disk has cut off.
@@ -105,6 +107,7 @@ class Journal(OutputLocation):
             if self.has_overflowed:
                 os.truncate(self.overflow, 0)
 
+    @own_writes()
     def lock_file(self, job: str) -> Path:
         """Return the file that a process of this host locks during a job. This creates its directory."""
         with suppress(OSError):

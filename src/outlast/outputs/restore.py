@@ -31,6 +31,7 @@ from outlast.run_dir.checkpoint_files import checkpoints_dir
 from outlast.store.client.remote_fs import RemoteFS
 from outlast.utils.background import run_briefly, run_cancellable
 from outlast.utils.files.atomic_fs import unique_suffix
+from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.formatting import join_some
 from outlast.utils.messages.log import logger
 from outlast.utils.processes.shutdown import flush_files
@@ -61,6 +62,7 @@ class FileRestorer:
         self.conflicts = list[str]()
         self.damaged = list[str]()
 
+    @own_writes()
     def restore(self, max_bytes: float = math.inf) -> int:
         """Download those of the newest outputs, up to a total size, that this host lacks. Return that total."""
         objects = RemoteFS(f"{self._journal.store}/outputs").files()
@@ -194,6 +196,7 @@ def _download(
         if announces:
             progress.announce()
 
+        @own_writes()  # in another thread
         def on_done(name: str, file: Path) -> None:
             receive(name, file)
             file.unlink(missing_ok=True)
@@ -247,6 +250,7 @@ def _known_paths(journal: Journal, history: History) -> tuple[set[Path], set[Pat
     return written, places | {path.parent for path in written}
 
 
+@own_writes()
 def restore_logs(journal: Journal, is_cancelled: Callable[[], bool] = bool, max_bytes: float = math.inf) -> None:
     """Put the stored logs where the program continues them. Otherwise, `copy_logs` keeps them under other names.
 

@@ -2,7 +2,7 @@
 
 Start reading at `checkpoint_files.py`. `state/checkpoint/` writes and loads the tensors in those files.
 
-These are the main files of a run directory. `tools/runs/own_files.py` has the complete list.
+These are the main files of a run directory. `own_files.py` has the complete list.
 
     checkpoints/             one directory for each checkpoint
     events/                  the event log, with one file for rank 0 of each group and for each launcher

@@ -2,7 +2,7 @@
 
 Start reading at `checkpoint_store.py`, and then `store_ownership.py`. All requests go through `client/`.
 
-These are the main files of a store. `tools/runs/own_files.py` has the complete list.
+These are the main files of a store. `run_dir/own_files.py` has the complete list.
 
     checkpoints/       the uploaded checkpoints; each one's manifest is written last, and one without it is ignored
     events/            the event log, in chunks, because an object store can't append to a file

@@ -14,6 +14,7 @@ import torch
 from outlast.config.context.launch_context import launch_context
 from outlast.trainer.backends import Backends
 from outlast.trainer.config import Config
+from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.formatting import format_duration
 from outlast.utils.messages.log import logger
 from outlast.utils.processes.rank_env import RankEnv
@@ -127,7 +128,7 @@ class Metrics:
             f"### {prompt!r}\n\n```\n{prompt}{continuation}\n```\n\n" for prompt, continuation in texts.items()
         )
         try:
-            with (self.run_dir / "samples.md").open("a", encoding="utf-8") as f:
+            with own_writes(), (self.run_dir / "samples.md").open("a", encoding="utf-8") as f:
                 f.write(f"## Step {step}\n\n{text}")
         except OSError as e:
             logger.warning(f"samples.md can't be written: {e.strerror}")

@@ -13,6 +13,7 @@ from safetensors.torch import save_file
 
 from outlast.effects.diverted_writes import diverting_writes
 from outlast.errors import UserError
+from outlast.utils.files.atomic_fs import write_atomic
 
 WEIGHTS = {"w": torch.ones(2)}
 
@@ -68,7 +69,7 @@ def contents() -> dict[Path, bytes]:
 @pytest.mark.parametrize("write", WRITES)
 def test_no_file_changes(write):
     before = contents()
-    with diverting_writes():
+    with diverting_writes(Path("run")):
         write()
     assert contents() == before
     write()
@@ -76,15 +77,35 @@ def test_no_file_changes(write):
 
 
 def test_a_change_that_cannot_be_diverted_is_rejected():
-    with pytest.raises(UserError, match=r"about to change .*best\.pt"), diverting_writes():
+    with pytest.raises(UserError, match=r"about to change .*best\.pt"), diverting_writes(Path("run")):
         remove("best.pt")  # noqa: PTH107
     assert Path("best.pt").exists()
 
 
-def test_a_log_that_stays_open_gets_only_the_later_lines():
-    with diverting_writes():
-        log = Path("best.pt").open("w")  # noqa: SIM115
+@pytest.mark.parametrize("mode", ["w", "a", "w+", "a+", "descriptor"])
+def test_a_log_that_stays_open_gets_only_the_later_lines(mode):
+    with diverting_writes(Path("run")):
+        if mode == "descriptor":
+            log = os.fdopen(os.open("best.pt", os.O_WRONLY | os.O_APPEND), "w")
+        else:
+            log = Path("best.pt").open(mode)  # noqa: SIM115
         log.write(" check")
     with log:
         log.write(" later")
     assert Path("best.pt").read_text() == "old later"
+
+
+def test_a_file_that_is_updated_in_place_keeps_its_position():
+    with diverting_writes(Path("run")):
+        file = Path("best.pt").open("r+")  # noqa: SIM115
+        file.write("x")
+    with file:
+        file.write("n")
+    assert Path("best.pt").read_text() == "ond"
+
+
+def test_outlasts_own_files_are_real():
+    with diverting_writes(Path("best")):
+        write_atomic(Path("best.pt"), "new")
+        Path("best/done.json").touch()
+    assert Path("best.pt").read_text() == "new" and Path("best/done.json").exists()

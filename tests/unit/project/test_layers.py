@@ -15,7 +15,7 @@ from outlast.config import trainer_entry_points
 
 SOURCE = Path(outlast.__file__).parent
 LAYERS = (
-    ("utils.files.owner_death",),
+    ("utils.files.owner_death", "utils.files.own_writes"),
     ("utils.messages.plain_text", "utils.files.file_heartbeat", "utils.messages.credentials"),
     ("utils.files.atomic_fs",),
     ("errors",),

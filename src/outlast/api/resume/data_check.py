@@ -213,7 +213,7 @@ class DataCheck:
         self._user_values.update(side_values.decode(base64.b64decode(origin["state"]), self._loop.objects.references))
         step = Step(origin["step"])
         numbers = [int(number) for number in origin["losses"]]
-        with assigned(engine, "events", NullEventLog(**engine.events.common)), diverting_writes():
+        with assigned(engine, "events", NullEventLog(**engine.events.common)), diverting_writes(engine.run_dir):
             if self._loop.objects.front_end.has_fixed_loop:  # it leaves the step without an update
                 with closing(self._driver.body(step, self._first_microbatch(step, numbers[0]))) as body:
                     yield next(body)

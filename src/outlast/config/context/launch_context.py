@@ -71,8 +71,8 @@ class LaunchContext:
     """Chooses the group that continues a launched program after a training."""
     has_begun: bool = False
     """Whether this process has called `outlast.run`."""
-    diverts_writes: bool = False
-    """Whether the files that the program saves are temporary copies, because its code runs only as a check."""
+    diverted_thread: int | None = None
+    """The id of the thread whose files are temporary copies, because its code runs only as a check."""
     has_finished: bool = False
     """Whether the last call has finished the program's training, as far as is known."""
     run_exit_code: int = 0

@@ -14,6 +14,7 @@ from outlast.frameworks.callback_setup import RECORDS
 from outlast.lightning.hooks import inherits
 from outlast.run_dir.script_start import first_value
 from outlast.state.fingerprint.hyperparameters import short_hash
+from outlast.utils.files.own_writes import own_writes
 from outlast.utils.patching import replaced
 
 LOCAL_LOGGERS = ("CSVLogger", "TensorBoardLogger")
@@ -40,7 +41,7 @@ def switch_version(logger: Any, version: object) -> None:
     if hasattr(writer, "close"):  # TensorBoard's; `continue_csv` replaces the other
         writer.close()
         logger._experiment = None
-    with suppress(OSError):  # a peer may have picked the same directory
+    with suppress(OSError), own_writes():  # a peer may have picked the same directory
         if all(launch_context.plan.is_during_launch(file.stat().st_mtime) for file in own.iterdir()):
             (restarts := Path(logger.log_dir, "_restarts")).mkdir(parents=True, exist_ok=True)
             own.rename(restarts / f"{own.name}.{uuid.uuid4().hex[:8]}")
@@ -69,7 +70,8 @@ def csv_restorer(logger: Any) -> Callable[[], bool]:
         nonlocal rows
         earlier, rows = rows, b""
         if earlier:
-            file.write_bytes(earlier)
+            with own_writes():
+                file.write_bytes(earlier)
         return bool(earlier)
 
     return restore

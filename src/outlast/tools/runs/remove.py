@@ -21,7 +21,7 @@ from outlast.store.client.remote_fs import describe_error, explain_read_errors
 from outlast.tools.dashboard.run_model import RunState
 from outlast.tools.dashboard.status import RUNNING_STATES
 from outlast.tools.runs.location import RunLocation, find_run, in_parallel, make_parser
-from outlast.tools.runs.own_files import (
+from outlast.run_dir.own_files import (
     CHECKPOINT_PARTS,
     Part,
     checkpoint_of,

@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from outlast.utils.files import file_heartbeat
+from outlast.utils.files.own_writes import own_writes
 from outlast.utils.files.owner_death import OwnerTimeout, is_alive_by_lock, is_dead
 
 ABANDONED_S = 120.0
@@ -258,6 +259,7 @@ def unique_suffix() -> str:
     return secrets.token_hex(8)
 
 
+@own_writes()
 def write_atomic(path: Path, text: str, mode: int = 0o644) -> None:
     """Write a small file so that readers on any host see either the old or the new contents.
 

@@ -18,6 +18,7 @@ import os
 from pathlib import Path
 
 from outlast.utils.files.atomic_fs import move, refresh, staging_dir, sync, unique_suffix
+from outlast.utils.files.own_writes import own_writes
 
 
 def create_exclusive(
@@ -60,6 +61,7 @@ def create_exclusive(
     return True
 
 
+@own_writes()
 def create_with_directory(path: Path, text: str) -> None:
     """Create a directory with one file in it, unless a directory with any contents is there already.
 

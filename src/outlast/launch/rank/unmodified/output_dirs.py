@@ -19,6 +19,7 @@ from outlast.config.context.launch_context import launch_context, training_suffi
 from outlast.launch.rank.unmodified.detection import imports_outlast
 from outlast.run_dir.script_start import first_value
 from outlast.utils.background import run_briefly
+from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.log import logger
 from outlast.utils.user_sources import is_installed
 
@@ -141,6 +142,7 @@ class OutputDirs:
             logger.info(f"outlast: {directory} exists, because another process of this run has created it; continuing")
 
 
+@own_writes()
 def _replace_with_link(new: Path, old: Path) -> None:
     """Move a directory's files into another, without replacing any, and leave a link. Peers may do so at once."""
     while new.resolve() != old.resolve() and not new.is_symlink():

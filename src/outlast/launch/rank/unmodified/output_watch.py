@@ -7,6 +7,7 @@ import os
 import re
 import sys
 import tempfile
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -17,6 +18,8 @@ from outlast.outputs.hooks import note_sources, on_process_start
 from outlast.outputs.journal import Journal, note
 from outlast.outputs.names import SHARED_MEMORY, parent_of, root_of
 from outlast.outputs.records import Checkpoint, Delete, Directory, Write, WriteKind
+from outlast.run_dir.own_files import is_own_path
+from outlast.utils.files.own_writes import is_own_write
 from outlast.utils.import_hooks import when_imported
 
 _EVENTS = {"open", "os.mkdir", "os.rename", "os.link", "os.symlink", "os.remove", "shutil.rmtree"}
@@ -92,8 +95,8 @@ def watch_outputs() -> None:
             if event == "outlast.output_dir":
                 note(Directory(_absolute(args[0])))
             elif event.startswith("tempfile."):
-                temporary.add(_absolute(args[0]), _is_called_by_outlast())
-            elif not _is_called_by_outlast():
+                temporary.add(_absolute(args[0]), is_own_write())
+            elif not is_own_write():
                 on_operation(event, _path_of_event(event, args), args)
 
     def on_operation(event: str, path: str, args: tuple[Any, ...]) -> None:
@@ -182,7 +185,8 @@ def _is_directory(path: Path) -> bool:
 def _note_save(file: Any, kind: WriteKind = "file") -> None:
     """Note a file that native code is about to write. Even in a cache, such a file may be the model."""
     journal = Journal.of_this_rank()
-    if journal and not launch_context.diverts_writes and not _belongs_to_system(journal, path := _target(file)):
+    is_diverted = launch_context.diverted_thread == threading.get_ident()
+    if journal and not is_diverted and not _belongs_to_system(journal, path := _target(file)):
         _note_write(path, kind)
 
 
@@ -201,19 +205,10 @@ def _is_unique(path: str) -> bool:
     return root_of(path, _unique) is not None
 
 
-def _is_called_by_outlast() -> bool:
-    """Return whether outlast itself has caused the audit event that the caller is handling."""
-    frame = sys._getframe(3 if sys._getframe(2).f_code.co_name == "_recording_mkdir" else 2)  # see `output_dirs`
-    while frame.f_back and str(frame.f_globals.get("__name__")).partition(".")[0] in sys.stdlib_module_names:
-        frame = frame.f_back
-    return bool(re.match(r"outlast\.(?!examples)", str(frame.f_globals.get("__name__"))))
-
-
 def _belongs_to_system(journal: Journal, path: str) -> bool:
     """Return whether a path is a device or compiled code, is in the store, or is outlast's own."""
-    run_dir = _absolute(launch_context.run_dir or journal.run_dir)
-    checkpoints = f"{run_dir}/checkpoints"
-    if path == checkpoints or path.startswith((f"{checkpoints}/step-", f"{checkpoints}/.", f"{run_dir}/.random_init")):
+    run_dirs = {journal.run_dir, _absolute(launch_context.config.job.run_dir or journal.run_dir)}  # one has no links
+    if any(is_own_path(path, run_dir) for run_dir in run_dirs):
         return True
     devices = [] if root_of(path, [SHARED_MEMORY]) else ["/dev", "/proc", "/sys"]
     return "/__pycache__/" in f"{path}/" or bool(_root_among(journal, path, [*devices, journal.store]))

@@ -105,7 +105,8 @@ _RUN_DIR = _compile(
             r"launch\.lock|launch(?:-[\w.-]+)?\.sock|job(?:-[\w.-]+\.[gn]\d+)?\.json",
             r"logs/(?:g\d+(?:\.\d+)?|lighthouse|template|alerts|page)\.log",
             r"events/\.sent|checkpoints/\.(?:sending|fetching)\.lock|after_training/[\w.-]*lock",
-            r"start/output-dirs/[0-9a-f]+|main_process/[\w.-]+/values\.json|starting_point/copy/.+",
+            r"start/output-dirs/[0-9a-f]+|(?:start|main_process)/[\w.-]+/values\.json|starting_point/copy/.+",
+            r"trainer/(?:facts|start)\.json|torchtitan/start\.json|data-positions/[0-9a-f]{16}-rank-\d+/shard-\d+/\d+",
             r"written/[0-9a-f]+(?:\.\w+)*\.(?:jsonl|lock|requested)|users/[\w-]*[0-9a-f]{16}\.json",
             rf"hangs/{_MEMBER}\.\d+\.json",
             rf"machines/(?:{_POOL_FILES})",
@@ -116,6 +117,15 @@ _RUN_DIR = _compile(
         Part.IDENTITY: (r"run_id",),
     }
 )
+
+_IN_PASSING = re.compile(rf"(?:.*/)?\..*|{_TRAINING}(?:{_STEP}.*|(?:{_ARCHIVE}|starting_point/).*)", re.DOTALL)
+"""The hidden names under which outlast stages files in a run directory, and the directories that it moves whole."""
+
+
+def is_own_path(path: str, run_dir: str) -> bool:
+    """Return whether an absolute path is one that outlast uses in a run directory, if only for a moment."""
+    name = path.removeprefix(f"{run_dir}/")
+    return name != path and bool(_IN_PASSING.fullmatch(f"{name}/") or _match([name], _RUN_DIR))
 
 
 def parts_of_store(names: Collection[str], outputs: Collection[str], is_semi_sync: bool) -> dict[str, Part]:
