@@ -4,6 +4,7 @@ import ctypes
 import os
 import resource
 import shutil
+import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -17,7 +18,8 @@ SECRET = b"NotARealKey"
 
 def perform(step: int, verb: str, name: str, num_bytes: int, is_disk_full: bool) -> None:
     path = Path(name)
-    path.parent.mkdir(parents=True, exist_ok=True)
+    if verb != "convert":
+        path.parent.mkdir(parents=True, exist_ok=True)
     data = (f"{step:3} {verb}\n".encode() * num_bytes)[:num_bytes]
     with full_run_directory() if is_disk_full else nullcontext():
         match verb:
@@ -31,6 +33,7 @@ def perform(step: int, verb: str, name: str, num_bytes: int, is_disk_full: bool)
             case "replace":
                 with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as file:
                     file.write(data)
+                Path(file.name).chmod(0o644)
                 Path(file.name).replace(path)
             case "unpack":  # each version has the same size and modification time
                 path.write_bytes(f"{step:3}".encode())
@@ -49,6 +52,9 @@ def perform(step: int, verb: str, name: str, num_bytes: int, is_disk_full: bool)
                 libc = ctypes.CDLL(None)
                 os.write(descriptor := libc.creat(bytes(path), 0o644), data)
                 os.close(descriptor)
+            case "program" | "convert":
+                command = 'mkdir -p "$(dirname "$0")" && cat > "$0"'
+                subprocess.run(["sh", "-c", command, path], input=data, check=True)
             case "key":
                 path.write_bytes(SECRET)
                 path.chmod(0o600)

@@ -6,6 +6,7 @@ import stat
 import tempfile
 from collections.abc import Collection, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from outlast.outputs.history import History
@@ -23,45 +24,39 @@ from outlast.outputs.names import (
 )
 from outlast.outputs.records import FileVersion
 from outlast.outputs.selection import Disk, LocalFile, is_foreign, select_outputs
-from outlast.utils.files.download_caches import download_caches
 
+CACHE_TAG = "CACHEDIR.TAG"
+"""The file by which a program declares a directory a cache, as huggingface_hub does for any `cache_dir`."""
 _NO_SUCH_FILE = (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.ENAMETOOLONG, errno.ELOOP)
 """The errors of a path that the program can't have written. Any other must not pass for a deletion."""
 
 
 def scan(journal: Journal, history: History) -> Disk:
     """Return the state of the files that the program may have written. This takes one `lstat` for each."""
-    namer = Namer(journal)
-    paths = {*history.written, *history.adopted}
+    paths = history.paths
     paths.update(str(path_of(journal, name)) for name in history.downloaded_s)
-    for directory in history.new_dirs:
-        paths.update(_entries(directory, skipped_prefixes=(".",)))
     for directory in history.checkpoints:
         paths.update(_files_below(directory))
-    if journal.is_private:
-        paths.update(path for path in _files_below(journal.cwd) if not path.endswith(".pyc"))
-    shared_dirs = _shared_dirs(journal)
-    files = _files(paths, namer, history, shared_dirs)
+    namer = Namer(journal)
     named = {*history.caches, *history.checkpoints, *history.launch.lost, *history.launch.deleted}
-    return Disk(
-        files=files,
-        run_files=_run_files(journal),
-        neighbors=_neighbors(journal, history, namer, files, shared_dirs),
-        names={path: namer.name_of(path) for path in named},
-        shared_dirs=shared_dirs,
+    disk = _read(journal, history, paths)
+    return replace(
+        disk,
+        run_files=run_files(journal),
+        skipped=[namer.name_of(path) for path in history.skipped | history.nearby if os.path.lexists(path)],
+        names={path: namer.name_of(path) for path in named | {*disk.caches}},
     )
 
 
 def find_logs(journal: Journal, history: History) -> dict[str, LocalFile]:
     """Return the logs among the outputs by name, without looking at the program's other files."""
-    disk = Disk(_files(history.logs, Namer(journal), history, _shared_dirs(journal)), _run_files(journal))
+    disk = replace(_read(journal, history, history.logs), run_files=run_files(journal))
     return {name: file for name, file in select_outputs(history, disk).outputs.items() if file.is_log}
 
 
 def find_outputs(journal: Journal, history: History, paths: Collection[str]) -> dict[str, LocalFile]:
     """Return the outputs among some of the program's files by name, without looking at the others."""
-    files = _files(paths, Namer(journal), history, _shared_dirs(journal))
-    return select_outputs(history, Disk(files)).outputs if files else {}
+    return select_outputs(history, _read(journal, history, paths)).outputs if paths else {}
 
 
 def traceless_paths(history: History, disk: Disk) -> set[str]:
@@ -72,16 +67,31 @@ def traceless_paths(history: History, disk: Disk) -> set[str]:
     return {path for path in deleted if disk.names[path] not in stored and not os.path.lexists(path)}
 
 
-def _shared_dirs(journal: Journal) -> set[str]:
+def shared_dirs(journal: Journal) -> set[str]:
+    """Return the directories that hold all sorts of files, such as the working directory."""
     home = os.path.expanduser("~")  # noqa: PTH111 (never raises)
     return {"", *upwards(journal.cwd), home, tempfile.gettempdir(), SHARED_MEMORY}
 
 
-def _files(paths: Collection[str], namer: Namer, history: History, shared_dirs: set[str]) -> list[LocalFile]:
-    directories = {above for directory in {*map(parent_of, paths)} for above in upwards(directory)}
-    private_dirs = {*filter(_is_private_dir, (directories & history.named_dirs) - shared_dirs)}
+def tagged_caches(journal: Journal, directories: Collection[str]) -> set[str]:
+    """Return the directories with a `CACHE_TAG` among some, and above those."""
+    candidates = {above for directory in directories for above in upwards(directory)} - shared_dirs(journal)
+    return {directory for directory in candidates if os.path.lexists(f"{directory}/{CACHE_TAG}")}
+
+
+def _read(journal: Journal, history: History, paths: Collection[str]) -> Disk:
+    """Return the state of some of the program's files."""
+    namer = Namer(journal)
+    shared = shared_dirs(journal)
+    parents = {*map(parent_of, paths)}
+    directories = {above for directory in parents for above in upwards(directory)}
+    # `mkdtemp` and a library's login make directories private that hold results too.
+    exempt = {above for path in (*history.model_dirs, *history.excluded) for above in upwards(path)} | shared
+    own_dirs = {each for each in directories - exempt if root_of(each, history.new_dirs) or each in history.named_dirs}
+    private_dirs = {*filter(_is_private_dir, own_dirs)}
     found = (_describe(path, namer.name_of(path), path in history.logs) for path in sorted(paths))
-    return [file._replace(is_private=True) if root_of(file.path, private_dirs) else file for file in found if file]
+    files = [file._replace(is_private=True) if root_of(file.path, private_dirs) else file for file in found if file]
+    return Disk(files, caches=tagged_caches(journal, parents), shared_dirs=shared)
 
 
 def _is_private_dir(path: str) -> bool:
@@ -94,7 +104,8 @@ def _is_private(status: os.stat_result) -> bool:
     return not status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
 
 
-def _run_files(journal: Journal) -> list[LocalFile]:
+def run_files(journal: Journal) -> list[LocalFile]:
+    """Return the logs, profiles and samples in the run directory."""
     found = list[LocalFile | None]()
     for pattern in RUN_FILES:
         for path in Path(journal.run_dir).glob(pattern):
@@ -103,30 +114,8 @@ def _run_files(journal: Journal) -> list[LocalFile]:
     return [file for file in found if file and not file.is_link]
 
 
-def _neighbors(
-    journal: Journal, history: History, namer: Namer, files: list[LocalFile], shared_dirs: set[str]
-) -> list[LocalFile]:
-    """Return the other files and the other directories that lie beside the program's, or in its working directory."""
-    caches = [os.path.realpath(Path(journal.cwd, each)) for each in download_caches().values()]
-    consoles = [os.path.realpath(f"/proc/self/fd/{number}") for number in (1, 2)]
-    explained = {journal.run_dir, os.path.realpath(journal.store), *consoles, *caches, *history.caches}
-    names = {*map(namer.name_of, explained), *history.transfers, *(file.name for file in files)}
-    names |= {above for directory in {*map(parent_of, names)} for above in upwards(directory)}
-
-    paths = {file.path for file in files}
-    directories = {*map(parent_of, paths), *map(parent_of, history.checkpoints), *history.named_dirs}
-    directories |= {above for cache in caches for above in upwards(cache) if above.startswith(journal.cwd)}
-    directories = {each for each in directories - shared_dirs if not root_of(each, explained - {*upwards(journal.cwd)})}
-    found = list[LocalFile | None]()
-    for directory in sorted({journal.cwd, *directories}):
-        for path in _entries(directory, skipped_prefixes=(".", "_")):
-            if path not in paths and (name := namer.name_of(path)) not in names:
-                found.append(_describe(path, name, may_be_directory=True))
-    return [file for file in found if file]
-
-
-def _describe(path: str, name: str, is_log: bool = False, may_be_directory: bool = False) -> LocalFile | None:
-    """Return the state of a file, of a symbolic link or, if that is allowed, of a directory that isn't empty."""
+def _describe(path: str, name: str, is_log: bool = False) -> LocalFile | None:
+    """Return the state of a file or of a symbolic link."""
     try:
         status = os.lstat(path)
     except ValueError:  # the program has tried to write a path with a null byte
@@ -136,17 +125,10 @@ def _describe(path: str, name: str, is_log: bool = False, may_be_directory: bool
             return None
         raise
     is_link = stat.S_ISLNK(status.st_mode)
-    if not (stat.S_ISREG(status.st_mode) or is_link or (may_be_directory and _entries(path))):
+    if not (stat.S_ISREG(status.st_mode) or is_link):
         return None
     version = FileVersion(status.st_size, status.st_mtime_ns)
     return LocalFile(path, name, version, status.st_ctime_ns, is_log, is_link, _is_private(status))
-
-
-def _entries(directory: str, skipped_prefixes: tuple[str, ...] = ()) -> list[str]:
-    with suppress(OSError):
-        names = os.listdir(directory)
-        return [f"{directory.removesuffix('/')}/{name}" for name in names if not name.startswith(skipped_prefixes)]
-    return []
 
 
 def _files_below(path: str) -> Iterator[str]:

@@ -8,7 +8,7 @@ from itertools import pairwise
 from operator import attrgetter
 from typing import Self, TypeVar
 
-from outlast.outputs.names import root_of
+from outlast.outputs.names import parent_of, root_of
 from outlast.outputs.records import (
     Capture,
     Checkpoint,
@@ -28,6 +28,7 @@ from outlast.outputs.records import (
     Sources,
     Start,
     Step,
+    Trained,
     Transfer,
     Write,
     key_of,
@@ -52,10 +53,38 @@ class CurrentLaunch:
     """The subset of those paths that `tempfile` has chosen."""
     outdated: dict[str, FileVersion | None] = field(default_factory=dict)
     lost: dict[str, Checkpoint] = field(default_factory=dict)
-    preparing_since_ns: dict[int, int] = field(default_factory=dict)
-    """Each group that is running the part of the program before training -> since when."""
+    final: dict[str, FileVersion | None] = field(default_factory=dict)
+    training_groups: set[int] = field(default_factory=set)
+    unobserved_groups: set[int] = field(default_factory=set)
+    """The groups that are writing more files before training than are recorded."""
+    periods: list[tuple[int, bool]] = field(default_factory=list)
+    """Each time at which those sets have changed, and `was_training` from then on."""
+    trained_ns: int = 0
+    """The time at which the first training ended, if this host has run the code after it."""
     sources: dict[str, Sources] = field(default_factory=dict)
     """By rank. One that was restarted after an edit has other code than the rest."""
+
+    def add_period(self, record: Preparation | Start | Trained) -> None:
+        """Apply a record that may change `was_training`."""
+        match record:
+            case Preparation(is_unobserved=True):
+                self.unobserved_groups.add(record.group)
+            case Preparation():
+                self.training_groups.discard(record.group)
+                self.unobserved_groups.discard(record.group)
+            case Start():
+                self.training_groups.add(record.group)
+                self.unobserved_groups.discard(record.group)
+            case Trained():
+                self.trained_ns = self.trained_ns or record.time_ns
+                self.unobserved_groups.clear()
+        is_training = bool(self.training_groups and not self.unobserved_groups)
+        self.periods[bisect.bisect(self.periods, (record.time_ns, True)) :] = [(record.time_ns, is_training)]
+
+    def was_training(self, time_ns: int) -> bool:
+        """Return whether a file that nobody was seen to write at a time is from training, or from the code after it."""
+        position = bisect.bisect(self.periods, (time_ns, True))
+        return position > 0 and self.periods[position - 1][1]
 
 
 @dataclass
@@ -69,8 +98,6 @@ class History:
     """In the order of their times."""
     overtaken_ns: int = 0
     """The last time at which the groups were killed, because another launch had their steps already."""
-    preparations_ns: list[tuple[int, int]] = field(default_factory=list)
-    """The earlier periods in which a group ran the part of the program before training."""
     published: list[Sources] = field(default_factory=list)
     captures: dict[tuple[int, int], Capture] = field(default_factory=dict)
     """By training and step."""
@@ -89,6 +116,10 @@ class History:
     """The files that a process has opened before its training, if no group has begun to train since."""
     prepared: dict[str, FileVersion | None] = field(default_factory=dict)
     adopted: dict[str, FileVersion | None] = field(default_factory=dict)
+    found: set[str] = field(default_factory=set)
+    nearby: set[str] = field(default_factory=set)
+    skipped: set[str] = field(default_factory=set)
+    excluded: set[str] = field(default_factory=set)
 
     named_dirs: set[str] = field(default_factory=set)
     new_dirs: set[str] = field(default_factory=set)
@@ -135,14 +166,12 @@ class History:
                 self._add_finding(record)
             case Launch():
                 self.launches.append(record)
-                self.preparations_ns += [(each, record.time_ns) for each in self.launch.preparing_since_ns.values()]
                 self.launch = CurrentLaunch()
-            case Preparation():
-                self.launch.preparing_since_ns.setdefault(record.group, record.time_ns)
+            case Preparation() | Trained():
+                self.launch.add_period(record)
             case Start():
                 self.starts.append(record)
-                if since_ns := self.launch.preparing_since_ns.pop(record.group, None):
-                    self.preparations_ns.append((since_ns, record.time_ns))
+                self.launch.add_period(record)
             case Step():
                 first = bisect.bisect_left(self.steps, record.time_ns, key=_TIME)
                 self.steps[first : bisect.bisect_right(self.steps, record.time_ns, key=_TIME)] = [record]
@@ -216,6 +245,16 @@ class History:
                 self.adopted[finding.path] = finding.version
             case "outdated":
                 self.launch.outdated[finding.path] = finding.version
+            case "found":
+                self.found.add(finding.path)
+            case "nearby":
+                self.nearby.add(finding.path)
+            case "skipped":
+                self.skipped.add(finding.path)
+            case "final":
+                self.launch.final[finding.path] = finding.version
+            case "excluded":
+                self.excluded.add(finding.path)
 
     def _add_transfer(self, transfer: Transfer) -> None:
         self.transfers[transfer.name] = transfer
@@ -261,6 +300,16 @@ class History:
         return self.starts[-1] if self.starts else Start(0)
 
     @property
+    def paths(self) -> set[str]:
+        """The files that the program is known to have written, apart from those in the trainer's checkpoints."""
+        return {*self.written, *self.adopted, *self.found, *self.launch.final}
+
+    @property
+    def model_dirs(self) -> set[str]:
+        """The directories in which a model or tensor file or a trainer's checkpoint was saved once training began."""
+        return {*map(parent_of, (self.tensor_files & self.written_in_training) | self.checkpoints)}
+
+    @property
     def checkpoints(self) -> set[str]:
         """The trainer's checkpoints, except for those of Lightning that are ordinary outputs."""
         return {*self.resumable, *self.only_weights, *self.ever_best}
@@ -269,12 +318,6 @@ class History:
     def former_best(self) -> set[str]:
         """The checkpoints that the store no longer needs, because there is a better one."""
         return set() if self.last_start.uploads_all else self.ever_best - {*self.best.values()} - self.only_weights
-
-    def was_preparing(self, time_ns: int) -> bool:
-        """Return whether a group was running the part of the program before training at a time."""
-        if any(since_ns <= time_ns for since_ns in self.launch.preparing_since_ns.values()):
-            return True
-        return any(since_ns <= time_ns < until_ns for since_ns, until_ns in self.preparations_ns)
 
     def sent(self, name: str) -> FileVersion | None:
         """Return the local version of an output that was last uploaded or downloaded."""
@@ -320,7 +363,7 @@ def compact(records: Iterable[Record], ctimes_ns: Collection[int], traceless: Co
     for key, record in reversed([*latest.items()]):  # the program may have written such a path again since
         if isinstance(record, Delete) and record.path in traceless:
             forgotten.add(record.path)
-        if isinstance(record, Write | Delete | Directory) and root_of(record.path, forgotten):
+        if isinstance(record, Write | Delete | Directory | Finding) and root_of(record.path, forgotten):
             del latest[key]
     return [*latest.values()]
 

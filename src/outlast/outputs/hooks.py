@@ -15,9 +15,9 @@ from outlast.events import rollback_log
 from outlast.outputs.copy_requests import mark_step_end, request_copy
 from outlast.outputs.disk import version_of
 from outlast.outputs.index import OutputIndex, describe_lost, withdraw
-from outlast.outputs.journal import Journal, note
+from outlast.outputs.journal import Journal, note, note_last_prepared
 from outlast.outputs.names import path_of
-from outlast.outputs.records import Capture, Finding, Leader, Preparation, Sources, Start, Step
+from outlast.outputs.records import Capture, Finding, Leader, Preparation, Sources, Start, Step, Trained
 from outlast.outputs.restore import FileRestorer, restore_logs
 from outlast.outputs.saved_models import SavedModels
 from outlast.outputs.selection import LocalFile
@@ -43,6 +43,7 @@ FOLLOWER_NOTE_S = 10.0
 """The interval at which a host that writes no checkpoints notes the step, so that a rollback can discard its files."""
 
 _committed_step = 0
+_committed_ns = 0
 _process_started_ns: int | None = None
 _step_noted_at = time.monotonic()
 _sources: Sources | None = None
@@ -57,7 +58,8 @@ def on_process_start() -> None:
 
 def note_start(config: Settings, rank: int, step: int) -> None:
     """Record that training begins. Every rank calls this, because a group's hosts have separate journals."""
-    global _sources
+    global _sources, _committed_ns
+    _committed_ns = time.time_ns()
     if journal := Journal.of_this_rank():
         start = Start(
             time.time_ns(),
@@ -69,6 +71,7 @@ def note_start(config: Settings, rank: int, step: int) -> None:
             step=step,
             has_other_hosts=not isinstance(launch_context.plan.placement, Local),
         )
+        note_last_prepared(journal)
         journal.note(start, *(Finding(path, "prepared", version_of(path)) for path in journal.read().preparing))
         if not _sources and (program := launch_context.plan.program):
             allow_change = launch_context.config.checkpoint.allow_change
@@ -161,7 +164,8 @@ def lost_outputs(journal: Journal, index: OutputIndex, step: float) -> list[str]
 
 def on_commit(rank_name: str, is_leader: bool, step: int) -> None:
     """Tell the launcher whether this host's outputs take precedence over those of other hosts."""
-    global _step_noted_at, _committed_step
+    global _step_noted_at, _committed_step, _committed_ns
+    _committed_ns = time.time_ns()
     has_healed, _committed_step = step > _committed_step + 1 and not launch_context.is_semi_sync, step
     if is_leader and (journal := Journal.of_this_rank()):
         mark_step_end(journal)
@@ -224,6 +228,7 @@ def on_capture(step: int) -> None:
 
 def on_taking_the_end(rank_name: str, step: int, has_other_hosts: bool) -> None:
     """Prepare this host for leading the rest of the script, which may read what earlier leaders have written."""
+    note(Trained(_committed_ns))
     if has_other_hosts and (journal := Journal.of_this_rank()):
         if not journal.read().leads:
             on_commit(rank_name, True, step)

@@ -10,10 +10,12 @@ import socket
 import tempfile
 import threading
 import time
+from collections import deque
 from collections.abc import Collection, Hashable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import cache
+from itertools import count, islice
 from pathlib import Path
 
 import xxhash
@@ -23,7 +25,7 @@ from outlast.config.context.rank_plan import OutputLocation
 from outlast.outputs import legacy_records
 from outlast.outputs.history import History, compact
 from outlast.outputs.names import SHARED_MEMORY
-from outlast.outputs.records import Launch, Record, Write, decode, encode, key_of
+from outlast.outputs.records import Directory, Finding, Launch, Preparation, Record, Write, decode, encode, key_of
 from outlast.utils.files.atomic_fs import unique_suffix, write_atomic
 from outlast.utils.files.file_lock import file_lock
 from outlast.utils.files.own_writes import own_writes
@@ -35,10 +37,19 @@ REWRITE_TIMEOUT_S = 10.0
 """The longest time for which a rewrite of the journal and any other use of it wait for each other."""
 HEARTBEAT_S = 1.0
 """The interval at which a running launcher updates its journal's modification time."""
+_MAX_NEIGHBORS = 10_000
+"""The number of entries beside a run directory that are examined for other runs. They may be a dataset's."""
+_CLOCK_TICK_NS = 20_000_000
+"""The time by which the disk's coarse clock may lag behind."""
 _REWRITTEN = "# rewritten "
 """The beginning of a rewritten journal, whose first line tells it from its predecessors."""
+MAX_PREPARED = 1000
+"""A process records only so many of its first files before training, and as many of its last, as it may be unpacking a
+dataset. `discovery` finds the others if they lie with the results."""
 
 _noted = dict[Hashable, Record]()
+_num_prepared = count()
+_last_prepared = deque[Record](maxlen=MAX_PREPARED)
 
 
 class Journal(OutputLocation):
@@ -92,12 +103,27 @@ class Journal(OutputLocation):
             ended_ns = self.file.stat().st_mtime_ns + round(2e9 * HEARTBEAT_S)
             self.file.touch()
             idle_ns = ended_ns, self.file.stat().st_mtime_ns
-        self.note(Launch(time.time_ns(), *idle_ns))
+        consoles = (os.path.realpath(f"/proc/self/fd/{number}") for number in (1, 2))
+        excluded = (Finding(path, "excluded", None) for path in (self.store, *filter(os.path.isfile, consoles)))
+        self.note(Launch(time.time_ns(), *idle_ns), *excluded)
 
     def read(self) -> History:
         """Return what the records add up to. A process parses each of them only once."""
         with self._between_rewrites(), _reader_of(self.file, self.overflow).updated() as reader:
             return reader.history.snapshot()
+
+    def read_neighbors(self, since_ns: int) -> Iterator[History]:
+        """Yield the history of each other journal that has changed since a time, in this run or in one beside it."""
+        run_dirs = {self.run_dir}
+        for parent in (Path(self.run_dir).parent, Path(self.cwd, "runs")):
+            with suppress(OSError), os.scandir(parent) as entries:
+                run_dirs.update(entry.path for entry in islice(entries, _MAX_NEIGHBORS) if entry.is_dir())
+        for run_dir in run_dirs:
+            with suppress(OSError):  # it may be another user's
+                for file in Path(run_dir, "written").glob("*.jsonl"):
+                    if file.name != self.file.name and file.stat().st_mtime_ns >= since_ns:
+                        with _reader_of(file, "").updated() as reader:
+                            yield reader.history
 
     def rewrite(self, ctimes_ns: Collection[int], traceless: Collection[str] = ()) -> None:
         """Replace the journal with all records, after `history.compact`. Raises `OSError` if the disk is full."""
@@ -147,10 +173,28 @@ def note(record: Record, may_be_forgotten: bool = False) -> bool:
         record = replace(record, time_ns=time.time_ns())
     if _noted.get(key := key_of(record)) == record or not (journal := Journal.of_this_rank()):
         return False
+    if not launch_context.has_begun and _may_be_dataset(record) and (number := next(_num_prepared)) >= MAX_PREPARED:
+        if number == MAX_PREPARED:
+            journal.note(Preparation(time.time_ns() - _CLOCK_TICK_NS, launch_context.group, is_unobserved=True))
+        _last_prepared.append(record)
+        return False
     if not may_be_forgotten:
         _noted[key] = record
     journal.note(record)
     return True
+
+
+def note_last_prepared(journal: Journal) -> None:
+    """Add the records that `MAX_PREPARED` has held back, because training begins."""
+    if _last_prepared:
+        journal.note(*_last_prepared)
+        _last_prepared.clear()
+
+
+def _may_be_dataset(record: Record) -> bool:
+    if isinstance(record, Directory):
+        return record.kind != "cache" and not record.checkpoint_pattern
+    return isinstance(record, Write) and record.kind in ("file", "tensors")
 
 
 def _append(path: Path, data: bytes) -> bool:

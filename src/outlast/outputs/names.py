@@ -16,6 +16,8 @@ OUTSIDE, LOGS = "_root", "_logs"
 APPENDED, CHUNKS, FINISHED, PARTIAL = "_appended/", "_chunks/", "_finished/", "_partial/"
 """The directories in the store that hold no outputs; see `transfer` and `log_chunks`."""
 _RESERVED = (f"{OUTSIDE}/", f"{LOGS}/", APPENDED, CHUNKS, FINISHED, PARTIAL)
+RESTARTS = "_restarts"
+"""The subdirectory for the files that later processes wrote before training, under names that were taken."""
 SHARED_MEMORY = "/dev/shm"
 """The directory among the devices that holds ordinary files."""
 RUN_LOGS = ("logs/g*.log", "tensorboard/**/*")

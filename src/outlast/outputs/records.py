@@ -137,11 +137,14 @@ class Finding:
         path: The file.
         kind: A "prepared" file was like this when training began. An "adopted" one is this run's, although no launch
             on this disk wrote it. An "outdated" one has a newer version that this launch hasn't downloaded.
-        version: The file's version, or None if there was no such file.
+            `discovery` has "found" one in a directory of the program's own, or one "nearby", which counts only once
+            the program has exited. It has "skipped" one that may be anyone's. A "final" file was like this at that
+            exit. An "excluded" file or directory isn't searched, because it is a library's or the launcher's.
+        version: The file's version, or None if there was no such file or the kind needs none.
     """
 
     path: str
-    kind: Literal["prepared", "adopted", "outdated"]
+    kind: Literal["prepared", "adopted", "outdated", "found", "nearby", "skipped", "final", "excluded"]
     version: FileVersion | None
 
 
@@ -159,10 +162,21 @@ class Launch:
 
 @dataclass(frozen=True)
 class Preparation:
-    """A rank of a group is about to run the program, whose part before training lasts until that group's `Start`."""
+    """A rank of a group is about to run the program, whose part before training lasts until that group's `Start`.
+
+    A second record says that this part `is_unobserved` from now on, because it writes too many files.
+    """
 
     time_ns: int
     group: int
+    is_unobserved: bool = False
+
+
+@dataclass(frozen=True)
+class Trained:
+    """The last step of a training was made at this time, and this host runs the code after it."""
+
+    time_ns: int
 
 
 @dataclass(frozen=True)
@@ -299,7 +313,7 @@ class Indexed:
 
 Record = (
     (Write | Delete | Directory | Checkpoint | Finding)
-    | (Launch | Preparation | Start | Step | Capture | Leader | Overtaken | Sources)
+    | (Launch | Preparation | Start | Trained | Step | Capture | Leader | Overtaken | Sources)
     | (Transfer | LogTransfer | Removal | Indexed)
 )
 _TYPES = {each.__name__: each for each in get_args(Record)}

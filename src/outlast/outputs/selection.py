@@ -28,6 +28,7 @@ class Reason(StrEnum):
     RESUME = "in the trainer's checkpoints, apart from its best and last model"
     PREPARED = "written before training"
     PRIVATE = "private and written before training"
+    OWNER_ONLY = "readable only by their owner"
     LINK = "symbolic links"
     FOREIGN = "overwritten between two launches"
     UNOBSERVED = "written by native code or another program"
@@ -35,7 +36,7 @@ class Reason(StrEnum):
     LOST = "lost with a host"
 
 
-UNEXPECTED = (Reason.UNOBSERVED, Reason.NAME, Reason.LOST)
+UNEXPECTED = (Reason.UNOBSERVED, Reason.OWNER_ONLY, Reason.NAME, Reason.LOST)
 """The reasons that a launch reports, because such a file may be a result."""
 
 
@@ -66,16 +67,18 @@ class Disk:
     """What a host's disk holds at one time.
 
     Attributes:
-        files: The files that the history names, and those in its new directories and in the trainer's checkpoints.
+        files: The files that the history names, and those in the trainer's checkpoints.
         run_files: The logs, profiles and samples in the run directory.
-        neighbors: What else lies beside the program's files. It may be the program's too, or anyone else's.
+        skipped: The names of what has changed beside the program's files, and may be the program's or anyone else's.
+        caches: The directories above the files that have declared themselves caches.
         names: The name of each cache, checkpoint and deleted path in the history, whether or not that exists.
         shared_dirs: The directories that hold all sorts of files, such as the working directory.
     """
 
     files: Sequence[LocalFile] = ()
     run_files: Sequence[LocalFile] = ()
-    neighbors: Sequence[LocalFile] = ()
+    skipped: Sequence[str] = ()
+    caches: Collection[str] = ()
     names: Mapping[str, str] = field(default_factory=dict)
     shared_dirs: Collection[str] = ()
 
@@ -101,23 +104,21 @@ def select_outputs(history: History, disk: Disk, is_finished: bool = False) -> S
     """Return which of a host's files belong in the store. `is_finished` says that the program has completed the run."""
     launched_ns = history.launched_ns
     written = [file for file in disk.files if _was_written(file, history, launched_ns)]
+    caches = _caches_of(written, history, disk)
+    written = [file for file in written if file.path not in caches]
     rules = _Rules(history, disk, written, is_finished)
     outputs = {file.name: file for file in disk.run_files if file.ctime_ns >= launched_ns}
-    left_out = dict[str, Reason]()
+    left_out = dict[str, Reason].fromkeys(disk.skipped, Reason.UNOBSERVED)
     for file in written:
         if reason := rules.reason_to_leave_out(file):
             left_out[file.name] = reason
         elif file.is_log or file.name not in outputs:  # a link to a directory may give one file two paths
             outputs[file.name] = file
 
-    started_ns = history.started_ns
-    for file in disk.neighbors:
-        if history.starts and file.ctime_ns >= started_ns and not is_foreign(file, history):
-            left_out[file.name] = Reason.LINK if file.is_link else Reason.UNOBSERVED
     # Another host may have written a former best checkpoint, or this one may only have downloaded it.
     former_best = history.former_best - {root_of(file.path, history.ever_best) for file in written}
     left_out |= {disk.names[path]: Reason.RESUME for path in former_best if path in disk.names}
-    left_out |= {disk.names[path]: Reason.CACHE for path in history.caches if path in disk.names}
+    left_out |= {disk.names[path]: Reason.CACHE for path in (*history.caches, *caches.values()) if path in disk.names}
     lost = {path: disk.names[path] for path in history.launch.lost if path in disk.names}
     left_out |= {name: Reason.LOST for path, name in lost.items() if not rules.is_indispensable(path)}
 
@@ -144,7 +145,8 @@ class _Rules:
         ordinary = (file for file in written if not self._checkpoint_of[file.path])
         self.prepared = {file.path for file in ordinary if _is_prepared(file, history, started_ns)}
         """The paths of the files that are from before training."""
-        trained = {file.path for file in written if not file.is_link} - self.prepared - self._foreign
+        self._private = {file.path for file in written if _is_private(file, history)}
+        trained = {file.path for file in written if not file.is_link} - self.prepared - self._foreign - self._private
         checkpoints = {checkpoint for path in trained if (checkpoint := self._checkpoint_of[path])}
         results = {path for path in trained if not self._checkpoint_of[path]}
         self._has_saved_model = not history.models.isdisjoint(results)
@@ -164,13 +166,13 @@ class _Rules:
             return Reason.NAME
         if file.path in self._foreign:
             return Reason.FOREIGN
-        if checkpoint := self._checkpoint_of[file.path]:
-            return None if self._is_result(file.path, checkpoint) else Reason.RESUME
-        if file.path not in self.prepared:
-            return None
-        if file.is_private:
-            return Reason.PRIVATE
-        return None if self._belongs_to_result(file) else Reason.PREPARED
+        if self._history.launch.final.get(file.path, file.version) != file.version:
+            return Reason.UNOBSERVED
+        if (checkpoint := self._checkpoint_of[file.path]) and not self._is_result(file.path, checkpoint):
+            return Reason.RESUME
+        if file.path in self._private:
+            return Reason.PRIVATE if file.path in self.prepared else Reason.OWNER_ONLY
+        return Reason.PREPARED if file.path in self.prepared and not self._belongs_to_result(file) else None
 
     def _is_result(self, path: str, checkpoint: str) -> bool:
         """Return whether a file of a trainer's checkpoint serves for more than resuming."""
@@ -201,6 +203,20 @@ def _was_written(file: LocalFile, history: History, launched_ns: int) -> bool:
     return file.ctime_ns >= launched_ns or file.path in history.launch.replaced or file.path in history.adopted
 
 
+def _caches_of(files: Sequence[LocalFile], history: History, disk: Disk) -> dict[str, str]:
+    """Return the cache of each file that is in one, unless the file lies with a model that was saved there."""
+    model_dirs = history.model_dirs if disk.caches else set[str]()
+    roots = {*disk.caches, *model_dirs}
+    innermost = {file.path: root_of(file.path, roots) for file in files if parent_of(file.path) not in model_dirs}
+    return {path: root for path, root in innermost.items() if root and root in disk.caches}
+
+
+def _is_private(file: LocalFile, history: History) -> bool:
+    """Return whether a file's mode keeps it on this host. safetensors gives that mode to every file."""
+    is_exempt = file.path in history.tensor_files or file.path in history.adopted
+    return file.is_private and not is_exempt and history.sent(file.name) != file.version
+
+
 def _is_prepared(file: LocalFile, history: History, started_ns: int) -> bool:
     """Return whether a file is from before training. A restarted script writes such a file again."""
     if file.path in history.written_in_training or file.path in history.adopted:
@@ -209,9 +225,6 @@ def _is_prepared(file: LocalFile, history: History, started_ns: int) -> bool:
         return True
     if file.path in history.prepared:
         return file.version == history.prepared[file.path]
-    # For another program's file, there is only the time. Another group may have trained then, and written a result.
-    if file.is_private and file.path not in history.written and history.was_preparing(file.ctime_ns):
-        return True
     return file.ctime_ns < started_ns
 
 

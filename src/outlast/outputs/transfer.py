@@ -16,6 +16,7 @@ from pathlib import Path
 
 from outlast.events import rollback_log
 from outlast.outputs.copy_requests import last_step_end_ns
+from outlast.outputs.discovery import discover
 from outlast.outputs.disk import describe_file, has_foreign_file, scan, traceless_paths
 from outlast.outputs.history import History
 from outlast.outputs.index import OutputIndex, hash_output, withdraw, write_index
@@ -60,6 +61,7 @@ class _Survey:
     @classmethod
     def take(cls, journal: Journal, is_finished: bool) -> "_Survey":
         """Read the journal and the disk."""
+        discover(journal)
         history = journal.read()
         disk = scan(journal, history)
         selection = select_outputs(history, disk, is_finished)
@@ -213,9 +215,10 @@ class FileUploader:
     ) -> None:
         """Upload files, and keep those that haven't changed meanwhile."""
         # A file that changes during its upload must not replace a complete one.
-        targets = {
-            file.name if is_last or file.name not in stored else PARTIAL + unique_suffix(): file for file in files
-        }
+        targets = dict[str, LocalFile]()
+        for file in files:
+            may_change = not is_last or file.path in history.launch.final  # another program may outlive this one
+            targets[PARTIAL + unique_suffix() if may_change and file.name in stored else file.name] = file
 
         def on_done(target: str) -> None:
             file = targets[target]
@@ -227,10 +230,10 @@ class FileUploader:
                 time_s = _time_after(history.removed_s.get(file.name, 0.0))
                 version = replace(_output_version(file, history), time_s=time_s, hash=file_hash)
                 self._journal.note(Transfer(file.name, file.version, file.ctime_ns, version))
-            elif is_last:
-                raise OSError(f"{file.path} has changed during its upload")
             if target != file.name or not is_intact:
                 remote.remove(target)
+            if is_last and not is_intact:
+                raise OSError(f"{file.path} has changed during its upload")
 
         remote.put_files({target: Path(file.path) for target, file in targets.items()}, on_done)
 

@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 
 from outlast.launch.store.outputs import OutputCopier
+from outlast.lifecycle.effects import CopyOutputs
 from outlast.outputs.disk import scan, traceless_paths
 from outlast.outputs.index import OutputIndex
+from outlast.outputs.journal import Journal
 from outlast.outputs.records import Step
-from outlast.outputs.selection import Reason
 from outlast.outputs.transfer import FileUploader
 from outlast.store.client.remote_fs import RemoteFS
 from tests.unit.outputs.test_outputs import Host
@@ -37,6 +38,15 @@ def start(rank=0):
     hooks.note_start(launch_context.config, rank, 0)
     await_disk_clock()
 
+def end_training():
+    await_disk_clock()
+    hooks.on_commit("g0.0", True, 1)
+    hooks.on_taking_the_end("g0.0", 1, False)
+    await_disk_clock()
+
+def shell(command):
+    subprocess.run(command, shell=True, check=True)
+
 def save_model(path):  # as `torch.save` does
     output_watch._note_save(path, "model")
     subprocess.run(["touch", path], check=True)
@@ -59,6 +69,16 @@ def host(tmp_path: Path) -> Host:
 def run(host: Host, code: str) -> None:
     (script := host.cwd.with_name("train.py")).write_text(RANK + textwrap.dedent(code))
     subprocess.run([sys.executable, script, json.dumps(vars(host.journal))], cwd=host.cwd, check=True, timeout=120)
+
+
+def finish(host: Host, is_finished: bool = True) -> set[str]:
+    """Make the last copy of the launch that the fixture has begun, and return the stored names."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Journal, "note_launch", lambda _: None)
+        copier = OutputCopier(host.journal, print)
+    copier.is_paused = True
+    assert not copier.perform(CopyOutputs(is_finished), bool)
+    return {name for name in host.remote.files() if not name.startswith("_appended/")}
 
 
 def listed(host: Host) -> dict[str, list[str]]:
@@ -90,49 +110,55 @@ def test_renaming_a_directory_removes_only_this_hosts_files_from_the_store(host:
     assert host.copy(is_finished=True).keys() == {"samples/deep/theirs", "kept/deep/ours"}
 
 
-def test_private_files_from_before_training_stay_out_after_a_restart(host: Host) -> None:
+def test_private_files_stay_out_after_a_restart(host: Host) -> None:
     code = """
         os.makedirs("out/secrets", 0o700, exist_ok=True)
         Path("out/secrets/token").write_text("x")
-        subprocess.run("umask 077; echo x > out/key", shell=True)
+        shell("umask 077; echo x > out/key")
         if Path("out/model").exists():
             os._exit(0)
         start()
         save_model("out/model")
-        subprocess.run("umask 077; echo x > out/video", shell=True)
+        shell("chmod 600 out/model; umask 077; echo x > out/later")
     """
     for _ in range(2):
         run(host, code)
-        assert host.copy().keys() == {"out/model", "out/video"}
-    run(host, 'start(); subprocess.run("umask 077; echo x > out/later", shell=True)')
-    assert host.copy().keys() == {"out/model", "out/video", "out/later"}
-    assert listed(host) == {Reason.PRIVATE: ["out/key", "out/secrets/token"]}
+        assert host.copy().keys() == {"out/model"}
+    run(host, 'import shutil; start(); shutil.copy("out/model", "best")')
+    assert finish(host) == {"out/model", "best"}
+    assert {name for names in listed(host).values() for name in names} == {"out/key", "out/later", "out/secrets/token"}
 
 
 def test_a_host_without_the_first_rank_stores_its_files_but_doesnt_finish_the_run(host: Host) -> None:
     copier = OutputCopier(host.journal, print)
-    run(host, 'file = open("losses", "w"); start(rank=1); file.write("1"); file.close(); os.system("touch a.onnx")')
+    run(host, 'file = open("losses", "w"); start(rank=1); file.write("1"); file.close(); shell("touch a.onnx")')
     assert copier.finish(True, True, bool)[0]
-    assert host.remote.files().keys() == {"losses"} and listed(host) == {Reason.UNOBSERVED: ["a.onnx"]}
+    assert host.remote.files().keys() == {"losses", "a.onnx"}
 
 
-@pytest.mark.parametrize("place", ["temporary", "cache"])
-def test_a_cache_with_a_saved_model_is_listed(
-    host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
+@pytest.mark.parametrize("out", ["tempfile.mkdtemp()", "'../cache'", "'../cache/deep/out'"])
+def test_a_model_in_a_cache_is_stored_with_its_files(
+    host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, out: str
 ) -> None:
-    (directory := tmp_path / place).mkdir()
-    monkeypatch.setenv("TMPDIR" if place == "temporary" else "MY_CACHE", str(directory))
-    out = "tempfile.mkdtemp()" if place == "temporary" else repr(str(directory))
-    run(host, f'out = {out}; start(); Path(out, "config.json").write_text("x"); save_model(out + "/model")')
-    (model,) = host.copy()
-    assert listed(host) == {Reason.CACHE: [model.removesuffix("/model")]}
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    code = f"""
+        os.makedirs(out := {out}, exist_ok=True)
+        start()
+        Path(out, "config.json").write_text("x")
+        save_model(out + "/model")
+        end_training()
+        os.makedirs("../cache/library")
+        Path("../cache/library/download").write_text("x")
+    """
+    run(host, code)
+    assert {Path(name).name for name in finish(host)} == {"model", "config.json"}
 
 
 def test_a_model_in_shared_memory_is_stored(host: Host) -> None:
     with tempfile.TemporaryDirectory(dir="/dev/shm") as out:
         run(host, f'start(); save_model("{out}/model"); open("{out}/config", "w"); open("/dev/null", "w")')
-        assert host.copy().keys() == {f"_root{out}/model"}
-        assert listed(host)[Reason.CACHE] == ["_root/dev/shm"]
+        assert host.copy().keys() == {f"_root{out}/model", f"_root{out}/config"}
 
 
 def test_atomic_writes_leave_no_trace_of_their_temporary_names(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -141,7 +167,7 @@ def test_atomic_writes_leave_no_trace_of_their_temporary_names(host: Host, monke
         start()
         for step in range(20):
             with tempfile.NamedTemporaryFile(dir="out", delete=False) as file:
-                pass
+                os.chmod(file.name, 0o644)
             os.replace(file.name, "out/status")
     """
     uploader = FileUploader(host.journal, print)
@@ -164,7 +190,8 @@ def test_a_temporary_name_counts_once_it_is_stored_or_written_again(host: Host) 
 
         start()
         journal = Journal.of_this_rank()
-        with tempfile.NamedTemporaryFile(dir=".", prefix="slow"):
+        with tempfile.NamedTemporaryFile(dir=".", prefix="slow") as file:
+            os.chmod(file.name, 0o644)
             FileUploader(journal, print).copy(RemoteFS(journal.store + "/outputs"), is_last=True, is_finished=False)
         with tempfile.NamedTemporaryFile(dir=".", prefix="reused") as file:
             pass

@@ -51,9 +51,17 @@ def test_a_file_from_before_training_needs_a_result_beside_it(name: str, result:
     assert select(early, result, private=early.path).left_out == {name: Reason.PRIVATE}
 
 
-def test_a_file_that_stays_open_during_training_is_an_output_even_if_it_is_private() -> None:
-    selection = select(Write("/cwd/losses", in_training=False), private="/cwd/losses", changed="/cwd/losses")
+def test_a_file_that_stays_open_during_training_is_an_output() -> None:
+    selection = select(Write("/cwd/losses", in_training=False), changed="/cwd/losses")
     assert [*selection.outputs] == ["losses"] and not selection.prepared
+
+
+@pytest.mark.parametrize("in_training", [True, False])
+@pytest.mark.parametrize("kind", ["file", "log", "tensors", "model"])
+def test_only_saved_tensors_may_be_private(kind, in_training: bool) -> None:
+    records = Write("/cwd/out/file", kind, in_training), Write("/cwd/out/result")
+    reason = select(*records, private="/cwd/out/file").left_out.get("out/file")
+    assert reason == (None if kind in ("tensors", "model") else Reason.OWNER_ONLY if in_training else Reason.PRIVATE)
 
 
 def test_a_dataset_that_training_only_maps_into_memory_is_no_output() -> None:

@@ -11,6 +11,7 @@ import pytest
 from outlast.cli import main
 from outlast.launch.store import outputs
 from outlast.launch.store.outputs import OutputCopier
+from outlast.outputs.discovery import discover
 from outlast.outputs.disk import scan
 from outlast.outputs.index import OutputIndex
 from outlast.outputs.journal import Journal
@@ -46,6 +47,7 @@ class Host:
         return {name: self.remote.read(name).decode() for name in self.remote.files() if "_appended" not in name}
 
     def left_out(self) -> dict[str, Reason]:
+        discover(self.journal)
         history = self.journal.read()
         return select_outputs(history, scan(self.journal, history)).left_out
 
@@ -55,13 +57,14 @@ def test_the_store_says_what_it_lacks_and_the_launch_only_what_is_unexpected(tmp
     copier = OutputCopier(host.journal, print)
     host.journal.note(Start(2), Checkpoint(str(host.write("out/checkpoint-4/model", "").parent), "resumable", 4))
     assert copier.finish(True, False, bool) == (True, f"copied 0 files to {host.remote.address}")
-    (host.cwd / "out/model.onnx").touch()
-    assert copier.finish(True, False, bool)[1].endswith(f"; not copied ({Reason.UNOBSERVED}): out/model.onnx")
+    (host.cwd / "export").mkdir()
+    (host.cwd / "export/model.onnx").touch()
+    assert copier.finish(True, False, bool)[1].endswith(f"; not copied ({Reason.UNOBSERVED}): export")
     host.write("report", "")
     host.copy()
     main(["download", host.journal.store, str(tmp_path / "result")])
     output = capsys.readouterr().out
-    assert "checkpoint-4" not in output and f"({Reason.UNOBSERVED}): out/model.onnx" in output
+    assert "checkpoint-4" not in output and f"({Reason.UNOBSERVED}): export" in output
 
 
 def test_a_file_from_before_training_is_named_once(tmp_path: Path) -> None:
@@ -105,18 +108,6 @@ def test_a_host_that_has_waited_replaces_a_result_only_with_an_edited_script(tmp
         host.journal.note(Sources({"train.py": source}))
         assert copier.finish(True, True, bool)[0]
     assert host.remote.read("model") == (b"first on a" if script == "first" else b"edited on b")
-
-
-@pytest.mark.parametrize("variable", ["HF_HOME", "TORCH_HOME"])
-def test_a_download_cache_is_not_listed_as_not_copied(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str
-) -> None:
-    host = Host(tmp_path / "a", tmp_path / "store")
-    monkeypatch.setenv(variable, "scratch/downloads")
-    (host.cwd / "scratch/downloads/hub").mkdir(parents=True)
-    assert not host.left_out()
-    (host.cwd / "scratch/model.onnx").touch()
-    assert host.left_out() == {"scratch/model.onnx": Reason.UNOBSERVED}
 
 
 def test_joined_logs_keep_whole_lines() -> None:

@@ -18,7 +18,8 @@ from outlast.lifecycle.effects import drive
 from outlast.lifecycle.ending import store_outputs
 from outlast.outputs import copy_requests
 from outlast.outputs.copy_requests import CopyRequest, Purpose
-from outlast.outputs.disk import scan, traceless_paths, version_of
+from outlast.outputs.discovery import discover, note_final_versions
+from outlast.outputs.disk import describe_file, scan, traceless_paths, version_of
 from outlast.outputs.finished import differs_from_results, finishing_launches, is_edited
 from outlast.outputs.finished import is_finished as is_store_finished
 from outlast.outputs.hooks import lost_outputs
@@ -83,6 +84,11 @@ class OutputCopier:
         self._known_requests = {each: copy_requests.pending_request(journal, each) for each in get_args(Purpose)}
         """The last requests that need no further answer. At first, those are an earlier launch's."""
         journal.note_launch()
+        if (file := describe_file(journal.file)) and file.is_private:
+            log(
+                "warning: new files here are readable only by their owner, so the store gets none of the script's "
+                "files except for its tensors; run `umask 022` before the launch"
+            )
         threading.Thread(target=self._maintain_journal, name="journal", daemon=True).start()
         threading.Thread(target=self._answer_requests, name="output requests", daemon=True).start()
         threading.Thread(target=self._copy_periodically, name="outputs", daemon=True).start()
@@ -252,7 +258,7 @@ class OutputCopier:
             if not is_edited(hashes, launches):
                 journal.note(Overtaken(time.time_ns(), has_finished=True))
                 is_earlier_version = differs_from_results(hashes, launches)
-        selection = self._copy(lambda: False, is_last=True, is_finished=is_finished)
+        selection = self._copy_everything(is_finished)
         history = journal.read()
         if history.launch.is_superseded:
             remedy = (
@@ -277,6 +283,17 @@ class OutputCopier:
                     "checkpoint's weights with `outlast download --weights`, or repeat the step that saved the model "
                     "with an earlier --checkpoint.load_step"
                 )
+
+    def _copy_everything(self, is_finished: bool) -> Selection:
+        """Search all of the program's directories, and copy. After a stop, the known files don't wait for that."""
+
+        def copy() -> Selection:
+            note_final_versions(self.journal)
+            return self._copy(lambda: False, is_last=True, is_finished=is_finished)
+
+        discover(self.journal, is_complete=is_finished, is_finished=is_finished)
+        selection = copy()
+        return copy() if not is_finished and discover(self.journal, is_complete=True) else selection
 
     def _describe_unexpected(self, selection: Selection, index: OutputIndex) -> str:
         """Return the summary's part about the left-out files that may be results, or "" if there are none."""

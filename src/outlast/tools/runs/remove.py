@@ -15,12 +15,6 @@ from outlast.errors import EXIT_FAILED, EXIT_OK, StorageError, UserError
 from outlast.events import HEARTBEAT_S, SILENCE_S
 from outlast.outputs.index import OutputIndex
 from outlast.run_dir import checkpoint_files
-from outlast.run_dir.run_lock import find_lock_holders
-from outlast.store.checkpoint_store import CheckpointStore, valid_checkpoints
-from outlast.store.client.remote_fs import describe_error, explain_read_errors
-from outlast.tools.dashboard.run_model import RunState
-from outlast.tools.dashboard.status import RUNNING_STATES
-from outlast.tools.runs.location import RunLocation, find_run, in_parallel, make_parser
 from outlast.run_dir.own_files import (
     CHECKPOINT_PARTS,
     Part,
@@ -29,6 +23,12 @@ from outlast.run_dir.own_files import (
     parts_of_run_dir,
     parts_of_store,
 )
+from outlast.run_dir.run_lock import find_lock_holders
+from outlast.store.checkpoint_store import CheckpointStore, valid_checkpoints
+from outlast.store.client.remote_fs import describe_error, explain_read_errors
+from outlast.tools.dashboard.run_model import RunState
+from outlast.tools.dashboard.status import RUNNING_STATES
+from outlast.tools.runs.location import RunLocation, find_run, in_parallel, make_parser
 from outlast.tools.runs.reader import read_status
 from outlast.tools.runs.report import print_table
 from outlast.tools.runs.store_listing import StoreListing

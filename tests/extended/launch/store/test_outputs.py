@@ -45,7 +45,7 @@ if run.is_leader:
     save_file(model.state_dict(), "model.safetensors")
     subprocess.run(f"echo converted > {outside}/model.gguf; echo edited > notes.txt", shell=True)
     os.makedirs(os.environ["HF_HOME"], exist_ok=True)
-    open(os.environ["HF_HOME"] + "/token", "w").write("secret")
+    os.close(os.open(os.environ["HF_HOME"] + "/token", os.O_WRONLY | os.O_CREAT, 0o600))
     tempfile.tempdir = os.path.abspath("..")
     open(tempfile.mkdtemp() + "/scratch", "w").close()
 """
@@ -100,9 +100,9 @@ def test_exactly_the_runs_files_outlive_two_hosts(tmp_path: Path) -> None:
 
     second = launch(tmp_path / "b", script, str(outside), groups=2)
     assert second.end() == 0 and "warning" not in second.output(), second.output()
-    assert "another program): notes.txt\n" in second.output()
+    assert "not copied (readable only by their owner): hub/token\n" in second.output()
     names = {"_logs/g0.log", "_logs/g1.log", log, f"_root{outside}/model.gguf", "step-12.pt", "model.safetensors"}
-    assert download(tmp_path, "result") == names
+    assert download(tmp_path, "result") == {*names, "notes.txt"}
     assert (tmp_path / "result" / log).read_text().split() == ["step", *map(str, range(1, 13))]
     assert "made step 1\n" in (tmp_path / "result/_logs/g0.log").read_text()
     assert download(tmp_path, "weights", "--weights") == {"model.safetensors"}

@@ -52,6 +52,7 @@ class Job:
         next_dir: The next host's working directory. The first one's is "host".
         output_dir: The script's `OUTPUT_DIR`, if it has one.
         operations: What it does to its own files.
+        cache_variable: An environment variable that names the directory "volume", into which it saves too.
     """
 
     framework: str
@@ -64,6 +65,7 @@ class Job:
     next_dir: str = "host"
     output_dir: str = ""
     operations: tuple[Operation, ...] = ()
+    cache_variable: str = ""
 
 
 ALL = "--checkpoint.upload_trainer_checkpoints all"
@@ -77,6 +79,8 @@ NAMES = {
     "move": ("export",),
     "link": ("samples/latest",),
     "native": ("model.onnx", "samples/video.mp4"),
+    "program": ("model.tar", "out/model.gguf", "samples/deep/grid.png"),
+    "key": ("out/token",),
 }
 """A verb -> the files to which it is applied."""
 BEFORE_TRAINING = (
@@ -85,8 +89,23 @@ BEFORE_TRAINING = (
     Operation(-1, "write", "out/vocab.txt"),
     Operation(-1, "write", "data/rows"),
 )
-EXCUSES = {"samples/latest": Reason.LINK, "two\nlines": Reason.NAME} | dict.fromkeys(NAMES["native"], Reason.UNOBSERVED)
-"""The script's files from training that may be left out."""
+AFTER_TRAINING = (
+    Operation(STEPS, "write", "volume/out/config.json"),
+    Operation(STEPS, "save", "volume/out/weights.pt"),
+    Operation(STEPS, "convert", "volume/out/q4/model.gguf"),
+    Operation(STEPS, "convert", "converted/deep/model.gguf"),
+)
+CACHE_VARIABLES = ("XDG_CACHE_HOME", "TORCH_HOME", "HF_HOME", "TORCHINDUCTOR_CACHE_DIR", "PIP_CACHE_DIR")
+EXCUSES = {"samples/latest": Reason.LINK, "two\nlines": Reason.NAME, "out/token": Reason.OWNER_ONLY}
+"""The script's files from training that are left out."""
+
+
+def excuse_for(name: str, job: Job) -> Reason | None:
+    """Return why one of the script's files may be left out. The working directory is searched only at the end."""
+    writes = [each for each in job.operations if each.name == name and each.verb in ("native", "program")]
+    if writes and "/" not in name and max(each.step for each in writes) < job.lost_after:
+        return Reason.UNOBSERVED
+    return EXCUSES.get(name)
 
 
 def draw_operations(draw: random.Random, lost_after: int) -> tuple[Operation, ...]:
@@ -97,7 +116,7 @@ def draw_operations(draw: random.Random, lost_after: int) -> tuple[Operation, ..
         name = "two\nlines" if verb == "write" and draw.random() < 0.05 else draw.choice(NAMES[verb])
         num_bytes = draw.choice([0, 10, 10, 5000, 3 << 20])
         operations.append(Operation(step, verb, name, num_bytes, num_bytes < 10_000 and draw.random() < 0.3))
-    return (*BEFORE_TRAINING, *operations)
+    return (*BEFORE_TRAINING, *operations, *AFTER_TRAINING)
 
 
 def draw_job(seed: int) -> Job:
@@ -122,12 +141,13 @@ def draw_job(seed: int) -> Job:
         }
     step, disk = draw.randint(1, STEPS), draw.choice(("nothing", "nothing", "its files", "another run"))
     job = Job(framework, saving, step, draw.choice([0, step]), draw.random() < 0.4, draw.choice(["", "", ALL]), disk)
-    return replace(job, operations=draw_operations(draw, step))
+    return replace(job, operations=draw_operations(draw, step), cache_variable=draw.choice(CACHE_VARIABLES))
 
 
 def start(job: Job, host: Path, command: str, log: str, **env: object) -> Shell:
     host.mkdir(exist_ok=True)
     env |= {"OUTPUT_DIR": job.output_dir} if job.output_dir else {}
+    env |= {job.cache_variable: host / "volume"} if job.cache_variable else {}
     shutil.copy(PROGRAMS_DIR / "saving_trainers.py", host / "train.py")
     line, variables = f"{command} {shlex.quote(json.dumps(asdict(job)))}", {k: str(v) for k, v in env.items()}
     return Shell(host.with_name(f"{log}.out"), line, host, {**FRAMEWORKS.env, **variables}, server=FRAMEWORKS)
@@ -187,7 +207,7 @@ def check_files(job: Job, root: Path, download_output: str) -> list[str]:
         if name not in found:
             reason = index.left_out.get(name) or index.left_out.get(str(Path(name).parent))
             excuse = (
-                EXCUSES.get(name)
+                excuse_for(name, job)
                 if name.startswith(own)
                 else Reason.LINK
                 if plain[name].is_symlink()

@@ -17,8 +17,8 @@ from outlast.cli import main
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED
 from outlast.events import SCRIPT_TRAINER
 from outlast.outputs.index import hash_output
-from outlast.run_dir.checkpoint_files import checkpoint_path, complete_steps
 from outlast.run_dir import own_files
+from outlast.run_dir.checkpoint_files import checkpoint_path, complete_steps
 from outlast.run_dir.run_lock import LockHolder
 from outlast.store.checkpoint_store import CheckpointStore
 from outlast.store.client.remote_fs import RemoteFS

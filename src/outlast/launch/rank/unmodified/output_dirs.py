@@ -17,14 +17,13 @@ import xxhash
 
 from outlast.config.context.launch_context import launch_context, training_suffix
 from outlast.launch.rank.unmodified.detection import imports_outlast
+from outlast.outputs.names import RESTARTS
 from outlast.run_dir.script_start import first_value
 from outlast.utils.background import run_briefly
 from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.log import logger
 from outlast.utils.user_sources import is_installed
 
-RESTARTS = "_restarts"
-"""The subdirectory for the files that later processes wrote before training, under names that were taken."""
 _CWD = "$CWD"
 """Stands for the working directory in the store's copy of the names."""
 

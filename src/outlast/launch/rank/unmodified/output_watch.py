@@ -4,7 +4,6 @@ import atexit
 import functools
 import inspect
 import os
-import re
 import sys
 import tempfile
 import threading
@@ -14,26 +13,34 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config.context.launch_context import launch_context
+from outlast.outputs.disk import describe_file
 from outlast.outputs.hooks import note_sources, on_process_start
 from outlast.outputs.journal import Journal, note
 from outlast.outputs.names import SHARED_MEMORY, parent_of, root_of
-from outlast.outputs.records import Checkpoint, Delete, Directory, Write, WriteKind
+from outlast.outputs.records import Checkpoint, Delete, Directory, Finding, Write, WriteKind
 from outlast.run_dir.own_files import is_own_path
+from outlast.utils.files.download_caches import reported_caches
 from outlast.utils.files.own_writes import is_own_write
 from outlast.utils.import_hooks import when_imported
 
 _EVENTS = {"open", "os.mkdir", "os.rename", "os.link", "os.symlink", "os.remove", "shutil.rmtree"}
-_EVENTS |= {"tempfile.mkstemp", "tempfile.mkdtemp", "outlast.output_dir"}
-_CACHE_VARIABLE = re.compile(r".*CACHE.*|(HF|TORCH)_HOME")
+_EVENTS |= {"tempfile.mkstemp", "tempfile.mkdtemp", "shutil.copyfile", "outlast.output_dir"}
 
 _kinds = dict[str, WriteKind]()
 """The kind of each file that holds tensors, which it keeps if it is renamed."""
 _unique = set[str]()
 """The paths that `tempfile` has chosen among the program's own files, as for an atomic write."""
+_noted_caches = set[str]()
 
 
 def _on_torch_save(obj: Any, f: Any, *_: Any, **__: Any) -> None:
-    _note_save(f, "model" if _has_model(obj) else "tensors")
+    if isinstance(f, str | bytes | os.PathLike):
+        _note_save(f, "model" if _has_model(obj) else "tensors")
+    else:  # `open` has been observed already, but a temporary file would count as private
+        path = os.path.realpath(f"/proc/self/fd/{f.name}") if isinstance(f.name, int) else _target(f.name)
+        _kinds[path] = "tensors"
+        if not _temporary.root_of(path):
+            _note_save(path, "tensors")
 
 
 def _has_model(value: Any, depth: int = 2) -> bool:
@@ -84,9 +91,9 @@ def watch_outputs() -> None:
     journal = Journal.of_this_rank()
     assert journal
     on_process_start()
-    temporary = _TemporaryFiles()
-    atexit.register(temporary.note_remaining)
+    atexit.register(_temporary.note_remaining)
     atexit.register(note_sources)
+    atexit.register(_note_caches, journal)
 
     def on_event(event: str, args: tuple[Any, ...]) -> None:
         if event not in _EVENTS or (event == "open" and not args[2] & (os.O_WRONLY | os.O_RDWR)):
@@ -95,19 +102,23 @@ def watch_outputs() -> None:
             if event == "outlast.output_dir":
                 note(Directory(_absolute(args[0])))
             elif event.startswith("tempfile."):
-                temporary.add(_absolute(args[0]), is_own_write())
+                _temporary.add(_absolute(args[0]), is_own_write())
             elif not is_own_write():
                 on_operation(event, _path_of_event(event, args), args)
 
     def on_operation(event: str, path: str, args: tuple[Any, ...]) -> None:
-        if temporary.is_unlisted(path) or _belongs_to_system(journal, path):
+        if _temporary.is_unlisted(path) or _belongs_to_system(journal, path):
             return
-        if cache := temporary.root_of(path) or _cache_of(journal, path):
+        if cache := _temporary.root_of(path) or _cache_of(journal, path):
             if launch_context.has_begun and event in ("open", "os.rename"):
                 note(Directory(cache, "cache"))
+        elif event == "shutil.copyfile":
+            if (kind := _kind_of(journal, _absolute(args[0]))) != "file":
+                _note_write(path, kind)
         elif event in ("os.rename", "os.link"):
             source = _absolute(args[0])
-            _record_move(Path(source), Path(path), deletes=event == "os.rename" and not temporary.root_of(source))
+            deletes = event == "os.rename" and not _temporary.root_of(source)
+            _record_move(journal, Path(source), Path(path), deletes)
         else:
             _record(event, path, args)
 
@@ -147,10 +158,13 @@ class _TemporaryFiles:
             note(Directory(path, "cache"))
 
 
+_temporary = _TemporaryFiles()
+
+
 def _path_of_event(event: str, args: tuple[Any, ...]) -> str:
     if event == "open":
         return _target(args[0])
-    return _absolute(args[1] if event in ("os.rename", "os.link", "os.symlink") else args[0])
+    return _absolute(args[1] if event in ("os.rename", "os.link", "os.symlink", "shutil.copyfile") else args[0])
 
 
 def _record(event: str, path: str, args: tuple[Any, ...]) -> None:
@@ -167,15 +181,26 @@ def _record(event: str, path: str, args: tuple[Any, ...]) -> None:
         _note_delete(path)
 
 
-def _record_move(source: Path, path: Path, deletes: bool) -> None:
+def _record_move(journal: Journal, source: Path, path: Path, deletes: bool) -> None:
     """Note that a file or directory is about to get another path, which `deletes` the earlier one."""
     files = [each for each in source.rglob("*") if not _is_directory(each)] if _is_directory(source) else [source]
+    if _is_directory(source):
+        note(Directory(str(path), "new"), may_be_forgotten=_is_unique(str(path)))
     for file in files:
-        _note_write(str(path / file.relative_to(source)), _kinds.get(str(file), "file"))
+        _note_write(str(path / file.relative_to(source)), _kind_of(journal, str(file)))
     if deletes and launch_context.has_begun:
         # The store may have further files of a directory, which this host can't give their new names.
         for deleted in [source] if _is_unique(str(source)) else files:
             _note_delete(str(deleted))
+
+
+def _kind_of(journal: Journal, path: str) -> WriteKind:
+    """Return the kind that a file's copy has. Another process may have saved it, which matters if it seems private."""
+    if path not in _kinds and launch_context.has_begun and not _is_unique(path):
+        file = describe_file(Path(path))
+        if file and file.is_private and path in journal.read().tensor_files:
+            return "tensors"
+    return _kinds.get(path, "file")
 
 
 def _is_directory(path: Path) -> bool:
@@ -187,6 +212,8 @@ def _note_save(file: Any, kind: WriteKind = "file") -> None:
     journal = Journal.of_this_rank()
     is_diverted = launch_context.diverted_thread == threading.get_ident()
     if journal and not is_diverted and not _belongs_to_system(journal, path := _target(file)):
+        if cache := _temporary.root_of(path) or _cache_of(journal, path):
+            note(Finding(cache, "excluded", None))
         _note_write(path, kind)
 
 
@@ -214,9 +241,19 @@ def _belongs_to_system(journal: Journal, path: str) -> bool:
     return "/__pycache__/" in f"{path}/" or bool(_root_among(journal, path, [*devices, journal.store]))
 
 
+def _note_caches(journal: Journal) -> list[str]:
+    """Record the libraries' caches, which native code and other programs fill too, and return them."""
+    caches = [*map(_absolute, reported_caches())]
+    for path in {*caches} - _noted_caches:
+        _noted_caches.add(path)
+        if not root_of(journal.cwd, [path]):
+            note(Finding(path, "excluded", None))
+    return caches
+
+
 def _cache_of(journal: Journal, path: str) -> str | None:
     """Return the cache in which a path is, if any."""
-    roots = [value for name, value in os.environ.items() if value and _CACHE_VARIABLE.fullmatch(name)]
+    roots = _note_caches(journal)
     home = os.path.expanduser("~")  # noqa: PTH111 (never raises)
     if path.startswith(f"{home}/."):
         roots.append(f"{home}/{path.removeprefix(f'{home}/').partition('/')[0]}")

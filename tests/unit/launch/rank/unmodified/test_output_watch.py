@@ -10,14 +10,14 @@ from outlast.launch.rank.unmodified.output_watch import _cache_of, _has_model, _
 from outlast.outputs.journal import Journal
 
 
-def test_an_empty_cache_variable_hides_no_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cache_is_what_a_library_reports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     journal = Journal(str(tmp_path / "store"), str(tmp_path / "run"), str(tmp_path))
     (entered := tmp_path / "outputs").mkdir()
     monkeypatch.chdir(entered)  # as Hydra can
-    monkeypatch.setenv("HF_DATASETS_CACHE", "")
-    assert not _cache_of(journal, f"{entered}/model.pt")
-    monkeypatch.setenv("HF_DATASETS_CACHE", str(entered))
-    assert _cache_of(journal, f"{entered}/model.pt")
+    for name, value in {"XDG_CACHE_HOME": "", "PIP_NO_CACHE_DIR": "1", "TORCH_HOME": str(entered)}.items():
+        monkeypatch.setenv(name, value)
+    assert not _cache_of(journal, f"{entered}/1/labels.json")
+    assert _cache_of(journal, f"{torch.hub.get_dir()}/checkpoints/resnet.pth") == f"{entered}/hub"
 
 
 def test_a_saved_model_is_told_from_other_tensors() -> None:
