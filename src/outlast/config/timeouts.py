@@ -43,7 +43,7 @@ class Timeouts:
             quorum_request=join + 10 * beat,
             # A group that makes no progress stops its heartbeats, so one that still sends them is worth a long wait.
             busy_member=wait(config.join_timeout_ms, 1200),
-            leader=3 * beat,
+            leader=max(5.0, 3 * beat),
             connect=4 * beat,
             exchange=wait(config.process_group_timeout_ms, 120 if is_semi_sync else 20),
             min_microbatch=2 * beat,

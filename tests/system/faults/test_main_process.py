@@ -189,7 +189,7 @@ def lose_leader(directory: Path, signal_name: str, step: int, *options: str) -> 
     """Return the step of the best weights that a run has saved, its `handover` events and its output."""
     (directory / "train.py").write_text(LARGE_VALUE)
     (directory / "preempt").touch()
-    options += ("--run-dir=run", "--page=off", "--data-parallel=2", "--fault_tolerance.detection=1.0")
+    options += ("--run-dir=run", "--page=off", "--data-parallel=2")
     done = outlast("launch", "train.py", *options, cwd=directory, SIGNAL=signal_name, STEP=str(step))
     output = done.stdout + done.stderr
     assert done.returncode == 0 and not (directory / "preempt").exists(), output
