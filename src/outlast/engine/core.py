@@ -108,6 +108,8 @@ class Engine:
         self.plan: StepPlan | None = None
         self._recorded_fingerprint: dict[str, Any] | None = None
         self.is_replay = self._must_heal = False
+        self._led_since: int | None = None
+        """`leadership.num_interruptions` when this group last fetched the program's files."""
         self._left_to_peers_at = 0
         """The step whose checkpoint `finish` has left to other groups."""
         self.reproducibility = Reproducibility(lambda: self.config, lambda: self.events, ranks, self.log)
@@ -448,6 +450,15 @@ class Engine:
     def is_leader(self) -> bool:
         """Return whether this group writes the run's checkpoints and metrics."""
         return self.coordinator.is_leader
+
+    def take_over_outputs(self) -> None:
+        """Fetch the program's files, if this group leads and another may have led since. All ranks call this."""
+        if launch_context.plan.outputs and self.is_leader() and self._led_since != leadership.num_interruptions:
+            from outlast.outputs.hooks import on_becoming_leader
+
+            self._led_since = leadership.num_interruptions
+            with self.coordinator.busy():
+                self.ranks.wait_first(lambda: on_becoming_leader(self.step, self.stop.must_abandon_step))
 
     def step_down(self) -> None:
         """Stop acting as the leader between two commits, because the other groups train on without this one."""

@@ -9,6 +9,8 @@ Every file that the program writes during or after training is in the store, or 
 5. The launcher copies the outputs with `transfer` and `log_transfer`. A rank only makes `copy_requests`.
 6. The `index` ties each stored file to a point of the run, and lists the files that the store lacks.
 7. `restore` brings files back to a new host, and `verification` compares a download with the index.
+8. `takeover` gives a new leader the files of the previous one, of which `prefetch` has already downloaded the large
+   ones. `saved_models` knows which files the run would lose with its leader.
 
 `hooks` has what a rank calls, and `trainer_checkpoints` what an integration calls.
 """

@@ -2,6 +2,7 @@
 
 import bisect
 import copy
+import math
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
@@ -10,6 +11,7 @@ from typing import Self, TypeVar
 
 from outlast.outputs.names import parent_of, root_of
 from outlast.outputs.records import (
+    NO_POINT,
     Capture,
     Checkpoint,
     Delete,
@@ -22,12 +24,14 @@ from outlast.outputs.records import (
     LogTransfer,
     OutputVersion,
     Overtaken,
+    Point,
     Preparation,
     Record,
     Removal,
     Sources,
     Start,
     Step,
+    Takeover,
     Trained,
     Transfer,
     Write,
@@ -48,7 +52,8 @@ class CurrentLaunch:
     """Whether another launch has finished the run without this one."""
     replaced: set[str] = field(default_factory=set)
     """The files that the program has written from their beginning, during or after training."""
-    deleted: set[str] = field(default_factory=set)
+    takeover: Takeover | None = None
+    deleted: dict[str, Delete] = field(default_factory=dict)
     deleted_unique: set[str] = field(default_factory=set)
     """The subset of those paths that `tempfile` has chosen."""
     outdated: dict[str, FileVersion | None] = field(default_factory=dict)
@@ -99,10 +104,9 @@ class History:
     overtaken_ns: int = 0
     """The last time at which the groups were killed, because another launch had their steps already."""
     published: list[Sources] = field(default_factory=list)
-    captures: dict[tuple[int, int], Capture] = field(default_factory=dict)
-    """By training and step."""
-    newest_stored: tuple[int, int] = (0, 0)
-    """The training and the step of the last checkpoint that this host has uploaded."""
+    captures: dict[Point, Capture] = field(default_factory=dict)
+    newest_stored: Point = NO_POINT
+    """The last checkpoint that this host has uploaded."""
 
     written: set[str] = field(default_factory=set)
     """All files that the program has opened for writing. The next four are subsets."""
@@ -112,6 +116,8 @@ class History:
     models: set[str] = field(default_factory=set)
     saved_ns: dict[str, int] = field(default_factory=dict)
     """Each of the `tensor_files` -> when it was last saved."""
+    first_steps: dict[str, int] = field(default_factory=dict)
+    """Each written file -> the last step that had been noted before the program first opened it."""
     preparing: set[str] = field(default_factory=set)
     """The files that a process has opened before its training, if no group has begun to train since."""
     prepared: dict[str, FileVersion | None] = field(default_factory=dict)
@@ -138,7 +144,7 @@ class History:
     uploaded: dict[str, OutputVersion] = field(default_factory=dict)
     downloaded_s: dict[str, float] = field(default_factory=dict)
     log_transfers: dict[str, LogTransfer] = field(default_factory=dict)
-    removed_s: dict[str, float] = field(default_factory=dict)
+    removals: dict[str, Removal] = field(default_factory=dict)
     indexed_s: float = 0.0
 
     @classmethod
@@ -155,7 +161,7 @@ class History:
             case Write():
                 self._add_write(record)
             case Delete():
-                self.launch.deleted.add(record.path)
+                self.launch.deleted[record.path] = record
                 if record.is_unique:
                     self.launch.deleted_unique.add(record.path)
             case Directory():
@@ -179,6 +185,8 @@ class History:
                 self.newest_stored = record.training, record.step
             case Capture():
                 self.captures[record.training, record.step] = record
+            case Takeover():
+                self.launch.takeover = record
             case Indexed():
                 self.indexed_s = record.time_s
             case Leader():
@@ -197,10 +205,11 @@ class History:
             case LogTransfer():
                 self.log_transfers[record.name] = record
             case Removal():
-                self.removed_s[record.name] = record.time_s
+                self.removals[record.name] = record
 
     def _add_write(self, write: Write) -> None:
         self.written.add(write.path)
+        self.first_steps.setdefault(write.path, self.steps[-1].step if self.steps else 0)
         if write.kind == "log":
             self.logs.add(write.path)
         if write.kind in ("tensors", "model"):
@@ -310,6 +319,11 @@ class History:
         return {*map(parent_of, (self.tensor_files & self.written_in_training) | self.checkpoints)}
 
     @property
+    def max_restore_bytes(self) -> float:
+        """The limit on what this host downloads."""
+        return math.inf if self.last_start.max_restore_gb is None else self.last_start.max_restore_gb * 1e9
+
+    @property
     def checkpoints(self) -> set[str]:
         """The trainer's checkpoints, except for those of Lightning that are ordinary outputs."""
         return {*self.resumable, *self.only_weights, *self.ever_best}
@@ -327,8 +341,12 @@ class History:
         """Return the size that a log had in the store when this host last uploaded or downloaded it."""
         return self.log_transfers[name].num_bytes if name in self.log_transfers else None
 
-    def lacking(self, checkpoint: tuple[int, int]) -> dict[str, int]:
-        """Return those of the `Capture.unstored` files of a training and step that this host still hasn't uploaded."""
+    def has_outlived(self, deleted_in: Point) -> bool:
+        """Return whether the run can no longer go back to before a deletion, as a later checkpoint is complete."""
+        return deleted_in < self.newest_stored and not self.lacking(self.newest_stored)
+
+    def lacking(self, checkpoint: Point) -> dict[str, int]:
+        """Return those of the `Capture.unstored` files of a checkpoint that this host still hasn't uploaded."""
         unstored = self.captures[checkpoint].unstored if checkpoint in self.captures else {}
         uploaded_ns = {name: self.uploaded[name].mtime_ns for name in unstored if name in self.uploaded}
         return {name: mtime_ns for name, mtime_ns in unstored.items() if uploaded_ns.get(name, -1) < mtime_ns}

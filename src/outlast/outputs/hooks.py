@@ -1,9 +1,8 @@
 """What a rank does about the outputs at points of the run. Each call does nothing unless its launcher copies them."""
 
-import math
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import cache, partial
 
@@ -15,18 +14,19 @@ from outlast.events import rollback_log
 from outlast.outputs.copy_requests import mark_step_end, request_copy
 from outlast.outputs.disk import version_of
 from outlast.outputs.index import OutputIndex, describe_lost, withdraw
-from outlast.outputs.journal import Journal, note, note_last_prepared
+from outlast.outputs.journal import Journal, note, note_last_prepared, set_point
 from outlast.outputs.names import path_of
 from outlast.outputs.records import Capture, Finding, Leader, Preparation, Sources, Start, Step, Trained
 from outlast.outputs.restore import FileRestorer, restore_logs
 from outlast.outputs.saved_models import SavedModels
 from outlast.outputs.selection import LocalFile
+from outlast.outputs.takeover import take_over
 from outlast.outputs.transfer import FileUploader
 from outlast.store.client.remote_fs import describe_error
 from outlast.store.client.retries import backoff, retry
 from outlast.store.script_arguments import describe_arguments, warn_of_other_arguments
 from outlast.store.script_sources import relative_source_hashes
-from outlast.utils.background import run_briefly, run_cancellable
+from outlast.utils.background import run_briefly, run_cancellable, run_with_timeout
 from outlast.utils.files.file_lock import file_lock
 from outlast.utils.messages.formatting import join_some
 from outlast.utils.messages.log import logger
@@ -39,6 +39,8 @@ URGENT_WAIT_S = 3.0
 RESTORE_TURN_S = 600.0
 """How long a group leaves the download of outputs to another one of its host. After that, both download."""
 RESTORE_RETRY_DELAYS_S = tuple(backoff(patience_s=5))
+INDEX_TIMEOUT_S = 10.0
+"""How long a new leader, and so all groups, wait for each attempt to read the index."""
 FOLLOWER_NOTE_S = 10.0
 """The interval at which a host that writes no checkpoints notes the step, so that a rollback can discard its files."""
 
@@ -60,6 +62,7 @@ def note_start(config: Settings, rank: int, step: int) -> None:
     """Record that training begins. Every rank calls this, because a group's hosts have separate journals."""
     global _sources, _committed_ns
     _committed_ns = time.time_ns()
+    set_point((launch_context.training, step))
     if journal := Journal.of_this_rank():
         start = Start(
             time.time_ns(),
@@ -100,57 +103,79 @@ def on_start(config: Settings, step: int, is_cancelled: Callable[[], bool]) -> N
             note_step(step)
         if withdrawn := run_briefly(lambda: withdraw(journal.store, rollbacks), 120.0):
             logger.info(f"the rollback has withdrawn the later outputs from the store: {join_some(withdrawn)}")
-        restore_outputs(journal, step, is_cancelled)
+        _download_or_warn(partial(_restore_outputs, journal, step, is_cancelled), is_cancelled)
     if config.checkpoint.store and (program := launch_context.plan.program):
         warn_of_other_arguments(config.checkpoint.store, program.args, step, bool(config.checkpoint.allow_change))
 
 
-def restore_outputs(
-    journal: Journal, step: int, is_cancelled: Callable[[], bool] = bool, has_logs: bool = False
-) -> None:
-    """Download what the program has written on other hosts before a step, and the logs unless `has_logs` is true."""
-    max_gb = journal.read().last_start.max_restore_gb
-    max_bytes = math.inf if max_gb is None else max_gb * 1e9
+def _restore_outputs(journal: Journal, step: int, is_cancelled: Callable[[], bool]) -> None:
+    """Download what the program has written on other hosts before a step, and the logs."""
+    max_bytes = journal.read().max_restore_bytes
+    # The uploads report an outage.
+    if step and launch_context.plan.program and (index := run_briefly(lambda: OutputIndex.read(journal.store))):
+        with file_lock(journal.lock_file("restore"), RESTORE_TURN_S):
+            restorer = FileRestorer(journal, index, step, is_cancelled)
+            max_bytes -= restorer.restore(max_bytes)
+        _warn_of_unrestored(journal, restorer, step)
+    restore_logs(journal, is_cancelled, max_bytes)
 
-    def restore() -> None:
-        num_bytes = _restore_files(journal, step, is_cancelled, max_bytes) if step else 0
-        if not has_logs:
-            restore_logs(journal, is_cancelled, max_bytes - num_bytes)
 
+def on_becoming_leader(step: int, is_cancelled: Callable[[], bool] = bool) -> None:
+    """Give this host the files that the program had after a step, before its code runs here as the main process."""
+    has_other_hosts = not isinstance(launch_context.plan.placement, Local)
+    journal = Journal.of_this_rank()
+    if not (journal and launch_context.plan.program and (step or has_other_hosts)):
+        return
+    point = journal.read().last_start.training, step
+    set_point(point)
+
+    def fetch() -> None:
+        with file_lock(journal.lock_file("restore"), RESTORE_TURN_S):
+            index = run_with_timeout(lambda: OutputIndex.read(journal.store), INDEX_TIMEOUT_S)
+            restorer = take_over(journal, index, point, has_other_hosts, is_cancelled)
+        if restorer:
+            _warn_of_unrestored(journal, restorer, step)
+
+    if has_other_hosts:
+        note_step(step)
+    if step and has_other_hosts:
+        _download_or_warn(fetch, is_cancelled)
+    else:
+        with suppress(Exception):  # only a deleted file can be missing, and the uploads report an outage
+            fetch()
+
+
+def _download_or_warn(download: Callable[[], None], is_cancelled: Callable[[], bool]) -> None:
     def give_up_if_cancelled(error: Exception, delay_s: float) -> None:
         if is_cancelled():
             raise error
 
     try:
-        attempts = partial(retry, restore, RESTORE_RETRY_DELAYS_S, give_up_if_cancelled)
+        attempts = partial(retry, download, RESTORE_RETRY_DELAYS_S, give_up_if_cancelled)
         run_cancellable(attempts, lambda: InterruptedError() if is_cancelled() else None)
     except Exception as e:  # each driver has its own types
         if not is_cancelled():
             logger.warning(f"warning: the files that the script wrote earlier can't be downloaded: {describe_error(e)}")
 
 
-def _restore_files(journal: Journal, step: int, is_cancelled: Callable[[], bool], max_bytes: float) -> int:
-    """Download the outputs other than logs, and name those that are lost. Return how much of the limit they take."""
-    if not launch_context.plan.program:
-        return 0
-    if (index := run_briefly(lambda: OutputIndex.read(journal.store))) is None:
-        return 0  # the uploads report the outage
-    with file_lock(journal.lock_file("restore"), RESTORE_TURN_S):
-        restorer = FileRestorer(journal, index, step, is_cancelled)
-        num_bytes = restorer.restore(max_bytes)
+def _warn_of_unrestored(journal: Journal, restorer: FileRestorer, step: int) -> None:
     if restorer.conflicts:
-        logger.warning(
+        _warn_once(
             f"warning: this disk has another version of {join_some(restorer.conflicts)} than the run has stored, "
             "perhaps another run's: if the script reads that, move it away and repeat the command"
         )
     if restorer.damaged:
-        logger.warning(
+        _warn_once(
             f"warning: the store's copy of {join_some(restorer.damaged)} is damaged, so this host doesn't get it: if "
             "the script needs that, repeat the step that wrote it with an earlier --checkpoint.load_step"
         )
-    if lost := lost_outputs(journal, index, step):
-        logger.warning(describe_lost(lost))
-    return num_bytes
+    if lost := lost_outputs(journal, restorer.index, step):
+        _warn_once(describe_lost(lost))
+
+
+@cache
+def _warn_once(message: str) -> None:
+    logger.warning(message)
 
 
 def lost_outputs(journal: Journal, index: OutputIndex, step: float) -> list[str]:
@@ -167,6 +192,7 @@ def on_commit(rank_name: str, is_leader: bool, step: int) -> None:
     global _step_noted_at, _committed_step, _committed_ns
     _committed_ns = time.time_ns()
     has_healed, _committed_step = step > _committed_step + 1 and not launch_context.is_semi_sync, step
+    set_point((launch_context.training, step))
     if is_leader and (journal := Journal.of_this_rank()):
         mark_step_end(journal)
     if (note(Leader(rank_name, is_leader)) or has_healed) and is_leader:
@@ -229,10 +255,9 @@ def on_capture(step: int) -> None:
 def on_taking_the_end(rank_name: str, step: int, has_other_hosts: bool) -> None:
     """Prepare this host for leading the rest of the script, which may read what earlier leaders have written."""
     note(Trained(_committed_ns))
-    if has_other_hosts and (journal := Journal.of_this_rank()):
-        if not journal.read().leads:
-            on_commit(rank_name, True, step)
-        restore_outputs(journal, step, has_logs=True)
+    on_becoming_leader(step)
+    if has_other_hosts and (journal := Journal.of_this_rank()) and not journal.read().leads:
+        on_commit(rank_name, True, step)
 
 
 def note_step(step: int, time_ns: int | None = None, has_led: bool = False) -> None:
@@ -246,7 +271,7 @@ def note_step(step: int, time_ns: int | None = None, has_led: bool = False) -> N
 
 
 @contextmanager
-def checkpoint_upload(is_urgent: bool) -> Iterator[None]:
+def checkpoint_upload(step: int, is_urgent: bool) -> Iterator[None]:
     """Context manager for a checkpoint's upload, which follows the earlier outputs unless those take too long.
 
     The launcher copies them, lists the remaining ones in the store, and uploads those afterwards. If it doesn't answer,
@@ -258,3 +283,4 @@ def checkpoint_upload(is_urgent: bool) -> Iterator[None]:
             if not request_copy(journal, "checkpoint", URGENT_WAIT_S if is_urgent else CHECKPOINT_WAIT_S, is_urgent):
                 FileUploader(journal, logger.info).update_index()
         yield
+    note(Capture(launch_context.training, step, is_stored=True))

@@ -9,6 +9,8 @@ Logs belong to no step, because they continue through a rollback. They are liste
 
 import hashlib
 import json
+import math
+import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
@@ -22,7 +24,7 @@ from outlast.events.rollback_log import Rollback
 from outlast.outputs.history import History
 from outlast.outputs.journal import Journal
 from outlast.outputs.names import FINISHED, OUTSIDE, upwards
-from outlast.outputs.records import Indexed, OutputVersion, Sources
+from outlast.outputs.records import NO_POINT, Indexed, OutputVersion, Point, Sources
 from outlast.outputs.selection import Reason
 from outlast.run_dir.rollback import archive_of
 from outlast.store.checkpoint_store import CheckpointStore
@@ -45,8 +47,10 @@ class OutputIndex:
             stored one without listing it among the uploads.
         logs: Name -> each version with which a leader has finished the run. The hash is `log_transfer.hash_of`.
         awaited: Name -> the newest version that was written before a checkpoint, but not uploaded before it.
-        lacking: A checkpoint's training and step -> what `History.lacking` returns for it.
+        lacking: A checkpoint -> what `History.lacking` returns for it.
         deleted_at: Name -> the last time at which a host has listed it as deleted by the program.
+        deleted_in: Name -> the point of the run at which the program has made that deletion, if that is known.
+        taken_over_s: The `time_s` of the last `records.Takeover`, which tells the host that leads from earlier ones.
         working_dirs: Name -> the working directories of the hosts that have uploaded it. Releases up to 0.4.0 didn't
             record them.
         left_out: Name -> why a host hasn't uploaded that file or directory; see `selection.Reason`.
@@ -58,8 +62,10 @@ class OutputIndex:
     replacements: dict[str, list[OutputVersion]] = field(default_factory=lambda: defaultdict(list))
     logs: dict[str, list[OutputVersion]] = field(default_factory=lambda: defaultdict(list))
     awaited: dict[str, OutputVersion] = field(default_factory=dict)
-    lacking: dict[tuple[int, int], dict[str, int]] = field(default_factory=lambda: defaultdict(dict))
+    lacking: dict[Point, dict[str, int]] = field(default_factory=lambda: defaultdict(dict))
     deleted_at: dict[str, float] = field(default_factory=dict)
+    deleted_in: dict[str, Point] = field(default_factory=dict)
+    taken_over_s: float = 0.0
     working_dirs: dict[str, set[PurePosixPath]] = field(default_factory=lambda: defaultdict(set))
     left_out: dict[str, str] = field(default_factory=dict)
     published: list[Sources] = field(default_factory=list)
@@ -80,8 +86,11 @@ class OutputIndex:
     def _add(self, host: Mapping[str, Any]) -> None:
         cwd = PurePosixPath(host["cwd"]) if "cwd" in host else None
         hashes = host.get("hashes", {})
+        first_steps = host.get("first_steps", {})
         for name, fields in host["stored"].items():
-            self.uploads[name].append(OutputVersion(*fields, hash=hashes.get(name, "")))
+            self.uploads[name].append(
+                OutputVersion(*fields, hash=hashes.get(name, ""), first_step=first_steps.get(name))
+            )
             if cwd:
                 self.working_dirs[name].add(cwd)
         for name, fields in host.get("replacing", {}).items():
@@ -94,8 +103,13 @@ class OutputIndex:
                 self.awaited[name] = version
         for training, step, files in host.get("lacking", ()):
             self.lacking[training, step] |= files
+        points = host.get("deleted_in", {})
         for name, fields in host["deleted"].items():
-            self.deleted_at[name] = max(self.deleted_at.get(name, 0.0), OutputVersion(*fields).time_s)
+            if (time_s := OutputVersion(*fields).time_s) > self.deleted_at.get(name, 0.0):
+                training, step = points.get(name, NO_POINT)
+                self.deleted_at[name] = time_s
+                self.deleted_in[name] = int(training), int(step)
+        self.taken_over_s = max(self.taken_over_s, host.get("taken_over_s", 0.0))
         for reason, names in host.get("left_out", {}).items():
             self.left_out |= {str(name): str(reason) for name in names}
         for each in host.get("published", ()):
@@ -117,6 +131,22 @@ class OutputIndex:
     def deletion_time(self, name: str) -> float:
         """Return the last Unix time at which an output or its directory was listed as deleted, or 0."""
         return max((self.deleted_at.get(each, 0.0) for each in upwards(name)), default=0.0)
+
+    def deletion_point(self, name: str) -> Point:
+        """Return the point of the run at which the program has made that deletion, or `NO_POINT`."""
+        last = max(upwards(name), key=lambda each: self.deleted_at.get(each, 0.0))
+        return self.deleted_in.get(last, NO_POINT)
+
+    def is_kept_for_resume(self, name: str) -> bool:
+        """Return whether the store has a file only because the run may go back to before the program deleted it."""
+        return bool(self.stored(name)) and self.is_deleted(name) and self.deletion_point(name) != NO_POINT
+
+    def deleted_after(self, point: Point) -> set[str]:
+        """Return the uploaded files that existed at a point, and that were deleted later in that training."""
+        training, step = point
+        deleted = (name for name in self.uploads if self.is_kept_for_resume(name))
+        later = (name for name in deleted if point <= self.deletion_point(name) < (training + 1, 0))
+        return {name for name in later if self.uploads[name][-1].existed_at(step)}
 
     def missing(self, rollbacks: Collection[Rollback], before_step: float) -> list[str]:
         """Return the outputs that were written before a step, and whose newest version has never reached the store."""
@@ -192,6 +222,11 @@ def describe_lost(names: list[str]) -> str:
     return StartupNotice("missing_outputs", message)
 
 
+def time_after(earlier_s: float) -> float:
+    """Return the Unix time, but at least one after an earlier event's, which may be by a clock that is ahead."""
+    return max(time.time(), math.nextafter(earlier_s, math.inf))
+
+
 def hash_output(path: Path) -> str:
     """Return the hash that the index has of an output other than a log."""
     with path.open("rb") as file:
@@ -202,7 +237,6 @@ def write_index(
     journal: Journal,
     history: History,
     awaited: Mapping[str, OutputVersion],
-    deleted_at: Mapping[str, float],
     left_out: Mapping[str, str],
     replacing: Mapping[str, OutputVersion],
     logs: Mapping[str, OutputVersion],
@@ -211,11 +245,16 @@ def write_index(
     contents = {
         "stored": {name: version.to_list() for name, version in history.uploaded.items()},
         "hashes": {name: version.hash for name, version in history.uploaded.items() if version.hash},
+        "first_steps": {
+            name: each.first_step for name, each in history.uploaded.items() if each.first_step is not None
+        },
         "replacing": {name: version.to_list() for name, version in replacing.items()},
         "logs": {name: vars(version) for name, version in logs.items()},
         "awaited": {name: version.to_list() for name, version in awaited.items()},
         "lacking": [[*each, files] for each in history.captures if (files := history.lacking(each))],
-        "deleted": {name: [time_s] for name, time_s in deleted_at.items()},
+        "deleted": {name: [each.time_s] for name, each in history.removals.items()},
+        "deleted_in": {name: [each.training, each.step] for name, each in history.removals.items()},
+        "taken_over_s": history.launch.takeover.time_s if history.launch.takeover else 0.0,
         "left_out": by_reason(left_out),
         "published": [vars(sources) for sources in history.published],
     }

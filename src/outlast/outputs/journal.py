@@ -25,7 +25,19 @@ from outlast.config.context.rank_plan import OutputLocation
 from outlast.outputs import legacy_records
 from outlast.outputs.history import History, compact
 from outlast.outputs.names import SHARED_MEMORY
-from outlast.outputs.records import Directory, Finding, Launch, Preparation, Record, Write, decode, encode, key_of
+from outlast.outputs.records import (
+    Delete,
+    Directory,
+    Finding,
+    Launch,
+    Point,
+    Preparation,
+    Record,
+    Write,
+    decode,
+    encode,
+    key_of,
+)
 from outlast.utils.files.atomic_fs import unique_suffix, write_atomic
 from outlast.utils.files.file_lock import file_lock
 from outlast.utils.files.own_writes import own_writes
@@ -50,6 +62,7 @@ dataset. `discovery` finds the others if they lie with the results."""
 _noted = dict[Hashable, Record]()
 _num_prepared = count()
 _last_prepared = deque[Record](maxlen=MAX_PREPARED)
+_point: Point = (1, 0)
 
 
 class Journal(OutputLocation):
@@ -164,6 +177,12 @@ def _open_in_memory() -> int:
         return os.dup(file.fileno())
 
 
+def set_point(point: Point) -> None:
+    """Set the point of the run with which `note` records this rank's deletions."""
+    global _point
+    _point = point
+
+
 def note(record: Record, may_be_forgotten: bool = False) -> bool:
     """Add a record to this rank's journal, if there is one and the record is new. Return whether it was added.
 
@@ -171,6 +190,8 @@ def note(record: Record, may_be_forgotten: bool = False) -> bool:
     """
     if isinstance(record, Write) and record.kind in ("tensors", "model"):
         record = replace(record, time_ns=time.time_ns())
+    elif isinstance(record, Delete):
+        record = replace(record, training=_point[0], step=_point[1])
     if _noted.get(key := key_of(record)) == record or not (journal := Journal.of_this_rank()):
         return False
     if not launch_context.has_begun and _may_be_dataset(record) and (number := next(_num_prepared)) >= MAX_PREPARED:

@@ -10,6 +10,7 @@ import xxhash
 
 from outlast.outputs.disk import find_logs, version_of
 from outlast.outputs.history import History
+from outlast.outputs.index import OutputIndex
 from outlast.outputs.journal import Journal
 from outlast.outputs.log_chunks import Chunk, chunk_name, fetch_outputs, stored_outputs
 from outlast.outputs.names import APPENDED, CHUNKS, LOGS, path_of
@@ -26,7 +27,7 @@ MAX_CHUNK_BYTES = 4 << 20
 def copy_logs(
     journal: Journal, is_cancelled: Callable[[], bool] = bool, max_new_bytes: float = math.inf, is_last: bool = False
 ) -> bool:
-    """Upload the logs that have grown. No line that another host has stored is lost. The driver's errors propagate.
+    """Upload the logs that have grown. No line that a leader has stored is lost. The driver's errors propagate.
 
     Args:
         journal: This host's journal.
@@ -55,7 +56,7 @@ def copy_logs(
             version = version_of(path)
             if is_cancelled() or new_bytes(name) > max_new_bytes:
                 return False
-            if not version or not _is_due(history, name, version, chunks):
+            if not version or not _is_due(history, name, version, chunks, is_last):
                 continue
             start = _first_offset(journal, remote, history, name, path, chunks)
             if start is None:
@@ -82,20 +83,23 @@ def _is_own(history: History, name: str, chunks: Sequence[Chunk]) -> bool:
     return bool(chunks) and history.sent_log_bytes(name) == chunks[-1].end
 
 
-def _is_due(history: History, name: str, version: FileVersion, chunks: Sequence[Chunk]) -> bool:
+def _is_due(history: History, name: str, version: FileVersion, chunks: Sequence[Chunk], is_last: bool) -> bool:
     """Return whether a log has changed, and this host's version takes precedence over the stored one."""
     if not chunks:
         return True
-    is_kept = history.launch.is_superseded or not (history.leads or _is_own(history, name, chunks))
+    # The leader continues a log that a follower has only downloaded.
+    is_own = _is_own(history, name, chunks) and (is_last or not history.log_transfers[name].is_download)
+    is_kept = history.launch.is_superseded or not (history.leads or is_own)
     return version != history.sent(name) and (not is_kept or name.startswith(LOGS))
 
 
 def _first_offset(
     journal: Journal, remote: RemoteFS, history: History, name: str, path: Path, chunks: Sequence[Chunk]
 ) -> int | None:
-    """Return the offset from which to upload a log, or None if the store has all of it.
+    """Return the offset from which to upload a log, or None if the store's version stays.
 
-    If the log doesn't continue the one that another host has stored, this first keeps that under another name.
+    If the log doesn't continue the one that another host has stored, that of the later leader wins. A host that has
+    never got the stored one first keeps it under another name.
     """
     if not chunks:
         return 0
@@ -103,6 +107,9 @@ def _first_offset(
     continuation = last.start if last.end - last.start < MIN_CHUNK_BYTES else last.end
     if _is_own(history, name, chunks):
         return continuation if hash_of(path, last.end) == history.log_transfers[name].hash else 0
+    takeover = None if name.startswith(LOGS) else history.launch.takeover
+    if takeover and takeover.time_s < OutputIndex.read(journal.store).taken_over_s:
+        return None
     with tempfile.TemporaryDirectory(dir=journal.file.parent) as staging:
         theirs = _download(remote, name, chunks, Path(staging))
         size = path.stat().st_size
@@ -110,7 +117,8 @@ def _first_offset(
             if size >= last.end:
                 journal.note(LogTransfer(name, last.end, hash_of(theirs, last.end)))
             return continuation if size > last.end else None
-        remote.put(theirs, f"{name}.{hash_of(theirs, last.end)}")
+        if not takeover or name in takeover.lacking:  # otherwise it has gained only a follower's lines since
+            remote.put(theirs, f"{name}.{hash_of(theirs, last.end)}")
     return 0
 
 

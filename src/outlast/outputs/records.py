@@ -4,11 +4,16 @@ A `path` is absolute, a `name` is relative to `STORE/outputs`, and a `time_ns` i
 """
 
 import json
+import time
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from dataclasses import astuple, dataclass, field, replace
 from typing import Any, Literal, NamedTuple, get_args
 
 from outlast.events.rollback_log import Rollback
+
+Point = tuple[int, int]
+"""The number of one of the program's trainings, and how many of its steps have been committed."""
+NO_POINT: Point = (0, 0)
 
 
 class FileVersion(NamedTuple):
@@ -29,6 +34,7 @@ class OutputVersion:
         num_bytes: The file's size.
         mtime_ns: Its modification time on the host that wrote it.
         hash: A hash of its contents, if it was uploaded by a later release than 0.6.0.
+        first_step: The `step` of the file's first version, if that is known.
     """
 
     time_s: float
@@ -37,6 +43,11 @@ class OutputVersion:
     num_bytes: int = 0
     mtime_ns: int = 0
     hash: str = ""
+    first_step: int | None = None
+
+    def existed_at(self, step: float) -> bool:
+        """Return whether the program had written this version or an earlier one when a step was committed."""
+        return self.step < step or (self.first_step is not None and self.first_step < step)
 
     @property
     def file_version(self) -> FileVersion:
@@ -85,10 +96,25 @@ class Delete:
     Attributes:
         path: The file or directory.
         is_unique: Whether `tempfile` has chosen that path, so that no other host has stored anything under it.
+        training: With `step`, the `Point` that the run has reached.
+        step: See `training`.
+        time_s: The Unix time.
     """
 
     path: str
     is_unique: bool = False
+    training: int = 1
+    step: int = 0
+    time_s: float = field(default_factory=time.time)
+
+    @property
+    def point(self) -> Point:
+        """The point that the run had reached."""
+        return self.training, self.step
+
+    def precedes(self, version: OutputVersion | None) -> bool:
+        """Return whether a stored version was written after this deletion, as by a later leader."""
+        return version is not None and version.step > self.step and version.time_s > self.time_s
 
 
 @dataclass(frozen=True)
@@ -239,6 +265,19 @@ class Leader:
 
 
 @dataclass(frozen=True)
+class Takeover:
+    """This host has fetched the files of earlier leaders on other hosts, in order to lead.
+
+    Attributes:
+        time_s: The Unix time, which is later than that of any earlier host's takeover.
+        lacking: The stored logs that it hasn't got.
+    """
+
+    time_s: float
+    lacking: Collection[str] = ()
+
+
+@dataclass(frozen=True)
 class Overtaken:
     """Another launch had this host's steps already. If that `has_finished` the run, this launch replaces no output."""
 
@@ -289,19 +328,25 @@ class Transfer:
 
 @dataclass(frozen=True)
 class LogTransfer:
-    """The store has the first bytes of a log, which have this hash."""
+    """The store has the first bytes of a log, which have this hash. This host has uploaded or downloaded them."""
 
     name: str
     num_bytes: int
     hash: str
+    is_download: bool = False
 
 
 @dataclass(frozen=True)
 class Removal:
-    """The index has listed an output as deleted since a Unix time."""
+    """The index has listed an output as deleted since a Unix time, with the `Point` of the program's deletion.
+
+    It has none if only the store can do without the file.
+    """
 
     name: str
     time_s: float
+    training: int = 0
+    step: int = 0
 
 
 @dataclass(frozen=True)
@@ -313,7 +358,7 @@ class Indexed:
 
 Record = (
     (Write | Delete | Directory | Checkpoint | Finding)
-    | (Launch | Preparation | Start | Trained | Step | Capture | Leader | Overtaken | Sources)
+    | (Launch | Preparation | Start | Trained | Step | Capture | Leader | Takeover | Overtaken | Sources)
     | (Transfer | LogTransfer | Removal | Indexed)
 )
 _TYPES = {each.__name__: each for each in get_args(Record)}
@@ -327,8 +372,10 @@ def key_of(record: Record) -> Hashable:
             return replace(record, time_ns=0)
         case Capture():
             return Capture, record.training, None if record.is_stored else record.step
-        case Indexed():
-            return Indexed
+        case Delete():
+            return Delete, record.path
+        case Takeover() | Indexed():
+            return type(record)
         case Checkpoint():
             return Checkpoint, record.path, record.kind, record.training, record.callback
         case Finding():

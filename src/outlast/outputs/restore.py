@@ -24,6 +24,7 @@ from outlast.outputs.log_chunks import Chunk, fetch_outputs, stored_outputs
 from outlast.outputs.log_transfer import MAX_CHUNK_BYTES, hash_of
 from outlast.outputs.names import APPENDED, LOGS, Namer, is_run_file, path_of, root_of
 from outlast.outputs.precedence import is_behind_store, was_displaced
+from outlast.outputs.prefetch import prefetched_file
 from outlast.outputs.records import Directory, Finding, LogTransfer, OutputVersion, Transfer
 from outlast.outputs.restore_progress import RestoreProgress
 from outlast.outputs.verification import OutputVerifier
@@ -31,6 +32,7 @@ from outlast.run_dir.checkpoint_files import checkpoints_dir
 from outlast.store.client.remote_fs import RemoteFS
 from outlast.utils.background import run_briefly, run_cancellable
 from outlast.utils.files.atomic_fs import unique_suffix
+from outlast.utils.files.open_files import files_open_for_writing
 from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.formatting import join_some
 from outlast.utils.messages.log import logger
@@ -40,23 +42,36 @@ _RESTORABLE_LOG = re.compile(r"([^./][^/]*/)*([^./]+|[^./][^/]*\.(log|txt|out|[c
 
 
 class FileRestorer:
-    """Downloads the outputs other than logs that were written before a step. The driver's errors propagate.
+    """Downloads the newest version of each output other than a log that existed at a step.
+
+    The `undeleted` ones are downloaded although the program has deleted them. The driver's errors propagate.
 
     Attributes:
+        index: The store's index.
         conflicts: The outputs in whose place this host has another file, which is kept.
         damaged: The outputs that aren't restored, because they differ from what was uploaded.
     """
 
-    def __init__(self, journal: Journal, index: OutputIndex, step: int, is_cancelled: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        journal: Journal,
+        index: OutputIndex,
+        step: float,
+        is_cancelled: Callable[[], bool],
+        undeleted: Collection[str] = (),
+    ) -> None:
         self._journal = journal
-        self._index = index
+        self.index = index
         self._step = step
         self._is_cancelled = is_cancelled
         self._history = journal.read()
         _, self._places = _known_paths(journal, self._history)
         namer = Namer(journal)
-        self._deleted = {namer.name_of(path) for path in self._history.launch.deleted if not Path(path).exists()}
-        rollbacks = rollback_log.read_all(journal.run_dir)
+        deletions = self._history.launch.deleted.items()
+        self._deleted = {namer.name_of(path): each for path, each in deletions if not Path(path).exists()}
+        self._undeleted = undeleted
+        self._open_files = files_open_for_writing()
+        self._rollbacks = rollbacks = rollback_log.read_all(journal.run_dir)
         self._unsent = index.missing(rollbacks, step)
         self._verifier = OutputVerifier(journal.store, index, rollbacks)
         self.conflicts = list[str]()
@@ -65,46 +80,64 @@ class FileRestorer:
     @own_writes()
     def restore(self, max_bytes: float = math.inf) -> int:
         """Download those of the newest outputs, up to a total size, that this host lacks. Return that total."""
-        objects = RemoteFS(f"{self._journal.store}/outputs").files()
-        stored = stored_outputs(objects)
-        names = [name for name in stored if APPENDED + name not in objects and self._is_wanted(name)]
-        names.sort(key=lambda name: self._version(name).time_s, reverse=True)
-        for name in filter(self._is_allowed, {*names, *self._unsent}):
+        stored = self._wanted_outputs()
+        for name in filter(self._is_allowed, {*stored, *self._unsent}):
             self._adopt_if_equal(name)
         self._history = self._journal.read()
-        needed = {*filter(self._is_needed, names)}
-        chosen = _within_limit({name: stored[name] for name in names}, needed, max_bytes)
+        needed = {*filter(self._is_needed, stored)}
+        chosen = _within_limit(stored, needed, max_bytes)
         try:
-            outputs = {name: stored[name] for name in chosen if name in needed}
+            outputs = dict[str, list[Chunk]]()
+            for name in filter(needed.__contains__, chosen):
+                if file := prefetched_file(self._journal, self._version(name)):
+                    self._receive(name, file)
+                else:
+                    outputs[name] = stored[name]
             _download(self._journal, outputs, self._receive, self._is_cancelled)
         finally:
             self._note_outdated(needed)
-        return sum(objects[name] for name in chosen)
+        return sum(stored[name][-1].end for name in chosen)
+
+    def needed_versions(self, max_bytes: float = math.inf) -> dict[str, OutputVersion]:
+        """Return what `restore` would download, by name."""
+        chosen = _within_limit(self._wanted_outputs(), (), max_bytes)
+        return {name: self._version(name) for name in chosen if self._is_needed(name)}
+
+    def _wanted_outputs(self) -> dict[str, list[Chunk]]:
+        """Return the chunks of the stored outputs that this host should have, newest first."""
+        objects = RemoteFS(f"{self._journal.store}/outputs").files()
+        stored = stored_outputs(objects)
+        names = [name for name in stored if APPENDED + name not in objects and self._is_wanted(name)]
+        return {name: stored[name] for name in sorted(names, key=lambda name: -self._version(name).time_s)}
 
     def _version(self, name: str) -> OutputVersion:
         """Return an output's stored version. That of a release without an index is older than any other."""
-        return self._index.stored(name) or OutputVersion(0.0)
+        return self.index.stored(name) or OutputVersion(0.0)
 
     def _is_allowed(self, name: str) -> bool:
         return _is_restorable_file(name) and not self._places.isdisjoint(path_of(self._journal, name).resolve().parents)
 
     def _is_wanted(self, name: str) -> bool:
-        is_deleted = root_of(name, self._deleted) or self._index.is_deleted(name)
-        may_be_partial = name in self._index.awaited and not self._index.stored(name)
-        return self._is_allowed(name) and not (is_deleted or may_be_partial) and self._version(name).step < self._step
+        version = self._version(name)
+        root = root_of(name, self._deleted)
+        is_deleted = self.index.is_deleted(name) or (root and not self._deleted[root].precedes(version))
+        may_be_partial = name in self.index.awaited and not self.index.stored(name)
+        if (is_deleted and name not in self._undeleted) or may_be_partial or version.discarded_by(self._rollbacks):
+            return False
+        return version.existed_at(self._step) and self._is_allowed(name)
 
     def _is_needed(self, name: str) -> bool:
         path = path_of(self._journal, name)
         if not path.exists():
             return True
-        if not (self._index.stored(name) and path.is_file()):
+        if not (self.index.stored(name) and path.is_file()) or path.resolve() in self._open_files:
             return False
-        return has_foreign_file(path, self._history) or _is_outdated(name, path, self._index, self._history)
+        return has_foreign_file(path, self._history) or _is_outdated(name, path, self.index, self._history)
 
     def _adopt_if_equal(self, name: str) -> None:
         """Recognize a file that an earlier host has left on this disk, so that it is uploaded only if it wasn't."""
         path = path_of(self._journal, name)
-        version = self._index.awaited[name] if name in self._unsent else self._version(name)
+        version = self.index.awaited[name] if name in self._unsent else self._version(name)
         if has_foreign_file(path, self._history) and version_of(path) == version.file_version:
             self._journal.note(Finding(str(path), "adopted", version_of(path)))
             if name not in self._unsent:
@@ -115,7 +148,7 @@ class FileRestorer:
             self.damaged.append(name)
             return
         path = path_of(self._journal, name)
-        if has_foreign_file(path, self._history) and not _is_outdated(name, path, self._index, self._history):
+        if has_foreign_file(path, self._history) and not _is_outdated(name, path, self.index, self._history):
             if filecmp.cmp(file, path, shallow=False):
                 self._journal.note(Finding(str(path), "adopted", version_of(path)))
                 self._history.adopted[str(path)] = version_of(path)
@@ -152,7 +185,7 @@ class FileRestorer:
         """Record the files of the trainer's checkpoints that haven't arrived."""
         self._history = self._journal.read()
         absent = {name: self._version(name) for name in needed if self._is_needed(name)}
-        absent |= {name: self._index.awaited[name] for name in self._unsent if self._is_allowed(name)}
+        absent |= {name: self.index.awaited[name] for name in self._unsent if self._is_allowed(name)}
         for name, version in absent.items():
             path = path_of(self._journal, name)
             if not self._checkpoint_of(path) or version_of(path) == version.file_version:
@@ -220,13 +253,14 @@ def _is_outdated(name: str, path: Path, index: OutputIndex, history: History) ->
         return False
     if name in history.downloaded_s and local == history.sent(name):
         return history.downloaded_s[name] != newest.time_s
-    # The program may still have a file open that it has written in this launch, before training.
     launched_ns = max((launch.time_ns for launch in history.launches), default=0)
     ctime_ns = path.stat().st_ctime_ns
     is_from_training = str(path) in history.launch.replaced or ctime_ns < launched_ns
     is_own = str(path) in history.written and str(path) not in history.logs and not has_foreign_file(path, history)
     if is_own and is_from_training and is_behind_store(name, ctime_ns, index, history):
         return True
+    if is_own and not is_from_training and ctime_ns < newest.time_s * 1e9 and newest != history.uploaded.get(name):
+        return True  # each process has created the file before training, and the leader has filled it since
     return any(local == version.file_version for version in older)
 
 
@@ -251,20 +285,26 @@ def _known_paths(journal: Journal, history: History) -> tuple[set[Path], set[Pat
 
 
 @own_writes()
-def restore_logs(journal: Journal, is_cancelled: Callable[[], bool] = bool, max_bytes: float = math.inf) -> None:
+def restore_logs(
+    journal: Journal, is_cancelled: Callable[[], bool] = bool, max_bytes: float = math.inf, replaces: bool = False
+) -> None:
     """Put the stored logs where the program continues them. Otherwise, `copy_logs` keeps them under other names.
 
-    `max_bytes` limits the total size of the large logs. The driver's errors propagate, unless the listing fails.
+    `max_bytes` limits the total size of the large logs. With `replaces`, the program's logs lose the lines that it has
+    written as a follower. The driver's errors propagate. Without `replaces`, a failed listing is no error.
     """
-    objects = run_briefly(RemoteFS(f"{journal.store}/outputs").files) or {}
+    list_objects = RemoteFS(f"{journal.store}/outputs").files
+    objects = list_objects() if replaces else run_briefly(list_objects) or {}
     history = journal.read()
     written, places = _known_paths(journal, history)
 
     def is_wanted(name: str, size: int) -> bool:
-        if not (APPENDED + name in objects and _RESTORABLE_LOG.fullmatch(name)):
+        is_restorable = _is_restorable_file(name) or (not replaces and _RESTORABLE_LOG.fullmatch(name))
+        if not (APPENDED + name in objects and is_restorable):
             return False
         path = path_of(journal, name).resolve()
-        is_known = path.exists() and (path not in written or history.sent_log_bytes(name) == size)
+        is_runs = path in written or name in history.transfers or name in history.log_transfers
+        is_known = path.exists() and (not is_runs or history.sent_log_bytes(name) == size)
         return not is_known and not places.isdisjoint(path.parents)
 
     def receive(name: str, file: Path) -> None:
@@ -272,8 +312,13 @@ def restore_logs(journal: Journal, is_cancelled: Callable[[], bool] = bool, max_
             path = path_of(journal, name)
             size = file.stat().st_size
             _create_parent(journal, path)
+            if path.exists():
+                flush_files()
+            stored_hash = hash_of(file, size)
+            if replaces and path.exists() and hash_of(path, size) != stored_hash:
+                os.truncate(path, 0)
             _prepend(file, path)
-            journal.note(LogTransfer(name, size, hash_of(file, size)))
+            journal.note(LogTransfer(name, size, stored_hash, is_download=True))
             if (version := version_of(path)) and version.num_bytes == size:
                 journal.note(Transfer(name, version))
 
@@ -286,8 +331,6 @@ def restore_logs(journal: Journal, is_cancelled: Callable[[], bool] = bool, max_
 
 def _prepend(stored: Path, path: Path) -> None:
     """Make a local log begin with a stored one. This writes in place, because the program may have the log open."""
-    if path.exists():
-        flush_files()
     path.touch()
     with stored.open("rb") as source, path.open("r+b") as file:
         local = file.read()

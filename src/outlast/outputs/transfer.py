@@ -19,13 +19,14 @@ from outlast.outputs.copy_requests import last_step_end_ns
 from outlast.outputs.discovery import discover
 from outlast.outputs.disk import describe_file, has_foreign_file, scan, traceless_paths
 from outlast.outputs.history import History
-from outlast.outputs.index import OutputIndex, hash_output, withdraw, write_index
+from outlast.outputs.index import OutputIndex, hash_output, time_after, withdraw, write_index
 from outlast.outputs.journal import LOCK_TIMEOUT_S, Journal
 from outlast.outputs.log_chunks import stored_outputs
-from outlast.outputs.names import LOGS, PARTIAL, path_of, root_of
+from outlast.outputs.names import APPENDED, CHUNKS, FINISHED, LOGS, PARTIAL, path_of, root_of
 from outlast.outputs.precedence import is_behind_store, was_displaced
-from outlast.outputs.records import OutputVersion, Removal, Transfer
+from outlast.outputs.records import NO_POINT, Delete, OutputVersion, Point, Removal, Transfer
 from outlast.outputs.selection import LocalFile, Selection, select_outputs
+from outlast.outputs.snapshots import snapshots_of
 from outlast.store.client.remote_fs import RemoteFS
 from outlast.utils.files.atomic_fs import unique_suffix
 from outlast.utils.messages.formatting import join_some
@@ -47,15 +48,15 @@ class _Survey:
     Attributes:
         history: The journal's contents.
         selection: The outputs, without those that a rollback has discarded, which stay on this disk.
-        deleted: The names of the files and directories that the program has deleted in this launch, and that are gone.
+        deleted: By name, the program's deletions in this launch of the files and directories that are gone.
         emptied: The same, with those that it has created again.
         former_best: The names of the checkpoints that a better one has replaced.
     """
 
     history: History
     selection: Selection
-    deleted: set[str]
-    emptied: set[str]
+    deleted: dict[str, Delete]
+    emptied: dict[str, Delete]
     former_best: set[str]
 
     @classmethod
@@ -69,14 +70,38 @@ class _Survey:
             for name, file in [*selection.outputs.items()]:
                 if not file.is_log and _output_version(file, history).discarded_by(rollbacks):
                     del selection.outputs[name]
-        deleted = history.launch.deleted - traceless_paths(history, disk)
+        traceless = traceless_paths(history, disk)
+        deleted = [each for path, each in history.launch.deleted.items() if path not in traceless]
         return cls(
             history,
             selection,
-            deleted={disk.names[path] for path in deleted if not os.path.lexists(path)},
-            emptied={disk.names[path] for path in deleted},
+            deleted={disk.names[each.path]: each for each in deleted if not os.path.lexists(each.path)},
+            emptied={disk.names[each.path]: each for each in deleted},
             former_best={disk.names[path] for path in history.former_best},
         )
+
+    def deletions(self) -> object:
+        """Return a value that changes if the store may have further files to list as deleted, or to remove."""
+        states = {
+            name: (
+                name in self.deleted,
+                self.history.has_outlived(each.point),
+                Path(each.path).is_dir() and each.time_s,
+            )
+            for name, each in self.emptied.items()
+        }
+        return states, self.former_best, self.history.leads
+
+    def new_removals(self) -> list[Removal]:
+        """Return the records that the index lacks. Each is later than the version that this host has had."""
+        history = self.history
+        removals = {name: Removal(name, time.time()) for name in self.former_best - history.removals.keys()}
+        for name in self.deleted.keys() - self.former_best:
+            had_s = max(history.downloaded_s.get(name, 0.0), history.uploaded.get(name, _ANY_VERSION).time_s)
+            time_s = max(self.deleted[name].time_s, math.nextafter(had_s, math.inf))
+            if name not in history.removals or history.removals[name].time_s < time_s:
+                removals[name] = Removal(name, time_s, *self.deleted[name].point)
+        return [*removals.values()]
 
     def changed_files(self) -> list[LocalFile]:
         """Return the outputs other than logs that this host hasn't uploaded or downloaded as they are now."""
@@ -134,9 +159,9 @@ class FileUploader:
         with self._journal.lock("files", timeout_s):
             rollbacks = rollback_log.read_all(self._journal.run_dir)
             withdraw(self._journal.store, rollbacks)
-            complete_ns = math.inf if is_last else last_step_end_ns(self._journal)
             survey = _Survey.take(self._journal, is_finished)
-            removals = survey.emptied, survey.deleted, survey.former_best, survey.history.leads, len(rollbacks)
+            complete_ns = math.inf if is_last else last_step_end_ns(self._journal)
+            removals = survey.deletions(), len(rollbacks)
             is_due = time.monotonic() > self._compared_at + COMPARISON_INTERVAL_S
             compares_all = is_last or is_due or removals != self._removed
             outputs = survey.selection.outputs
@@ -152,11 +177,13 @@ class FileUploader:
                 del outputs[name]
             self._announce({file.name for file in plan.uploads} & survey.selection.prepared - stored.keys())
             checkpoints = survey.history.checkpoints
-            self._replacing = _replacements(plan.uploads, stored, index)
-            # If this host is killed, none may take a part of a checkpoint for all of it, or a new version for damage.
-            if self._replacing or any(root_of(file.path, checkpoints) for file in plan.uploads):
-                self.update_index(is_finished)
-            self._upload(remote, plan.uploads, stored, survey.history, is_last)
+            with snapshots_of(self._journal, [] if is_last else plan.uploads) as snapshots:
+                uploads = [snapshots[file.name][0] if file.name in snapshots else file for file in plan.uploads]
+                self._replacing = _replacements(uploads, stored, index)
+                # After a kill, no host may take a part of a checkpoint for all of it, or a new version for damage.
+                if self._replacing or any(root_of(file.path, checkpoints) for file in uploads):
+                    self.update_index(is_finished)
+                self._upload(remote, uploads, snapshots, stored, survey.history, is_last)
             self._replacing = {}
             if compares_all and not plan.has_postponed:  # a checkpoint stays until its successor has arrived
                 if survey.history.leads:
@@ -173,13 +200,11 @@ class FileUploader:
             survey = _Survey.take(journal, is_finished)
             history = survey.history
             awaited = self._awaited(survey, is_finished) if history.leads else {}
-            deleted_at = dict.fromkeys(survey.deleted | survey.former_best, time.time()) if history.leads else {}
-            if new := deleted_at.keys() - history.removed_s.keys():
-                journal.note(*(Removal(name, deleted_at[name]) for name in new))
-            deleted_at = {name: max(time_s, history.removed_s.get(name, 0.0)) for name, time_s in deleted_at.items()}
+            if history.leads and (removals := survey.new_removals()):
+                journal.note(*removals)
+                history.removals |= {each.name: each for each in removals}
             logs = self._stored_logs(history) if is_finished and history.leads else {}
-            left_out = survey.selection.left_out
-            write_index(journal, history, awaited, history.removed_s | deleted_at, left_out, self._replacing, logs)
+            write_index(journal, history, awaited, survey.selection.left_out, self._replacing, logs)
             self._indexed = _index_contents(survey)
             self.has_awaited = bool(awaited)
 
@@ -211,23 +236,30 @@ class FileUploader:
             self._announced.update(names)
 
     def _upload(
-        self, remote: RemoteFS, files: list[LocalFile], stored: Collection[str], history: History, is_last: bool
+        self,
+        remote: RemoteFS,
+        files: list[LocalFile],
+        snapshots: Mapping[str, tuple[LocalFile, Path]],
+        stored: Collection[str],
+        history: History,
+        is_last: bool,
     ) -> None:
-        """Upload files, and keep those that haven't changed meanwhile."""
+        """Upload files or their snapshots, and keep those that haven't changed meanwhile."""
         # A file that changes during its upload must not replace a complete one.
-        targets = dict[str, LocalFile]()
+        targets = dict[str, tuple[LocalFile, Path]]()
         for file in files:
             may_change = not is_last or file.path in history.launch.final  # another program may outlive this one
-            targets[PARTIAL + unique_suffix() if may_change and file.name in stored else file.name] = file
+            target = PARTIAL + unique_suffix() if may_change and file.name in stored else file.name
+            targets[target] = snapshots.get(file.name, (file, Path(file.path)))
 
         def on_done(target: str) -> None:
-            file = targets[target]
-            file_hash = _hash_if_unchanged(file)
+            file, source = targets[target]
+            file_hash = hash_output(source) if file.name in snapshots else _hash_if_unchanged(file)
             is_intact = file_hash is not None
             if is_intact:
                 if target != file.name:
                     remote.copy(target, file.name)
-                time_s = _time_after(history.removed_s.get(file.name, 0.0))
+                time_s = time_after(history.removals[file.name].time_s if file.name in history.removals else 0.0)
                 version = replace(_output_version(file, history), time_s=time_s, hash=file_hash)
                 self._journal.note(Transfer(file.name, file.version, file.ctime_ns, version))
             if target != file.name or not is_intact:
@@ -235,29 +267,40 @@ class FileUploader:
             if is_last and not is_intact:
                 raise OSError(f"{file.path} has changed during its upload")
 
-        remote.put_files({target: Path(file.path) for target, file in targets.items()}, on_done)
+        remote.put_files({target: source for target, (_, source) in targets.items()}, on_done)
 
     def _remove_obsolete(self, remote: RemoteFS, survey: _Survey, stored: set[str], is_finished: bool) -> None:
-        """Remove the stored files that are no longer outputs. In a finished run, also remove what lost hosts left."""
-        index = OutputIndex.read(self._journal.store) if is_finished else OutputIndex()
-        obsolete = list[str]()
-        for name in stored:
-            is_deleted = root_of(name, survey.emptied) or (index.stored(name) and index.is_deleted(name))
-            is_obsolete = root_of(name, survey.former_best) or (is_deleted and self._is_gone(name, survey.history))
-            if is_obsolete:
-                obsolete.append(name)
-            elif is_finished and name.startswith(PARTIAL):
-                remote.remove(name)
-        self._list_as_deleted(obsolete, is_finished)
-        for name in obsolete:
-            remote.remove(name)
-
-    def _list_as_deleted(self, names: Collection[str], is_finished: bool) -> None:
-        """Make sure that the index doesn't count some outputs as missing once they are removed."""
-        if names:
-            index = OutputIndex.read(self._journal.store)
-            self._journal.note(*(Removal(name, _time_after(index.upload_time(name))) for name in names))
+        """List the stored files that are no longer outputs as deleted, and remove those that no resume can need."""
+        history = survey.history
+        names = [name for name in stored if not name.startswith((APPENDED, CHUNKS, FINISHED, PARTIAL, f"{LOGS}/"))]
+        index = OutputIndex.read(self._journal.store) if names else OutputIndex()
+        points = {name: point for name in names if (point := self._deletion_point(name, survey, index, is_finished))}
+        # The index must not count a file as missing once it is removed.
+        if unlisted := [name for name in points if not index.is_deleted(name)]:
+            self._journal.note(
+                *(Removal(name, time_after(index.upload_time(name)), *points[name]) for name in unlisted)
+            )
             self.update_index(is_finished)
+        for name, point in points.items():
+            is_restorable = point != NO_POINT and APPENDED + name not in stored
+            if is_finished or not is_restorable or history.has_outlived(point):
+                remote.remove(name)
+        for name in stored if is_finished else ():
+            if name.startswith(PARTIAL):
+                remote.remove(name)
+
+    def _deletion_point(self, name: str, survey: _Survey, index: OutputIndex, is_finished: bool) -> Point | None:
+        """Return when the program has deleted a stored file, `NO_POINT` if it isn't needed anyway, or else None."""
+        if root_of(name, survey.former_best):
+            return NO_POINT
+        version = index.stored(name)
+        if (root := root_of(name, survey.emptied)) and not survey.emptied[root].precedes(version):
+            point = survey.emptied[root].point
+        elif index.is_kept_for_resume(name) or (is_finished and version and index.is_deleted(name)):
+            point = index.deletion_point(name)  # by an earlier leader or launch
+        else:
+            return None
+        return point if self._is_gone(name, survey.history) else None
 
     def _is_gone(self, name: str, history: History) -> bool:
         path = path_of(self._journal, name)
@@ -284,20 +327,15 @@ def _hash_if_unchanged(file: LocalFile) -> str | None:
 def _replacements(uploads: list[LocalFile], stored: Collection[str], index: OutputIndex) -> dict[str, OutputVersion]:
     """Return the index's entries for those of some uploads that replace a stored file."""
     return {
-        file.name: OutputVersion(_time_after(index.upload_time(file.name)), num_bytes=file.version.num_bytes)
+        file.name: OutputVersion(time_after(index.upload_time(file.name)), num_bytes=file.version.num_bytes)
         for file in uploads
         if file.name in stored
     }
 
 
-def _time_after(earlier_s: float) -> float:
-    """Return the Unix time, but at least one after an earlier event's, which may be by a clock that is ahead."""
-    return max(time.time(), math.nextafter(earlier_s, math.inf))
-
-
 def _index_contents(survey: _Survey) -> object:
     """Return a value that changes if a host's file in the index has to, apart from awaited and deleted files."""
-    return survey.history.uploaded, survey.selection.left_out, survey.selection.lost
+    return survey.history.uploaded, survey.history.launch.takeover, survey.selection.left_out, survey.selection.lost
 
 
 @dataclass
@@ -374,4 +412,10 @@ def _precedes_step(file: LocalFile, history: History) -> bool:
 
 def _output_version(file: LocalFile, history: History) -> OutputVersion:
     noted = history.step_before(file.ctime_ns)
-    return OutputVersion(time.time(), noted.step, noted.rollbacks, *file.version)
+    first_step = history.first_steps.get(file.path, noted.step)
+    if earlier := history.uploaded.get(file.name):  # a compaction keeps only a file's last `Write`
+        first_step = min(first_step, earlier.step if earlier.first_step is None else earlier.first_step)
+    is_rewritten = first_step < noted.step
+    return OutputVersion(
+        time.time(), noted.step, noted.rollbacks, *file.version, first_step=first_step if is_rewritten else None
+    )

@@ -95,7 +95,7 @@ def test_a_stops_checkpoint_goes_before_large_files(hosts: list[Host], monkeypat
     host.write("large.log", LINES, "log")
     host.write("small.log", "1\n", "log")
     hooks.note_step(2)
-    with hooks.checkpoint_upload(is_urgent=True):
+    with hooks.checkpoint_upload(2, is_urgent=True):
         assert stored_outputs(host.remote.files()).keys() == {"small.log", "checkpoint-1/model"}
         assert OutputIndex.read(host.journal.store).missing([], 2) == ["checkpoint-2/model"]
     host.copy()
@@ -110,7 +110,7 @@ def test_a_rank_lists_the_missing_files_itself_if_its_launcher_doesnt_answer(
     monkeypatch.setattr(hooks, "URGENT_WAIT_S", -copy_requests.ANSWER_S)
     host.write("model", "x")
     hooks.note_step(2)
-    with hooks.checkpoint_upload(is_urgent=True):
+    with hooks.checkpoint_upload(2, is_urgent=True):
         assert OutputIndex.read(host.journal.store).missing([], 2) == ["model"]
 
 

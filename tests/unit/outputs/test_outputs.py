@@ -11,6 +11,7 @@ import pytest
 from outlast.cli import main
 from outlast.launch.store import outputs
 from outlast.launch.store.outputs import OutputCopier
+from outlast.outputs import snapshots
 from outlast.outputs.discovery import discover
 from outlast.outputs.disk import scan
 from outlast.outputs.index import OutputIndex
@@ -129,6 +130,7 @@ def test_a_stores_names_neither_escape_nor_replace_nor_add_code(tmp_path: Path) 
 
 def test_a_file_that_is_being_written_replaces_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     host = Host(tmp_path / "a", tmp_path / "store")
+    monkeypatch.setattr(snapshots, "MAX_BYTES", 0)
     host.write("model", "complete")
     host.copy()
     path = host.write("model", "ne")
@@ -154,7 +156,7 @@ def test_only_what_the_run_deletes_leaves_the_store(tmp_path: Path) -> None:
         path.unlink()
     for name in ("epoch-1", "rewritten"):
         host.journal.note(Delete(str(host.cwd / name)))
-    assert host.copy().keys() == {"removed-by-the-user", "rewritten"}
+    assert host.copy(is_finished=True).keys() == {"removed-by-the-user", "rewritten"}
 
 
 def test_a_follower_replaces_nothing_with_less_and_a_new_leader_keeps_the_old_log(tmp_path: Path) -> None:

@@ -186,6 +186,7 @@ class StepSequence:
             self._restore_tracked_values(step)
         self._loop.tracker.main.set_role(self._engine.is_leader())
         follow_leader(self._engine, self._engine.is_leader())
+        self._engine.take_over_outputs()
         opened_at, self._opened_at = self._opened_at, time.monotonic()
         is_slow = self._opened_at - opened_at > SLOW_STEP_S
         self._loop.open_step(may_export=is_slow or not isinstance(self._engine.coordinator, LocalCoordinator))
@@ -262,6 +263,7 @@ class StepSequence:
             self._loop.tracker.main.end_microbatches()
             self._loop.tracker.main.set_role(self._engine.is_leader())  # the step's first leader may have been lost
         follow_leader(self._engine, self._engine.is_leader())
+        self._engine.take_over_outputs()
         step.skipped = plan.skipped or None
         if plan.is_idle:
             yield from self._driver.update.begin_idle(step)

@@ -27,7 +27,9 @@ from outlast.outputs.index import OutputIndex, by_reason
 from outlast.outputs.journal import HEARTBEAT_S, Journal
 from outlast.outputs.log_transfer import MAX_CHUNK_BYTES, copy_logs, join_chunks
 from outlast.outputs.names import FINISHED, path_of, upwards
+from outlast.outputs.prefetch import discard_prefetched, prefetch
 from outlast.outputs.records import OutputVersion, Overtaken, Sources, Transfer
+from outlast.outputs.restore import FileRestorer
 from outlast.outputs.selection import UNEXPECTED, Selection, is_in_lost_model
 from outlast.outputs.transfer import FileUploader, is_sent
 from outlast.store.checkpoint_store import CheckpointStore
@@ -42,8 +44,10 @@ INTERVAL_S = 30.0
 """Interval between copies while the program runs."""
 PROMPT_INTERVAL_S = 2.0
 """The shortest one, for a leader that another host may have to replace."""
-PROMPT_SHARE = 0.1
-"""The part of its time that such a host spends on those copies, which must leave the link to the gradients."""
+PREFETCH_INTERVAL_S = 10.0
+"""The shortest interval at which a follower looks for new large outputs."""
+LINK_SHARE = 0.1
+"""The part of its time that a host spends on either, because the gradients need the same link."""
 CHECKPOINT_TURN_S = 600.0
 """The longest time for which such a copy leaves the link to a checkpoint's upload."""
 RETRY_DELAYS_S = tuple(backoff(patience_s=15))
@@ -92,6 +96,7 @@ class OutputCopier:
         threading.Thread(target=self._maintain_journal, name="journal", daemon=True).start()
         threading.Thread(target=self._answer_requests, name="output requests", daemon=True).start()
         threading.Thread(target=self._copy_periodically, name="outputs", daemon=True).start()
+        threading.Thread(target=self._prefetch_periodically, name="prefetch", daemon=True).start()
 
     def finish(self, has_ended: bool, is_finished: bool, is_late: Callable[[], bool]) -> tuple[bool, str]:
         """Copy the rest and publish a finished run, once the ranks have exited. Return whether that worked, and a line.
@@ -109,6 +114,7 @@ class OutputCopier:
     def has_outputs(self, has_ended: bool) -> bool:
         """End the periodic copies, and return whether there is a last one. See `finish` for the argument."""
         self.is_paused = True
+        discard_prefetched(self.journal)
         return has_ended or bool(self.journal.read().launch.leaders)
 
     def perform(self, effect: effects.Effect, is_late: Callable[[], bool]) -> str:
@@ -224,9 +230,24 @@ class OutputCopier:
             with suppress(OSError):
                 history = self.journal.read()
                 if history.last_start.has_other_hosts and history.leads:
-                    interval_s = min(INTERVAL_S, duration_s / PROMPT_SHARE)
+                    interval_s = min(INTERVAL_S, duration_s / LINK_SHARE)
             if time.monotonic() >= ended_at + interval_s:
                 return
+
+    def _prefetch_periodically(self) -> None:
+        """Download the leader's large outputs while this host follows."""
+        journal = self.journal
+        duration_s = 0.0
+        while True:
+            time.sleep(max(PREFETCH_INTERVAL_S, duration_s / LINK_SHARE))
+            started_at = time.monotonic()
+            with suppress(Exception):  # a new leader downloads what it lacks, and reports an error
+                history = journal.read()
+                if not (self.is_paused or history.leads):
+                    with journal.lock("restore", 0.0):
+                        restorer = FileRestorer(journal, OutputIndex.read(journal.store), math.inf, bool)
+                        prefetch(journal, restorer.needed_versions(history.max_restore_bytes), lambda: self.is_paused)
+            duration_s = time.monotonic() - started_at
 
     def _has_come_too_late(self) -> bool:
         """Return whether this host has only waited for the launch that finished the run, or joined its pool later."""

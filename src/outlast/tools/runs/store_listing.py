@@ -12,6 +12,7 @@ from outlast.events.rollback_log import Rollback
 from outlast.outputs.finished import finished_step
 from outlast.outputs.index import OutputIndex, pending_rollbacks
 from outlast.outputs.log_chunks import Chunk, fetch_outputs, stored_outputs
+from outlast.outputs.names import APPENDED
 from outlast.outputs.verification import OutputVerifier
 from outlast.store.checkpoint_store import CheckpointStore, valid_checkpoints
 from outlast.store.client.remote_fs import RemoteFS, explain_read_errors
@@ -26,7 +27,7 @@ class StoreListing:
 
     Attributes:
         store: Its address.
-        objects: The name of each object under `outputs/` that no rollback has discarded -> its size in bytes.
+        objects: The name of each object under `outputs/` that isn't discarded or deleted -> its size in bytes.
         steps: The steps of the valid checkpoints.
         index: The run's own record of its outputs, which also knows those that never reached the store.
         rollbacks: The run's rollbacks.
@@ -56,6 +57,9 @@ class StoreListing:
             steps = sorted(metadata, reverse=True)
             discarded = index.discarded(sizes, pending_rollbacks(store, rollbacks), steps)
         objects = {name: size for name, size in sizes.items() if name not in discarded}
+        for name in [*filter(index.is_kept_for_resume, objects)]:
+            if APPENDED + name not in objects:
+                del objects[name]
         final_step = finished_step(objects, steps)
         is_reopened = final_step is not None and _is_reopened(store, final_step)
         lost_with_leader = metadata[steps[0]].get(LOST_WITH_LEADER, []) if steps else []

@@ -209,7 +209,7 @@ class StoreSync:
         self.in_use.add(step)
         try:
             is_newest = step >= max(stored, default=0)  # otherwise another host has stored later logs
-            with hooks.checkpoint_upload(is_urgent=self._queue.is_expedited) if is_newest else nullcontext():
+            with hooks.checkpoint_upload(commit.step, self._queue.is_expedited) if is_newest else nullcontext():
                 size = self.store.send(directory, step)
                 self.upload_s = seconds_since(started)
             self.stored |= {commit}
