@@ -199,4 +199,4 @@ def test_a_temporary_name_counts_once_it_is_stored_or_written_again(host: Host) 
         open(file.name, "w")
     """
     run(host, code)
-    assert [name[:6] for name in host.copy()] == ["reused"]
+    assert [name[:6] for name in host.copy(is_finished=True)] == ["reused"]

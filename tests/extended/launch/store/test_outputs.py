@@ -1,6 +1,7 @@
 """What a launched script writes reaches the store, and `outlast download` fetches it."""
 
 import csv
+import json
 import shutil
 import signal
 from pathlib import Path
@@ -8,6 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 from forked import outlast
+from holds import Hold, hold_env
 from runs import Shell
 from safetensors.torch import load_file
 
@@ -134,3 +136,59 @@ def test_a_lightning_scripts_only_model_is_its_last_checkpoint(tmp_path: Path) -
     assert names == {"g0.log", "metrics.csv", "epoch=1-step=8.ckpt"}
     with (tmp_path / "result/lightning_logs/version_0/metrics.csv").open() as file:
         assert [int(row["step"]) for row in csv.DictReader(file)] == [*range(8)]
+
+
+HANDED_OVER = """
+import json, os, pathlib, time, torch, outlast
+from outlast.outputs.index import OutputIndex
+
+host, store = pathlib.Path.cwd().name, pathlib.Path("../store")
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+log, history = open("train.log", "a"), pathlib.Path("history.json")
+
+def is_stored():
+    index = OutputIndex.read(str(store))
+    has_history = index.stored(history.name) and index.stored(history.name).mtime_ns == history.stat().st_mtime_ns
+    return has_history and (store / "outputs/train.log").read_text() == pathlib.Path("train.log").read_text()
+
+with outlast.run("run", model, optimizer, steps=12, microbatches=2, checkpoint_every=100) as run:
+    for step in run:
+        if step in (5, 9) and run.is_leader and not (killed := pathlib.Path(f"../killed-{int(step)}")).exists():
+            while not is_stored():
+                time.sleep(0.1)
+            killed.touch()
+            os.kill(os.getpid(), 9)
+        for microbatch in step:
+            model(torch.randn(2, 4)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if run.is_leader:
+            if step % 3 == 0:
+                torch.save(model.state_dict(), f"best-{int(step)}.pt")
+                if step > 3:
+                    torch.load(f"best-{step - 3}.pt")
+                    os.remove(f"best-{step - 3}.pt")
+            print(int(step), host, file=log, flush=True)
+            history.write_text(json.dumps([*(json.loads(history.read_text()) if step > 1 else []), int(step)]))
+"""
+
+
+def test_a_pools_leaders_continue_each_others_files(tmp_path: Path) -> None:
+    flags = "--with-others --fault_tolerance.interface=lo"
+    env = {"OUTLAST_TOKEN": "0123456789abcdef", **hold_env(Hold(0, groups=2), Hold(6, groups=2))}
+    hosts = []
+    for name in "ab":
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "train.py").write_text(HANDED_OVER)
+        line = f"outlast launch train.py --groups 1 --page off --checkpoint.store {tmp_path}/store {flags}"
+        hosts.append(Shell(tmp_path / f"{name}.out", line, tmp_path / name, env))
+    for host in hosts:
+        assert host.end() == 0 and "warning" not in host.output(), host.output()
+    names = {name for name in download(tmp_path, "result") if not name.startswith(("_logs/", "_root/"))}
+    assert names == {"train.log", "history.json", "best-12.pt"}
+    assert json.loads((tmp_path / "result/history.json").read_text()) == [*range(1, 13)]
+    lines = [line.split() for line in (tmp_path / "result/train.log").read_text().splitlines()]
+    assert [int(step) for step, _ in lines] == [*range(1, 13)]
+    assert lines[3][1] != lines[4][1] and lines[7][1] != lines[8][1]
