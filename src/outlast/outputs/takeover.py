@@ -32,6 +32,8 @@ def take_over(
     """
     own = journal.read().launch.takeover
     has_other_led = has_other_hosts and not (own and own.time_s >= index.taken_over_s)
+    if own and not has_other_led:  # another may have led so briefly that the index doesn't show it yet
+        journal.note(replace(own, time_s=time_after(own.time_s)))
     undeleted = index.deleted_after(point)
     if not (has_other_led or undeleted):
         return None

@@ -172,6 +172,8 @@ with outlast.run("run", model, optimizer, steps=12, microbatches=2, checkpoint_e
                     os.remove(f"best-{step - 3}.pt")
             print(int(step), host, file=log, flush=True)
             history.write_text(json.dumps([*(json.loads(history.read_text()) if step > 1 else []), int(step)]))
+            while step == 7 and not is_stored():  # the first leader is back
+                time.sleep(0.1)
 """
 
 
