@@ -139,7 +139,7 @@ def test_a_lightning_scripts_only_model_is_its_last_checkpoint(tmp_path: Path) -
 
 
 HANDED_OVER = """
-import json, os, pathlib, time, torch, outlast
+import json, os, pathlib, sys, time, torch, outlast
 from outlast.outputs.index import OutputIndex
 
 host, store = pathlib.Path.cwd().name, pathlib.Path("../store")
@@ -148,15 +148,19 @@ model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 log, history = open("train.log", "a"), pathlib.Path("history.json")
 
-def is_stored():
-    index = OutputIndex.read(str(store))
-    has_history = index.stored(history.name) and index.stored(history.name).mtime_ns == history.stat().st_mtime_ns
-    return has_history and (store / "outputs/train.log").read_text() == pathlib.Path("train.log").read_text()
+def await_store():
+    while True:
+        stored = OutputIndex.read(str(store)).stored(history.name)
+        if stored and stored.mtime_ns == history.stat().st_mtime_ns:
+            if (store / "outputs/train.log").read_text() == pathlib.Path("train.log").read_text():
+                return
+        time.sleep(0.1)
 
-with outlast.run("run", model, optimizer, steps=12, microbatches=2, checkpoint_every=100) as run:
+with outlast.run("run", model, optimizer, steps=12, microbatches=2, checkpoint_every=4) as run:
     for step in run:
-        if step in (5, 9) and run.is_leader and not (killed := pathlib.Path(f"../killed-{int(step)}")).exists():
-            while not is_stored():
+        if str(int(step)) in sys.argv and run.is_leader and not (killed := pathlib.Path(f"../{int(step)}")).exists():
+            await_store()
+            while not (store / "checkpoints/step-00000004/manifest.json").exists():
                 time.sleep(0.1)
             killed.touch()
             os.kill(os.getpid(), 9)
@@ -172,25 +176,29 @@ with outlast.run("run", model, optimizer, steps=12, microbatches=2, checkpoint_e
                     os.remove(f"best-{step - 3}.pt")
             print(int(step), host, file=log, flush=True)
             history.write_text(json.dumps([*(json.loads(history.read_text()) if step > 1 else []), int(step)]))
-            while step == 7 and not is_stored():  # the first leader is back
-                time.sleep(0.1)
+            if step % 4 == 0 and step < 12:
+                await_store()
 """
 
 
-def test_a_pools_leaders_continue_each_others_files(tmp_path: Path) -> None:
-    flags = "--with-others --fault_tolerance.interface=lo"
+@pytest.mark.parametrize(
+    ("killed_in", "steps"),
+    [("5 9", [*range(1, 13)]), ("7", [*range(1, 7), *range(5, 13)])],
+    ids=["a host leads again", "the last report names a model"],
+)
+def test_a_pools_leaders_continue_each_others_files(tmp_path: Path, killed_in: str, steps: list[int]) -> None:
+    flags = f"--checkpoint.store {tmp_path}/store --with-others --fault_tolerance.interface=lo"
     env = {"OUTLAST_TOKEN": "0123456789abcdef", **hold_env(Hold(0, groups=2), Hold(6, groups=2))}
     hosts = []
     for name in "ab":
         (tmp_path / name).mkdir()
         (tmp_path / name / "train.py").write_text(HANDED_OVER)
-        line = f"outlast launch train.py --groups 1 --page off --checkpoint.store {tmp_path}/store {flags}"
+        line = f"outlast launch train.py --groups 1 --page off {flags} -- {killed_in}"
         hosts.append(Shell(tmp_path / f"{name}.out", line, tmp_path / name, env))
     for host in hosts:
         assert host.end() == 0 and "warning" not in host.output(), host.output()
     names = {name for name in download(tmp_path, "result") if not name.startswith(("_logs/", "_root/"))}
     assert names == {"train.log", "history.json", "best-12.pt"}
-    assert json.loads((tmp_path / "result/history.json").read_text()) == [*range(1, 13)]
     lines = [line.split() for line in (tmp_path / "result/train.log").read_text().splitlines()]
-    assert [int(step) for step, _ in lines] == [*range(1, 13)]
-    assert lines[3][1] != lines[4][1] and lines[7][1] != lines[8][1]
+    assert [int(step) for step, _ in lines] == json.loads((tmp_path / "result/history.json").read_text()) == steps
+    assert killed_in == "7" or lines[0][1] == lines[-1][1] != lines[5][1]
