@@ -16,23 +16,46 @@ from outlast.data.prepared_loader import PreparedLoader
 from outlast.effects.record import Call, EffectRecord, Output, outputs_in
 from outlast.frameworks.evaluation.divider import ComputedBatch, EvaluationDivider, PendingBatch
 from outlast.frameworks.evaluation.workload import EvaluationWork
+from outlast.frameworks.interface import IntegrationRun
 from outlast.hf.subclasses.trl_items import add_evaluation_logs, recording_evaluation_logs
 from outlast.utils.patching import assigned, replaced
 
+_WEIGHTS = "hash of the weights"
+
 
 @contextmanager
-def dividing(trainer: Any, divider: EvaluationDivider) -> Iterator[None]:
-    """Context manager in which `Trainer.evaluation_loop` is divided. An override still gets the real loader."""
+def dividing(trainer: Any, run: IntegrationRun, is_scheduled: bool) -> Iterator[None]:
+    """Context manager in which `Trainer.evaluation_loop` is divided. An override still gets the real loader.
+
+    Args:
+        trainer: The trainer that was passed to `survive`.
+        run: Its run.
+        is_scheduled: Whether the trainer has started the evaluation, and not a callback.
+    """
     library_loop: Callable[..., Any] = Trainer.evaluation_loop
+    divider = run.evaluations
 
     def evaluation_loop(owner: Any, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+        if owner is not trainer:
+            return library_loop(owner, dataloader, *args, **kwargs)
+        weights = divider.hash_weights(trainer.model)
+        if is_scheduled:
+            run.leader_metrics.compare_weights(weights)
         plain = PreparedLoader(dataloader).plain
         is_known = plain is dataloader or (type(dataloader) is DataLoaderShard and not dataloader.skip_batches)
-        if not (owner is trainer and is_known and has_length(dataloader) and divider.accepts(plain)):
-            return library_loop(owner, dataloader, *args, **kwargs)
+        is_divided = is_known and has_length(dataloader) and divider.accepts(plain)
         arguments = inspect.signature(library_loop).bind(owner, dataloader, *args, **kwargs).arguments
-        with PredictedLoader(trainer, divider, dataloader, arguments).installed() as loader:
-            return library_loop(owner, loader, *args, **kwargs)
+        with ExitStack() as stack:
+            if is_divided:
+                predicted = PredictedLoader(trainer, divider, dataloader, arguments, weights)
+                dataloader = stack.enter_context(predicted.installed())
+            output = library_loop(owner, dataloader, *args, **kwargs)
+        if run.tracker.main.names():  # otherwise a group would wait in vain after each evaluation of its own
+            label = f"loop {arguments.get('metric_key_prefix')} {divider.call_site()}"
+            theirs = run.leader_metrics.from_main_process(label, {**output.metrics, _WEIGHTS: weights})
+            if theirs and theirs.pop(_WEIGHTS) != weights:
+                output.metrics.update(theirs)
+        return output
 
     with replaced(Trainer, "evaluation_loop", evaluation_loop):
         yield
@@ -46,15 +69,19 @@ class PredictedLoader:
         divider: Divides the batches.
         loader: The real loader.
         arguments: The arguments of that call, by name.
+        weights: The hash of the evaluated weights.
     """
 
     _current: ComputedBatch | PendingBatch
 
-    def __init__(self, trainer: Any, divider: EvaluationDivider, loader: Any, arguments: dict[str, Any]) -> None:
+    def __init__(
+        self, trainer: Any, divider: EvaluationDivider, loader: Any, arguments: dict[str, Any], weights: str
+    ) -> None:
         self._trainer = trainer
         self._divider = divider
         self._loader = loader
         self._arguments = arguments
+        self._weights = weights
         self._prepared = PreparedLoader(loader)
         self._cleanup = ExitStack()
         self._num_batches = 0
@@ -87,6 +114,7 @@ class PredictedLoader:
             self._arguments.get("metric_key_prefix", "eval"),
             plain,
             partial(self._compute_ahead, t._wrap_model(t.model, training=False)),
+            self._weights,
             roots={"eval_dataset": plain.dataset, "preprocess_logits_for_metrics": self._preprocess},
             owners={"trainer": t, "state": t.state, "control": t.control},
         )

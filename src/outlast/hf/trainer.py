@@ -214,9 +214,10 @@ class FaultTolerantMixin(TrainerOverrides):
     @timed_as("evaluating")
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate, then reshard the model. During training, the groups divide the batches."""
-        run = self._session and self._session.run
+        session = self._session
+        run = session and session.run
         try:
-            with evaluation.dividing(self, run.evaluations) if run else nullcontext():
+            with evaluation.dividing(self, run, session.metrics.is_scheduled) if session and run else nullcontext():
                 output = super().evaluation_loop(*args, **kwargs)
         finally:
             reshard(cast(nn.Module, self.model))

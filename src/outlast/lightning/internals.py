@@ -22,13 +22,16 @@ PRIVATE_NAMES: Mapping[str, tuple[str, ...]] = {
     "loops.evaluation_loop._EvaluationLoop": (
         *("_evaluation_step", "_combined_loader", "_is_sequential", "_seen_batches_per_dataloader"),
         *("_on_before_batch_transfer", "update_eval_step_metrics", "_on_evaluation_epoch_end"),
+        *("on_run_start", "_logged_outputs"),
     ),
     "utilities.combined_loader": ("_flattened",),
     "loops.optimization.automatic._AutomaticOptimization": (
         *("_make_backward_fn", "_make_closure", "_training_step", "_step_fn", "_backward_fn", "_zero_grad_fn"),
         "_skip_backward",
     ),
-    "trainer.connectors.logger_connector.result._ResultCollection": ("_Metadata", "_ResultMetric", "_Sync", "log"),
+    "trainer.connectors.logger_connector.result._ResultCollection": (
+        *("_Metadata", "_ResultMetric", "_Sync", "log", "_forked_name", "_computed"),
+    ),
     "trainer.connectors.logger_connector.logger_connector._LoggerConnector": (
         *("_callback_metrics", "_current_fx", "_first_loop_iter", "on_batch_start", "should_reset_tensors"),
         *("_logged_metrics", "_progress_bar_metrics"),

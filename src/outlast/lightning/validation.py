@@ -42,7 +42,10 @@ class DividedValidation:
         self._watcher = watcher
         self._divider = run.evaluations
         self._loop = loop = trainer.fit_loop.epoch_loop.val_loop
+        self._leader_metrics = run.leader_metrics
+        self._weights = ""
         self._reset = loop.reset
+        self._on_run_start = loop.on_run_start
         self._evaluation_step = loop._evaluation_step
         self._effects = BatchEffects(trainer, watcher, loop._results, run.may_round_differently)
         self._cleanup = ExitStack()
@@ -51,7 +54,7 @@ class DividedValidation:
     def installed(self) -> Iterator[None]:
         """Context manager for that run."""
         with replaced(self._loop, "reset", self._begin), replaced(self._loop, "_evaluation_step", self._step):
-            with self._cleanup:
+            with replaced(self._loop, "on_run_start", self._start), self._cleanup:
                 yield
 
     def _begin(self) -> None:
@@ -67,12 +70,19 @@ class DividedValidation:
         with replaced(combined, "_flattened", loaders):
             self._reset()
 
+    def _start(self) -> None:
+        """Run the start hooks, and hash the weights that they leave for the batches."""
+        self._on_run_start()
+        self._weights = self._divider.hash_weights(self._trainer.lightning_module)
+        self._leader_metrics.compare_weights(self._weights)
+
     def _batches(self, loader: Any, number: int) -> Generator[ComputedBatch | PendingBatch]:
         local = [c for c in self._local_callbacks() if not all(is_passive(getattr(c, hook)) for hook in _BATCH_HOOKS)]
         work = EvaluationWork(
             f"loader {number}",
             loader,
             partial(self._compute_ahead, number, self._watcher.watch().metrics),
+            self._weights,
             limit=self._loop.max_batches[number],
             roots={"val_dataset": loader.dataset, "val_collate_fn": loader.collate_fn},
             owners={"trainer": self._trainer},

@@ -1,5 +1,6 @@
 """What only the main process changes passes from one leader to the next, and nothing else does."""
 
+import copy
 import json
 from collections.abc import Callable
 from typing import Any
@@ -39,8 +40,14 @@ Update = Callable[[Callback, int, bool], None]
 class Group:
     """The tracker of one group, driven as `StepSequence` drives it."""
 
-    def __init__(self, trial: Callable[[Callback], None] | None = None, has_other_main: bool = False) -> None:
+    def __init__(
+        self,
+        trial: Callable[[Callback], None] | None = None,
+        has_other_main: bool = False,
+        set_up: Callable[[Callback], Any] = id,
+    ) -> None:
         self.callback, self.lines = Callback(), list[str]()
+        set_up(self.callback)
         self.tracker = StateTracker(StatefulObjects(nn.Linear(1, 1), []), dict, self.lines.append)
         self.tracker.program.scope.follows_code = False
         self.tracker.program.roots["callback"] = self.callback
@@ -364,7 +371,7 @@ def test_the_training_state_is_listed_once_for_all_names(monkeypatch):
     keep_history(group.callback, 1, is_main=True)
     program, calls = group.tracker.program, list[None]()
     changes = {change.name: [change] for change in program.changes()}
-    monkeypatch.setattr(program, "_saved", lambda: calls.append(None) or {})
+    monkeypatch.setattr(program, "_saved", lambda **_: calls.append(None) or {})
     assert len(program.write_apart(changes)) == 2 and len(calls) == 1
 
 
@@ -433,3 +440,40 @@ def test_what_only_the_first_rank_changes_is_no_difference_between_ranks():
     first = {"best": ("a", "float", True, False), "seen": ("a", "list", True, False)}
     found = Comparison(first_is_main=True).differing([first, {"seen": ("b", "list", True, False)}])
     assert [name for name, *_ in found] == ["seen"]
+
+
+def averaging(kind: str, is_everywhere: bool = False) -> tuple[Callable[[Callback], None], Update]:
+    """Return the setup and the update of an average, which is in a long dictionary or a model."""
+
+    def set_up(callback: Callback) -> None:
+        model = nn.ParameterList(torch.zeros(2) for _ in range(300))
+        callback.extra = model if kind == "model" else copy.deepcopy(model.state_dict())
+
+    def update(callback: Callback, step: int, is_main: bool) -> None:
+        if is_main or is_everywhere:
+            for t in callback.extra if kind == "model" else callback.extra.values():
+                (t if kind == "dictionary" else t.data).add_(step)
+
+    return set_up, update
+
+
+@pytest.mark.parametrize("kind", ["dictionary", "data", "model"])
+def test_a_new_leader_has_all_tensors_of_an_average(kind):
+    set_up, update = averaging(kind)
+    first, second = Group(set_up=set_up), Group(set_up=set_up)
+    train(update, range(1, 7), first, second)
+    assert first.tracker.main.names() == ["callback.extra"]
+    second.tracker.main.set_role(is_leader=True)
+    average = second.callback.extra.state_dict() if kind == "model" else second.callback.extra
+    assert {*torch.cat([*average.values()]).tolist()} == {21.0}
+
+
+@pytest.mark.parametrize("kind", ["dictionary", "data", "model"])
+def test_an_average_that_all_groups_update_is_not_the_main_processs(kind):
+    set_up, update = averaging(kind, is_everywhere=True)
+    first, second = Group(set_up=set_up), Group(set_up=set_up)
+    train(update, range(1, 6), first, second)
+    restarted = Group(set_up=set_up)
+    restarted.load(first.tracker.state())
+    train(update, range(6, 11), first, restarted)
+    assert not (first.tracker.main.names() or restarted.tracker.main.names())

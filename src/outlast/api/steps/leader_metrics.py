@@ -1,4 +1,4 @@
-"""Gives every process the metrics that an evaluation computes only in the main process."""
+"""Gives every process the metrics of the main process's evaluation, which may have further ones, or other weights."""
 
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -24,6 +24,8 @@ class LeaderMetrics:
         self._loop = loop
         self._sequence = sequence
         self.received = set[str]()
+        self._has_other_weights: bool | None = None
+        """Whether the main process had other weights than this one, in the last evaluation for which that is known."""
 
     def from_main_process(self, label: str, values: Mapping[str, Any]) -> dict[str, Any] | None:
         """Return the main process's `values`, or None if there is none. Every process calls this in turn.
@@ -41,8 +43,31 @@ class LeaderMetrics:
         result = engine.coordinator.result_of_leader(name, _encode(values))
         return None if result is None else _decode(result)
 
+    def compare_weights(self, weights: str) -> None:
+        """Learn whether this process's evaluation could replace the main process's, in case that one is lost during it.
+
+        Every process calls this before the batches of an evaluation for which it will call `missing`.
+
+        Args:
+            weights: A hash of the evaluated weights, or "" if there is none.
+        """
+        theirs = self.from_main_process("weights", {"hash": weights})
+        has_main_values = bool(self._loop.tracker.main.names())
+        if theirs is None and self._has_other_weights is None:
+            self._has_other_weights = has_main_values
+        if not (theirs and theirs["hash"] and weights):
+            return
+        differs = theirs["hash"] != weights
+        is_rounding = self._loop.engine.config.fault_tolerance.mixed_hardware and not has_main_values
+        self._has_other_weights = differs and not is_rounding
+        if differs:
+            self._loop.log_once(
+                "notice: an evaluation isn't divided, because the main process has other weights in it than this "
+                "group, and its metrics count; see `outlast docs frameworks`"
+            )
+
     def missing(self, label: str, metrics: Mapping[str, Any], monitored: Collection[str]) -> dict[str, Any]:
-        """Return the metrics that the main process has besides this process's.
+        """Return the metrics of the main process that this process lacks, or has other values for.
 
         Args:
             label: See `from_main_process`.
@@ -50,14 +75,20 @@ class LeaderMetrics:
             monitored: The names of the metrics by which the trainer makes decisions, and that must exist by now.
 
         Raises:
-            StorageError: The leader was lost with such a metric, so the evaluation has to be repeated after a restart.
+            StorageError: The leader was lost with such a metric, or with other weights than this process has, so the
+                evaluation has to be repeated after a restart.
             UserError: A replay, which has no main process, lacks such a metric.
         """
         theirs = self.from_main_process(label, metrics)
         if theirs is not None:
-            found = {name: value for name, value in theirs.items() if name not in metrics}
-            self.received |= found.keys()
-            return found
+            self.received |= theirs.keys() - metrics.keys()
+            equal = {name for name in theirs.keys() & metrics.keys() if _is_equal(theirs[name], metrics[name])}
+            return {name: value for name, value in theirs.items() if name not in equal}
+        if self._has_other_weights and not self._loop.engine.is_replay:
+            raise StorageError(
+                "the leader was lost during an evaluation of weights that only it may have had: this group restarts. "
+                "To train on in such a case, keep those weights, such as an average, in every process"
+            )
         needed = ", ".join(sorted({*monitored} - metrics.keys()))
         if needed and self._loop.engine.is_replay:
             raise UserError(
@@ -76,6 +107,10 @@ class LeaderMetrics:
                 f"so the evaluation in step {self._sequence.current} lacks that"
             )
         return {}
+
+
+def _is_equal(a: Any, b: Any) -> bool:
+    return _encode({"": a}) == _encode({"": b})
 
 
 def _encode(values: Mapping[str, Any]) -> bytes:

@@ -2,7 +2,7 @@
 
 Every process still runs the entire loop, so callbacks, metrics and early stopping agree everywhere. A batch has the
 same seed wherever it is computed, and so the metrics don't depend on the groups. No process waits for another to begin
-an evaluation, so one that only the leader starts needs no special care.
+an evaluation, so one that only the leader starts, or makes with other weights, needs no special care.
 `outlast.replication.protocol.evaluation` defines the terms.
 """
 
@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 import torch
+from torch import nn
 
 from outlast.api.state.workload import CustomLoop
 from outlast.api.steps.step_sequence import StepSequence
@@ -28,9 +29,12 @@ from outlast.frameworks.evaluation.results import decode_batch
 from outlast.frameworks.evaluation.window import UNDIVIDED_MARKER, Window
 from outlast.frameworks.evaluation.workload import EvaluationWork
 from outlast.parallel import Ranks
-from outlast.parallel.shards import is_sharded
+from outlast.parallel.shards import is_sharded, reshard
 from outlast.replication.protocol.evaluation import BlockResult, EvaluationWindows
+from outlast.state.checkpoint.state_dict import group_digest
+from outlast.state.tensor_inventory import buffers
 from outlast.state.tracking.ownership import summarize
+from outlast.state.tracking.snapshot import is_readable
 
 
 @dataclass(frozen=True)
@@ -131,6 +135,23 @@ class EvaluationDivider:
             self._report("the run began with a release that didn't divide evaluations")
         return loop.state.behavior.seeds_evaluation_batches
 
+    def hash_weights(self, model: nn.Module) -> str:
+        """Return a hash of a model's present parameters and persistent buffers, or "" if there is no other worker.
+
+        A hook may have swapped in other weights, such as an average that only the main process keeps. The ranks of a
+        sharded model call this together.
+        """
+        engine = self._loop.engine
+        are_ranks = not is_sharded(model)
+        has_shared_step = self._sequence.current is not None and engine.sync.is_synchronous
+        if not has_shared_step or engine.coordinator.workers(are_ranks).count < 2:
+            return ""
+        reshard(model)
+        tensors = dict(model.named_parameters()) | buffers(dict(model.named_modules()))[0]
+        readable = {name: t.detach() for name, t in tensors.items() if is_readable(t)}
+        ranks = Ranks() if are_ranks else engine.ranks
+        return group_digest(readable, ranks, engine.coordinator.num_exchanging_ranks, is_fast=True)
+
     def batches(self, work: EvaluationWork) -> tuple[int, Generator[ComputedBatch | PendingBatch]]:
         """Begin an evaluation. Return the number of its batches, and a generator of them that the caller closes."""
         step = self._sequence.current
@@ -139,9 +160,9 @@ class EvaluationDivider:
         # Unlike the RNG's state, its seed doesn't depend on what only the leader has drawn. A script may have set it.
         identity = hash_batch([torch.initial_seed(), work.label, order])
         seed = hash_batch([identity, step._count_call(f"evaluation {identity}")])
-        return len(order), self._generate(work, order, seed, f"evaluation {seed} {self._call_site()}")
+        return len(order), self._generate(work, order, seed, f"evaluation {seed} {self.call_site()} {work.weights}")
 
-    def _call_site(self) -> int:
+    def call_site(self) -> int:
         """Return a hash of the calls that have led here, which tells the trainer's evaluation from a callback's."""
         calls = ((frame.f_code, line) for frame, line in traceback.walk_stack(None))
         return hash_batch([f"{code.co_qualname} {line}" for code, line in calls if code not in self._outer_code])

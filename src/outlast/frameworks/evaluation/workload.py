@@ -18,6 +18,7 @@ class EvaluationWork:
         loader: The loader, for which `is_indexed` must be true.
         compute: Given a batch's index and the batch, computes it ahead. It adds the result and the framework's own
             effects to the record, instead of applying them.
+        weights: The result of `EvaluationDivider.hash_weights`. Only workers that have the same share their results.
         limit: The most batches to evaluate.
         roots: Objects that a batch may change, besides those that the run tracks, by name.
         owners: Likewise, but only their own attributes are compared.
@@ -27,6 +28,7 @@ class EvaluationWork:
     label: str
     loader: "DataLoader[Any]"
     compute: Callable[[int, Any, EffectRecord], None]
+    weights: str
     limit: int | None = None
     roots: Mapping[str, Any] = field(default_factory=dict)
     owners: Mapping[str, Any] = field(default_factory=dict)

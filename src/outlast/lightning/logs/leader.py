@@ -4,7 +4,7 @@ import shutil
 import sys
 import warnings
 from abc import ABC
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, cast
@@ -215,20 +215,29 @@ class LeaderRole:
 
     @contextmanager
     def sharing_metrics(self, run: IntegrationRun) -> Iterator[None]:
-        """Context manager for a validation, whose callbacks then also see what only the main process has logged."""
+        """Context manager for a validation, whose callbacks then see what the main process has logged."""
         trainer = self._trainer
         connector = self._trainer._logger_connector
         loop = trainer.fit_loop.epoch_loop.val_loop
         end_epoch = loop._on_evaluation_epoch_end
         earlier = dict(connector._callback_metrics)
 
-        def end_epoch_and_share() -> None:
-            end_epoch()
+        def share(label: str, monitored: Collection[str] = ()) -> None:
             # `connector.metrics` lacks what the batches of several loaders have logged.
             new = {name: value for name, value in connector._callback_metrics.items() if value is not earlier.get(name)}
-            metrics = new | connector.metrics["callback"]
-            missing = run.leader_metrics.missing("validation", metrics, monitored_in_validation(trainer))
-            connector._callback_metrics.update(missing)
+            theirs = run.leader_metrics.missing(label, new | connector.metrics["callback"], monitored)
+            connector._callback_metrics.update(theirs)
+            for result in loop._results.values():  # from which Lightning reads the metrics again
+                _, name = loop._results._forked_name(result, on_step=False)
+                result._computed = theirs.get(name, result._computed)
+            for logged in loop._logged_outputs:
+                logged.update({name: theirs[name] for name in logged.keys() & theirs.keys()})
+
+        def end_epoch_and_share() -> None:
+            if has_hook(trainer, "on_validation_epoch_end"):  # which may read them
+                share("validation batches")
+            end_epoch()
+            share("validation", monitored_in_validation(trainer))
 
         with replaced(loop, "_on_evaluation_epoch_end", end_epoch_and_share):
             yield

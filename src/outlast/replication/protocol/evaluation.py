@@ -8,9 +8,9 @@ batch itself, and then a new window begins.
 So a result only saves time, and the workers needn't agree on anything. Those that choose different windows use
 different queues, in which each computes whatever no other has claimed.
 
-For the same reason, these results stay out of the lineage. A queue's name covers the step's lineage, the samples'
-order, the seed and the calls that have started the evaluation, so that a callback's evaluation is never taken for the
-trainer's. A joiner that replays the step fetches the results from its peers.
+For the same reason, these results stay out of the lineage. A queue's name covers the step's lineage, the present
+weights, the samples' order, the seed and the calls that have started the evaluation, so that a callback's evaluation is
+never taken for the trainer's. A joiner that replays the step fetches the results from its peers.
 """
 
 from collections.abc import Sequence

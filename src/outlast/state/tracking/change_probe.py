@@ -2,7 +2,9 @@
 
 import argparse
 import types
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -11,9 +13,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from outlast.state.checkpoint.serialization import memory_of
 from outlast.state.tracking.objects import MISSING, Kind, Scope, kind_of_class
 from outlast.state.tracking.program import TrackedProgram
 from outlast.state.tracking.snapshot import Change, Entry, Limits, Snapshot, array_hash
+from outlast.state.tracking.tensor_versions import TensorVersions, tensors_in
 from outlast.utils.stored_types import SCALARS
 
 MAX_WATCHED = 200
@@ -29,8 +33,26 @@ WITH_NAMED_MEMBERS = (Kind.OBJECT, Kind.VARIABLES)
 
 
 def holder_name(entry: Entry, key: Any) -> str:
-    """Return the name of the variable or attribute that a member of an object is, or that holds it if it is an item."""
+    """Return the name of the variable or attribute that a member of an object is, or that holds it if it is an item.
+
+    A model or a long collection counts as one value, apart from the layers' modes.
+    """
+    if key != "training" and (whole := _enclosing_value(entry)):
+        return whole.name
     return entry.name_of(key) if entry.kind in WITH_NAMED_MEMBERS and key is not MISSING else entry.name
+
+
+def _enclosing_value(entry: Entry) -> Entry | None:
+    """Return the model, long collection or collection of arrays that an object is, or is a part of."""
+    for owner in entry.owners[1:]:
+        if issubclass(type(owner.value), nn.Module) or _is_long(owner):
+            return owner
+    is_item = entry.parent and entry.parent.kind in _COLLECTIONS and kind_of_class(type(entry.value)) is Kind.ARRAY
+    return entry.parent if is_item else None
+
+
+def _is_long(entry: Entry) -> bool:
+    return entry.kind in _COLLECTIONS and len(entry.contents or ()) > _MAX_ITEMS
 
 
 def shallow_snapshot(
@@ -49,7 +71,9 @@ def shallow_snapshot(
 
 
 class ChangeProbe:
-    """Finds the variables and attributes that have changed since it last looked. It never waits for a GPU.
+    """Finds the variables and attributes that have changed since it last looked.
+
+    It waits for a GPU only around the steps that are powers of two, and for the main process's values.
 
     Args:
         program: The program, once it has its initial snapshot.
@@ -67,6 +91,19 @@ class ChangeProbe:
         frames = [initial[id(mirror)] for mirror in self._program.frames.mirrors.values() if id(mirror) in initial]
         return {id(entry.value): entry for entry in (*frames, *self._watched)}
 
+    @cached_property
+    def _parts(self) -> dict[str, list[Entry]]:
+        """The entries of the initial snapshot that have an `_enclosing_value`, by its name."""
+        parts = defaultdict(list)
+        for entry in self._program.initial.entries.values():
+            if whole := _enclosing_value(entry):
+                parts[whole.name].append(entry)
+        return parts
+
+    @cached_property
+    def _shared_storages(self) -> set[int]:
+        return self._program.shared_storages()
+
     def reset(self) -> None:
         """Count changes from now on."""
         program = self._program
@@ -75,8 +112,26 @@ class ChangeProbe:
         self._before = shallow_snapshot(roots, program.scope, len(roots) + _MAX_NEW_OBJECTS, program.initial.entries)
         self._release_untracked()
         arrays = (entry for entry in self._before.entries.values() if kind_of_class(type(entry.value)) is Kind.ARRAY)
-        # One that is nested more deeply may be a part of a `state_dict()`, and so change in every step.
         self._versions = {entry: _version(entry.value) for entry in arrays if len(entry.owners) <= 2}
+        self._containers = [
+            (change, TensorVersions(change.value, self._needs_elements(change)))
+            for change in self._possible_edits()
+            if tensors_in(change.value)
+        ]
+
+    def _possible_edits(self) -> Iterator[Change]:
+        """Yield a change for each collection and each model besides the run's, whose tensors may change in place."""
+        registered = self._program.scope.registered
+        for entry in self._before.entries.values():
+            if entry.kind in _COLLECTIONS:
+                yield Change(entry, "fill", MISSING, entry.value)
+            for key, value in entry.contents.items() if entry.kind in WITH_NAMED_MEMBERS else ():
+                if issubclass(type(value), nn.Module) and id(value) not in registered:
+                    yield Change(entry, "set", key, value)
+
+    def _needs_elements(self, change: Change) -> bool:
+        """Return whether to look for writes through `.data` too, which change no version. All groups must agree."""
+        return (self._program.step + 1).bit_count() == 1 or self._name_of(change) in self._program.main_names()
 
     def _release_untracked(self) -> None:
         """Drop the references to a microbatch's variables, which would keep its activations until the next probe."""
@@ -92,7 +147,7 @@ class ChangeProbe:
         """Return the result of `peek`, and count from now on."""
         changes = self._changes()
         marks = self._marks(changes)
-        if changes:
+        if changes or any(each.reads_elements != self._needs_elements(change) for change, each in self._containers):
             self.reset()
         return marks
 
@@ -106,14 +161,25 @@ class ChangeProbe:
     def _changes(self) -> list[Change]:
         self._program.read_frames()
         edited = (entry for entry, version in self._versions.items() if _version(entry.value) != version)
-        return [*self._before.changes(exact=True), *(Change(entry, "fill", MISSING, MISSING) for entry in edited)]
+        changes = [*self._before.changes(exact=True), *(Change(entry, "fill", MISSING, MISSING) for entry in edited)]
+        return changes + [change for change, versions in self._containers if self._is_edited(change, versions)]
+
+    def _is_edited(self, change: Change, versions: TensorVersions) -> bool:
+        """Return whether a container's tensors have changed, unless they are the run's, or a microbatch changes some."""
+        if all(memory_of(t)[0] in self._shared_storages for t in versions.changed()):
+            return False
+        name = self._name_of(change)
+        return not any(each.startswith((f"{name}.", f"{name}[")) for each in self._program.per_group)
+
+    def _name_of(self, change: Change) -> str:
+        root, key, *_ = *change.path, MISSING
+        return holder_name(self._program.initial.entries[root], key)
 
     def _marks(self, changes: Sequence[Change]) -> dict[str, str]:
         found = dict[str, str]()
         for change in changes:
             if not (change.action == "delete" and change.entry.kind is Kind.VARIABLES):
-                root, key, *_ = *change.path, MISSING
-                name = holder_name(self._program.initial.entries[root], key)
+                name = self._name_of(change)
                 found[name] = found.get(name, "") + _describe(change)
         return {name: xxhash.xxh32_hexdigest(text.encode(errors="replace")) for name, text in found.items()}
 
@@ -122,7 +188,9 @@ class ChangeProbe:
         part = Snapshot({}, self._program.scope)
         found = {name: list[Change]() for name in names}
         part.entries = {key: e for key, e in self._entries.items() if any(name.startswith(e.name) for name in names)}
-        for change in self._program.changes(part) if names else ():
+        part.entries |= {id(entry.value): entry for name in names for entry in self._parts.get(name, ())}
+        hidden = self._program.hidden_changes(lambda entry: holder_name(entry, MISSING) in found)
+        for change in hidden + self._program.changes(part) if names else ():
             if (name := holder_name(change.entry, change.key)) in found:
                 found[name].append(change)
         return found
@@ -137,9 +205,10 @@ def _watched_entries(program: TrackedProgram) -> Iterator[Entry]:
         if parent is None:
             is_reached = entry.key not in program.optimizer_states and not _is_data_or_optimizer(type(value))
         else:
-            is_in_long_collection = parent.kind in _COLLECTIONS and len(parent.contents) > _MAX_ITEMS
-            is_reached = parent in reached and not is_in_long_collection and _is_users(value, program.scope)
-        if is_reached and entry.kind in (Kind.ARRAY, *_COLLECTIONS, *WITH_NAMED_MEMBERS):
+            is_reached = parent in reached and not _is_long(parent) and _is_users(value, program.scope)
+        if is_reached and (
+            entry.kind in (Kind.ARRAY, *_COLLECTIONS, *WITH_NAMED_MEMBERS) or id(value) in program.hidden
+        ):
             reached.add(entry)
             if not issubclass(type(value), tuple | types.FunctionType | types.ModuleType):  # they only lead to others
                 yield entry

@@ -47,6 +47,10 @@ class TrackedProgram:
         initial: The snapshot from the beginning of the loop. It is empty before that, and after the run.
         derived: The entries in it that the script has computed from the training state inside the run. They count as
             changed, because a restarted process computes them from trained weights.
+        hidden: By id, the tensors that `changes` omits because a `state_dict()` returns them, although the groups don't
+            compare that. Such a tensor may be right only in the main process; see `hidden_changes`.
+        main_names: Returns the names that are known to belong to the main process.
+        step: The last step that this process has committed, or 0.
     """
 
     def __init__(self, objects: StatefulObjects, tensors: Callable[[], Mapping[str, Tensor]]) -> None:
@@ -71,6 +75,8 @@ class TrackedProgram:
         self.untracked: Collection[str] = ()
         self.per_group = set[str]()
         self.ignored = dict[str, str]()
+        self.main_names: Callable[[], Collection[str]] = tuple
+        self.step = 0
         self._listed = set[str]()
         self._unstored = dict[object, Record]()
         self.release()
@@ -83,6 +89,7 @@ class TrackedProgram:
         self._loaded_members = set[tuple[int, Any]]()
         """What `load_state_dict` has changed, as the id of each object and the key of its member."""
         self.derived = set[Entry]()
+        self.hidden = dict[int, Entry]()
 
     @contextmanager
     def loading(self) -> Iterator[None]:
@@ -109,14 +116,26 @@ class TrackedProgram:
         self.frames.globals |= {f"module {name}": variables for name, variables in self.frames.new_modules().items()}
         self.initial = self.snapshot(self._before_load)
         saved = set(map(id, self._saved().values()))
+        shared = self.shared_storages()
         credentials.remember_process()
         for key, entry in self.initial.entries.items():
             for member, secret in () if entry.sample_of else secret_members(entry.kind, entry.contents):
                 credentials.remember(entry.name_of(member), secret)
             is_view_of_saved = entry.kind is Kind.OPAQUE and issubclass(type(entry.value), Tensor)
+            if is_view_of_saved and is_readable(entry.value) and memory_of(entry.value)[0] not in shared:
+                self.hidden[key] = dataclasses.replace(entry, kind=Kind.ARRAY)
             if entry.value in derived and not (key in saved or is_view_of_saved) and self.is_tracked(entry.name):
                 self.derived.add(entry)
                 entry.signature = None if entry.signature is None else MISSING
+
+    def shared_storages(self) -> set[int]:
+        """Return the storages of the part of the training state that is equal in all groups."""
+        saved = self._saved(only_shared=True).values()
+        return {memory_of(t)[0] for t in saved if issubclass(type(t), Tensor) and is_readable(t)}
+
+    def hidden_changes(self, is_selected: Callable[[Entry], bool]) -> list[Change]:
+        """Return a change for each of some `hidden` tensors, whose initial values are unknown."""
+        return [Change(entry, "fill", MISSING, entry.value) for entry in self.hidden.values() if is_selected(entry)]
 
     def include_unsaved_optimizers(self) -> None:
         """Make `changes` include the state of each optimizer that no `state_dict()` has turned out to hold."""
@@ -241,8 +260,8 @@ class TrackedProgram:
     def write_apart(
         self, changes: Mapping[str, Sequence[Change]], at: Snapshot | None = None
     ) -> dict[str, list[Record]]:
-        """Return the records of each name's changes, which refer to none of another name."""
-        saved = self._saved() if any(changes.values()) else {}
+        """Return the records of each name's changes, which refer to none of another name, and to no `hidden` tensor."""
+        saved = self._saved(only_shared=True) if any(changes.values()) else {}
         return {name: self._write(each, saved, at) if each else [] for name, each in changes.items()}
 
     def _write(self, changes: Sequence[Change], saved: Mapping[str, Any], at: Snapshot | None) -> list[Record]:
@@ -297,13 +316,16 @@ class TrackedProgram:
                     group.update(values)
         return failed + [Record.unstored(change) for change in others if change.action == "replace"]
 
-    def _saved(self) -> dict[str, Any]:
+    def _saved(self, only_shared: bool = False) -> dict[str, Any]:
         objects = self.objects
+        omitted = tuple(
+            f"{key}." for key, o in objects.named.items() if only_shared and not getattr(o, "compared", True)
+        )
         modules = submodules(self.objects.named_modules)
         saved = {**self._tensors(), **objects.parameters(), **buffers(modules)[0], **objects.named, **modules}
         for key, optimizer in objects.named_optimizers.items():
             saved |= {f"{key}.param_groups.{i}": group for i, group in enumerate(optimizer.param_groups)}
-        return {unwrapped_name(name): value for name, value in saved.items()}
+        return {unwrapped_name(name): value for name, value in saved.items() if not name.startswith(omitted)}
 
 
 def _may_omit_state(o: Any) -> bool:

@@ -109,6 +109,7 @@ class StateTracker:
         self._earlier = [o for o in objects.others if isinstance(o, EarlierFormat)]
         self.early = EarlyChanges()
         self.main = MainValues(self.program, self.report, lambda name: name in self.recreated)
+        self.program.main_names = self.main.names
         self._comparisons = {"groups": Comparison(), "ranks": Comparison(first_is_main=True)}
         self._digests = dict[str, str]()
         self._differing: dict[str, list[str]] = {}
@@ -208,6 +209,7 @@ class StateTracker:
         self.hint = self.hint if self.loaded else ""
         self.loaded = self.summary = self._records = self._committed = None
         self.num_commits += 1
+        self.program.step = step
         is_required = self._has_kept_iterator() or is_checkpoint or self.num_commits <= 2
         if is_due := is_required or step.bit_count() == 1:
             is_complete = self._compare_large_arrays(is_required)
@@ -325,7 +327,8 @@ class StateTracker:
         program = self.program
         earlier = self._digests
         program.include_unsaved_optimizers()
-        changes, of_leader = self.main.replace_own(program.changes(at=self._committed), self._committed)
+        hidden = program.hidden_changes(lambda entry: self.main.is_followed(entry.name))
+        changes, of_leader = self.main.replace_own(hidden + program.changes(at=self._committed), self._committed)
         records = program.write(changes, self._committed)
         records = self._mark_reassigned(changes, records)
         self._digests = {record.name: record.digest() for record in records}
@@ -451,7 +454,9 @@ class StateTracker:
         self._differing[between] = [name for name, is_own, is_optional in found if not (is_own or is_optional)]
         if between == "groups" and len(complete) == len(summaries):
             self.main.add_hidden([name for name in self._differing[between] if is_changed_by_first(name, compared)])
-        if between == "groups":  # ranks are compared before the quorum that may show a value to be the main process's
+        # Ranks are compared before the quorum that may show a value to be the main process's. If all groups have
+        # created it in the first step, only the second shows that.
+        if between == "groups" and self.num_commits != 1:
             self._report_differences(between)
 
     def _report_differences(self, between: str) -> None:
