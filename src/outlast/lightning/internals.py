@@ -44,7 +44,7 @@ PRIVATE_NAMES: Mapping[str, tuple[str, ...]] = {
     "trainer.call": ("_call_callback_hooks", "_call_lightning_module_hook", "_call_lightning_datamodule_hook"),
     "trainer.trainer": ("_fit_impl", "_loggers", "_run_sanity_check"),
     "trainer.connectors.accelerator_connector": ("_set_devices_flag_if_auto_passed", "_devices_flag", "_strategy_flag"),
-    "trainer.connectors.data_connector": ("_prepare_dataloader",),
+    "trainer.connectors.data_connector": ("_prepare_dataloader", "_DataConnector"),
     "trainer.connectors.signal_connector": ("_sigterm_notifier_fn", "_has_already_handler"),
     "strategies.ddp": ("_setup_model", "_launcher", "_layer_sync", "_ddp_comm_hook"),
     "strategies.single_device": ("_root_device",),

@@ -19,6 +19,7 @@ These are the main files of a run directory. `own_files.py` has the complete lis
     programs/                how the program was started, for `outlast replay`
     written/                 which files the script has written, and which the store has (`outputs/journal.py`)
     after_training/          the lock of the group that runs the rest of the script, and a record that it has finished
+    preparation/             the locks with which groups take turns in `prepare_data` and `main_process_first`
     hangs/                   a record of each kill by a watchdog, which raises the time allowed
     undivided_evaluation     an empty file; processes that start after its creation don't divide evaluations
     users/                   the lock that admits one run at a time (`run_lock.py`)

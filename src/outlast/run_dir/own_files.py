@@ -109,6 +109,7 @@ _RUN_DIR = _compile(
             r"trainer/(?:facts|start)\.json|torchtitan/start\.json|data-positions/[0-9a-f]{16}-rank-\d+/shard-\d+/\d+",
             r"written/[0-9a-f]+(?:\.\w+)*\.(?:jsonl|lock|requested)|users/[\w-]*[0-9a-f]{16}\.json",
             r"written/[0-9a-f]+\.prefetched/[0-9a-f]+",
+            r"preparation/\w+\.lock",
             rf"hangs/{_MEMBER}\.\d+\.json",
             rf"machines/(?:{_POOL_FILES})",
             rf"other_sites/(?:{_MEMBER}|launch\.{_ID})\.jsonl",

@@ -88,7 +88,7 @@ def _count_devices(trainer: Any) -> int:
     return max(1, trainer.world_size // trainer.num_nodes)
 
 
-def _watch_program(trainer: Any) -> Watch:
+def watch_program(trainer: Any) -> Watch:
     """Watch the user's objects and the variables of their code, before the run tracks them."""
     roots = program_roots(trainer)
     scope = Scope(inspected=set(map(id, roots.values())))
@@ -131,7 +131,7 @@ class _DataSetup:
         trainer = self._trainer
         reads = set[str]()
         rng = RngState()
-        watch = _watch_program(trainer)
+        watch = watch_program(trainer)
 
         def note_read(attribute: str) -> None:
             reads.add(attribute)

@@ -13,6 +13,7 @@ from outlast.config.context.rank_plan import RankPlan
 from outlast.config.sources.torchtitan_args import is_torchtitan_train
 from outlast.frameworks.callback_setup import RECORDS, initialize_once
 from outlast.launch.rank.unmodified.after_training import AfterTraining
+from outlast.launch.rank.unmodified.data_preparation import DataPreparation
 from outlast.launch.rank.unmodified.default_seed import RandomSeeds, use_default_seed
 from outlast.launch.rank.unmodified.detection import imports_outlast
 from outlast.launch.rank.unmodified.output_dirs import OutputDirs
@@ -46,6 +47,8 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
         watch_collectives()
     when_imported("torchft.manager", reject_managers)
     order_event_files()
+    if is_replicated and config.job.run_dir:
+        DataPreparation(Path(config.job.run_dir).absolute()).install()
     arguments = options.survive_arguments()
     if arguments is None:
         return after_training
