@@ -144,7 +144,8 @@ class Coordinator:
     def result_of_leader(self, name: str, own: bytes) -> bytes | None:
         """Return the `own` of the leader's rank 0, or None if it is lost. `name` identifies the call within the step.
 
-        Each rank calls this by itself, and waits for no other process than that one.
+        The result is empty if the leader has committed the step without such a call. Each rank calls this by itself,
+        and waits for no other process than that one.
         """
         return own
 

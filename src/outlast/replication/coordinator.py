@@ -152,7 +152,9 @@ class ReplicatedCoordinator(Coordinator):
 
         if links.network is None:
             return None
-        return LeaderResults(links.network, self.timeouts, may_compute, links.membership.has_left, self.busy)
+        return LeaderResults(
+            links.network, self.timeouts, may_compute, lambda: self.engine.step, links.membership.has_left, self.busy
+        )
 
     def warm_up(self) -> None:
         """Start the heartbeats, and compute a first microbatch, which may be slow, before peers wait for this group."""

@@ -17,6 +17,7 @@ from outlast.replication.transport.rank_network import RankNetwork
 MAX_KEPT = 256
 """How many results are kept for groups that replay their steps."""
 _PENDING = b"pending"
+_OMITTED = b"omitted"
 
 
 class LeaderResults:
@@ -27,6 +28,7 @@ class LeaderResults:
         timeouts: The job's timeouts.
         may_compute: Given a step, returns whether this group may still get to that step's results without a quorum.
             Otherwise no peer must wait for them, because the quorum would wait for that peer.
+        committed_step: Returns the number of committed steps.
         has_left: Returns whether the lighthouse has reported a member as absent.
         waiting: Returns a context manager that keeps the watchdog from taking one request for a hang.
     """
@@ -36,11 +38,13 @@ class LeaderResults:
         network: RankNetwork,
         timeouts: Timeouts,
         may_compute: Callable[[int], bool],
+        committed_step: Callable[[], int],
         has_left: Callable[[str], bool],
         waiting: Callable[[], AbstractContextManager[Any]],
     ) -> None:
         self._timeouts = timeouts
         self._may_compute = may_compute
+        self._committed_step = committed_step
         self._has_left = has_left
         self._waiting = waiting
         self._results: dict[tuple[int, str], bytes] = {}
@@ -62,7 +66,8 @@ class LeaderResults:
     def fetch(self, step: int, name: str, leader: str, peers: Mapping[str, str]) -> bytes | None:
         """Return a result, or None if the leader is lost and no peer has received it.
 
-        The wait for a peer ends at the latest when that peer's watchdog reports it as hung.
+        It is empty if the leader has committed the step without it. The wait for a peer ends at the latest when that
+        peer's watchdog reports it as hung.
 
         Args:
             step: The open step.
@@ -75,7 +80,9 @@ class LeaderResults:
             reply = self._ask(peer, peers[peer], request)
             while reply == _PENDING and leader in ("", peer):
                 reply = self._ask(peer, peers[peer], request)
-            if reply and reply != _PENDING:
+            if reply == _OMITTED and peer == leader:
+                return b""
+            if reply and reply not in (_PENDING, _OMITTED):
                 self.offer(step, name, reply)
                 return reply
         return None
@@ -90,4 +97,6 @@ class LeaderResults:
         with self._changed:
             if self._may_compute(step):
                 self._changed.wait_for(lambda: (step, name) in self._results, self._timeouts.heartbeat_interval)
-            return self._results.get((step, name), _PENDING if self._may_compute(step) else None)
+            if self._may_compute(step):
+                return self._results.get((step, name), _PENDING)
+            return self._results.get((step, name), _OMITTED if step <= self._committed_step() else None)

@@ -24,6 +24,8 @@ class LeaderMetrics:
         self._loop = loop
         self._sequence = sequence
         self.received = set[str]()
+        self._is_main_lost = False
+        """Whether the last call has failed, as opposed to finding that the main process doesn't make that call."""
         self._has_other_weights: bool | None = None
         """Whether the main process had other weights than this one, in the last evaluation for which that is known."""
 
@@ -41,7 +43,8 @@ class LeaderMetrics:
             return dict(values)
         name = f"{label} {step._count_call(label)}"
         result = engine.coordinator.result_of_leader(name, _encode(values))
-        return None if result is None else _decode(result)
+        self._is_main_lost = result is None
+        return _decode(result) if result else None
 
     def compare_weights(self, weights: str) -> None:
         """Learn whether this process's evaluation could replace the main process's, in case that one is lost during it.
@@ -53,7 +56,7 @@ class LeaderMetrics:
         """
         theirs = self.from_main_process("weights", {"hash": weights})
         has_main_values = bool(self._loop.tracker.main.names())
-        if theirs is None and self._has_other_weights is None:
+        if self._is_main_lost and self._has_other_weights is None:
             self._has_other_weights = has_main_values
         if not (theirs and theirs["hash"] and weights):
             return
@@ -84,7 +87,7 @@ class LeaderMetrics:
             self.received |= theirs.keys() - metrics.keys()
             equal = {name for name in theirs.keys() & metrics.keys() if _is_equal(theirs[name], metrics[name])}
             return {name: value for name, value in theirs.items() if name not in equal}
-        if self._has_other_weights and not self._loop.engine.is_replay:
+        if self._is_main_lost and self._has_other_weights and not self._loop.engine.is_replay:
             raise StorageError(
                 "the leader was lost during an evaluation of weights that only it may have had: this group restarts. "
                 "To train on in such a case, keep those weights, such as an average, in every process"

@@ -165,7 +165,7 @@ class ChangeProbe:
         return changes + [change for change, versions in self._containers if self._is_edited(change, versions)]
 
     def _is_edited(self, change: Change, versions: TensorVersions) -> bool:
-        """Return whether a container's tensors have changed, unless they are the run's, or a microbatch changes some."""
+        """Return whether a container's tensors have changed, unless the run has them or a microbatch changes some."""
         if all(memory_of(t)[0] in self._shared_storages for t in versions.changed()):
             return False
         name = self._name_of(change)
@@ -189,8 +189,8 @@ class ChangeProbe:
         found = {name: list[Change]() for name in names}
         part.entries = {key: e for key, e in self._entries.items() if any(name.startswith(e.name) for name in names)}
         part.entries |= {id(entry.value): entry for name in names for entry in self._parts.get(name, ())}
-        hidden = self._program.hidden_changes(lambda entry: holder_name(entry, MISSING) in found)
-        for change in hidden + self._program.changes(part) if names else ():
+        uncompared = self._program.uncompared_changes(lambda entry: holder_name(entry, MISSING) in found)
+        for change in uncompared + self._program.changes(part) if names else ():
             if (name := holder_name(change.entry, change.key)) in found:
                 found[name].append(change)
         return found
@@ -207,7 +207,7 @@ def _watched_entries(program: TrackedProgram) -> Iterator[Entry]:
         else:
             is_reached = parent in reached and not _is_long(parent) and _is_users(value, program.scope)
         if is_reached and (
-            entry.kind in (Kind.ARRAY, *_COLLECTIONS, *WITH_NAMED_MEMBERS) or id(value) in program.hidden
+            entry.kind in (Kind.ARRAY, *_COLLECTIONS, *WITH_NAMED_MEMBERS) or id(value) in program.uncompared
         ):
             reached.add(entry)
             if not issubclass(type(value), tuple | types.FunctionType | types.ModuleType):  # they only lead to others

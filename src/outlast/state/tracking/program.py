@@ -47,8 +47,8 @@ class TrackedProgram:
         initial: The snapshot from the beginning of the loop. It is empty before that, and after the run.
         derived: The entries in it that the script has computed from the training state inside the run. They count as
             changed, because a restarted process computes them from trained weights.
-        hidden: By id, the tensors that `changes` omits because a `state_dict()` returns them, although the groups don't
-            compare that. Such a tensor may be right only in the main process; see `hidden_changes`.
+        uncompared: By id, the tensors that `changes` omits because they are in a `state_dict()` that groups don't
+            compare. Such a tensor may be right only in the main process; see `uncompared_changes`.
         main_names: Returns the names that are known to belong to the main process.
         step: The last step that this process has committed, or 0.
     """
@@ -89,7 +89,7 @@ class TrackedProgram:
         self._loaded_members = set[tuple[int, Any]]()
         """What `load_state_dict` has changed, as the id of each object and the key of its member."""
         self.derived = set[Entry]()
-        self.hidden = dict[int, Entry]()
+        self.uncompared = dict[int, Entry]()
 
     @contextmanager
     def loading(self) -> Iterator[None]:
@@ -123,7 +123,7 @@ class TrackedProgram:
                 credentials.remember(entry.name_of(member), secret)
             is_view_of_saved = entry.kind is Kind.OPAQUE and issubclass(type(entry.value), Tensor)
             if is_view_of_saved and is_readable(entry.value) and memory_of(entry.value)[0] not in shared:
-                self.hidden[key] = dataclasses.replace(entry, kind=Kind.ARRAY)
+                self.uncompared[key] = dataclasses.replace(entry, kind=Kind.ARRAY)
             if entry.value in derived and not (key in saved or is_view_of_saved) and self.is_tracked(entry.name):
                 self.derived.add(entry)
                 entry.signature = None if entry.signature is None else MISSING
@@ -133,9 +133,9 @@ class TrackedProgram:
         saved = self._saved(only_shared=True).values()
         return {memory_of(t)[0] for t in saved if issubclass(type(t), Tensor) and is_readable(t)}
 
-    def hidden_changes(self, is_selected: Callable[[Entry], bool]) -> list[Change]:
-        """Return a change for each of some `hidden` tensors, whose initial values are unknown."""
-        return [Change(entry, "fill", MISSING, entry.value) for entry in self.hidden.values() if is_selected(entry)]
+    def uncompared_changes(self, is_selected: Callable[[Entry], bool]) -> list[Change]:
+        """Return a change for each of some `uncompared` tensors, whose initial values are unknown."""
+        return [Change(entry, "fill", MISSING, entry.value) for entry in self.uncompared.values() if is_selected(entry)]
 
     def include_unsaved_optimizers(self) -> None:
         """Make `changes` include the state of each optimizer that no `state_dict()` has turned out to hold."""
@@ -260,7 +260,7 @@ class TrackedProgram:
     def write_apart(
         self, changes: Mapping[str, Sequence[Change]], at: Snapshot | None = None
     ) -> dict[str, list[Record]]:
-        """Return the records of each name's changes, which refer to none of another name, and to no `hidden` tensor."""
+        """Return the records of each name's changes, which refer to no other name's, nor to `uncompared` tensors."""
         saved = self._saved(only_shared=True) if any(changes.values()) else {}
         return {name: self._write(each, saved, at) if each else [] for name, each in changes.items()}
 

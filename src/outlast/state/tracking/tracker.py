@@ -327,8 +327,8 @@ class StateTracker:
         program = self.program
         earlier = self._digests
         program.include_unsaved_optimizers()
-        hidden = program.hidden_changes(lambda entry: self.main.is_followed(entry.name))
-        changes, of_leader = self.main.replace_own(hidden + program.changes(at=self._committed), self._committed)
+        uncompared = program.uncompared_changes(lambda entry: self.main.is_followed(entry.name))
+        changes, of_leader = self.main.replace_own(uncompared + program.changes(at=self._committed), self._committed)
         records = program.write(changes, self._committed)
         records = self._mark_reassigned(changes, records)
         self._digests = {record.name: record.digest() for record in records}
