@@ -18,6 +18,7 @@ import torch.distributed as dist
 
 from outlast.effects.obstacles import interrupt
 from outlast.state.tracking.ownership import summarize
+from outlast.utils.files.own_writes import is_own_write
 from outlast.utils.patching import replaced
 
 _CACHING_PACKAGES = ("torch", "triton", "tempfile")
@@ -78,7 +79,7 @@ class OutputGuard:
 
     def _guarded_open(self, original: Callable[..., Any]) -> Callable[..., Any]:
         def open_file(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-            if set(mode) & set("wax+") and _calling_package() not in _CACHING_PACKAGES:
+            if set(mode) & set("wax+") and not is_own_write() and _calling_package() not in _CACHING_PACKAGES:
                 self._on_output("a batch writes a file")
             return original(file, mode, *args, **kwargs)
 

@@ -184,8 +184,9 @@ def _places(journal: Journal, history: History) -> list[_Place]:
     # Nothing but the saving of a model is observed in a cache, not even the creation of its directory.
     mirrored = {each for each in result_dirs if each in (model_dirs if root_of(each, caches) else new_dirs)} - caches
     mirrored |= {journal.cwd} if journal.is_private else set()
-    # The directory in which the program has created its own is where it would put an archive of that.
+    # An archive of a directory may lie beside it. The other directories there are likelier to be other runs'.
     parents = {parent_of(above) for each in result_dirs for above in upwards(each) if above in new_dirs} - shared
+    parents -= result_dirs | new_dirs
     above_results = {above for each in result_dirs for above in upwards(each)}
 
     public_dirs = {"", tempfile.gettempdir(), SHARED_MEMORY} - {journal.cwd}
@@ -199,7 +200,8 @@ def _places(journal: Journal, history: History) -> list[_Place]:
             place = _Place(path, _Depth.ALL, root in new_dirs, has_prepared=True)
         elif root is None:
             is_new = path in new_dirs
-            place = _Place(path, _Depth.APPEARED, is_new, has_prepared=is_new and path in above_results)
+            depth = _Depth.NONE if path in parents else _Depth.APPEARED
+            place = _Place(path, depth, is_new, has_prepared=is_new and path in above_results)
         elif path in model_dirs:
             place = _Place(path, _Depth.NONE, is_new=False, has_prepared=False)
         else:

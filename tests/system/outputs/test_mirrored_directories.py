@@ -54,6 +54,21 @@ def test_an_existing_directory_gives_only_what_is_new(host: Host, directory: str
     assert listed(host) == {Reason.UNOBSERVED: [f"{prefix}data", f"{prefix}made-executable"]}
 
 
+def test_an_archive_beside_a_created_directory_is_stored(host: Host) -> None:
+    code = """
+        os.chdir("../volume")
+        os.mkdir("out")
+        start()
+        save_model("out/model")
+        end_training()
+        shell("tar cf out.tar out; rm -r out; mkdir other-job; touch other-job/model")
+    """
+    (volume := host.cwd.with_name("volume")).mkdir()
+    run(host, code)
+    assert finish(host) == {f"_root{volume}/out.tar"}
+    assert listed(host) == {Reason.UNOBSERVED: [f"_root{volume}/other-job"]}
+
+
 def test_a_stop_stores_what_a_checkpoint_only_lists(host: Host) -> None:
     run(host, 'start(); shell("touch model.onnx")')
     assert not host.copy() and listed(host) == {Reason.UNOBSERVED: ["model.onnx"]}
@@ -142,8 +157,10 @@ def test_a_thread_is_observed_while_outlast_watches_another(host: Host) -> None:
             thread.join()
 
         start()
-        with OutputGuard({}, is_sharded=False).watching():
+        with (guard := OutputGuard({}, is_sharded=True)).watching():
             save("evaluated")
+            os.mkdir("noted")
+        assert not guard.output  # the journal isn't the batch's file
         with diverting_writes(Path("run")):
             save("checked")
             torch.save([], "diverted.pt")

@@ -20,7 +20,7 @@ from outlast.outputs.names import SHARED_MEMORY, parent_of, root_of
 from outlast.outputs.records import Checkpoint, Delete, Directory, Finding, Write, WriteKind
 from outlast.run_dir.own_files import is_own_path
 from outlast.utils.files.download_caches import reported_caches
-from outlast.utils.files.own_writes import is_own_write
+from outlast.utils.files.own_writes import is_own_write, own_writes
 from outlast.utils.import_hooks import when_imported
 
 _EVENTS = {"open", "os.mkdir", "os.rename", "os.link", "os.symlink", "os.remove", "shutil.rmtree"}
@@ -104,7 +104,8 @@ def watch_outputs() -> None:
             elif event.startswith("tempfile."):
                 _temporary.add(_absolute(args[0]), is_own_write())
             elif not is_own_write():
-                on_operation(event, _path_of_event(event, args), args)
+                with own_writes():
+                    on_operation(event, _path_of_event(event, args), args)
 
     def on_operation(event: str, path: str, args: tuple[Any, ...]) -> None:
         if _temporary.is_unlisted(path) or _belongs_to_system(journal, path):
