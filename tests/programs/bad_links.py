@@ -34,10 +34,10 @@ with outlast.run("run", model, optimizer, steps=300, microbatches=1) as run:
         optimizer.step()
         optimizer.zero_grad()
         if run.is_leader:
-            led_steps.append(int(step))
             if pace_file.with_name("busy").exists():
                 with run.without_waiting():
                     wait_while_exists("busy")
+            led_steps.append(int(step))
 
 if run.is_leader:
     wait_while_exists("saving")

@@ -6,7 +6,7 @@ import os
 import signal
 import time
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
@@ -178,12 +178,22 @@ class Run:
         """Return the L2 norm of some gradients, bitwise identical for any number of ranks, sharded or not."""
         return norm_by_rows(grads, self._ranks)
 
-    def without_waiting(self) -> AbstractContextManager[Any]:
-        """Return a context manager for slow work that only this group does, such as an upload.
+    @contextmanager
+    def without_waiting(self) -> Iterator[None]:
+        """Context manager for slow work that only this group does, such as an upload.
 
-        The other groups keep training instead of waiting for it, and this one catches up afterwards.
+        The other groups keep training instead of waiting for it, and this one catches up afterwards. If it is the
+        leader, another group takes over. So they do wait if it has a value or a saved model that they lack.
         """
-        return self._engine.coordinator.busy("running code that peers don't wait for", 0.0)
+        main = self._loop.tracker.main
+        is_needed = main.is_main and main.has_unreported_changes()
+        with self._engine.coordinator.busy("" if is_needed else "running code that peers don't wait for", 0.0):
+            yield
+        if main.is_main and not is_needed and main.has_unreported_changes():
+            self._loop.log_once(
+                "warning: the leader has changed a value inside run.without_waiting(), which the next leader doesn't "
+                "get: change it before that block, or remove the block"
+            )
 
     leads, group_leads, aside = is_leader, is_leader_group, without_waiting  # the first released names
 

@@ -106,7 +106,7 @@ class Coordinator:
         return False
 
     def lacks_main_values(self) -> bool:
-        """Return whether only the leader's checkpoints have all of the main process's values, so this group's mustn't.
+        """Return whether this group's checkpoint would lack something of the main process, unlike the leader's.
 
         All ranks call this together.
         """

@@ -51,7 +51,7 @@ class LeavingGroup:
         is_leader: Whether it writes the checkpoints of its run directory.
         was_leader: Whether it has done so until its last commit, and so may have one that isn't uploaded.
         has_checkpoints: Whether the run writes checkpoints.
-        is_incomplete: Whether it lacks values of the main process, and so must leave the checkpoint to the leader.
+        is_incomplete: Whether it lacks something of the main process, and so must leave the checkpoint to the leader.
         marks_done: Whether the leader of a finished run writes the end marker.
         run_dir: The run directory, for messages.
         store: The store's address, or "".

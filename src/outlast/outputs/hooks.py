@@ -234,15 +234,15 @@ def store_for_next_leader(timeout_s: float) -> bool:
     return request_copy(journal, "handover", timeout_s)
 
 
-def is_complete_checkpoint(step: int) -> bool:
+def is_complete_checkpoint(step: int) -> bool | None:
     """Return whether the store has the model and tensor files that were saved before one of its checkpoints.
 
-    Without a store, the result is true. It is false if the store doesn't answer.
+    Without a store, the result is true. It is None if the store doesn't answer.
     """
     if not (journal := Journal.of_this_rank()):
         return True
     index = run_briefly(lambda: OutputIndex.read(journal.store))
-    return index is not None and index.is_complete(launch_context.training, step)
+    return None if index is None else index.is_complete(launch_context.training, step)
 
 
 def on_capture(step: int) -> None:

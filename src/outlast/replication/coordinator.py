@@ -258,12 +258,16 @@ class ReplicatedCoordinator(Coordinator):
         engine = self.engine
         if self.driver is None or self.connection.protocol.leads:
             return False
-        lacks_values = self.ranks.first(engine.workload.main_process.lacks_values)
-        return lacks_values and can_return_to_checkpoints(engine, self.connection.protocol.leader)
+        protocol = self.connection.protocol
+        # After the last step, the leader's launcher has until its exit to upload the files.
+        lacks = engine.workload.main_process.lacks_values if self.connection.replica.at_end else bool(protocol.lacks)
+        return self.ranks.first(lacks) and can_return_to_checkpoints(engine, protocol.leader)
 
     def relies_on_peers(self) -> bool:
         if not self._may_save_state():
             return True
+        if self._is_indispensable():
+            return False
         return self.ranks.rank == 0 and bool(run_briefly(self.has_live_peers, self.timeouts.heartbeat))
 
     def _may_save_state(self) -> bool:
@@ -340,10 +344,13 @@ class ReplicatedCoordinator(Coordinator):
     def busy(self, reason: str = "", timeout_s: float | None = None) -> Iterator[None]:
         with ExitStack() as stack:
             stack.enter_context(self.heartbeat.phase(self.timeouts.phase))
-            # Peers that went on without such a leader would have to return to a checkpoint.
-            if reason and not (self.is_leader and self.engine.workload.main_process.is_irreplaceable):
+            if reason and not self._is_indispensable():
                 stack.enter_context(self.heartbeat.away(reason, self.timeouts.join if timeout_s is None else timeout_s))
             yield
+
+    def _is_indispensable(self) -> bool:
+        """Return whether peers that went on without this group may have to return to a checkpoint. Rank 0 knows."""
+        return self.is_leader and (self.ranks.rank > 0 or self.engine.workload.main_process.is_irreplaceable)
 
     @property
     def wait_for_spare_s(self) -> float:

@@ -22,23 +22,25 @@ def can_return_to_checkpoints(engine: Engine, leader: str) -> bool:
     return settings.enable and engine.sync.is_synchronous and is_shared
 
 
-def find_complete_checkpoint(engine: Engine, leader: str) -> int:
-    """Perform `effects.FindCompleteCheckpoint`. All ranks call this together."""
+def find_complete_checkpoint(engine: Engine, leader: str) -> int | None:
+    """Return the `step` of an `effects.CompleteCheckpoint`. All ranks call this together."""
     if not can_return_to_checkpoints(engine, leader):
         return OUT_OF_REACH
     return engine.ranks.wait_first(lambda: _newest_complete_step(engine))
 
 
-def _newest_complete_step(engine: Engine) -> int:
+def _newest_complete_step(engine: Engine) -> int | None:
     store = engine.checkpoints.store
     if store and not store.refresh(max_age_s=0.0):
-        return OUT_OF_REACH
+        return None
     step = engine.checkpoints.loader.newest_step_until(engine.total_steps)
     # After the last step, the leader may be running the rest of the script while its launcher uploads the model.
     if launch_context.plan.outputs and step < engine.total_steps:
         from outlast.outputs.hooks import is_complete_checkpoint  # only a run with a store loads its code
 
-        while step and not is_complete_checkpoint(step):
+        while step and not (is_complete := is_complete_checkpoint(step)):
+            if is_complete is None:
+                return None
             step = engine.checkpoints.loader.newest_step_until(step - 1)
     return step
 

@@ -173,3 +173,47 @@ def test_a_host_that_resumes_from_the_store_continues_the_wandb_run(tmp_path: Pa
         assert done.returncode == code, done.stdout + done.stderr
         assert any(directory.glob("wandb/offline-run-*/run-*.wandb"))
     assert len({file.name for file in tmp_path.glob("*/wandb/offline-run-*/run-*.wandb")}) == 1
+
+
+LARGE_VALUE = """
+import copy, os, signal, time, torch, outlast
+torch.manual_seed(0)
+model, data = torch.nn.Linear(200, 200), list(torch.randn(48, 4, 200))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+model.register_buffer("updates", torch.tensor(0))
+case = os.environ["CASE"]
+if case != "new variable":
+    best = copy.deepcopy(model.state_dict())
+for training in range(2 if case == "second training" else 1):
+    with outlast.run("run", model, optimizer, data=data, steps=10, microbatches=4, checkpoint_every=4) as run:
+        for step in run:
+            is_due = (training, step) in ((1, 3), (0, 8)) and run.is_leader
+            if is_due and case != "without waiting" and training == (case == "second training"):
+                if not os.path.exists("killed"):
+                    open("killed", "x").close()
+                    signal.raise_signal(signal.SIGKILL)
+            for x in step:
+                model(x).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            model.updates += 1
+            if run.is_leader and (training, step) == (0, 6):
+                best = copy.deepcopy(model.state_dict())
+            if case == "without waiting" and run.is_leader_group and step in (6, 8):
+                with run.without_waiting():
+                    time.sleep(1)
+if run.is_leader:
+    torch.save(best, "best.pt")
+"""
+
+
+@pytest.mark.parametrize(
+    ("case", "ranks"), [("second training", 1), ("new variable", 1), ("without waiting", 1), ("without waiting", 2)]
+)
+def test_the_best_weights_of_the_main_process_are_saved(tmp_path: Path, case: str, ranks: int) -> None:
+    (tmp_path / "train.py").write_text(LARGE_VALUE)
+    options = "--run-dir=run", "--page=off", "--groups=2", f"--ranks-per-group={ranks}"
+    done = outlast("launch", "train.py", *options, cwd=tmp_path, CASE=case)
+    output = done.stdout + done.stderr
+    assert done.returncode == 0 and torch.load(tmp_path / "best.pt")["updates"] == 6, output
+    assert ("rolling back" in output) == (case == "new variable") and "warning" not in output, output

@@ -231,6 +231,15 @@ def test_a_value_that_only_a_full_examination_finds_is_lacking_after_a_restart_t
     assert other.tracker.main.lacking == ["callback.layer.note"]
 
 
+def test_the_leader_knows_of_changes_that_it_has_yet_to_report():
+    first, second = Group(), Group()
+    train(keep_best, range(1, 4), first, second)
+    first.callback.count += 1  # as the followers do
+    assert not first.tracker.main.has_unreported_changes()
+    first.callback.best = 0.0
+    assert first.tracker.main.has_unreported_changes()
+
+
 def test_a_value_that_no_checkpoint_holds_is_named_and_causes_no_rollback():
     first, second = Group(), Group()
     train(assign_in_step_3([lambda: 0]), range(1, 5), first, second)

@@ -77,4 +77,4 @@ class ScriptMainProcess(MainProcess):
 
     @property
     def is_irreplaceable(self) -> bool:
-        return self._values.is_main and bool(self._files or self._values.unsent_names())
+        return self._values.is_main and bool(self._files or self._values.unsent_names() or self._unstored())

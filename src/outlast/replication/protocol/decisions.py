@@ -153,11 +153,14 @@ class Wait:
 class Verify:
     """The decision to request another quorum, so that a group can compare state hashes or hand over before it leaves.
 
-    If `hashes` is set, this group must hash its own state first. If the leader is left out, its successor gets
-    `left_out` to report, because the next quorum lacks those groups.
+    Attributes:
+        hashes: Whether this group must hash its own state first.
+        is_leader_leaving: Whether the group that leaves is the leader.
+        left_out: What that leader's successor has to report, because the next quorum lacks those groups.
     """
 
-    hashes: bool
+    hashes: bool = False
+    is_leader_leaving: bool = False
     left_out: tuple[Absence, ...] = ()
 
 

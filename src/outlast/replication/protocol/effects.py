@@ -113,11 +113,12 @@ class CompleteCheckpoint:
 
     Attributes:
         step: Its step, 0 for the beginning, or `OUT_OF_REACH` if this group can't get at the leader's checkpoints.
+            None if the store doesn't answer.
         has_notice: Whether the leader is known to have left in order, and so may still be storing a newer one. It only
             affects the quorum request, so ranks may differ in it.
     """
 
-    step: int
+    step: int | None
     has_notice: bool = False
 
 

@@ -235,7 +235,7 @@ def _check_stopping(me: MemberInfo, credible: Sequence[MemberInfo]) -> Verify | 
         return Verify(hashes=me in unhashed)
     if me.stopping:
         return Finish(is_leader=False, reason="no peer contradicts this group's state")
-    return Verify(hashes=False) if any(m.stopping and m.leads for m in credible) else None
+    return Verify(is_leader_leaving=True) if any(m.stopping and m.leads for m in credible) else None
 
 
 # --- Choose a history ------------------------------------------------------------------------------
@@ -358,7 +358,7 @@ def _check_leader(
         return None
     if any(m.leads for m in left_out):  # the next quorum waits until it has stored its files
         absences = tuple(absence for _, absence in groups.left_out)
-        return Verify(hashes=False, left_out=absences if me.name == groups.leader else ())
+        return Verify(is_leader_leaving=True, left_out=absences if me.name == groups.leader else ())
     return check_successor(groups.active, rules, rollbacks)
 
 

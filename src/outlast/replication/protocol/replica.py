@@ -41,6 +41,7 @@ from outlast.replication.protocol.division.pace import PaceMeter
 from outlast.replication.protocol.effects import Failed
 from outlast.replication.protocol.links.absence import MAX_PAUSE_S, AbsenceReporter, probe, wait_and_probe
 from outlast.replication.protocol.links.measurements import ExchangeTraffic
+from outlast.replication.protocol.member_info import OUT_OF_REACH
 from outlast.replication.protocol.quorum import next_lineage
 from outlast.replication.protocol.state_machine import (
     LONG_PAUSE_S,
@@ -143,8 +144,8 @@ class Replica:
                 return (yield from self._probe_before_heal(action) if action.must_probe else self.heal(action))
             case SitOut():
                 return (yield from self._sit_out(action))
-            case Verify(hashes, left_out):
-                for absence in left_out:
+            case Verify(hashes):
+                for absence in action.left_out:
                     yield from self._absences.on_left_out(absence, self.protocol.members)
                 if hashes:
                     self.protocol.state_hash = yield effects.HashState(always=True)
@@ -223,9 +224,7 @@ class Replica:
         is_named = isinstance(action, Finish) and action.is_leader
         self.is_leader = may_claim(state, is_named, status.now - self._lingers_since, self._patience_s)
         if self.is_leader and self._lacks and not self.protocol.leads:
-            if self._quorum_failed:  # so no quorum can decide that
-                yield from self._reload(Reload(self.protocol.step, self._lacks))
-            self.is_leader = False
+            self.is_leader = self._quorum_failed and (yield from self._take_over_without_quorum())
         if status.done or self.is_leader:
             raise ReplicaExit
         if isinstance(action, Finish):  # a group only sees the end marker of a peer in the same run directory
@@ -566,6 +565,17 @@ class Replica:
             yield effects.ReportWaiting(action.reason)
         found = yield effects.FindCompleteCheckpoint(p.leader)
         return p.on_leader_awaited(action.reason, found, status.now - self._awaits_leader_since)
+
+    def _take_over_without_quorum(self) -> EffectGenerator:
+        """Restart from a checkpoint after the last step. If none is within reach, return True and lead the end."""
+        p = self.protocol
+        found: effects.CompleteCheckpoint = yield effects.FindCompleteCheckpoint(p.leader)
+        if found.step != OUT_OF_REACH:
+            yield from self._reload(Reload(found.step or 0, self._lacks))
+        p.leads = True
+        p.losses = (*p.losses, self._lacks)
+        yield effects.Emit("handover", kinds.Handover(step=p.step, lacks=self._lacks, is_lost=True))
+        return True
 
     def _reload(self, action: Reload) -> EffectGenerator:
         """Exit together with all other groups, to resume from a checkpoint that has what only the leader had."""

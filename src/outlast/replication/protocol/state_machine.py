@@ -53,6 +53,7 @@ if TYPE_CHECKING:
 MAX_FAILURES = 30  # consecutive failed attempts after which a group gives up
 MAX_DETAILED = 8  # groups that send what all have in common, so that a quorum doesn't repeat it for each member
 LONG_PAUSE_S = 0.5  # seconds between quorum requests while a group waits for peers
+STORE_WAIT_S = 600.0  # seconds for which groups that need the leader's checkpoint wait for the store to answer
 SEAL_MISMATCH = "the all-reduce mixed two attempts, or two groups have different results for a microbatch or an item"
 _PROBED_FIELDS = ("is_candidate", "send_rates", "receive_rates", "unreachable", "unreachable_from")
 
@@ -317,7 +318,7 @@ class StepStateMachine:
         elif isinstance(decision, Heal):
             self.leads = decision.leads
             self.lacks = max(self.members[name].lacks for name in decision.active)  # any of them may be the donor
-        elif isinstance(decision, Verify) and not decision.hashes:
+        elif isinstance(decision, Verify) and decision.is_leader_leaving:
             self.has_notice = True
 
     def record_main_process(self, is_informed: bool, lacks: str) -> None:
@@ -328,10 +329,13 @@ class StepStateMachine:
 
     def on_leader_awaited(self, reason: str, found: effects.CompleteCheckpoint, waited_s: float) -> AwaitQuorum:
         """Return the next quorum request of a group that has waited for an absent leader, and found a checkpoint."""
-        self.complete_step = max(self.complete_step, found.step)
         self.has_notice |= found.has_notice
-        expects_checkpoint = self.has_notice and self.complete_step != OUT_OF_REACH
-        self.has_waited = waited_s >= self.rules.leader_wait_s + (self.rules.stop_grace_s if expects_checkpoint else 0)
+        limit_s = STORE_WAIT_S
+        if found.step is not None:
+            self.complete_step = max(self.complete_step, found.step)
+            expects_checkpoint = self.has_notice and found.step != OUT_OF_REACH
+            limit_s = self.rules.leader_wait_s + (self.rules.stop_grace_s if expects_checkpoint else 0.0)
+        self.has_waited = waited_s >= limit_s
         return self._await_quorum(reason, cancel=True, pause_s=0.0 if self.complete_step >= self.step else 0.25)
 
     def _parse_members(self, quorum: effects.QuorumResult) -> list[MemberInfo]:

@@ -29,11 +29,12 @@ from torch import Tensor
 from outlast.gradients.numerics.tensor_hash import dtype_named, tensor_bytes, tensor_from_bytes
 from outlast.state.tracking.change_probe import ChangeProbe, holder_name
 from outlast.state.tracking.growing_lists import GrowingList
-from outlast.state.tracking.objects import MISSING, Kind
+from outlast.state.tracking.objects import MISSING, Kind, holds_resource
 from outlast.state.tracking.ownership import DIFFERS, Owner, find_owner, prefixes
 from outlast.state.tracking.program import TrackedProgram
 from outlast.state.tracking.records import Record
 from outlast.state.tracking.snapshot import Change, Snapshot
+from outlast.utils.stored_types import SCALARS
 
 MAX_BYTES = 128 << 10
 """The size of all values in a report, which goes through the lighthouse in every step."""
@@ -160,6 +161,13 @@ class MainValues:
         """Return the names that the leader's reports can't carry, and that a new leader may need."""
         return sorted({*self._unsent, *filter(self._is_sendable, self.hidden)})
 
+    def has_unreported_changes(self) -> bool:
+        """Return whether the open step has changed something that the followers may not, apart from a temporary."""
+        changed = self._probe.peek() if self._probe and self.is_asked and self._has_peers else ()
+        names = [n for n in changed if self._is_sendable(n) and self._owners.get(n, Owner.MAIN) is Owner.MAIN]
+        changes = (change for each in self._changes_of(names).values() for change in each)
+        return any(not (c.is_new_variable and (type(c.value) in SCALARS or holds_resource(c.value))) for c in changes)
+
     def _owned(self) -> set[str]:
         return {name for name, owner in self._owners.items() if owner is Owner.MAIN and self._is_sendable(name)}
 
@@ -218,9 +226,14 @@ class MainValues:
             if text and len(text) <= spare_bytes:
                 self._values[name] = text
                 spare_bytes -= len(text)
-            elif not (name in self._optional or self._is_recreated(name)):
+            elif self._is_needed(name, changes[name]):
                 self._unsent[name] = "" if name in owned else _digest(records[name])
         self._pending -= changes.keys() - self._values.keys()
+
+    def _is_needed(self, name: str, changes: Sequence[Change]) -> bool:
+        """Return whether a large value is worth a checkpoint. Even a variable of the loop may be a result."""
+        is_new_variable = any(change.is_new_variable for change in changes)
+        return not self._is_recreated(name) and (is_new_variable or name not in self._optional)
 
     def _write(self, changes: Mapping[str, Sequence[Change]], owned: Collection[str]) -> dict[str, list[Record]]:
         """Return the records of each name's changes. Of a list that has only grown, just the new items are encoded."""
@@ -299,6 +312,8 @@ class MainValues:
 
     def add_hidden(self, names: Sequence[str]) -> None:
         """Note that a comparison of all values has found some that only the leader changes, and that no probe sees."""
+        if self._was_main_absent:  # so the first group was just another follower
+            return
         self.hidden.update(names)
         if names and not self.is_main:
             self.lacking = [*self.lacking, *names]

@@ -38,7 +38,7 @@ def test_a_leader_that_has_been_replaced_returns_as_a_follower():
 
 def test_the_peers_of_a_stopping_leader_ask_again_before_they_choose_another():
     decisions = decide_all([make_member(A, 3, leads=True, stopping=True), make_member(B, 3)])
-    assert isinstance(decisions[A], Finish) and decisions[B] == Verify(hashes=False)
+    assert isinstance(decisions[A], Finish) and decisions[B] == Verify(is_leader_leaving=True)
 
 
 def test_a_group_that_has_loaded_the_leaders_checkpoint_succeeds_it():

@@ -117,7 +117,7 @@ class AfterTraining:
         self._launched_s = launched_s
         self._claims: list[DirectoryClaim] = []
         """One for each training that this process has finished."""
-        self.is_exclusive = self.is_chosen = self._is_stopping = self._leads = False
+        self.is_exclusive = self.is_chosen = self._is_stopping = self._leads = self._is_incomplete = False
 
     def choose(self, context: RunContext, is_leader: bool) -> bool:
         """Return whether this group leads the rest of the script, once it may run that. Otherwise, exit."""
@@ -132,6 +132,7 @@ class AfterTraining:
             has_peers=launch_context.num_groups > 1,
             is_incomplete=context.coordinator.lacks_main_values(),
         )
+        self._is_incomplete = group.is_incomplete
         if group.may_train_again:
             launch_context.training += 1
             self._is_stopping = context.ranks.any(bool(context.stop.signals))
@@ -174,6 +175,10 @@ class AfterTraining:
         self.is_chosen = False
         if self._is_stopping:  # the signal came too late to stop the last training
             raise SystemExit(EXIT_STOPPED)
+        if self._is_incomplete:  # the next training would take this process's values for the main process's
+            report_exit("only the leader has the main process's large values, so this group loads the last checkpoint")
+            flush_files()
+            os._exit(EXIT_FAILED)
         self.finish("continued")
         launch_context.is_between_trainings = False
         self._leads = False
