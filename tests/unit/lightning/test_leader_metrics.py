@@ -1,5 +1,6 @@
 """A process that lacks a monitored metric doesn't train on without the main process, and no other one restarts."""
 
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
 
@@ -88,3 +89,15 @@ def test_transformers_restarts_only_if_the_whole_evaluation_lacks_the_metric(nam
         else:
             with pytest.raises(StorageError, match="eval_score"):
                 trainer.evaluate()
+
+
+@pytest.mark.parametrize(("reply", "restarts"), [(None, True), (b"", False)], ids=["lost", "leader_does_not_evaluate"])
+def test_a_follower_that_may_have_other_weights_restarts_only_if_the_leader_is_lost(
+    reply: bytes | None, restarts: bool
+) -> None:
+    metrics = run_without_leader().leader_metrics
+    metrics._loop.engine.coordinator.result_of_leader = lambda *_: reply
+    metrics._loop.tracker = SimpleNamespace(main=SimpleNamespace(names=lambda: ["Average.mean"]))
+    metrics.compare_weights("own")
+    with pytest.raises(StorageError, match="weights that only it") if restarts else nullcontext():
+        assert metrics.missing("validation", {"loss": 1.0}, ()) == {}

@@ -104,7 +104,7 @@ class LeaderMetrics:
                 f"the leader was lost before it sent {needed}, which this process's evaluation lacks: this group "
                 "restarts. To train on in such a case, compute the metric in every process"
             )
-        if lost := sorted(self.received - metrics.keys()):
+        if self._is_main_lost and (lost := sorted(self.received - metrics.keys())):
             self._loop.log_once(
                 f"warning: the leader was lost before it sent {', '.join(lost)}, which only the main process computes, "
                 f"so the evaluation in step {self._sequence.current} lacks that"
