@@ -16,7 +16,7 @@ from outlast.outputs.disk import version_of
 from outlast.outputs.index import OutputIndex, describe_lost, withdraw
 from outlast.outputs.journal import Journal, note, note_last_prepared, set_point
 from outlast.outputs.names import path_of
-from outlast.outputs.records import Capture, Finding, Leader, Preparation, Sources, Start, Step, Trained
+from outlast.outputs.records import Capture, Finding, Leader, Preparation, Sources, Start, Step, Takeover, Trained
 from outlast.outputs.restore import FileRestorer, restore_logs
 from outlast.outputs.saved_models import SavedModels
 from outlast.outputs.selection import LocalFile
@@ -139,13 +139,16 @@ def on_becoming_leader(step: int, is_cancelled: Callable[[], bool] = bool) -> No
     if has_other_hosts:
         note_step(step)
     if step and has_other_hosts:
-        _download_or_warn(fetch, is_cancelled)
+        if not _download_or_warn(fetch, is_cancelled):
+            journal.note(Takeover(time.time()))
     else:
         with suppress(Exception):  # only a deleted file can be missing, and the uploads report an outage
             fetch()
 
 
-def _download_or_warn(download: Callable[[], None], is_cancelled: Callable[[], bool]) -> None:
+def _download_or_warn(download: Callable[[], None], is_cancelled: Callable[[], bool]) -> bool:
+    """Make several attempts at a download, and return whether one has succeeded."""
+
     def give_up_if_cancelled(error: Exception, delay_s: float) -> None:
         if is_cancelled():
             raise error
@@ -156,6 +159,8 @@ def _download_or_warn(download: Callable[[], None], is_cancelled: Callable[[], b
     except Exception as e:  # each driver has its own types
         if not is_cancelled():
             logger.warning(f"warning: the files that the script wrote earlier can't be downloaded: {describe_error(e)}")
+        return False
+    return True
 
 
 def _warn_of_unrestored(journal: Journal, restorer: FileRestorer, step: int) -> None:

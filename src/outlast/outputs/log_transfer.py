@@ -8,6 +8,7 @@ from typing import BinaryIO
 
 import xxhash
 
+from outlast.outputs.copy_requests import last_step_end_ns
 from outlast.outputs.disk import find_logs, version_of
 from outlast.outputs.history import History
 from outlast.outputs.index import OutputIndex
@@ -108,8 +109,10 @@ def _first_offset(
     if _is_own(history, name, chunks):
         return continuation if hash_of(path, last.end) == history.log_transfers[name].hash else 0
     takeover = None if name.startswith(LOGS) else history.launch.takeover
-    if takeover and takeover.time_s < OutputIndex.read(journal.store).taken_over_s:
-        return None
+    if takeover and takeover.time_s < (later_s := OutputIndex.read(journal.store).taken_over_s):
+        if last_step_end_ns(journal) < later_s * 1e9:
+            return None
+        takeover = None  # both hosts have led at once
     with tempfile.TemporaryDirectory(dir=journal.file.parent) as staging:
         theirs = _download(remote, name, chunks, Path(staging))
         size = path.stat().st_size
@@ -117,7 +120,8 @@ def _first_offset(
             if size >= last.end:
                 journal.note(LogTransfer(name, last.end, hash_of(theirs, last.end)))
             return continuation if size > last.end else None
-        if not takeover or name in takeover.lacking:  # otherwise it has gained only a follower's lines since
+        # Since a takeover, a log can have gained only a follower's lines.
+        if not takeover or takeover.lacking is None or name in takeover.lacking:
             remote.put(theirs, f"{name}.{hash_of(theirs, last.end)}")
     return 0
 

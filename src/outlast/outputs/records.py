@@ -270,11 +270,11 @@ class Takeover:
 
     Attributes:
         time_s: The Unix time, which is later than that of any earlier host's takeover.
-        lacking: The stored logs that it hasn't got.
+        lacking: The stored logs that it hasn't got, or None if the download has failed.
     """
 
     time_s: float
-    lacking: Collection[str] = ()
+    lacking: Collection[str] | None = None
 
 
 @dataclass(frozen=True)

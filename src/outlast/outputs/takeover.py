@@ -31,7 +31,7 @@ def take_over(
         The restorer with its findings, or None if this host had all files already.
     """
     own = journal.read().launch.takeover
-    has_other_led = has_other_hosts and not (own and own.time_s >= index.taken_over_s)
+    has_other_led = has_other_hosts and not (own and own.lacking is not None and own.time_s >= index.taken_over_s)
     if own and not has_other_led:  # another may have led so briefly that the index doesn't show it yet
         journal.note(replace(own, time_s=time_after(own.time_s)))
     undeleted = index.deleted_after(point)

@@ -193,6 +193,13 @@ class FileUploader:
         self.update_index(is_finished)
         return survey.selection
 
+    def has_news_for_next_leader(self) -> bool:
+        """Return whether the program has changed or deleted an output since the last copy. This asks no store."""
+        survey = _Survey.take(self._journal, is_finished=False)
+        files = (file for name, file in survey.selection.outputs.items() if not name.startswith(f"{LOGS}/"))
+        has_changed = not all(is_sent(file, survey.history) for file in files)
+        return has_changed or bool(survey.new_removals()) or _index_contents(survey) != self._indexed
+
     def update_index(self, is_finished: bool = False) -> None:
         """Record in the store what this host has uploaded, what it hasn't yet, and what it leaves out."""
         journal = self._journal

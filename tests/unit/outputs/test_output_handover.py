@@ -18,6 +18,7 @@ from outlast.outputs import copy_requests, hooks, journal, prefetch
 from outlast.outputs.index import OutputIndex
 from outlast.outputs.records import Checkpoint, Delete, Leader, Write
 from outlast.outputs.restore import FileRestorer, restore_logs
+from outlast.outputs.transfer import FileUploader
 from outlast.store.client.remote_fs import RemoteFS
 from outlast.utils.user_program import Program
 from tests.unit.outputs.test_outputs import Host
@@ -237,3 +238,33 @@ def test_a_new_leader_takes_large_files_from_what_it_has_prefetched(hosts: list[
     monkeypatch.delattr(RemoteFS, "get_files")
     lead(b, 1, a)
     assert files_of(b.cwd) == {"best.pt": "second"}
+
+
+def test_a_leader_that_cant_download_says_so_and_loses_no_line(
+    hosts: list[Host], monkeypatch: Any, capsys: Any
+) -> None:
+    a, b = hosts
+    for step, (leader, follower) in enumerate([(a, b), (b, a)]):
+        lead(leader, step, follower)
+        leader.write("train.log", f"{step}\n", "log")
+        leader.copy()
+    with monkeypatch.context() as patch:
+        patch.setattr(hooks, "RESTORE_RETRY_DELAYS_S", ())
+        patch.delattr(RemoteFS, "get_files")
+        lead(a, 2, b)
+    assert "can't be downloaded" in capsys.readouterr().out
+    a.write("train.log", "2\n", "log")
+    assert {*a.copy().values()} == {"0\n1\n", "0\n2\n"}
+
+
+def test_only_the_programs_changes_need_a_prompt_copy(hosts: list[Host]) -> None:
+    host = hosts[0]
+    uploader = FileUploader(host.journal, print)
+    path = host.write("notes", "x")
+    assert uploader.has_news_for_next_leader()
+    uploader.copy(host.remote, is_last=True, is_finished=False)
+    (host.cwd / "run/logs").mkdir()
+    (host.cwd / "run/logs/g0.log").write_text("step 1\n")
+    assert not uploader.has_news_for_next_leader()
+    delete(path, 1)
+    assert uploader.has_news_for_next_leader()

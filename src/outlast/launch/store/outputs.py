@@ -224,15 +224,16 @@ class OutputCopier:
 
     def _await_next_copy(self, duration_s: float) -> None:
         """Wait until a periodic copy is due, given how long the last one took."""
-        ended_at = time.monotonic()
-        while not self._is_due.wait(min(PROMPT_INTERVAL_S, INTERVAL_S)):
-            interval_s = INTERVAL_S
+        due_at = time.monotonic() + INTERVAL_S
+        while not self._is_due.wait(min(max(PROMPT_INTERVAL_S, duration_s / LINK_SHARE), due_at - time.monotonic())):
+            if (started_at := time.monotonic()) >= due_at:
+                return
             with suppress(OSError):
                 history = self.journal.read()
-                if history.last_start.has_other_hosts and history.leads:
-                    interval_s = min(INTERVAL_S, duration_s / LINK_SHARE)
-            if time.monotonic() >= ended_at + interval_s:
-                return
+                may_be_replaced = history.last_start.has_other_hosts and history.leads and not self.is_paused
+                if may_be_replaced and self._uploader.has_news_for_next_leader():
+                    return
+            duration_s = time.monotonic() - started_at
 
     def _prefetch_periodically(self) -> None:
         """Download the leader's large outputs while this host follows."""
@@ -243,7 +244,8 @@ class OutputCopier:
             started_at = time.monotonic()
             with suppress(Exception):  # a new leader downloads what it lacks, and reports an error
                 history = journal.read()
-                if not (self.is_paused or history.leads):
+                may_lead = any(start.has_other_hosts and start.rank == 0 for start in history.starts)
+                if may_lead and not (self.is_paused or history.leads):
                     with journal.lock("restore", 0.0):
                         restorer = FileRestorer(journal, OutputIndex.read(journal.store), math.inf, bool)
                         prefetch(journal, restorer.needed_versions(history.max_restore_bytes), lambda: self.is_paused)
