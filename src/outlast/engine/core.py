@@ -453,12 +453,16 @@ class Engine:
 
     def take_over_outputs(self) -> None:
         """Fetch the program's files, if this group leads and another may have led since. All ranks call this."""
-        if launch_context.plan.outputs and self.is_leader() and self._led_since != leadership.num_interruptions:
-            from outlast.outputs.hooks import on_becoming_leader
+        if not (launch_context.plan.outputs and self.is_leader()) or self._led_since == leadership.num_interruptions:
+            return
+        from outlast.outputs.hooks import on_becoming_leader
 
-            self._led_since = leadership.num_interruptions
-            with self.coordinator.busy():
-                self.ranks.wait_first(lambda: on_becoming_leader(self.step, self.stop.must_abandon_step))
+        def is_cancelled() -> bool:
+            with self.coordinator.busy():  # a download has its own limits, so the watchdog must not end a long one
+                return self.stop.must_abandon_step()
+
+        self._led_since = leadership.num_interruptions
+        self.ranks.wait_first(lambda: on_becoming_leader(self.step, is_cancelled), patience=self.coordinator.busy)
 
     def step_down(self) -> None:
         """Stop acting as the leader between two commits, because the other groups train on without this one."""
