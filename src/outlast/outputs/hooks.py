@@ -14,7 +14,7 @@ from outlast.events import rollback_log
 from outlast.outputs.copy_requests import mark_step_end, request_copy
 from outlast.outputs.disk import version_of
 from outlast.outputs.index import OutputIndex, describe_lost, withdraw
-from outlast.outputs.journal import Journal, note, note_last_prepared, set_point
+from outlast.outputs.journal import CLOCK_TICK_NS, Journal, note, note_last_prepared, set_point
 from outlast.outputs.names import path_of
 from outlast.outputs.records import Capture, Finding, Leader, Preparation, Sources, Start, Step, Takeover, Trained
 from outlast.outputs.restore import FileRestorer, restore_logs
@@ -195,7 +195,8 @@ def lost_outputs(journal: Journal, index: OutputIndex, step: float) -> list[str]
 def on_commit(rank_name: str, is_leader: bool, step: int) -> None:
     """Tell the launcher whether this host's outputs take precedence over those of other hosts."""
     global _step_noted_at, _committed_step, _committed_ns
-    _committed_ns = time.time_ns()
+    if step != _committed_step:
+        _committed_ns = time.time_ns()
     has_healed, _committed_step = step > _committed_step + 1 and not launch_context.is_semi_sync, step
     set_point((launch_context.training, step))
     if is_leader and (journal := Journal.of_this_rank()):
@@ -259,7 +260,7 @@ def on_capture(step: int) -> None:
 
 def on_taking_the_end(rank_name: str, step: int, has_other_hosts: bool) -> None:
     """Prepare this host for leading the rest of the script, which may read what earlier leaders have written."""
-    note(Trained(_committed_ns))
+    note(Trained(_committed_ns - CLOCK_TICK_NS))
     on_becoming_leader(step)
     if has_other_hosts and (journal := Journal.of_this_rank()) and not journal.read().leads:
         on_commit(rank_name, True, step)

@@ -51,7 +51,7 @@ HEARTBEAT_S = 1.0
 """The interval at which a running launcher updates its journal's modification time."""
 _MAX_NEIGHBORS = 10_000
 """The number of entries beside a run directory that are examined for other runs. They may be a dataset's."""
-_CLOCK_TICK_NS = 20_000_000
+CLOCK_TICK_NS = 20_000_000
 """The time by which the disk's coarse clock may lag behind."""
 _REWRITTEN = "# rewritten "
 """The beginning of a rewritten journal, whose first line tells it from its predecessors."""
@@ -196,7 +196,7 @@ def note(record: Record, may_be_forgotten: bool = False) -> bool:
         return False
     if not launch_context.has_begun and _may_be_dataset(record) and (number := next(_num_prepared)) >= MAX_PREPARED:
         if number == MAX_PREPARED:
-            journal.note(Preparation(time.time_ns() - _CLOCK_TICK_NS, launch_context.group, is_unobserved=True))
+            journal.note(Preparation(time.time_ns() - CLOCK_TICK_NS, launch_context.group, is_unobserved=True))
         _last_prepared.append(record)
         return False
     if not may_be_forgotten:

@@ -120,8 +120,8 @@ _RUN_DIR = _compile(
     }
 )
 
-_IN_PASSING = re.compile(rf"(?:.*/)?\..*|{_TRAINING}(?:{_STEP}.*|(?:{_ARCHIVE}|starting_point/).*)", re.DOTALL)
-"""The hidden names under which outlast stages files in a run directory, and the directories that it moves whole."""
+_IN_PASSING = re.compile(rf"(?:.*/)?\..*|{_TRAINING}(?:{_STEP}.*|(?:{_ARCHIVE}|starting_point/|written/).*)", re.DOTALL)
+"""The hidden names under which outlast stages files in a run directory, and the directories that are wholly its own."""
 
 
 def is_own_path(path: str, run_dir: str) -> bool:

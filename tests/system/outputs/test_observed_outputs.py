@@ -28,8 +28,8 @@ from outlast.launch.rank.unmodified import output_watch
 from outlast.outputs import hooks
 from outlast.utils.user_program import Program
 
-def await_disk_clock():  # which is coarse
-    now_ns = time.time_ns()
+def await_disk_clock(delay_ns=0):  # which is coarse
+    now_ns = time.time_ns() + delay_ns
     while os.stat(launch_context.plan.outputs.run_dir).st_ctime_ns <= now_ns:
         os.utime(launch_context.plan.outputs.run_dir)
 
@@ -39,7 +39,7 @@ def start(rank=0):
     await_disk_clock()
 
 def end_training():
-    await_disk_clock()
+    await_disk_clock(hooks.CLOCK_TICK_NS)
     hooks.on_commit("g0.0", True, 1)
     hooks.on_taking_the_end("g0.0", 1, False)
     await_disk_clock()
