@@ -42,6 +42,8 @@ class LoaderPositions:
         """A serial number of the items that the loops have asked for."""
         self._thread = threading.get_ident()
         self._stored: dict[str, Any] | None = None
+        self._kept_loaders = weakref.WeakKeyDictionary[ObservedIterator, Any]()
+        """The loaders of the iterators that may yet be restored, in case the script drops them."""
         self._problems = dict[tuple[str, str], None]()
         """What the next checkpoint must warn of."""
         self._warned = set[tuple[str, str]]()
@@ -69,6 +71,8 @@ class LoaderPositions:
     def iterate(self, depth: int, iterable: Iterable[Any]) -> Iterator[Any]:
         """Return an iterator over the items of the training loop at a given depth."""
         loop = self._loops[depth] = Reader(stored=self._stored["loops"].pop(depth, None) if self._stored else None)
+        if self._stored is None:
+            self._kept_loaders.clear()
         for generator, num_reads in loop.stored.entered.items() if loop.stored else ():
             self._replay_generator(generator, num_reads)
         with self._reading(loop):
@@ -144,19 +148,20 @@ class LoaderPositions:
             self._replay_generator(generator, generator.num_reads)
         readers = [*self._loops.values(), *self._generators.values()]
         for reader in readers:
-            if (stored := reader.stored) and stored.passes and reader.num_reads != stored.num_reads:
-                problem = "is wrapped in code that read it differently after the restart, so the batches may differ"
+            if (stored := reader.stored) and stored.passes and not reader.is_like(stored):
+                problem = "is wrapped in code whose state the restart didn't reproduce, so the batches may differ"
                 self.warn(stored.passes[-1].description, problem)
             reader.stored = None
         replayed = {record for reader in readers for record in reader.passes}
         sources = self._keyed_sources()
         for key, stored in self._stored["loaders"].items():
             records = [record for record in stored["passes"] if record not in replayed]
-            if key in sources:
+            if key in sources and sources[key].loader() is not None:
                 self._restore_loader(sources[key], stored, records)
             elif any(record.spans_steps and not record.has_ended for record in records):
                 self.warn(key[0], "didn't exist when training resumed, so it starts over. Create it before the loop")
         self._stored = None
+        self._kept_loaders.clear()
         self.stand_ins.clear()
 
     @property
@@ -230,14 +235,15 @@ class LoaderPositions:
         if getattr(running, "iterator", None) is not None or get_worker_info():  # a loader inside a dataset
             return create(loader)
         source = self._source_of(loader)
-        may_be_restored = self._stored is not None or self._item == 0 or source.claimable
-        iterator = ObservedIterator(source, create, self, loader if may_be_restored else None)
+        iterator = ObservedIterator(source, create, self)
+        if self._stored is not None or self._item == 0:
+            self._kept_loaders[iterator] = loader
         if loader.num_workers > 1 and not loader.in_order:
             self._problems[source.describe(), f"has in_order=False, {_INEXACT}"] = None
         if record := source.claimable:
             iterator.follow(record, record.count)
             source.claimable = None
-        elif not self.is_replaying:
+        if not self.is_replaying:
             iterator.catch_up()
         return iterator
 
@@ -271,7 +277,7 @@ class LoaderPositions:
         if unknown:
             for path, generator in suspended_generators().items():
                 if reader := generator.gi_frame.f_locals.get(MARKER):
-                    reader.path = path
+                    reader.name(generator, path)
         for reader in unknown:
             if not reader.path and reader.passes and (reader in in_loops or reader.passes[-1].spans_steps):
                 problem = f"is wrapped in a generator that no variable of the script leads to, {_INEXACT}"
@@ -315,7 +321,7 @@ class LoaderPositions:
         assert reader is not None
         if reader.stored is None:
             reader.stored = stored
-            reader.path = stored.path
+            reader.name(generator, stored.path)
             reader.read_ahead = stored.read_ahead
             self._adopt_open_passes(reader, stored)
         with self._reading(reader):
@@ -351,8 +357,9 @@ class LoaderPositions:
                     source.claimable = record
             if unused:
                 unused.pop().follow(record, record.count)
-        for iterator in source.iterators.values():
+        source.inputs.load_initial_numbers(stored["initial"])
+        for iterator in [*source.iterators.values()]:
             iterator.position = iterator.record.count
-        if loader is not None or "inputs" in vars(source):
-            source.inputs.load_initial_numbers(stored["initial"])
-            source.inputs.load(stored["inputs"])
+            if not iterator.record.has_ended:
+                iterator.catch_up()
+        source.inputs.load(stored["inputs"])

@@ -82,7 +82,6 @@ class ObservedIterator:
         source: The loader's record.
         create: Returns torch's iterator, given the loader.
         observer: The rest of the program.
-        kept_loader: The loader, if it may be needed for a restore after the script has dropped it.
 
     Attributes:
         record: The current pass.
@@ -90,11 +89,10 @@ class ObservedIterator:
         is_restored: Whether `record` was recorded by an earlier process.
     """
 
-    def __init__(self, source: ObservedLoader, create: Callable[[Any], Any], observer: Observer, kept_loader: Any):
+    def __init__(self, source: ObservedLoader, create: Callable[[Any], Any], observer: Observer) -> None:
         self.source = source
         self._create = create
         self._observer = observer
-        self._kept_loader = kept_loader
         self._inner: Any = None
         self._start_queue: Any = None
         self._is_muted = False
@@ -247,8 +245,8 @@ class ObservedIterator:
         if self.is_restored:
             inputs.load(record.created or {})
             inputs.load_orders(record.orders)
-        with self._running(), self._fetching(loader, states):
-            self._inner = self._create(loader)
+        with self._fetching(loader, states):
+            self._inner = self._run(self._create, loader)
         self._is_muted = False
         if record.restarted is not None:
             inputs.load(record.restarted)
@@ -263,8 +261,7 @@ class ObservedIterator:
 
     def _restart(self, loader: Any) -> None:
         """Make the persistent workers begin a pass, and record the inputs with which they do."""
-        with self._running():
-            self._inner._reset(loader)
+        self._run(self._inner._reset, loader)
         starts = (self._start_queue.get(timeout=_WORKER_START_TIMEOUT_S) for _ in range(loader.num_workers))
         self.record.worker_starts = dict(starts)
         self._num_read = 0
@@ -298,11 +295,11 @@ class ObservedIterator:
                 patches.enter_context(replaced(_DatasetKind, "create_fetcher", staticmethod(create_observed)))
             yield
 
-    @contextmanager
-    def _running(self) -> Iterator[None]:
+    def _run(self, function: Callable[[Any], Any], argument: Any) -> Any:
+        """Call torch's code. With `contextmanager`, its `StopIteration` would tie the workers into a cycle."""
         running.iterator = self
         try:
-            yield
+            return function(argument)
         finally:
             running.iterator = None
 
@@ -311,8 +308,7 @@ class ObservedIterator:
         assert self._num_read is not None
         self._num_read += 1
         try:
-            with self._running():
-                result = next(self._inner)
+            result = self._run(next, self._inner)
         except StopIteration:
             self._num_read -= 1
             raise
@@ -330,8 +326,9 @@ class ObservedIterator:
                 self._peeked.append(self._read_again(first_real))
                 stand_ins[record.description] = _copy_containers(self._peeked[0])
             else:
-                with self._running():
-                    stand_ins[record.description] = next(self._create(self.source.loader()))
+                other = ObservedIterator(self.source, self._create, self._observer)
+                other.catch_up()
+                stand_ins[record.description] = other._read()[0]
         return _copy_containers(stand_ins[record.description])
 
     def _read_again(self, number: int) -> Any:

@@ -7,12 +7,18 @@ again, and their n-th pass is then the one that the earlier process has recorded
 import gc
 import inspect
 import types
-from collections.abc import Iterator
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
+import torch
+from torch import Tensor
+
 from outlast.data.positions.loader_pass import LoaderPass
 from outlast.data.streams.hidden_state import children_of, reachable
+from outlast.utils.user_sources import is_user_module
 
 MARKER = "<outlast reader>"
 """The key of a generator's `Reader` among its frame's variables. A frame has no weak references, and a strong one would
@@ -41,11 +47,15 @@ class Reader:
     """For a loop, the different numbers of reads for one item, apart from the first item and the ends of passes."""
     path: str = ""
     """For a generator, the variables and attributes that lead to it from the stack, and its function's name."""
+    variables: dict[str, Any] = field(default_factory=dict)
+    """For a stored generator, the result of `summarize_variables`."""
     stored: "Reader | None" = None
     """The earlier process's reader, while this one is replayed."""
 
     def __post_init__(self) -> None:
         self.indices = dict[LoaderPass, int]()
+        self.generator: Callable[[], Any] = lambda: None
+        """A weak reference to the generator, once it has been found."""
         self._latest_sizes = set[int]()
         self._item = self._num_item_reads = 0
 
@@ -85,12 +95,26 @@ class Reader:
                 record.forget()
             later[record.description] = later.get(record.description, 0) + record.count
 
+    def name(self, generator: Any, path: str) -> None:
+        """Note the generator that this reader stands for, and where it was found."""
+        self.generator = weakref.ref(generator)
+        self.path = path
+
+    def is_like(self, stored: "Reader") -> bool:
+        """Return whether a replay has reproduced a stored reader, as far as that can be seen."""
+        return self.num_reads == stored.num_reads and self._variables() == stored.variables
+
+    def _variables(self) -> dict[str, Any]:
+        frame = getattr(self.generator(), "gi_frame", None)
+        return summarize_variables(frame) if frame else {}
+
     def state_dict(self, numbers: dict[Any, int]) -> dict[str, Any]:
         """Return the reader as plain values, given a number for each pass and each generator."""
         return {
             "passes": [numbers[record] for record in self.passes],
             "entered": {numbers[reader]: count for reader, count in self.entered.items() if reader in numbers},
             **{name: getattr(self, name) for name in ("starts", "num_reads", "read_ahead", "path")},
+            "variables": self._variables(),
         }
 
     @classmethod
@@ -108,6 +132,19 @@ def outermost_generator(frame: types.FrameType | None) -> types.FrameType | None
         found = frame
         frame = frame.f_back
     return found
+
+
+def summarize_variables(frame: types.FrameType) -> dict[str, Any]:
+    """Return the counters and buffer sizes of a user's generator, which show whether a replay has reproduced it."""
+    summary = dict[str, Any]()
+    for name, value in frame.f_locals.items() if is_user_module(frame.f_globals.get("__name__")) else ():
+        if type(value) is int:
+            summary[name] = value
+        elif isinstance(value, list | deque):
+            summary[name] = len(value)
+        elif isinstance(value, Tensor):
+            summary[name] = (value.numel(), value.storage_offset() if value.layout == torch.strided else 0)
+    return summary
 
 
 def suspended_generators() -> dict[str, Any]:
