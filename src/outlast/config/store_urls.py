@@ -5,6 +5,7 @@ import re
 from pathlib import Path
 
 from outlast.errors import ConfigError
+from outlast.utils.messages.credentials import describe_stray_characters
 
 _PUBLIC_NAME = re.compile(r"^(?:(?:abfss?|az)://[a-z0-9$-]{3,63}|(?:sftp|ssh|hdfs)://[\w.-]+)@")
 """What may precede an `@` without being a secret: an Azure container, or a login name without a password."""
@@ -40,6 +41,8 @@ def check_store(name: str, address: str) -> None:
     Raises:
         ConfigError: The URL can't be used.
     """
+    if stray := describe_stray_characters(address):
+        raise ConfigError(f"{name} {stray}, which would make it another location: remove that character")
     if found := re.match(r"([a-z][a-z0-9]+):/(?!/)", address):  # would be taken for a local directory
         corrected = f"{found[1]}://{address[found.end() :]}"
         raise ConfigError(f'{name} = "{address}": expected a URL with two slashes, like {corrected}, or a directory')

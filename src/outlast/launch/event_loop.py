@@ -16,7 +16,7 @@ from outlast.events.typed_emit import UncheckedKind, typed_emit
 from outlast.launch.console.screen import Progress, Screen
 from outlast.launch.store.launch_log import LAUNCHER, LaunchLog
 from outlast.launch.store.store_reports import new_launch_name
-from outlast.utils.messages.credentials import redact_output
+from outlast.utils.messages.credentials import redact, redact_output
 from outlast.utils.messages.plain_text import escape_controls
 from outlast.utils.processes.signals import handle_stop_signals, in_main_thread
 
@@ -88,7 +88,7 @@ class EventLoop:
 
     def log(self, text: str) -> None:
         """Print a launcher message, which may quote a user's text."""
-        self.screen.print_line(f"outlast launch: {escape_controls(text)}")
+        self.screen.print_line(f"outlast launch: {escape_controls(redact(text))}")
         self.launch_log.append(LAUNCHER, [text])
 
     @typed_emit

@@ -26,6 +26,7 @@ from outlast.parallel.mesh import MeshLayout
 from outlast.utils.background import run_cancellable, run_into_future
 from outlast.utils.host.cpu_cores import deprioritize_gloo_threads
 from outlast.utils.host.sockets import raise_open_file_limit
+from outlast.utils.messages.credentials import excerpt
 from outlast.utils.processes.rank_env import RankEnv
 
 T = TypeVar("T")
@@ -284,7 +285,7 @@ class Ranks:
 def first_line(error: BaseException) -> str:
     """Return the first line of an exception's message, without source paths or speculative causes. Never empty."""
     line = next((line for line in str(error).splitlines() if line.strip()), type(error).__name__).strip()
-    return re.sub(r"\[/\S+\]\s*|\. This is typically caused by.*", "", line)[:200] or type(error).__name__
+    return excerpt(re.sub(r"\[/\S+\]\s*|\. This is typically caused by.*", "", line), 200) or type(error).__name__
 
 
 def _to_tensor(data: bytes) -> Tensor:

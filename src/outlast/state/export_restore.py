@@ -29,6 +29,7 @@ from outlast.state.pruning import apply_masks, match_parameters
 from outlast.state.state_diff import differences
 from outlast.state.stateful_objects import CapturedState, StatefulObjects, display_name
 from outlast.state.tensor_inventory import buffers, set_modes, submodules, wrappers
+from outlast.utils.messages.credentials import excerpt
 
 _OPTIMIZER_STATE = re.compile(r"(\d+\.\w+)\.state\.(\d+)\.")
 _UNREPEATABLE = (
@@ -411,5 +412,5 @@ def load_object(stateful: Any, label: str, state: Any) -> None:
     except UserError:
         raise
     except Exception as e:
-        text = " ".join(str(e).split())[:300] or first_line(e)
+        text = excerpt(e, 300) or first_line(e)
         raise UserError(f"load_state_dict() of {label} raised {type(e).__name__}: {text}") from e

@@ -15,6 +15,7 @@ from outlast.trainer.config import Config
 from outlast.trainer.config.hub_ids import is_hub_id
 from outlast.utils.files import bounded_json
 from outlast.utils.libraries import require_library
+from outlast.utils.messages.credentials import excerpt
 from outlast.utils.messages.log import STDERR, logger
 
 C = TypeVar("C", bound=Config)
@@ -148,7 +149,7 @@ def _explain_error(error: Exception, name: str, revision: str) -> ConfigError:
             "run `hf auth login` for a private model"
         )
     elif not isinstance(error, LocalEntryNotFoundError):
-        problem = f"download failed: {' '.join(str(error).split())[:200] or type(error).__name__}"
+        problem = f"download failed: {excerpt(error, 200) or type(error).__name__}"
     elif constants.HF_HUB_OFFLINE:
         problem = (
             "no such file or directory, and not in the cache of the Hugging Face Hub; HF_HUB_OFFLINE is set: "

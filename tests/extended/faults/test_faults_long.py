@@ -41,7 +41,6 @@ from runs import (
 from outlast.audit import audit
 from outlast.config.timeouts import Timeouts
 from outlast.events import from_ranges, read_events
-from outlast.launch.replicas.restart_policy import STEADY_S
 from outlast.run_dir import checkpoint_files
 from outlast.trainer.config import FaultTolerance
 
@@ -59,7 +58,6 @@ def test_the_lighthouse_dies_at_least_ten_times(tmp_path: Path) -> None:
     run.wait_step(1)
     began = time.time()
     for number in range(10):
-        time.sleep(STEADY_S)  # an earlier death would count as a failure to start
         run.wait_step(run.step() + 1)
         time.sleep(0.03 * number)  # so that the kills strike in different parts of a step
         os.kill(pid := run.lighthouse_pid(), signal.SIGKILL)

@@ -327,3 +327,21 @@ def test_every_process_is_restarted_without_pidfd(
     code, out = run.end()
     assert code == 143, out
     eventually(lambda: not any(map(alive, descendants)))
+
+
+BREAKS_FORK = """
+import os
+
+def fork():
+    raise RuntimeError("a mishap in every fork")
+
+os.fork = fork
+"""
+
+
+def test_a_fork_server_that_dies_at_each_request_ends_the_launch(launch: Callable[..., Launch], stand_in: Path) -> None:
+    with (stand_in / "stand_in.py").open("a") as preloaded:
+        preloaded.write(BREAKS_FORK)
+    code, out = launch("--groups=1").end()
+    assert code == 1 and "giving up after 6 consecutive failures without a commit" in out, out
+    assert "cannot start any group: RuntimeError: a mishap in every fork" in out

@@ -52,3 +52,24 @@ def test_marked_secrets_stay_on_the_host_and_can_be_replaced(tmp_path):
     assert not files_with(store, "MARK") and files_with(store, "login failed with <secret> <secret> <secret>")
     sent = alerts.read_text().replace("'--token', 'MARK_alert", "")
     assert "no access with <secret>" in sent and "MARK" not in sent
+
+
+FAILING_EARLY = """
+import os
+from pathlib import Path
+
+os.environ["REPORT_API_KEY"], access_token = Path(".env").read_text().split()
+print("using", os.environ["REPORT_API_KEY"])
+raise RuntimeError(f"{'.' * 178} {access_token} was denied")
+"""
+
+
+def test_a_secret_that_the_script_has_read_is_in_no_part_of_an_early_error(tmp_path):
+    (tmp_path / "train.py").write_text(FAILING_EARLY)
+    (tmp_path / ".env").write_text("MARK_q7Zx9Kp2 MARK_w3Yv8Jr5")
+    flags = ["--groups=1", "--run-dir=run", "--page=off", f"--checkpoint.store={tmp_path}/store"]
+    result = outlast("launch", "train.py", *flags, cwd=tmp_path, HF_TOKEN="MARK_pasted_1\r")
+    output = result.stdout + result.stderr
+    assert result.returncode == 1 and "using <secret>" in output and "MARK" not in output
+    assert "warning: HF_TOKEN ends with a carriage return" in output
+    assert not files_with(tmp_path / "store", "MARK") and files_with(tmp_path / "store", "<secret> was denied")

@@ -64,11 +64,11 @@ def test_a_resumed_run_has_the_new_hosts_secrets_wherever_it_had_the_old(tmp_pat
 
 
 def test_a_secret_that_training_has_obtained_is_withheld_and_named_once(tmp_path, capsys):
-    lines = {"update": "access_token = f'MARK_login_{step}'\nrun.state['api_key'] = f'MARK_other_{step}'"}
+    lines = {"update": "access_token = f'MARK_q7Zx9K{step}'\nrun.state['api_key'] = f'MARK_w3Yv8J{step}'"}
     train(tmp_path, lines, checkpoint_every=2)
     out = capsys.readouterr().out
     assert not files_with(tmp_path, "MARK") and "warning" not in out
-    assert len(re.findall(r"not saving .*access_token.*: it holds a credential", out)) == out.count("credential") == 1
+    assert len(re.findall(r"not saving the credential in .*access_token", out)) == out.count("credential") == 1
 
 
 def test_a_token_that_changes_the_training_is_still_compared(tmp_path):
@@ -83,7 +83,7 @@ def with_token(token: str | None) -> dict:
 
 def test_an_earlier_releases_secret_is_compared_but_never_shown_or_stored_again(monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(credentials, "is_secret", lambda *_: False)
+        patch.setattr(credentials, "is_credential_setting", lambda *_: False)
         earlier = {key: value for key, value in with_token("MARK_first").items() if key != NOTES}
     assert "MARK_first" in json.dumps(earlier)
     same = with_token("MARK_first")
@@ -98,7 +98,7 @@ def test_an_earlier_releases_secret_is_compared_but_never_shown_or_stored_again(
 
 def test_an_earlier_releases_store_stays_the_runs_own_once_its_secret_is_replaced(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(credentials, "is_secret", lambda *_: False)
+        patch.setattr(credentials, "is_credential_setting", lambda *_: False)
         earlier = {key: value for key, value in with_token("MARK_first").items() if key != NOTES}
     stored = {2: {"step": 2, "trajectory": json.loads(json.dumps(earlier))}}
     StoreClaim(str(tmp_path / "store"), tmp_path / "first").acquire(stored[2], {})
@@ -128,13 +128,14 @@ def test_a_refreshed_token_leaves_the_new_process_its_own(tmp_path, monkeypatch,
         return {
             "setup": SESSION.format(repr(token)),
             "entered": f"run.state['api_key'] = '{token}_other'",
-            "update": "if step < 4: session.access_token = f'MARK_refreshed_{step}'",
+            "update": "if step < 4: session.access_token = f'MARK_q7Zx9K{step}'",
             "result": "session.access_token, run.state['api_key']",
         }
 
     train_until(tmp_path, lines("MARK_first"), 5)
     assert train(tmp_path, lines("MARK_second")).endswith("'MARK_second', 'MARK_second_other']")
-    assert not files_with(tmp_path, "MARK") and "warning" not in capsys.readouterr().out
+    assert not files_with(tmp_path, "MARK")
+    assert len(re.findall(r"warning: Session.access_token.* held a credential", capsys.readouterr().out)) == 1
 
 
 def test_a_secret_that_the_new_process_lacks_is_named(tmp_path, monkeypatch, capsys):
@@ -198,3 +199,49 @@ def test_a_custom_section_of_the_built_in_trainer_stores_no_secret():
         config
     )
     assert "MARK" not in kept_toml(config)
+
+
+def test_ordinary_values_with_the_names_of_credentials_are_restored(tmp_path, capsys):
+    lines = {
+        "setup": "storage_key, token, seen = 'models/step-000.pt', 'GPT2_small', []",
+        "update": """
+if step < 4:
+    storage_key = run.state["storage_key"] = f"models/step-{step:03d}.pt"
+    token = ["New-York", "20310506", "JavaScript"][int(step) - 1]
+    seen.append(f"the word {token}")""",
+        "result": "storage_key, token, seen, run.state['storage_key']",
+    }
+    expected = train(tmp_path / "undisturbed", lines)
+    train_until(tmp_path / "resumed", lines, 5)
+    assert train(tmp_path / "resumed", lines) == expected
+    assert not re.search("warning|credential", capsys.readouterr().out)
+
+
+def test_an_obtained_secret_is_named_at_a_restart_and_takes_no_collection_with_it(tmp_path, monkeypatch, capsys):
+    lines = {
+        "setup": "api_key, history, session = 'MARK_a1b2c3d4', [], None",
+        "update": """
+if step < 4:
+    api_key = f"MARK_q7Zx9K{step}"
+    session = {"access_token": f"MARK_w3Yv8J{step}", "calls": int(step)}
+    history += [int(step), *[session["access_token"]] * (step == 3)]""",
+        "result": "api_key, history, session",
+    }
+    train_until(tmp_path, lines, 5)
+    assert "warning" not in capsys.readouterr().out
+    forget_secrets(monkeypatch)
+    result = train(tmp_path, lines)
+    assert result.endswith("'MARK_a1b2c3d4', [1, 2, 3, '<secret>'], {'access_token': '<secret>', 'calls': 3}]")
+    (warning,) = re.findall("warning.*", capsys.readouterr().out)
+    assert all(name in warning for name in ("api_key", "history", "session")) and not files_with(tmp_path, "MARK")
+
+
+def test_a_run_resumes_whose_release_did_not_recognize_a_token(tmp_path, monkeypatch):
+    lines = {"setup": "model.headers = ['a', 'hf_' + 'NotARealToken' * 3]"}
+    with monkeypatch.context() as patch:
+        patch.setattr(credentials, "_FORMS", re.compile("(?!)"))
+        patch.setattr(credentials, "_TOKEN", re.compile("(?!)"))
+        train_until(tmp_path / "earlier", lines, 5)
+    assert files_with(tmp_path / "earlier", "NotARealToken")
+    assert train(tmp_path / "earlier", lines) == train(tmp_path / "new", lines)
+    assert not files_with(tmp_path / "new", "NotARealToken")

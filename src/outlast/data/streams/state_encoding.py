@@ -10,6 +10,7 @@ import zlib
 from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -17,6 +18,7 @@ import torch
 
 from outlast.state import value_encoding
 from outlast.utils.messages import credentials
+from outlast.utils.messages.log import logger
 
 _NUMBERS = (bool, int, float, type(None))
 _COLLECTIONS = {"tuple": tuple, "set": set, "frozenset": frozenset}
@@ -71,13 +73,23 @@ def _encode(value: Any) -> Any:
     raise TypeError(f"a {type(value).__name__} can't be saved")
 
 
+@cache
+def _warn_of_placeholder() -> None:
+    logger.warning(
+        "warning: the dataset's state held a secret that this process doesn't have, and now holds a placeholder. Set "
+        "the secret before training, or obtain it again in load_state_dict()"
+    )
+
+
 def _decode(node: dict[str, Any]) -> Any:
     ((kind, content),) = node.items()
     match kind:
         case "value":
             return value_encoding.decode([content, ()])
         case "secret":
-            return credentials.reveal(content)
+            if credentials.has_placeholder(text := credentials.reveal(content)):
+                _warn_of_placeholder()
+            return text
         case "dict":
             return dict(content)
         case "deque":

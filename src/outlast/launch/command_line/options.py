@@ -1,6 +1,7 @@
 """Command-line options of `outlast launch`, `join`, `leave` and `kill`."""
 
 import dataclasses
+import os
 import re
 import shlex
 from collections.abc import Mapping, Sequence
@@ -40,6 +41,7 @@ from outlast.store.shared_settings import SCRIPT
 from outlast.utils.host.cpu_cores import usable_cores
 from outlast.utils.host.gpus import count_gpus, gpu_shortage_error, has_driver
 from outlast.utils.messages.cli_args import Parser
+from outlast.utils.messages.credentials import describe_stray_characters, has_credential_name
 from outlast.utils.messages.log import logger
 from outlast.utils.processes.signals import AFTER_GRACE_S
 from outlast.utils.user_program import Program
@@ -207,6 +209,7 @@ def build_options(sources: Sources, front_end: LauncherFrontEnd) -> LaunchOption
     placement = _choose_placement(parsed, url, decision)
     alerts = resolve_destinations(parsed.alerts)
     log_conflicts(decision, has_launcher=True)
+    _warn_of_stray_characters()
     if isinstance(placement, SharedDirectory) and nodes == 1 and config.checkpoint.store:
         logger.info(
             f"outlast launch: notice: hosts find each other in {run_dir}, so each trains alone unless they "
@@ -230,6 +233,14 @@ def build_options(sources: Sources, front_end: LauncherFrontEnd) -> LaunchOption
         notice=NoticeSource(parsed.preemption_notice) if parsed.preemption_notice else None,
         script_options=script_options,
     )
+
+
+def _warn_of_stray_characters() -> None:
+    """Name the tokens and keys that were pasted badly. Cleaning `OUTLAST_TOKEN` would invalidate a run's signatures."""
+    for name, value in sorted(os.environ.items()):
+        is_one_line = len(value.strip().splitlines()) == 1  # unlike a key in PEM format
+        if has_credential_name(name) and is_one_line and (stray := describe_stray_characters(value)):
+            logger.warning(f"outlast launch: warning: {name} {stray}, which counts as part of it; check its value")
 
 
 def _choose_run_dir(parsed: _Parsed) -> str:

@@ -36,8 +36,10 @@ class LineSplitter:
         last = _OVERWRITE.split(rest)[-1]
         self._pending = b"\r" + last if last and last != rest else rest
         if len(self._pending) > self.MAX:
-            lines += self._finish_line(self._pending)
-            self._pending = b""
+            # A secret that is cut in two wouldn't be recognized.
+            end = max(self._pending.rfind(separator, -self.MAX // 4) for separator in b" ,") + 1 or len(self._pending)
+            lines += self._finish_line(self._pending[:end])
+            self._pending = self._pending[end:]
         return lines
 
     def end(self) -> list[str]:

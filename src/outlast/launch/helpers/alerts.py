@@ -16,6 +16,7 @@ from outlast.errors import ConfigError
 from outlast.launch.console.output_lines import LineSplitter
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.helpers.helper_process import start_helper
+from outlast.utils.messages.credentials import remember_address
 
 SHUTDOWN_TIMEOUT_S = 20.0
 """Maximum wait for the final alerts at shutdown."""
@@ -38,6 +39,8 @@ def resolve_destinations(alerts: Alerts) -> Alerts:
             raise ConfigError(
                 f"alerts.to: entry {number} is neither a URL (https://…) nor an executable command: fix or remove it"
             )
+        if is_address(to[-1]):
+            remember_address(to[-1])
         scheme = to[-1].partition("://")[0] if is_address(to[-1]) else "http"
         if scheme not in ("http", "https") and importlib.util.find_spec("apprise") is None:
             raise ConfigError(f"alerts.to has a {scheme}:// address, which requires Apprise: pip install apprise")

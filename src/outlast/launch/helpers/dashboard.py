@@ -13,6 +13,7 @@ from outlast.errors import ConfigError
 from outlast.launch.command_line.launch_config import DEFAULT_ADDRESS
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.helpers.helper_process import start_helper
+from outlast.launch.replicas.restart_policy import MAX_FAILURES
 from outlast.utils.host.sockets import family_of, is_loopback
 from outlast.utils.libraries import require_library
 from outlast.utils.processes.process_handle import ProcessHandle
@@ -82,6 +83,7 @@ class DashboardListener:
         self._process: subprocess.Popen[bytes] | None = None
         self._handle: ProcessHandle | None = None
         self._started_at = 0.0
+        self._failures = 0
 
     def open(self) -> None:
         """Listen on the dashboard's port and print its URL."""
@@ -119,10 +121,12 @@ class DashboardListener:
     def _on_exit(self) -> None:
         assert self._listener
         self._stop_process()
-        if time.monotonic() > self._started_at + MIN_UPTIME_S:
+        self._failures += 1
+        if time.monotonic() > self._started_at + MIN_UPTIME_S and self._failures < MAX_FAILURES:
             self._loop.watch(self._listener.fileno(), self._start)
         else:
-            self._loop.log(f"the dashboard exited right after starting: see {self._log}")
+            what = "exited right after starting" if self._failures < MAX_FAILURES else "keeps failing"
+            self._loop.log(f"the dashboard {what}: see {self._log}")
             self._close_listener()
 
     def _close_listener(self) -> None:

@@ -191,11 +191,13 @@ class LighthouseProcess:
             self._standby = self._spawn_standby()
         return self.process.pid
 
-    def replace_dead_standby(self) -> None:
-        """Start another spare process if the one that is kept for restarts has exited."""
-        if self._standby and self._standby.poll() is not None:
-            self._standby.communicate()
-            self._standby = self._spawn_standby()
+    def replace_dead_standby(self) -> bool:
+        """Start another spare process if the one that is kept for restarts has exited, and return whether it has."""
+        if not self._standby or self._standby.poll() is None:
+            return False
+        self._standby.communicate()
+        self._standby = self._spawn_standby()
+        return True
 
     def _spawn_standby(self) -> subprocess.Popen[bytes]:
         """Spawn a spare lighthouse process for a fast restart. It does its imports, then waits for a byte on stdin."""

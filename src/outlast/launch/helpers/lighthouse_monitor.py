@@ -1,5 +1,6 @@
 """Restarts the launcher's lighthouse when it exits."""
 
+import math
 import signal
 import time
 from pathlib import Path
@@ -11,7 +12,7 @@ from outlast.launch.helpers.lighthouse import LighthouseAddress, LighthouseProce
 from outlast.launch.replicas import restart_policy
 
 STANDBY_CHECK_S = 5.0
-"""Interval at which the standby is checked. It also limits how often one that can't start is tried."""
+"""Interval at which the standby is checked."""
 
 
 class LighthouseMonitor:
@@ -37,7 +38,8 @@ class LighthouseMonitor:
         """The launch's result if the lighthouse has failed too often to be restarted again. Otherwise None."""
         self._restart_at_s: float | None = None
         self._standby_check_at_s = 0.0
-        self._failures = 0
+        self._standby_failures = 0
+        self._failures = restart_policy.ServiceFailures()
         self._killed = False
 
     @property
@@ -63,7 +65,10 @@ class LighthouseMonitor:
         """Restart the lighthouse if a restart is due, and replace its standby if that has died."""
         if self.lighthouse and now_s >= self._standby_check_at_s:
             self._standby_check_at_s = now_s + STANDBY_CHECK_S
-            self.lighthouse.replace_dead_standby()
+            self._standby_failures = self._standby_failures + 1 if self.lighthouse.replace_dead_standby() else 0
+            if self._standby_failures >= restart_policy.MAX_FAILURES:
+                self._standby_check_at_s = math.inf
+                self._loop.log(f"the spare lighthouse keeps failing, so it isn't replaced: see {self._log}")
         if self._restart_at_s is not None and now_s >= self._restart_at_s:
             self._spawn()
 
@@ -81,14 +86,15 @@ class LighthouseMonitor:
         code = self.lighthouse.reap()
         self._loop.emit("lighthouse", action="died", pid=pid, address=self.lighthouse.address.url)
         if not self._killed:
-            self._failures = 0 if uptime_s >= restart_policy.STEADY_S else self._failures + 1
+            self._failures = self._failures.add(self._loop.progress.committed.total())
         code = code if code < 0 else EXIT_FAILED  # it never exits voluntarily, so any exit is a failure
-        decision = restart_policy.after_service_exit(code, self._failures, chaos=self._killed)
+        decision = restart_policy.after_service_exit(code, self._failures.count, chaos=self._killed)
         self._loop.log(f"lighthouse: {decision.reason}")
         if decision.restart_in_s is not None:
             self._restart_at_s = time.monotonic() + decision.restart_in_s
         else:
-            reason = f"the lighthouse keeps failing: see {self.lighthouse.log}"
+            when = " at startup" if uptime_s < restart_policy.STEADY_S else ""
+            reason = f"the lighthouse keeps failing{when}: see {self.lighthouse.log}"
             self.fatal_error = restart_policy.LaunchResult(EXIT_FAILED, reason)
 
     def stop(self) -> None:
@@ -97,5 +103,5 @@ class LighthouseMonitor:
             self._loop.unwatch(self.lighthouse.exit_fd)
             self.lighthouse.close()
         self.lighthouse = None
-        self._failures = 0
+        self._failures = restart_policy.ServiceFailures()
         self._restart_at_s = None

@@ -20,6 +20,7 @@ from outlast.launch.replicas.replica_pool import JobSpec, ReplicaPool
 from outlast.launch.replicas.replica_process import MAX_CAUSE_CHARS, ReplicaGroup
 from outlast.launch.replicas.restart_policy import FailureStreak, LaunchResult, RestartDecision
 from outlast.replication.lighthouse.gateway_client import GatewayAddress
+from outlast.utils.messages.credentials import excerpt
 from outlast.utils.processes.process_handle import ProcessHandle
 
 PENDING_NOTICE_S = 20.0
@@ -176,7 +177,7 @@ class RayPool(ReplicaPool):
             detail = "its Ray actor is lost"
             group.failures = FailureStreak()  # never give up because of preemptions
         else:  # such as a missing package or too little memory
-            detail = f"its Ray actor failed: {str(error).strip().splitlines()[-1][:MAX_CAUSE_CHARS]}"
+            detail = f"its Ray actor failed: {excerpt(str(error).strip().splitlines()[-1], MAX_CAUSE_CHARS)}"
         if group.state == "waiting":
             self._begin_incarnation(group)
         group.was_preempted = isinstance(error, RayActorError) and not error.actor_init_failed

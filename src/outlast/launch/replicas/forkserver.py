@@ -45,9 +45,10 @@ from outlast.errors import EXIT_FAILED, EXIT_REFUSED, UserError, error_line
 from outlast.launch.helpers import ipc
 from outlast.launch.helpers.helper_process import module_command
 from outlast.launch.replicas.fork_safety import is_gpu_driver_initialized
-from outlast.launch.replicas.secret_announcements import announce_secrets
+from outlast.launch.replicas.secret_announcements import announce_secrets, announce_variables
 from outlast.network.keys import JobKey
 from outlast.utils.default_env import default_env_vars
+from outlast.utils.messages.credentials import redact_output
 from outlast.utils.messages.log import logger
 from outlast.utils.messages.startup_notices import NoticeAnnouncer
 from outlast.utils.processes import forking
@@ -109,7 +110,8 @@ class ForkServer:
             return False
         assert message["do"] == "fork", message
         if token := message["env"].get("OUTLAST_TOKEN"):
-            JobKey.from_token(token).server_context()  # its slow parts are cached, so a restart doesn't repeat them
+            with contextlib.suppress(Exception):  # a rank that needs the key reports the error itself
+                JobKey.from_token(token).server_context()  # its slow parts are cached, so a restart doesn't repeat them
         identity = {key: message[key] for key in ("group", "rank", "life")}
         parent = os.getpid()
         result = _Result.from_buffer(mmap.mmap(-1, ctypes.sizeof(_Result)))
@@ -203,12 +205,13 @@ def _run_rank(message: dict[str, Any], result: _Result) -> NoReturn:
         else:
             print(why := str(e.code), file=sys.stderr)
     except BaseException as e:
+        announce_variables(e)
         print_program_traceback(e)  # the launcher parses this format, so the program's hook runs without its output
         with contextlib.suppress(BaseException), contextlib.redirect_stderr(io.StringIO()):
             sys.excepthook(type(e), e, e.__traceback__)
         why = f"{type(e).__name__}: {e}"
     if os.getpid() == pid:  # not a fork that the program made
-        first_line = why.partition("\n")[0][:200]  # a CUDA error's other lines are only hints
+        first_line = redact_output(why).partition("\n")[0][:200]  # a CUDA error's other lines are only hints
         result.why = first_line if code == EXIT_FAILED else ""
         result.code = code
         result.is_final = bool(code)  # last, since the parent trusts the code from here on

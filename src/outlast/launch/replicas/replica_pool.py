@@ -114,7 +114,7 @@ class ReplicaPool:
             launch_log=loop.launch_log,
         )
         self._fork_server_due_s: float | None = 0.0
-        self._fork_server_failures = 0
+        self._fork_server_failures = restart_policy.ServiceFailures()
         self._exits: list[Outcome] = []
         self._restart_count = RestartCount(job.run_dir.path)
         self._counter = DaemonThreadPool("restart count", max_workers=1)
@@ -551,11 +551,10 @@ class ReplicaPool:
     def _on_fork_server_message(self) -> None:
         assert self._fork_server.sock
         fd = self._fork_server.sock.fileno()
-        was_ready = self._fork_server.ready
         message = self._fork_server.receive()
         if message is None:
             self._loop.unwatch(fd)
-            self._on_fork_server_exit(self._fork_server.reap(1.0), was_ready)
+            self._on_fork_server_exit(self._fork_server.reap(1.0))
         elif message["is"] != "ready":
             group = self.group(message["group"])
             assert group.incarnation == message["life"], (group, message)
@@ -568,7 +567,7 @@ class ReplicaPool:
     def _on_fork_abandoned(self, group: ReplicaGroup) -> None:
         group.state = "out" if self.ending else "waiting"
 
-    def _on_fork_server_exit(self, code: int, was_ready: bool) -> None:
+    def _on_fork_server_exit(self, code: int) -> None:
         self._close_output(self._fork_server_output)
         for group in self.groups:
             if group.state == "forking":  # any ranks that were already forked died with the fork server
@@ -581,12 +580,14 @@ class ReplicaPool:
                     on_exit = partial(self._on_exit, group, member, -signal.SIGKILL, "the fork server died")
                     member.exit_fd = member.handle.fileno()
                     self._loop.watch(member.exit_fd, on_exit)
-        self._fork_server_failures = 0 if was_ready else self._fork_server_failures + 1
-        decision = restart_policy.after_service_exit(code or EXIT_FAILED, self._fork_server_failures)
+        self._fork_server_failures = self._fork_server_failures.add(self._loop.progress.committed.total())
+        decision = restart_policy.after_service_exit(code or EXIT_FAILED, self._fork_server_failures.count)
         self._loop.log(f"fork server: {decision.reason}")
         if decision.restart_in_s is None:
             exit_code = EXIT_REFUSED if decision.outcome == "refused" else EXIT_FAILED
-            self.fatal_error = LaunchResult(exit_code, f"cannot start any group: see {self._fork_server_output.log}")
+            output = self._fork_server_output
+            cause = output.last or restart_policy.describe_exit(code)
+            self.fatal_error = LaunchResult(exit_code, f"cannot start any group: {cause}; see {output.log}")
         else:
             self._fork_server_due_s = time.monotonic() + decision.restart_in_s
 

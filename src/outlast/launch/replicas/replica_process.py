@@ -80,7 +80,7 @@ class ProcessOutput:
     @property
     def bar(self) -> str:
         """The progress bar that the process is drawing, or "" if there is none or its output isn't displayed."""
-        return f"[{self.name}] {bar}" if self._print_line and (bar := self._lines.bar) else ""
+        return f"[{self.name}] {redact_output(bar)}" if self._print_line and (bar := self._lines.bar) else ""
 
     @property
     def raised(self) -> ExceptionInfo | None:
@@ -125,7 +125,7 @@ class ProcessOutput:
             self._launch_log.append(self.name, lines)
         # A full disk must not end the run.
         with contextlib.suppress(OSError), self.log.open("a", encoding="utf-8") as log:
-            log.writelines(f"{redact_output(line)}\n" for line in lines)
+            log.writelines(f"{line}\n" for line in lines)
         self._show(self._tracebacks.feed(lines))
 
     def _show(self, lines: list[str]) -> None:

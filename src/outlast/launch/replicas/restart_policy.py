@@ -150,15 +150,31 @@ def backoff_s(count: int) -> float:
     return 0.0 if count <= 1 else min(MAX_BACKOFF_S, FIRST_BACKOFF_S * 2 ** (count - 2))
 
 
+@dataclass(frozen=True)
+class ServiceFailures:
+    """Counts the failures of the lighthouse or the fork server between which no step was committed.
+
+    Neither its uptime nor its readiness shows that such a process works, because it may fail at its first request.
+    """
+
+    count: int = 0
+    commits: int = 0
+    """The number of commits that the launch had seen at the last failure."""
+
+    def add(self, commits: int) -> "ServiceFailures":
+        """Return the count with one more failure, given the number of commits so far."""
+        return ServiceFailures(self.count + 1 if commits == self.commits else 1, commits)
+
+
 def after_service_exit(code: int, count: int, *, chaos: bool = False) -> RestartDecision:
-    """Decide whether and when to restart the lighthouse or the fork server. Only failures at startup back off.
+    """Decide whether and when to restart the lighthouse or the fork server.
 
     Args:
         code: The exit code. A negative code is a signal number.
-        count: Number of consecutive failures at startup, or 0 if the process had started successfully.
+        count: See `ServiceFailures`.
         chaos: Whether fault injection killed the process.
     """
-    return after_exit(code, FailureStreak(None, count, "at startup"), chaos=chaos)
+    return after_exit(code, FailureStreak(None, count, "without a commit"), chaos=chaos)
 
 
 def end_of_run(outcomes: Iterable[Outcome], last_error: str = "") -> LaunchResult | None:

@@ -5,7 +5,9 @@ Like a notice's announcement, each is a line on the rank's output pipe that the 
 
 import contextlib
 import os
+import traceback
 from functools import partial
+from typing import Any
 
 from outlast.utils.messages import credentials
 
@@ -18,6 +20,23 @@ def announce_secrets(fd: int) -> None:
     for secret in credentials.known_secrets():
         _announce(fd, secret)
     credentials.on_new_secret.append(partial(_announce, fd))
+    putenv = os.putenv
+
+    # A script may print what it has just read from a `.env` file. An audit hook would slow down every `id()`.
+    def remember_and_put(name: Any, value: Any, /) -> None:
+        putenv(name, value)
+        credentials.remember(f"${os.fsdecode(name)}", os.fsdecode(value))
+
+    os.putenv = remember_and_put
+
+
+def announce_variables(error: BaseException) -> None:
+    """Announce the secrets in the variables of the code that has raised an error, whose message may quote them."""
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        with contextlib.suppress(Exception):  # `exec` accepts any mapping for the variables
+            for name, value in [*frame.f_locals.items()]:
+                if type(value) is str:
+                    credentials.remember(name, value, is_initial=False)
 
 
 def _announce(fd: int, secret: str) -> None:
@@ -35,4 +54,4 @@ def without_secrets(lines: list[str]) -> list[str]:
                 credentials.add_secret(secret)
         if text or not marker:
             remaining.append(text)
-    return [*map(credentials.redact, remaining)]
+    return [*map(credentials.redact_output, remaining)]

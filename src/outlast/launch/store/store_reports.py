@@ -130,7 +130,8 @@ class StoreReporter:
         for file in self._run_dir.glob("logs/*.log"):
             if not launch_log.FILE.fullmatch(f"logs/{file.name}"):
                 with file.open("rb") as stream:
-                    stream.seek(max(0, file.stat().st_size - _MAX_FAILURE_LOG_BYTES))
+                    if stream.seek(max(0, file.stat().st_size - _MAX_FAILURE_LOG_BYTES)):
+                        stream.readline()  # which may begin inside a secret
                     tail = redact_output(stream.read(_MAX_FAILURE_LOG_BYTES).decode(errors="replace"))
                 if tail:
                     RemoteFS(self._store()).write(f"failures/{self._events.path.stem}/{file.name}", tail.encode())

@@ -132,7 +132,7 @@ def without_secrets(name: str, value: Any, depth: int = 0) -> Any:
     if not isinstance(value, str):
         return value
     credentials.remember(name, value)
-    return credentials.redact(value, keeps_words=not credentials.is_secret(name, value))
+    return credentials.redact_setting(value, credentials.is_credential_setting(name, value))
 
 
 def loosely(name: str, value: Any) -> Any:

@@ -22,7 +22,7 @@ from outlast.state.tracking.derived_tensors import DerivedTensors
 from outlast.state.tracking.frames import Frames
 from outlast.state.tracking.objects import MISSING, Kind, Scope, fill, holds_resource
 from outlast.state.tracking.ownership import ClockReadings, is_listed, prefixes
-from outlast.state.tracking.records import ITERATOR, Record, RecordReader, RecordWriter, secret_members
+from outlast.state.tracking.records import ITERATOR, SECRET, Record, RecordReader, RecordWriter, secret_members
 from outlast.state.tracking.snapshot import Change, Entry, Limits, Snapshot, array_hash, is_readable
 from outlast.utils.messages import credentials
 from outlast.utils.module_wrappers import unwrap, unwrapped_name
@@ -44,6 +44,7 @@ class TrackedProgram:
         untracked: The names that the user has excluded.
         ignored: The names that were seen to belong to the process, with the reason if it is worth logging.
         per_group: The names that microbatches change, and that so differ between groups.
+        lacking_secrets: The names that were restored without a secret that they had held.
         initial: The snapshot from the beginning of the loop. It is empty before that, and after the run.
         derived: The entries in it that the script has computed from the training state inside the run. They count as
             changed, because a restarted process computes them from trained weights.
@@ -77,6 +78,7 @@ class TrackedProgram:
         self.ignored = dict[str, str]()
         self.main_names: Callable[[], Collection[str]] = tuple
         self.step = 0
+        self.lacking_secrets = set[str]()
         self._listed = set[str]()
         self._unstored = dict[object, Record]()
         self.release()
@@ -280,7 +282,7 @@ class TrackedProgram:
             if change.dataset and change.dataset in too_large and type(change.value) not in (int, float):
                 self._unstored[change.subject] = Record.unstored(change, "is part of very large changes to a dataset")
         pairs = [(change, self._unstored.get(change.subject, record)) for change, record in pairs]
-        return [r._replace(is_optional=True) if self._is_made_on_demand(c, r) else r for c, r in pairs]
+        return [_left_to_process(r) if self._is_made_on_demand(c, r) else r for c, r in pairs]
 
     def _is_made_on_demand(self, change: Change, record: Record) -> bool:
         """Return whether a new process makes a value if it needs one: a library's cache or helper, or a derived one."""
@@ -308,6 +310,7 @@ class TrackedProgram:
                 change.undo()
         reader = RecordReader(self.initial, self._saved())
         failed = [r for r in records if self.is_tracked(r.name) and not (r.text and reader.apply(r))]
+        self.lacking_secrets |= reader.lacking_secrets
         self.frames.write()
         for optimizer, mirror in self.optimizer_states.values():
             if {"state", "param_groups"} <= mirror.keys():
@@ -326,6 +329,11 @@ class TrackedProgram:
         for key, optimizer in objects.named_optimizers.items():
             saved |= {f"{key}.param_groups.{i}": group for i, group in enumerate(optimizer.param_groups)}
         return {unwrapped_name(name): value for name, value in saved.items() if not name.startswith(omitted)}
+
+
+def _left_to_process(record: Record) -> Record:
+    """Return the record of a value that a process makes on demand, which it wouldn't if it found a placeholder."""
+    return record._replace(is_optional=True, text="" if record.problem == SECRET else record.text)
 
 
 def _may_omit_state(o: Any) -> bool:

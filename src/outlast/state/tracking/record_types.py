@@ -22,8 +22,7 @@ from outlast.parallel.devices import decode_device, encode_device
 from outlast.state.tracking.objects import MISSING, Kind, LoopNumber, assign, attributes, fill
 from outlast.state.tracking.ownership import CLOCKS
 from outlast.state.tracking.snapshot import Snapshot, is_equal_array
-from outlast.state.value_encoding import Encoder, UnsupportedValue
-from outlast.utils.messages import credentials
+from outlast.state.value_encoding import Encoder
 from outlast.utils.stored_types import SCALARS, class_path, find_class
 
 KEEP = ["keep"]
@@ -104,18 +103,6 @@ def _decode_clock(reader: Reader, place: Place, clock: str, offset_s: float, exa
         return present
     now = CLOCKS[clock]() + offset_s
     return datetime.fromtimestamp(now, reader.decode(example).tzinfo) if example else now
-
-
-def encode_secret(concealed: str) -> list[Any]:
-    """Encode a string that `credentials.conceal` has changed."""
-    return ["secret", concealed]
-
-
-@_decodes("secret")
-def _decode_secret(_: Reader, place: Place, concealed: str) -> str:
-    if credentials.has_placeholder(text := credentials.reveal(concealed)):
-        raise UnsupportedValue
-    return text
 
 
 def encode_torch_device(device: torch.device) -> list[Any]:

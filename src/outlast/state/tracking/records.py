@@ -8,6 +8,7 @@ A value is a JSON scalar, or a list that begins with a tag. These tags are added
 
 - `initial`, `saved`, `detached`, `id`: an object that every process has, an alias of its memory, or its `id()`.
 - `new`, `same`: the first mention of a mutable object, and a later one.
+- `secret`: a string that `credentials.conceal` has changed.
 - `keep`: something that can't be stored, of which each process has its own.
 
 `record_types` has the tags of further types.
@@ -110,7 +111,7 @@ class TooLarge(Exception):
 
 
 class _NamedSecret(NamedTuple):
-    """Stands for a string that is secret by its name, which the encoder of a nested value doesn't know otherwise."""
+    """Stands for a string that may be secret by its name, which the encoder of a nested value wouldn't know."""
 
     name: str
     text: str
@@ -286,12 +287,9 @@ class RecordWriter(_References, Encoder):
 
     def _text(self, text: str, name: str = "") -> Any:
         concealed = credentials.conceal(text, name)
-        if concealed == text:
-            return text
-        if credentials.is_withheld(text, concealed):
+        if credentials.lacks_secret(text) or (concealed != text and credentials.is_withheld(text, concealed)):
             self._problems[Kind.VALUE] = SECRET
-            return KEEP
-        return record_types.encode_secret(concealed)
+        return text if concealed == text else ["secret", concealed]
 
     def _unsupported(self, value: Any, kind: Kind) -> list[str]:
         kind = Kind.RESOURCE if is_own_iterator(value) else kind
@@ -417,6 +415,8 @@ class RecordReader(_References):
         self._used = set[int]()
         self.factories: list[Any] = []
         """The factories of the default dictionaries that enclose the value which is being decoded."""
+        self.lacking_secrets = set[str]()
+        """The names of the records that have put a placeholder into a collection or an object."""
 
     def has_used(self, value: Any) -> bool:
         """Return whether an object already stands for a decoded value."""
@@ -450,6 +450,8 @@ class RecordReader(_References):
             fill(target, [next(new) if i < 0 else initial[i] for i in positions.tolist()])
         elif action == "fill":
             fill(target, self.decode(plain, dict(target) if entry.kind is Kind.DICT else target))
+        elif _is_unrevealable(plain):
+            raise UnsupportedValue  # the process's own value is of more use than a placeholder
         else:
             present = member(self.snapshot.view(target, kind=entry.kind), key)
             if (value := MISSING if action == "delete" else self.decode(plain, present)) is not present:
@@ -478,6 +480,8 @@ class RecordReader(_References):
                 return value
             case ["saved" | "id" | "detached" as how, name]:
                 return {"saved": lambda each: each, "id": id, "detached": Tensor.detach}[how](self._saved[name])
+            case ["secret", concealed]:
+                return self._secret(concealed, present)
             case ["keep"] if is_new and type(present) not in SCALARS:
                 return present
             case ["keep"] | ["initial", _]:
@@ -491,6 +495,13 @@ class RecordReader(_References):
                 if isinstance(present, DTensor) and type(value) is Tensor:  # saved by an unsharded group
                     value = distribute_tensor(value, present.device_mesh, present.placements, src_data_rank=None)
                 return present if is_free and is_equal_array(present, value) else value
+
+    def _secret(self, concealed: str, present: Any) -> str:
+        """Return a concealed string. Without its secret, that is the process's own at its place, or the placeholder."""
+        if not credentials.has_placeholder(text := credentials.reveal(concealed)):
+            return text
+        self.lacking_secrets.add(self._name)
+        return present if type(present) is str and credentials.has_secret(present) else text
 
     def _collection(self, head: Sequence[Any], items: Sequence[Any], present: Any, is_free: bool) -> Any:
         is_ordered = isinstance(present, list | tuple | dict)
@@ -550,15 +561,20 @@ class TrialReader(RecordReader):
                 return super().decode(plain, present, created)
 
 
+def _is_unrevealable(plain: Any) -> bool:
+    """Return whether a stored value is a concealed string whose secret this process doesn't have."""
+    return type(plain) is list and plain[0] == "secret" and credentials.has_placeholder(credentials.reveal(plain[1]))
+
+
 def secret_members(kind: Kind, contents: Any) -> list[tuple[str, str]]:
-    """Return the names and values of the secrets among an object's attributes, or the items of a small dictionary."""
+    """Return the possible secrets, with their names, among an object's attributes or a small dictionary's items."""
     if kind not in KEYED or contents is None or (kind is Kind.DICT and len(contents) > _MAX_SETTINGS):
         return []
     return [
         (key, value)
         for key, value in contents.items()
         if type(key) is type(value) is str
-        if credentials.is_secret(key, value)
+        if credentials.may_hold_secret(key, value)
     ]
 
 

@@ -35,6 +35,7 @@ class TrackedState:
         has_early_changes: Whether the records include `EarlyChanges`. Up to 0.5.0, those counted as initial values.
         main_names: The names that are known to belong to the main process, and that a new leader needs.
         hidden_names: See `MainValues.hidden`.
+        withheld_names: The values of the stateful objects that are stored without a secret that training has obtained.
     """
 
     records: Sequence[Record] = ()
@@ -45,6 +46,7 @@ class TrackedState:
     has_early_changes: bool = False
     main_names: Sequence[str] = ()
     hidden_names: Sequence[str] = ()
+    withheld_names: Sequence[str] = ()
 
     def export(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return tensors and metadata for `read`. The records' text is a tensor too, because it may be long."""

@@ -64,6 +64,10 @@ _LACKING_SECRET = (
     "warning: {} held a secret that this process doesn't have, and now holds a placeholder. Set the secret before "
     "training, or obtain it again in load_state_dict()"
 )
+_WITHHELD = (
+    "warning: {} held a credential that training had obtained. It wasn't saved, so this process has its own value or "
+    "a placeholder there. Obtain it again after a restart, or rename its variable if it is no secret"
+)
 _HASHING_SHARE = 0.01
 """The share of the run's time that may go to hashing large arrays. Only the start and exported states may exceed it."""
 _SIZED = (Kind.ARRAY, Kind.SEQUENCE, Kind.DICT, Kind.SET)
@@ -305,6 +309,7 @@ class StateTracker:
             has_early_changes=self.early.was_observed,
             main_names=self.main.names(),
             hidden_names=sorted(self.main.hidden),
+            withheld_names=sorted(map(display_name, self._objects.references.withheld)),
         )
 
     def report_saved(self) -> None:
@@ -316,9 +321,8 @@ class StateTracker:
         message = "also saving what training has changed: {}. You can exclude a name"
         self.report(saved, message, "saved_values")
         self.report(sorted(map(display_name, self._objects.references.late_classes)), _LATE_CLASS)
-        withheld = [record.name for record in self.state().records if record.problem == SECRET]
-        withheld += map(display_name, self._objects.references.withheld)
-        reasons |= dict.fromkeys(sorted(withheld), f"it {SECRET}") | self.program.ignored
+        self.report(_withheld_names(self.state()), "not saving the credential in {}")
+        reasons |= self.program.ignored
         for reason in sorted(set(reasons.values()) - {""}):
             self.report([name for name in reasons if reasons[name] == reason], f"not saving {{}}: {reason}")
 
@@ -515,6 +519,8 @@ class StateTracker:
         flags = [flag for flag, guarded in state.guards.items() if guarded not in made]
         records = [record for record in state.records if record.name not in flags and program.is_tracked(record.name)]
         self._unrestored = [record for record in program.apply(records, state.roots) if not record.is_optional]
+        self.report(withheld := _withheld_names(state), _WITHHELD)
+        self.report(sorted(program.lacking_secrets.difference(withheld)), _LACKING_SECRET)
         if self._objects.trained_names & self._objects.initially_frozen:  # the first process didn't follow those
             self.report(sorted({e.name for e in program.derived} - {record.name for record in records}), _DERIVED)
         if (start := state.epoch_starts.get(str(epoch))) is not None:
@@ -523,6 +529,11 @@ class StateTracker:
             self.report(flags, "not restoring {}: it was set together with something that this process must set up")
         if names := summarize(record.name for record in records if not (record.problem or record.is_optional)):
             self.hint = f"these were just restored: {names}. If one belongs to the process, pass {_untracked()}"
+
+
+def _withheld_names(state: TrackedState) -> list[str]:
+    """Return the names of the values that a state has without their secrets."""
+    return sorted({*state.withheld_names, *(r.name for r in state.records if r.problem == SECRET and r.text)})
 
 
 def _untracked() -> str:

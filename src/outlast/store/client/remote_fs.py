@@ -23,6 +23,7 @@ from outlast.store.client.retries import backoff, retry
 from outlast.utils.background import run_cancellable
 from outlast.utils.files.atomic_fs import unique_suffix
 from outlast.utils.files.exclusive_creation import create_exclusive
+from outlast.utils.messages.credentials import excerpt
 
 STALLED_S = 600.0
 """Seconds without progress after which a remote file operation fails. Most drivers time out sooner."""
@@ -482,8 +483,7 @@ def describe_error(error: Exception) -> str:
     """Return an error as one line, without URL query strings, which may contain signatures."""
     if isinstance(error, UserError):
         return str(error)
-    text = " ".join(str(error).split()) or type(error).__name__
-    text = re.sub(r'\?[^\s"]+', "", text)[:300]
+    text = excerpt(re.sub(r'\?[^\s"]+', "", str(error)), 300) or type(error).__name__
     return f"the credentials have expired or lack permission ({text})" if rejects_credentials(error) else text
 
 

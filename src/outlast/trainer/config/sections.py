@@ -23,7 +23,7 @@ from outlast.config.settings import (
 from outlast.config.store_urls import absolute_location
 from outlast.config.trainer_entry_points import DEFAULT_TRAINER
 from outlast.trainer.config.hub_ids import absolute_or_hub_id
-from outlast.utils.messages.credentials import has_credential_name, is_secret
+from outlast.utils.messages.credentials import has_credential_name, is_credential_setting
 
 
 def lora(default: Any) -> Any:
@@ -403,5 +403,5 @@ def trajectory_fields(c: Config) -> dict[str, Any]:
         key: value
         for key, value, marks in marked_values(c)
         if marks.get("trajectory", key not in _BUILTIN_KEYS) and (c.adapter.rank or not marks.get("lora"))
-        if not (is_secret(key, value) or (value in ("", None) and has_credential_name(key)))
+        if not (is_credential_setting(key, value) or (value in ("", None) and has_credential_name(key)))
     }

@@ -21,6 +21,7 @@ from outlast.trainer.config.validation import check_model
 from outlast.trainer.hf_hub import local_path
 from outlast.trainer.models.hf_weights import CONFIG_FILE, HFWeights, has_weights
 from outlast.trainer.models.memory_check import MAX_LAYERS, check_fits
+from outlast.utils.messages.credentials import excerpt
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel
@@ -163,7 +164,7 @@ def build_transformers(model: config.Model, vocab_size: int, seq_len: int) -> Tr
                 "config"
             )
     except Exception as e:  # transformers can raise anything for an invalid config.
-        raise ConfigError(f"{setting}: {' '.join(str(e).split())[:300] or type(e).__name__}") from None
+        raise ConfigError(f"{setting}: {excerpt(e, 300) or type(e).__name__}") from None
     settings = {
         k: v for k, v in hf_config.to_dict().items() if k not in ("_name_or_path", "transformers_version", "dtype")
     }

@@ -1,9 +1,11 @@
 """Knows which strings are secret, and removes them from what outlast writes. Imports nothing else of outlast.
 
-A *secret* is a string of at least eight characters in an environment variable, an argument or an attribute that has the
-name of a credential. Once it is known, it is also removed from any other text that contains it.
-One that looks like ordinary words, such as `training` or `client_id`, may be in a value by coincidence. So it is
-removed from messages, but from values only under the name of a credential.
+A *secret* is a string of at least eight characters that has a well-known form, such as `hf_…`, or that looks random and
+has the name of a credential. Once it is known, it is also removed from any other text that contains it.
+
+What the user has given before training is also secret if it is a longer phrase under such a name, a password, or in an
+environment variable or option with such a name. If it is a word, such as `training`, it may be in a value by
+coincidence. So it is removed from messages, but from values only under the name of a credential.
 
 Messages and fingerprints get `HIDDEN` in its place. Stored values get a placeholder with the name under which it was
 found, such as `<secret:$HF_TOKEN>`, and the process that loads them fills in its own secret of that name.
@@ -30,20 +32,43 @@ _TOKEN_KINDS = (
     "outlast|slack|telegram|vault|wandb"
 )
 _KEY_KINDS = "access|account|api|app|auth|client|encryption|kaggle|license|master|openai|private|secret|storage|wandb"
+_PASSWORD = re.compile(r"(password|passwd|passphrase|_pwd)s?$")
 _CREDENTIAL = re.compile(
     rf"(^|_)(secret|credential|authorization|connection_string|({_TOKEN_KINDS})_?token|({_KEY_KINDS})_?key(_id)?)s?$"
-    r"|(password|passwd|passphrase|_pwd)s?$|^token$"
+    rf"|{_PASSWORD.pattern}|^token$"
 )
 _WORD_LIKE = re.compile(r"[A-Z]?[a-z]+|.*[^\w.~+/=:-].*", re.ASCII | re.DOTALL)
 """Matches a value that is taken for text if its name is just `token` or `secret`, such as `<|endoftext|>`."""
 _WORDS = re.compile(r"([A-Z]?[a-z]{1,15}([ _.-][a-z]{1,15}){0,2}|[A-Z]{1,15}(_[A-Z]{1,15}){0,2})_?\d{0,2}")
 """Matches a secret that another value may equal or contain by coincidence."""
+_ORDINARY_PART = re.compile(r"\d*([A-Z]{1,15}|[A-Z]{0,5}[a-z]{1,15}([A-Z][a-z]{2,15}){0,3})(\d+[A-Za-z]{0,2})?|\d+")
+"""Matches a word, a number or a time between two separators, such as `Llama3`, `000100`, `8x7b` or `maxLength`."""
+_HEXADECIMAL = re.compile(r"(?=.*[a-f])[0-9a-f-]{16,}", re.IGNORECASE)
+_TOKEN = re.compile(
+    r"(?:hf_|gh[pousr]_)[A-Za-z0-9]{30,}|(?:github_pat_|glpat-|wandb_v1_|xox[abprs]-|sk-|AIza)[\w-]{20,}"
+    r"|A[KS]IA[A-Z0-9]{16}|eyJ[\w-]{8,}\.eyJ[\w-]+\.[\w-]+",
+    re.ASCII,
+)
+"""Matches the tokens of Hugging Face, GitHub, GitLab, W&B, Slack, OpenAI, Google and AWS, and JSON web tokens."""
+_FORMS = re.compile(
+    rf"(?:(?<![A-Za-z0-9])|(?<=\\[nt]|\dm))(?P<token>{_TOKEN.pattern})"  # also after an escape sequence or a color
+    r"""|://[^\s/:@"']*:(?P<password>[^\s/"'<{]+)@"""
+    r"|[?&](?i:sig|(?:x-amz-|x-goog-)?(?:signature|security-token))=(?P<signature>[\w%+/=.~-]{8,})"
+    r"|(?:hooks\.slack\.com/\w+|discord(?:app)?\.com/api/webhooks)/(?P<webhook>[\w/-]{16,})"
+    r"""|(?:Bearer |login\((?:\w+=)?\\?["'])(?P<argument>[\w+/=.~-]{16,})""",
+    re.ASCII,
+)
+"""Matches a secret that needs no name, and captures it without its context."""
 _ASSIGNMENT = re.compile(r"""(?<![\w-])([\w-]{5,64})["']?(?:=|: )(?=["']([^"'\n]{8,})["']|([^\s"',;)}&]{8,}))""")
 _PLACEHOLDER = re.compile(r"<secret:([^<>]+)>")
+_STRAY = " \t\r\n\"'"
 
 _placeholders: dict[str, str] = {}
 """Each known secret -> what is stored in its place. Longer secrets come first, because they may contain others."""
+_initial: dict[str, str] = {}
+"""The values from before training, which a restarted process has too, by the names that placeholders may have."""
 _by_name: dict[str, str] = {}
+"""The same with the latest secrets of the stateful objects."""
 _spellings: tuple[str, ...] = ()
 """The known secrets as they are, as `repr`, JSON and URLs escape them, and the lines of those that have several."""
 
@@ -51,8 +76,33 @@ on_new_secret: list[Callable[[str], None]] = []
 """Functions that are called with each secret when it becomes known."""
 
 
-def is_secret(name: str, value: object) -> bool:
-    """Return whether a value is a secret, given its name, such as `HF_TOKEN`, `--api-key` or `config['password']`."""
+def is_secret(name: str, value: object, is_initial: bool = True) -> bool:
+    """Return whether a value is a secret.
+
+    Args:
+        name: Its name, such as `$HF_TOKEN`, `--api-key` or `config['password']`.
+        value: Any value.
+        is_initial: Whether it is from before training, so that a restarted process has a value of that name too.
+    """
+    if not (name and isinstance(value, str)):
+        return False
+    if not is_credential_setting(name, value):
+        return bool(_TOKEN.fullmatch(value)) and not _is_ordinary(value)
+    if not _is_ordinary(value):
+        return True
+    if not is_initial or re.fullmatch(r"-?\d+\.\d+", value):
+        return False
+    if _PASSWORD.search(_credential_name(name)) or (name.startswith(("$", "-")) and "/" not in value):
+        return True
+    is_path_or_number = "/" in value or "." in value or value[0].isdigit()
+    return not (is_path_or_number or _is_words(value.rstrip("0123456789_-")))  # otherwise it may be a passphrase
+
+
+def is_credential_setting(name: str, value: object) -> bool:
+    """Return whether a value's name keeps it out of a run's identity, even if it looks ordinary.
+
+    Stored fingerprints and hashes of commands depend on this rule, so it can't change.
+    """
     if not isinstance(value, str) or len(value) < MIN_LENGTH or not (word := _credential_name(name)):
         return False
     if word in ("token", "secret") and _WORD_LIKE.fullmatch(value):
@@ -60,7 +110,12 @@ def is_secret(name: str, value: object) -> bool:
     if word.endswith(("token", "tokens")) and value.startswith(("<", "[")):  # such as a `bot_token` for a chat template
         return False
     is_key_file = value.startswith("/") and os.path.exists(value)  # noqa: PTH110  (`Path` raises for some texts)
-    return not (is_key_file or HIDDEN in value or _PLACEHOLDER.search(value))
+    return not (is_key_file or has_placeholder(value))
+
+
+def may_hold_secret(name: str, value: str) -> bool:
+    """Return whether a string's name matters to `remember` or `conceal`."""
+    return is_credential_setting(name, value) or bool(_secret_parts(value))
 
 
 def has_credential_name(name: str) -> bool:
@@ -81,25 +136,61 @@ def _is_words(secret: str) -> bool:
     return bool(_WORDS.fullmatch(secret))
 
 
+def _is_ordinary(text: str) -> bool:
+    """Return whether a text consists of words, numbers and paths, as opposed to looking random."""
+    if re.search(r"[!@#$^&*]\w", text) or _HEXADECIMAL.fullmatch(text):
+        return False
+    is_path = "/" in text and ":" not in text  # which may have a hash, whereas Base64 has both cases
+    parts = re.findall(r"[A-Za-z0-9]+", text)
+    return all(_ORDINARY_PART.fullmatch(part) or (is_path and part.islower()) for part in parts)
+
+
+def _is_secret_form(match: re.Match[str]) -> bool:
+    return match.lastgroup not in ("token", "argument") or not _is_ordinary(match[match.lastindex or 0])
+
+
+def _secret_parts(value: str) -> list[str]:
+    """Return the secrets of well-known forms in a value, such as a URL's password. Samples of text aren't searched."""
+    if len(value) < 2 * MIN_LENGTH or " " in value:
+        return []
+    parts = (match[match.lastindex or 0] for match in _FORMS.finditer(value) if _is_secret_form(match))
+    return [part for part in parts if len(part) >= MIN_LENGTH and not _is_words(part)]
+
+
 # Finding secrets ---------------------------------------------------------------------------------
 
 
 def remember(name: str, value: object, is_initial: bool = True) -> None:
-    """Take note of a value if it is a secret.
-
-    Args:
-        name: Its name.
-        value: Any value.
-        is_initial: Whether it is from before training, so that a restarted process has a secret of that name too.
-    """
-    if not is_secret(name, value):
+    """Take note of the secrets in a value. For the arguments, see `is_secret`."""
+    if not isinstance(value, str):
         return
-    assert isinstance(value, str)
+    if is_initial and is_credential_setting(name, value):  # 0.6.0 stored placeholders for ordinary values too
+        _by_name[name] = _initial[name] = value
+    if is_secret(name, value, is_initial):
+        _add_named(name, value, is_initial)
+    elif is_initial:
+        for number, part in enumerate(_secret_parts(value)):
+            _add_named(f"{name}#{number}", part, is_initial)
+
+
+def _add_named(name: str, secret: str, is_initial: bool) -> None:
     if is_initial:
-        _by_name[name] = value
-    # Otherwise it is made of a known one, as in "Bearer …".
-    if not any(secret in value and not _is_words(secret) for secret in _placeholders):
-        add_secret(value, f"<secret:{name}>" if name in _by_name else HIDDEN)
+        _by_name[name] = _initial[name] = secret
+    if not _contains_known(secret):
+        add_secret(secret, f"<secret:{name}>" if name in _by_name else HIDDEN)
+
+
+def _contains_known(value: str) -> bool:
+    """Return whether a value is made of a known secret, as `Bearer …` is."""
+    return any(secret in value and not _is_words(secret) for secret in _placeholders)
+
+
+def remember_address(url: str) -> None:
+    """Take note of a URL that grants access, such as a webhook's, and of its random parts, which errors quote alone."""
+    location = url.partition("://")[2].rstrip("/")
+    parts = [part for part in re.split(r"[/?&=@]", location) if len(part) >= MIN_LENGTH and not _is_ordinary(part)]
+    for secret in [url, *parts] if "/" in location else parts:  # a bare host may serve the store too
+        add_secret(secret)
 
 
 def add_secret(secret: str, placeholder: str = HIDDEN) -> None:
@@ -109,7 +200,7 @@ def add_secret(secret: str, placeholder: str = HIDDEN) -> None:
         return
     known = _placeholders | {secret: placeholder}
     spellings = {*_spellings, secret, repr(secret)[1:-1], json.dumps(secret)[1:-1], quote(os.fsencode(secret), safe="")}
-    lines = map(str.strip, secret.splitlines())  # logs are redacted line by line
+    lines = (line.strip(_STRAY) for line in secret.splitlines())  # logs are redacted line by line
     spellings |= {line for line in lines if len(line) >= MIN_LENGTH}
     _spellings = tuple(sorted(spellings, key=len, reverse=True))
     _placeholders = {each: known[each] for each in sorted(known, key=len, reverse=True)}
@@ -148,16 +239,25 @@ def _named_arguments(args: Sequence[str]) -> Iterator[tuple[str, list[tuple[str,
 
 
 def has_secret(text: str) -> bool:
-    """Return whether a text contains a known secret."""
-    return any(spelling in text for spelling in _spellings)
+    """Return whether a text contains a secret that is known, or that has a well-known form."""
+    return redact(text) != text
 
 
 def redact(text: str, keeps_words: bool = False) -> str:
-    """Return a text with `HIDDEN` in place of each known secret, optionally except those that are ordinary words."""
-    for spelling in _spellings:
+    """Return a text with `HIDDEN` in place of each secret, optionally except the known ones that are ordinary words."""
+    return _FORMS.sub(_hide_form, _hide(text, _spellings, keeps_words))
+
+
+def _hide(text: str, spellings: Sequence[str], keeps_words: bool) -> str:
+    for spelling in spellings:
         if spelling in text and not (keeps_words and _is_words(spelling)):
             text = text.replace(spelling, HIDDEN)
     return text
+
+
+def _hide_form(match: re.Match[str]) -> str:
+    start, end = (position - match.start() for position in match.span(match.lastindex or 0))
+    return f"{match[0][:start]}{HIDDEN}{match[0][end:]}" if _is_secret_form(match) else match[0]
 
 
 def redact_message(text: str) -> str:
@@ -166,12 +266,25 @@ def redact_message(text: str) -> str:
     return redact(text)
 
 
+def excerpt(text: object, max_chars: int) -> str:
+    """Return the beginning of a text or an error as one line. Secrets go first, because no part is recognized later."""
+    remember_process()
+    return " ".join(redact_output(str(text)).split())[:max_chars]
+
+
+def redact_setting(text: str, is_credential: bool) -> str:
+    """Return a setting as a run's identity has it, given the result of `is_credential_setting`."""
+    ordinary = [value for value in [*_initial.values()] if not _contains_known(value)]
+    spellings = sorted({*_spellings, *ordinary}, key=lambda each: (-len(each), each))
+    return _FORMS.sub(_hide_form, _hide(text, spellings, keeps_words=not is_credential))
+
+
 def redact_arguments(args: Sequence[str]) -> list[str]:
     """Return a command without its secrets, so that it identifies a run whichever ones it has."""
     remember_process()
     remember_arguments(args)
     return [
-        redact(arg, keeps_words=not any(is_secret(name, value) for name, value in readings))
+        redact_setting(arg, any(is_credential_setting(name, value) for name, value in readings))
         for arg, readings in _named_arguments(args)
     ]
 
@@ -194,24 +307,34 @@ def _redact_field(name: str, value: Any) -> Any:
 
 def redact_output(text: str) -> str:
     """Like `redact`, but also remove the unknown secrets that a program's output names, as in `api_key='…'`."""
+    text = redact(text)  # first, because an assignment may match only the beginning of a known secret
     for name, quoted, unquoted in _ASSIGNMENT.findall(text):
-        if is_secret(name, quoted or unquoted):
+        if is_secret(name.lstrip("-"), quoted or unquoted):
             text = text.replace(quoted or unquoted, HIDDEN)
-    return redact(text)
+    return text
+
+
+def describe_stray_characters(value: str) -> str:
+    """Return what pasting or a Windows editor has left around a token or a URL, such as "ends with a space", or ""."""
+    names = {" ": "a space", "\t": "a tab", "\r": "a carriage return", "\n": "a line break"}
+    for verb, character in (("begins", value[:1]), ("ends", value[-1:])):
+        if character and character in _STRAY:
+            return f"{verb} with {names.get(character, 'a quotation mark')}"
+    return ""
 
 
 # Stored values -----------------------------------------------------------------------------------
 
 
 def conceal(text: str, name: str = "", is_initial: bool = False) -> str:
-    """Return a string with a placeholder for each secret. For the other arguments, see `remember`."""
+    """Return a string with a placeholder for each secret. For the other arguments, see `is_secret`."""
     if len(text) < MIN_LENGTH:
         return text
     remember(name, text, is_initial)
     for secret, placeholder in _placeholders.items():
-        if secret in text and (is_secret(name, text) or not _is_words(secret)):
+        if secret in text and (is_credential_setting(name, text) or not (_is_words(secret) or secret.isdigit())):
             text = text.replace(secret, placeholder)
-    return HIDDEN if is_secret(name, text) else text
+    return HIDDEN if is_secret(name, text, is_initial) else text
 
 
 def leave_to_process(text: str, path: str, concealed: str) -> str:
@@ -221,7 +344,7 @@ def leave_to_process(text: str, path: str, concealed: str) -> str:
     """
     name = path.replace("<", "").replace(">", "")
     own = f"<secret:{name}>"
-    if is_secret(name, text) and (concealed in (HIDDEN, own) or _by_name.get(name) == text):
+    if may_hold_secret(name, text) and (concealed in (HIDDEN, own) or _by_name.get(name) == text):
         _by_name[name] = text
         return own
     return concealed
@@ -232,12 +355,16 @@ def reveal(text: str) -> str:
     if "<secret:" not in text:
         return text
     remember_process()
-    return _PLACEHOLDER.sub(lambda match: _by_name.get(match[1], match[0]), text)
+    return _fill_in(text, _by_name)
+
+
+def _fill_in(text: str, secrets: Mapping[str, str]) -> str:
+    return _PLACEHOLDER.sub(lambda match: secrets.get(match[1], match[0]), text)
 
 
 def is_withheld(text: str, concealed: str) -> bool:
-    """Return whether `conceal` has removed a secret that arose during training, which no other process can fill in."""
-    return concealed.count(HIDDEN) > text.count(HIDDEN)
+    """Return whether a restarted process with the same initial secrets wouldn't get a concealed string back."""
+    return _fill_in(concealed, _initial) != text
 
 
 def lacks_secret(value: object) -> bool:
@@ -246,5 +373,5 @@ def lacks_secret(value: object) -> bool:
 
 
 def has_placeholder(text: str) -> bool:
-    """Return whether a string has the placeholder of a named secret."""
-    return bool(_PLACEHOLDER.search(text))
+    """Return whether a string has a placeholder, with or without a name."""
+    return HIDDEN in text or bool(_PLACEHOLDER.search(text))

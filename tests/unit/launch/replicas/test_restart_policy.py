@@ -53,14 +53,15 @@ def test_injected_kills_do_not_count_as_failures() -> None:
     assert (verdict.outcome, verdict.restart_in_s, verdict.reason) == ("restart", 0.0, "killed by SIGKILL on purpose")
 
 
-def test_lighthouse_restarts_immediately_unless_it_keeps_failing_at_startup() -> None:
-    assert (
-        restart_policy.after_service_exit(-9, 0).restart_in_s
-        == restart_policy.after_service_exit(1, 1).restart_in_s
-        == 0.0
-    )
-    verdict = restart_policy.after_service_exit(1, 6)
-    assert verdict.outcome == "given up" and "6 consecutive failures at startup" in verdict.reason
+def test_a_service_restarts_immediately_unless_it_keeps_failing_without_a_commit() -> None:
+    failures = restart_policy.ServiceFailures()
+    for commits in range(10):
+        failures = failures.add(commits)
+        assert restart_policy.after_service_exit(-9, failures.count).restart_in_s == 0.0
+    for _ in range(5):
+        failures = failures.add(9)
+    verdict = restart_policy.after_service_exit(1, failures.count)
+    assert verdict.outcome == "given up" and "6 consecutive failures without a commit" in verdict.reason
     assert restart_policy.after_service_exit(-9, 6, chaos=True).restart_in_s == 0.0
 
 

@@ -1,14 +1,23 @@
 """Which strings are secret, and how they are removed."""
 
 import json
+import random
+import string
+import uuid
 from collections.abc import Iterator
 from urllib.parse import quote
 
 import pytest
 
 from outlast.config import Alerts
+from outlast.config.store_urls import check_store
+from outlast.errors import ConfigError
 from outlast.events import to_line
+from outlast.launch.console.output_lines import LineSplitter
+from outlast.launch.helpers.alerts import resolve_destinations
 from outlast.launch.replicas.replica_process import ProcessOutput
+from outlast.parallel import first_line
+from outlast.store.client.remote_fs import describe_error
 from outlast.store.script_arguments import changed_arguments
 from outlast.utils.messages import credentials
 from outlast.utils.messages.log import logger
@@ -16,7 +25,7 @@ from outlast.utils.messages.log import logger
 
 def forget_secrets(patch: pytest.MonkeyPatch) -> None:
     """Act as a new process."""
-    for name, empty in {"_placeholders": {}, "_by_name": {}, "_spellings": ()}.items():
+    for name, empty in {"_placeholders": {}, "_initial": {}, "_by_name": {}, "_spellings": ()}.items():
         patch.setattr(credentials, name, empty)
 
 
@@ -98,7 +107,7 @@ def test_a_message_has_no_secret(monkeypatch, capsys):
 
 def test_a_log_has_no_secret_that_it_names(tmp_path):
     output = ProcessOutput("g0", tmp_path / "log", None, [])
-    output.feed(b"Config(api_key='abc_45678', eos_token='<|endoftext|>')\npassword: sunshine1\ntoken: elephants\n")
+    output.feed(b"Config(api_key='q7Zx9Kp2', eos_token='<|endoftext|>')\npassword: sunshine1\ntoken: elephants\n")
     expected = "Config(api_key='<secret>', eos_token='<|endoftext|>')\npassword: <secret>\ntoken: elephants\n"
     assert (tmp_path / "log").read_text() == expected
 
@@ -120,3 +129,123 @@ def test_a_replaced_secret_is_no_other_argument(tmp_path):
 
 def test_an_alerts_command_with_a_secret_is_not_stored():
     assert Alerts(("notify --token abc_45678", "notify --loud")).without_secrets().to == ("notify --loud",)
+
+
+NAMES = ("token", "secret", "storage_key", "api_key", "hf_token", "password")
+WORDS = ("model", "best", "elephants", "step", "checkpoint", "Llama", "tokenizer", "GPT", "maxLength", "Zürich")
+
+
+def ordinary_value(rng: random.Random) -> str:
+    """Return a number, a path, or a few words and numbers."""
+    number = rng.lognormvariate(0, 8) * rng.choice([-1, 1])
+    word, other = rng.sample(WORDS, 2)
+    step = f"{rng.randrange(10**5):0{rng.randrange(1, 9)}}"
+    numbers = [repr(number), f"{number:.6f}", f"{number:e}", f"{abs(number):.5f}ms", str(rng.getrandbits(60))]
+    paths = [f"{word}s/{other}-{step}.pt", f"/data/{rng.getrandbits(48):x}/{word}", f"s3://bucket/{word}_{step}.json"]
+    return rng.choice([*numbers, *paths, word, f"{word}{rng.choice(' _-.')}{other}_{step}", "2031-05-06T07:08:09Z"])
+
+
+def random_secret(rng: random.Random) -> str:
+    """Return a made-up secret in one of the usual encodings."""
+    alphabets = ["0123456789abcdef", *(string.ascii_letters + string.digits + more for more in ("", "+/", "-_"))]
+    texts = ["".join(rng.choices(alphabet, k=rng.randrange(24, 65))) for alphabet in alphabets]
+    return rng.choice([*texts, str(uuid.UUID(int=rng.getrandbits(128)))])
+
+
+def test_no_name_makes_a_number_a_path_or_words_from_training_a_secret():
+    rng = random.Random(0)
+    for _ in range(3000):
+        value = ordinary_value(rng)
+        assert credentials.conceal(value, rng.choice(NAMES)) == value
+    assert not credentials.known_secrets()
+
+
+def test_ordinary_output_stays_as_it_is():
+    rng = random.Random(0)
+    for _ in range(3000):
+        value = ordinary_value(rng)
+        is_path_or_number = "/" in value or not value[0].isalpha()
+        name = rng.choice(NAMES[:-1]) if is_path_or_number else "name"
+        line = rng.choice([f"loss per {name}: {value} |", f"Config({name}={value!r})", f"saved {value}"])
+        assert credentials.redact_output(line) == line
+    for line in ("hf_hub_download(x)", "sk-learn-random-forest-baseline", "http://host:80/a@b", "ssh://git@host:22/x"):
+        assert credentials.redact_output(line) == line
+
+
+def test_a_random_string_with_a_credentials_name_is_secret_even_if_training_has_obtained_it():
+    rng = random.Random(0)
+    for _ in range(3000):
+        secret, name = random_secret(rng), rng.choice(NAMES)
+        assert credentials.is_secret(name, secret, is_initial=False), secret
+        assert credentials.redact_output(f"{name}={secret}") == f"{name}=<secret>"
+
+
+MADE_UP = "NotAReal0123456789abcdefghijklmnopqr"
+
+
+@pytest.mark.parametrize(
+    ("text", "secret"),
+    [
+        *((text, prefix + MADE_UP) for text in ('f("{}")', r"'a\n{}'", "\x1b[1m{}") for prefix in ("hf_", "ghp_")),
+        ("key {} was rejected", f"sk-{MADE_UP}"),
+        ("postgres://me:{}@host/db", "p@ss"),
+        ("https://host/a?X-Amz-Expires=60&X-Amz-Signature={}&b=1", MADE_UP),
+        ("https://hooks.slack.com/services/{}", f"T0/B0/{MADE_UP}"),
+        ("Authorization: Bearer {}", MADE_UP),
+        ('wandb.login(key="{}")', "0a1b" * 10),
+    ],
+)
+def test_a_well_known_form_needs_no_name(text, secret):
+    assert credentials.redact_output(text.format(secret)) == text.format("<secret>")
+    assert secret not in to_line({"kind": "end", "reason": text.format(secret)})
+
+
+def test_a_urls_password_is_known_from_the_environment_and_can_be_replaced(monkeypatch):
+    monkeypatch.setenv("DATABASE_URL", url := f"postgres://me:{MADE_UP}@host/db")
+    assert credentials.redact_message(f"{MADE_UP} was denied") == "<secret> was denied"
+    stored = credentials.conceal(url)
+    forget_secrets(monkeypatch)
+    monkeypatch.setenv("DATABASE_URL", url := f"postgres://me:{MADE_UP[::-1]}@host/db")
+    assert MADE_UP not in stored and credentials.reveal(stored) == url
+
+
+def test_a_sample_of_text_keeps_what_looks_like_a_token():
+    for sample in (f"login('hf_{MADE_UP}') # in a corpus of code", f"https://host/image.jpg?sig={MADE_UP}"):
+        assert credentials.conceal(sample) == sample
+
+
+def test_the_address_of_the_alerts_is_secret():
+    resolve_destinations(Alerts((f"https://example.test/hook/{MADE_UP}", "https://example.test/my-topic")))
+    text = f"url: /hook/{MADE_UP} and https://example.test/my-topic"
+    assert credentials.redact(text) == "url: /hook/<secret> and <secret>"
+
+
+@pytest.mark.parametrize("is_known", [True, False])
+def test_no_part_of_a_secret_survives_a_cut(monkeypatch, tmp_path, is_known):
+    rng = random.Random(0)
+    secret = random_secret(rng) if is_known else f"hf_{MADE_UP}"
+    monkeypatch.setenv("API_KEY", secret if is_known else "")
+    output = ProcessOutput("g0", tmp_path / "log", (shown := []).append, [])
+    for position in range(150, 305):
+        error = ValueError(f"{'.' * position}{secret} was denied")
+        output.feed(f"{error}\n".encode())
+        assert secret[:4] not in f"{first_line(error)} {describe_error(error)} {output.last}"
+    monkeypatch.setattr(LineSplitter, "MAX", 400)
+    for position in range(1, len(secret)):
+        output.feed(f"{'.' * 400} {secret[:position]}".encode())
+        output.feed(f"{secret[position:]}\n".encode())
+    text = f"{shown} {(tmp_path / 'log').read_text()}"
+    assert secret[:4] not in text and secret[-4:] not in text
+
+
+@pytest.mark.parametrize(
+    ("address", "found"),
+    [
+        ("s3://bucket/mine\r", "ends with a carriage return"),
+        (" s3://bucket/mine", "begins with a space"),
+        ('"/mnt/store"', "begins with a quotation mark"),
+    ],
+)
+def test_a_stores_stray_character_is_named(address, found):
+    with pytest.raises(ConfigError, match=f"checkpoint.store {found}"):
+        check_store("checkpoint.store", address)

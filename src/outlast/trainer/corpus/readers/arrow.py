@@ -13,6 +13,7 @@ from outlast.trainer.corpus.readers.json_csv import format_extension
 from outlast.trainer.corpus.readers.row_schemas import EXPECTED_COLUMNS, Row, wanted_columns
 from outlast.utils.files.text_io import open_bytes
 from outlast.utils.libraries import require_library
+from outlast.utils.messages.credentials import excerpt
 
 _BUFFER_BYTES = 1 << 20
 _BATCH_LIMITS = 256, 1 << 25
@@ -46,7 +47,7 @@ def table_rows(file: Path, column: str) -> Iterator[tuple[Row, str]]:
                     except UnicodeDecodeError:
                         raise DataError(f"{where}: not UTF-8 text; convert or remove this row") from None
     except pyarrow.ArrowException as e:
-        reason = " ".join(str(e).split())[:200]
+        reason = excerpt(e, 200)
         raise DataError(f"source {file}: can't be read ({reason}); download it again or omit it") from None
 
 

@@ -20,6 +20,7 @@ from outlast.trainer.corpus.tokenizer.special_tokens import (
 from outlast.trainer.corpus.tokenizer.vocabulary import HFVocabulary, read_tokenizer
 from outlast.trainer.hf_hub import local_path
 from outlast.utils.files import bounded_json
+from outlast.utils.messages.credentials import excerpt
 
 _LEGACY_FILES = (
     "vocab.json",
@@ -138,7 +139,7 @@ def _convert_legacy(directory: Path) -> bytes:
         tokenizer: Any = AutoTokenizer.from_pretrained(str(directory), local_files_only=True, trust_remote_code=False)
         return tokenizer.backend_tokenizer.to_str(pretty=True).encode()
     except Exception as e:  # transformers can raise anything.
-        reason = " ".join(str(e).split())[:200]
+        reason = excerpt(e, 200)
         raise DataError(
             f"tokenizer {directory}: transformers can't convert {', '.join(legacy_files)} to {TOKENIZER} ({reason}); "
             f"use a directory that contains a {TOKENIZER}"
