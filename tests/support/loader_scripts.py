@@ -26,7 +26,7 @@ EPOCHS = 3
 
 def noise() -> float:
     """Draw from all global generators."""
-    return torch.rand(()).item() + random.random() + np.random.rand()
+    return torch.rand(()).item() + random.random() + np.random.randn()
 
 
 class Noisy(Dataset):
@@ -154,10 +154,11 @@ def stateful_loader(*args: Any, **kwargs: Any) -> Any:
     return StatefulDataLoader(*args, **kwargs)
 
 
-def prepared(*args: Any, **kwargs: Any) -> Any:
+def prepared(*args: Any, is_stateful: bool = False, **kwargs: Any) -> Any:
     from accelerate.data_loader import prepare_data_loader
 
-    return prepare_data_loader(DataLoader(*args, **kwargs), torch.device("cpu"), 1, 0, put_on_device=True)
+    loader = DataLoader(*args, **kwargs)
+    return prepare_data_loader(loader, torch.device("cpu"), 1, 0, False, True, use_stateful_dataloader=is_stateful)
 
 
 def distributed(length: int) -> DistributedSampler:
@@ -175,6 +176,7 @@ LOADERS: dict[str, Callable[..., Any]] = {
     "endless_distributed": lambda n, **kw: EndlessLoader(Noisy(2 * n), sampler=distributed(n), **kw),
     "torchdata": lambda n, **kw: stateful_loader(Noisy(n), shuffle=True, **kw),
     "accelerate": lambda n, **kw: prepared(Noisy(n), shuffle=True, **kw),
+    "accelerate_torchdata": lambda n, **kw: prepared(Noisy(n), shuffle=True, is_stateful=True, **kw),
     "stream": lambda n, **kw: DataLoader(Stream(n), **kw),
     "stateful_stream": lambda n, **kw: DataLoader(StatefulStream(n), **kw),
 }
@@ -312,6 +314,12 @@ def loader_inside_generator(loops: Loops, make: Callable[[], Any]) -> None:
         loops.step(next(batches))
 
 
+def generator_in_header_and_body(loops: Loops, make: Callable[[], Any]) -> None:
+    batches = forever(make())
+    for _, batch in loops(0, zip(range(12), batches, strict=False)):
+        loops.step(batch, next(batches))
+
+
 def slices_of_generator(loops: Loops, make: Callable[[], Any]) -> None:
     batches = forever(make())
     for _ in loops(0, range(4), is_innermost=False):
@@ -352,6 +360,7 @@ SCRIPTS: dict[str, Callable[..., None]] = {
             next_of_generators,
             loader_inside_generator,
             slices_of_generator,
+            generator_in_header_and_body,
             next_of_iterator,
             loader_in_outer_loop,
         )

@@ -1,5 +1,6 @@
 """What decides a loader's next batch, besides its position: RNG states, and attributes such as a sampler's `epoch`."""
 
+import ctypes
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -7,7 +8,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import Dataset, Sampler
+from torch.utils.data import Dataset, Sampler, get_worker_info
 
 from outlast.data.generator_search import GeneratorSearch
 from outlast.data.streams.hidden_state import children_of, reachable
@@ -18,7 +19,8 @@ Values = dict[Any, Any]
 """The state of each generator by its path, and each number by its owner's path and its name."""
 MAX_DRAWS = 256
 """How many entries a `DrawLog` keeps. Each has a few kilobytes."""
-_NUMBERS = (int, float)
+_MT19937_BYTES = 4 * 625
+"""The size of a Mersenne Twister's words and its position among them."""
 
 
 class LoaderInputs:
@@ -34,8 +36,11 @@ class LoaderInputs:
 
     def __init__(self, dataset: Any, *others: Any) -> None:
         self._roots = (dataset, *others)
+        # In a worker, a flag that changes usually says that this process has opened something.
+        self._number_types = (int, float) if get_worker_info() else (int, float, bool)
         self._search()
         self._initial = self._numbers()
+        self._known_numpy: tuple[bytes, Any] = (b"", None)
         self._changed = set[tuple[str, str]]()
 
     def _search(self) -> None:
@@ -50,10 +55,10 @@ class LoaderInputs:
 
     def read(self) -> Values:
         """Return the present values. They hold no tensor, which a worker would send through shared memory."""
-        states = generator_states(self._generators())
-        values: Values = {
-            name: state.numpy() if type(state) is torch.Tensor else state for name, state in states.items()
-        }
+        generators = self._generators()
+        values: Values = {"numpy": self._numpy_state(generators.pop("numpy"))}
+        for name, state in generator_states(generators).items():
+            values[name] = state.numpy() if type(state) is torch.Tensor else state
         for name, number in self._numbers().items():
             if name in self._changed or number != self._initial.get(name):
                 self._changed.add(name)
@@ -90,7 +95,7 @@ class LoaderInputs:
         load_generator_states(generators, states | tensors)
         for path, name in (key for key in values if isinstance(key, tuple) and key[0] in self._owners):
             attributes = vars(self._owners[path])
-            if type(attributes.get(name, 0)) in _NUMBERS:
+            if type(attributes.get(name, 0)) in self._number_types:
                 attributes[name] = values[path, name]
 
     @contextmanager
@@ -116,6 +121,17 @@ class LoaderInputs:
             if path in self._owners:
                 vars(self._owners[path])[name] = _copy(order)
 
+    def _numpy_state(self, generator: Any) -> Any:
+        """Return the state of NumPy's global generator. `get_state` is slow, so it is called only after a change."""
+        bits = generator._bit_generator
+        if type(bits) is not np.random.MT19937:
+            return generator.get_state(legacy=False)
+        memory = ctypes.string_at(bits.ctypes.state_address, _MT19937_BYTES)
+        known_memory, state = self._known_numpy
+        if memory != known_memory or state[3]:  # a cached Gaussian is used up without a change in that memory
+            self._known_numpy = (memory, generator.get_state())
+        return self._known_numpy[1]
+
     def _generators(self) -> dict[str, Any]:
         return self._private.generators | global_generators()
 
@@ -124,7 +140,7 @@ class LoaderInputs:
             (path, name): value
             for path, owner in self._owners.items()
             for name, value in vars(owner).items()
-            if type(value) in _NUMBERS
+            if type(value) in self._number_types
         }
 
 
@@ -147,13 +163,23 @@ class DrawLog:
     last: Values = field(default_factory=dict)
     """The values that the calls have left behind."""
 
-    def call(self, number: int, function: Callable[[], Any], inputs: LoaderInputs, is_sampler: bool) -> Any:
-        """Make the call with a given number, with the inputs that it first had, or else record them."""
+    def call(
+        self,
+        number: int,
+        function: Callable[[], Any],
+        inputs: LoaderInputs,
+        is_sampler: bool,
+        now: Values | None = None,
+    ) -> Any:
+        """Make the call with a given number, with the inputs that it first had, or else record them.
+
+        `now` is the result of `inputs.read()`, if the caller has it.
+        """
         if number < self.num_calls:
             if number in self.entries:
                 inputs.assign(self.entries[number])
             return function()
-        before = inputs.read()
+        before = now or inputs.read()
         result = function()
         self.num_calls = number + 1
         entry = {}
@@ -176,8 +202,8 @@ class DrawLog:
 
 def is_same(a: Any, b: Any) -> bool:
     """Return whether two RNG states, numbers or orders are equal."""
-    if type(a) is not type(b):
-        return False
+    if a is b or type(a) is not type(b):
+        return a is b
     if isinstance(a, np.ndarray):
         return a.tobytes() == b.tobytes()
     if isinstance(a, torch.Tensor):

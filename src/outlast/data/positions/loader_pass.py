@@ -118,5 +118,7 @@ class LoaderPass:
     @classmethod
     def from_state_dict(cls, state: dict[str, Any]) -> "LoaderPass":
         """Rebuild a record from its `state_dict`."""
-        logs = {name: DrawLog(**state[name]) for name in ("sampler_draws", "stream_draws") if name in state}
+        logs: dict[str, Any] = {
+            name: DrawLog(**state[name]) for name in ("sampler_draws", "stream_draws") if name in state
+        }
         return cls(**(state | logs))

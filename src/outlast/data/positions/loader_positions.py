@@ -41,6 +41,8 @@ class LoaderPositions:
         self._item = 0
         """A serial number of the items that the loops have asked for."""
         self._thread = threading.get_ident()
+        self._in_other_threads = weakref.WeakSet[LoaderPass]()
+        """The passes that can't be stored, because nothing tells how many of their batches have been used."""
         self._stored: dict[str, Any] | None = None
         self._kept_loaders = weakref.WeakKeyDictionary[ObservedIterator, Any]()
         """The loaders of the iterators that may yet be restored, in case the script drops them."""
@@ -112,6 +114,7 @@ class LoaderPositions:
             if "inputs" in vars(source):
                 records = [source.claimable] if source.claimable else []
                 records += [each.record for each in source.iterators.values() if each.record not in records]
+                records = [record for record in records if record not in self._in_other_threads]
                 orders |= dict.fromkeys(records, source.inputs.copy_orders() if records else {})
                 inputs = source.inputs.read()
                 loaders[key] = {"inputs": inputs, "initial": source.inputs.initial_numbers(), "passes": records}
@@ -173,20 +176,24 @@ class LoaderPositions:
         """Count a read for its loop and its generator, and give a replayed iterator its record."""
         if threading.get_ident() != self._thread:
             self._problems[iterator.record.description, f"is read ahead by another thread, {_INEXACT}"] = None
+            self._in_other_threads.add(iterator.record)
             return 0
         active = self._active
-        if active and active.stored and iterator.record not in active.indices and not iterator.is_restored:
-            self._follow_next_pass(iterator, active.stored, len(active.passes))
+        reference = self._generator_of.get(iterator.record) or self._reader_of(outermost_generator(sys._getframe(2)))
+        generator = reference()
+        if active and active.stored and not iterator.is_restored:
+            reader = generator if generator and generator.stored else active
+            if reader.stored and iterator.record not in reader.known:
+                self._follow_next_pass(iterator, reader.stored, len(reader.passes))
         record = iterator.record
-        if record not in self._generator_of:
-            self._generator_of[record] = self._reader_of(outermost_generator(sys._getframe(2)))
-        generator = self._generator_of[record]()
+        self._generator_of[record] = reference
         loop = None if active is generator else active
         if loop and generator:
             loop.entered.setdefault(generator, generator.num_reads)
         if not active and self._first_item_of.setdefault(record, self._item) != self._item:
             record.spans_steps = True
         if generator:
+            generator.is_read_by_body |= active is None
             generator.count_read(record, iterator.position, None if active is generator else self._item)
         if loop:
             loop.count_read(record, iterator.position, self._item)
@@ -266,20 +273,15 @@ class LoaderPositions:
 
     def _named_generators(self) -> list[Reader]:
         """Return the generators around loaders that the script's variables lead to. Note a problem with any other."""
-        in_loops = {generator for loop in self._loops.values() for generator in loop.entered}
+        entered = {generator: count for loop in self._loops.values() for generator, count in loop.entered.items()}
         generators = [*self._generators.values()]
-        unknown = [
-            reader
-            for reader in generators
-            if not reader.path
-            and (reader not in in_loops or any(loop.entered.get(reader) for loop in self._loops.values()))
-        ]
-        if unknown:
-            for path, generator in suspended_generators().items():
-                if reader := generator.gi_frame.f_locals.get(MARKER):
-                    reader.name(generator, path)
+        # The replay of a loop is enough for a generator that only this loop has read.
+        unknown = [each for each in generators if not each.path and (entered.get(each) != 0 or each.is_read_by_body)]
+        for path, generator in suspended_generators().items() if unknown else ():
+            if (reader := generator.gi_frame.f_locals.get(MARKER)) in unknown:
+                reader.name(generator, path)
         for reader in unknown:
-            if not reader.path and reader.passes and (reader in in_loops or reader.passes[-1].spans_steps):
+            if not reader.path and (reader in entered or reader.spans_steps()):
                 problem = f"is wrapped in a generator that no variable of the script leads to, {_INEXACT}"
                 self._problems[reader.passes[-1].description, problem] = None
         return [reader for reader in generators if reader.path]
@@ -312,8 +314,9 @@ class LoaderPositions:
 
     def _replay_generator(self, stored: Reader, num_reads: int) -> None:
         """Advance the generator that is in a stored one's place, until it has made a given number of reads."""
-        if (generator := find_generator(stored.path)) is None:
-            if any(record.spans_steps for record in stored.passes):
+        assert self._stored is not None
+        if (generator := find_generator(stored.path, [each.path for each in self._stored["generators"]])) is None:
+            if stored.spans_steps():
                 problem = f"was read through {stored.path}, which didn't exist when training resumed. Create it earlier"
                 self.warn(stored.passes[-1].description, problem)
             return
@@ -340,7 +343,7 @@ class LoaderPositions:
                     self._follow_next_pass(iterator, stored, index)
                     iterator.position = min(position, record.count)
                 reader.passes[index] = record
-                reader.indices[record] = reader.indices.pop(own)
+                reader.known.add(record)
                 self._generator_of[record] = weakref.ref(reader)
 
     def _restore_loader(self, source: ObservedLoader, stored: dict[str, Any], records: list[LoaderPass]) -> None:
@@ -357,8 +360,10 @@ class LoaderPositions:
                     source.claimable = record
             if unused:
                 unused.pop().follow(record, record.count)
+            if record.count and getattr(loader, "_initial_iter_for_state_dict", False):
+                loader._initial_iter_for_state_dict = False  # or torchdata would take this pass for its next one
         source.inputs.load_initial_numbers(stored["initial"])
-        for iterator in [*source.iterators.values()]:
+        for iterator in [each for each in source.iterators.values() if each.is_restored]:
             iterator.position = iterator.record.count
             if not iterator.record.has_ended:
                 iterator.catch_up()

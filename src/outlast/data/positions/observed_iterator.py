@@ -14,7 +14,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from outlast.data.batch_contents import hash_batch
 from outlast.data.positions.fetching import Delivery, ObservedFetcher, WorkerSetup, WorkerState
-from outlast.data.positions.inputs import LoaderInputs, is_same
+from outlast.data.positions.inputs import LoaderInputs, Values, is_same
 from outlast.data.positions.loader_pass import LoaderPass
 from outlast.utils.patching import replaced
 
@@ -95,7 +95,10 @@ class ObservedIterator:
         self._observer = observer
         self._inner: Any = None
         self._start_queue: Any = None
+        self._inputs_now: Values | None = None
+        """The inputs at the start of a read, until the sampler is called."""
         self._is_muted = False
+        """Whether the sampler seems empty, because the workers are started only to be reset."""
         self.follow(LoaderPass(source.describe()), 0, is_restored=False)
         source.iterators[id(self)] = self
 
@@ -104,7 +107,8 @@ class ObservedIterator:
             raise AttributeError(name)
         if name == "_finished" and self._num_read is None:  # torchdata asks at the start of each pass
             return False
-        self.catch_up()
+        if self._inner is None:
+            self.catch_up()
         return getattr(self._inner, name)
 
     def __iter__(self) -> "ObservedIterator":
@@ -126,7 +130,7 @@ class ObservedIterator:
                 raise StopIteration
         self.catch_up()
         self.source.inputs.refresh(record.count)
-        inputs = self.source.inputs.read()
+        inputs = self._inputs_now = self.source.inputs.read()
         try:
             batch, state = self._read()
         except StopIteration:
@@ -137,6 +141,8 @@ class ObservedIterator:
             record.add(inputs, None, num_recent)
             self.position += 1
             raise
+        finally:
+            self._inputs_now = None
         record.watch(record.count, batch)
         record.add(inputs, state, num_recent)
         self.position += 1
@@ -193,7 +199,9 @@ class ObservedIterator:
             return next_index(inner)
         log = self.record.sampler_draws
         num_recorded = log.num_calls
-        index = log.call(self._num_drawn, partial(next_index, inner), self.source.inputs, is_sampler=True)
+        now = self._inputs_now
+        self._inputs_now = None
+        index = log.call(self._num_drawn, partial(next_index, inner), self.source.inputs, is_sampler=True, now=now)
         self._num_drawn += 1
         if self._num_drawn > num_recorded:
             self.record.last_index = index
@@ -243,6 +251,8 @@ class ObservedIterator:
         self._num_skipped = start
         self._is_muted = record.restarted is not None
         if self.is_restored:
+            if hasattr(loader, "next_iter_state"):  # torchdata's, from the script's own checkpoint
+                loader.next_iter_state = None
             inputs.load(record.created or {})
             inputs.load_orders(record.orders)
         with self._fetching(loader, states):
@@ -334,7 +344,7 @@ class ObservedIterator:
     def _read_again(self, number: int) -> Any:
         """Return a recorded batch, which is read with the inputs that it first had if those are known."""
         record = self.record
-        if self._num_read is None:
+        if self._num_read is None or self._num_read > number:
             self._open(number if number >= record.num_settled else 0)
         while self._num_read != number:
             self._read()

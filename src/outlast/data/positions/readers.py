@@ -9,7 +9,7 @@ import inspect
 import types
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -53,9 +53,11 @@ class Reader:
     """The earlier process's reader, while this one is replayed."""
 
     def __post_init__(self) -> None:
-        self.indices = dict[LoaderPass, int]()
+        self.known = set(self.passes)
         self.generator: Callable[[], Any] = lambda: None
         """A weak reference to the generator, once it has been found."""
+        self.is_read_by_body = False
+        """Whether the generator has been advanced outside a loop's header."""
         self._latest_sizes = set[int]()
         self._item = self._num_item_reads = 0
 
@@ -66,8 +68,8 @@ class Reader:
 
     def count_read(self, record: LoaderPass, position: int, item: int | None) -> None:
         """Count a read from a pass, for a loop's item with a given serial number."""
-        if record not in self.indices:
-            self.indices[record] = len(self.passes)
+        if record not in self.known:
+            self.known.add(record)
             self.passes.append(record)
             self.starts.append(position)
             if not self.stored:
@@ -94,6 +96,10 @@ class Reader:
             if record.has_ended and later.get(record.description, 0) >= self.read_ahead and not is_needed:
                 record.forget()
             later[record.description] = later.get(record.description, 0) + record.count
+
+    def spans_steps(self) -> bool:
+        """Return whether a loop's body has lately read through this generator for several of the loop's items."""
+        return any(record.spans_steps for record in self.passes[-_MAX_LOADERS:])
 
     def name(self, generator: Any, path: str) -> None:
         """Note the generator that this reader stands for, and where it was found."""
@@ -163,6 +169,8 @@ def suspended_generators() -> dict[str, Any]:
             return [*variables.items()]
         if isinstance(owner, type | types.ModuleType | types.FunctionType | types.GeneratorType):
             return []
+        if str(type(owner).__module__).startswith("outlast."):
+            return []
         if type(owner).__dictoffset__ and not isinstance(owner, dict):
             return [*vars(owner).items()]
         return [*enumerate(gc.get_referents(owner))] if isinstance(owner, Iterator) else children_of(owner)
@@ -174,8 +182,9 @@ def suspended_generators() -> dict[str, Any]:
     }
 
 
-def find_generator(path: str) -> Any | None:
-    """Return the generator at a path, or else the only one of the same function."""
+def find_generator(path: str, known_paths: Collection[str]) -> Any | None:
+    """Return the generator at a path, or else the only one of the same function that is at none of the known paths."""
     generators = suspended_generators()
-    similar = [each for each in generators.values() if path.endswith(f" ({each.__qualname__})")]
+    others = [each for other_path, each in generators.items() if other_path not in known_paths]
+    similar = [each for each in others if path.endswith(f" ({each.__qualname__})")]
     return generators.get(path, similar[0] if len(similar) == 1 else None)
