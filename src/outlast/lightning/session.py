@@ -299,7 +299,7 @@ class Session:
         self.clock.before_batch()
         self.state.restore_gradients()
         if self.step is not None and not self._run.is_checking:
-            self._leader_role.update(self._run)
+            self._leader_role.after_commit(self._run)
 
     def _make_extra_steps(self) -> None:
         """Run the extra optimizer steps that semi-synchronous training needs, for example while a group is absent.

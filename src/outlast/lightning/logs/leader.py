@@ -181,6 +181,12 @@ class LeaderRole:
 
         return log_metrics
 
+    def after_commit(self, run: IntegrationRun) -> None:
+        """Call `update` between two steps. A leader that has left with notice needs no step logged again."""
+        if self._leader_name and run.tracker.main.is_current:  # a leader reports a step only once it has logged it
+            self._buffered.clear()
+        self.update(run)
+
     def update(self, run: IntegrationRun) -> None:
         """Start or stop writing logs and checkpoints, according to whether this group is now the run's leader."""
         self._until_elected.close()
