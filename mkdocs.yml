@@ -11,6 +11,7 @@ nav:
       - guides/getting-started.md
       - guides/concepts.md
       - guides/spot.md
+      - guides/any-script.md
       - guides/own-loop.md
       - guides/recipes.md
       - guides/huggingface.md

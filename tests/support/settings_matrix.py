@@ -105,7 +105,7 @@ def _without_training() -> Iterator[None]:
     skipped = [
         "trainer.corpus.build.check_inputs",
         "trainer.commands.launch.check_stored_config",
-        "api.run._open_events",
+        "api.run.open_events",
     ]
     for module in ("script", "launch.script", "trainer.commands.launch", "trainer.commands.train"):
         skipped += [f"{module}.exit_on_stop_signal", f"{module}.ignore_output_errors"]

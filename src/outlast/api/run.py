@@ -221,7 +221,7 @@ def run(
         allow_change = config.checkpoint.allow_change
         built_in = BuiltInObjects(model, others, feed, epochs, variables, allow_change, check_data, front_end)
         objects = StatefulObjects(model, [*others, *built_in.in_order], front_end)
-        events = _open_events(config, incarnation, ranks)
+        events = open_events(config, incarnation, ranks)
         loop = CustomLoop(
             config,
             events,
@@ -243,7 +243,7 @@ def run(
         # The values in the caller's package are the user's state, even if it is installed like a library.
         calling_package = sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]
         if calling_package != "outlast":
-            loop.tracker.program.scope.package = calling_package
+            loop.tracker.program.scope.packages = (calling_package,)
         return run_class(loop, built_in, check, check_data, epochs, settings, accelerator)
 
 
@@ -336,7 +336,7 @@ def _begin_training(context: LaunchContext, settings: ExitStack) -> str:
     return incarnation
 
 
-def _open_events(config: Settings, incarnation: str, ranks: Ranks) -> EventLog:
+def open_events(config: Settings, incarnation: str, ranks: Ranks) -> EventLog:
     """Create the run directory and return this process's event log. Only rank 0 writes one."""
     group = config.fault_tolerance.replica_id if config.fault_tolerance.enable else 0
     common = {"group": group, "life": incarnation, "rank": ranks.rank}

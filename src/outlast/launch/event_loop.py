@@ -62,6 +62,12 @@ class EventLoop:
         """The reader of the groups' events in it. The launcher's own reach `progress` through `emit`."""
         return self._tails[self.training_dir]
 
+    def forget_trainings(self) -> None:
+        """Begin anew, because the groups' events have been deleted."""
+        self.training = 1
+        self.progress = Progress(self.log)
+        self._tails = {self.run_dir: self._new_tail(self.run_dir, past=False)}
+
     def member(self, name: str, incarnation: str) -> str:
         """Return the name under which a group's process takes part in that training."""
         return f"{name}:{incarnation}{training_suffix(self.training)}"

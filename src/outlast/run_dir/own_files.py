@@ -22,7 +22,7 @@ _POOL_FILES = (
     r"|unreachable-\d+|successor-\d+|end-\d+|finished|roster/\w+|alive/launch\.[0-9a-f]+"
 )
 _STARTUP_FILES = (
-    r"(?:start|start/output-[0-9a-f-]+|hash_seed)/values\.json|random_init\.safetensors"
+    r"(?:start|start/output-[0-9a-f-]+|hash_seed)/values\.json|random_init\.safetensors|loops\.json"
     r"|starting_point/record\.json|trainer/abandoned-[\w.-]+"
 )
 _IN_BOTH = (
@@ -105,7 +105,7 @@ _RUN_DIR = _compile(
             r"launch\.lock|launch(?:-[\w.-]+)?\.sock|job(?:-[\w.-]+\.[gn]\d+)?\.json",
             r"logs/(?:g\d+(?:\.\d+)?|lighthouse|template|alerts|page)\.log",
             r"events/\.sent|checkpoints/\.(?:sending|fetching)\.lock|after_training/[\w.-]*lock",
-            r"start/output-dirs/[0-9a-f]+|(?:start|main_process)/[\w.-]+/values\.json|starting_point/copy/.+",
+            r"start/created\.jsonl|start/output-dirs/[0-9a-f]+|(?:start|main_process)/[\w.-]+/values\.json|starting_point/copy/.+",
             r"trainer/(?:facts|start)\.json|torchtitan/start\.json|data-positions/[0-9a-f]{16}-rank-\d+/shard-\d+/\d+",
             r"written/[0-9a-f]+(?:\.\w+)*\.(?:jsonl|lock|requested)|users/[\w-]*[0-9a-f]{16}\.json",
             r"written/[0-9a-f]+\.prefetched/[0-9a-f]+",

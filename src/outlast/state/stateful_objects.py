@@ -95,12 +95,17 @@ class StatefulObjects:
         model: The first module. Its frozen parameters are omitted from the state for as long as they don't change.
         others: Further modules, optimizers, schedulers, averaged weights, gradient scalers.
         front_end: The kind of code that has passed them.
+        were_found: Whether outlast has found them, and the script hasn't chosen them. A parameter that is in no
+            optimizer then counts as frozen.
 
     Raises:
         UserError: An object can't be checkpointed, or a scheduler is missing.
     """
 
-    def __init__(self, model: nn.Module, others: Sequence[Any], front_end: FrontEnd = CUSTOM_LOOP) -> None:
+    def __init__(
+        self, model: nn.Module, others: Sequence[Any], front_end: FrontEnd = CUSTOM_LOOP, were_found: bool = False
+    ) -> None:
+        self._were_found = were_found
         self.model = _without_ddp(model)
         self.others = list(others)
         self.front_end = front_end
@@ -128,7 +133,11 @@ class StatefulObjects:
         self.initial_slots = {prefix: {*m._parameters, *m._buffers} for prefix, m in self.tree.submodules().items()}
         """Maps each submodule to the names of the parameters and buffers that it had when the run started."""
         self._averages = tuple(f"{key}." for key, o in self.named.items() if isinstance(o, AveragedModel))
+        """The prefixes of the parameters that are trained only if an optimizer has them."""
         self.initially_frozen = {name for name, p in self.model.named_parameters("model") if not p.requires_grad}
+        if were_found:
+            self._averages += ("model.",)
+            self.initially_frozen = {name for name, _ in self.model.named_parameters("model")}
         self.trained_names = set[str]()
         """The names of the trained parameters. Loading a state replaces them."""
         remember_process()
@@ -150,7 +159,8 @@ class StatefulObjects:
                     f"outlast.run: {type(o).__name__} has no state_dict() and load_state_dict(), so it can't be saved; "
                     "define both methods, or put plain values in run.state"
                 )
-        self._check_schedulers()
+        if not self._were_found:
+            self._check_schedulers()
         for prefix, module in self.tree.submodules().items():
             for name, t in (module._parameters | module._buffers).items():
                 if t is not None and is_lazy(t):

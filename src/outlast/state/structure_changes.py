@@ -158,16 +158,17 @@ class StructureChanges:
         if not self._is_allowed and (missing := [change for change in loaded if change not in changes]):
             raise UserError(
                 f"the state being loaded was saved after {missing[0]}, a change that no checkpoint can hold and this "
-                "process hasn't made; make the change before outlast.run (for schedulers, use SequentialLR) or "
-                "repeat it above the microbatch loop, resume from an earlier step with load_step, or continue "
-                f"without the change with {remedies.allow_change([STRUCTURE])}"
+                f"process hasn't made; make the change before {remedies.training()} (for schedulers, use "
+                "SequentialLR) or repeat it above the microbatch loop, resume from an earlier step with load_step, or "
+                f"continue without the change with {remedies.allow_change([STRUCTURE])}"
             )
         stale = [change for change in self._stale if change in changes and change not in self._left_to_tracker]
         self._stale = []
         if stale and not self._is_allowed:
             raise UserError(
                 f"in this process {stale[0]}, but the state that was loaded afterwards doesn't have that change; make "
-                "such changes before outlast.run, or derive them from the step number above the microbatch loop"
+                f"such changes before {remedies.training()}, or derive them from the step number above the microbatch "
+                "loop"
             )
         earlier = {change.partition(" (")[0] for change in self._previous if change not in self._left_to_tracker}
         lasting = [subject for change in changes if (subject := change.partition(" (")[0]) in earlier]
@@ -176,7 +177,7 @@ class StructureChanges:
             self.log(
                 f"warning: {lasting[0]} during the run, a change that no checkpoint can hold. Resuming or recovering "
                 "from a peer will fail unless the script repeats the change above the microbatch loop; preferably "
-                "make it before outlast.run"
+                f"make it before {remedies.training()}"
             )
         self._previous = changes
         self._num_steps += 1

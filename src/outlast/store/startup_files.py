@@ -8,6 +8,7 @@ A host uploads them once the store has accepted its run. A run directory that ha
 from collections.abc import Collection
 from pathlib import Path
 
+from outlast.run_dir.loop_files import LOOPS
 from outlast.store.checkpoint_store import CheckpointStore
 from outlast.store.client.remote_fs import RemoteFS
 from outlast.store.store_ownership import StoreClaim
@@ -37,7 +38,7 @@ class StartupUploader:
         """
         patterns = [STARTING_POINT, ABANDONED_STEPS]
         if (self._run_dir / OPTIONS).exists():  # only a script's launcher reads these
-            patterns += [OPTIONS, HASH_SEED, RANDOM_INIT]
+            patterns += [OPTIONS, HASH_SEED, RANDOM_INIT, LOOPS]
         write = self._remote.publish if replaces else self._remote.create
         for file in (file for pattern in patterns for file in self._run_dir.glob(pattern)):
             if file not in self._uploaded and file.stat().st_size <= _MAX_BYTES:
@@ -50,6 +51,11 @@ def first_startup_file(store: str, path: str, own: bytes) -> bytes:
     remote = RemoteFS(store)
     name = f"{DIRECTORY}/{path}"
     return own if remote.create(name, own) else remote.read(name, _MAX_BYTES)
+
+
+def publish(store: str, run_dir: Path, path: str) -> None:
+    """Replace the store's copy of a file. The driver's errors propagate."""
+    RemoteFS(store).publish(f"{DIRECTORY}/{path}", (run_dir / path).read_bytes())
 
 
 def read_startup_files(store: str, run_dir: Path, patterns: Collection[str]) -> dict[str, bytes]:

@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
 from outlast.errors import ConfigError
@@ -131,7 +131,12 @@ class Program:
                 runpy.run_path(self.target, run_name="__main__")
                 return
             main.update(__file__=self.target, __cached__=None, __loader__=SourceFileLoader("__main__", self.target))
-            exec(compile(Path(self.target).read_bytes(), self.target, "exec"), main)
+            exec(compile_script(Path(self.target).read_bytes(), self.target), main)
+
+
+def compile_script(text: bytes, path: str) -> CodeType:
+    """Compile a program's main file. `outlast.loops` replaces this function."""
+    return compile(text, path, "exec")
 
 
 def print_program_traceback(error: BaseException) -> None:

@@ -41,7 +41,7 @@ LAYERS = (
     ("replication",),
     ("engine.factory",),
     ("api",),
-    ("frameworks",),
+    ("frameworks", "loops"),
     ("launch", "hf", "lightning", "titan"),
     ("launch.rank.unmodified",),
     ("launch.rank",),

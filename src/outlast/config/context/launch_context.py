@@ -73,6 +73,8 @@ class LaunchContext:
     """Whether this process has called `outlast.run`."""
     diverted_thread: int | None = None
     """The id of the thread whose files are temporary copies, because its code runs only as a check."""
+    why_unmanaged: str = ""
+    """Why the optimizer steps that the program has made so far have no checkpoints, as the predicate of a sentence."""
     has_finished: bool = False
     """Whether the last call has finished the program's training, as far as is known."""
     run_exit_code: int = 0

@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from outlast.config.context.loop_plan import LoopPlan
 from outlast.config.context.placement import Local, Placement, SharedStore, placement_from_dict, placement_to_dict
 from outlast.config.settings import Settings
 from outlast.config.sources.precedence import Origin
@@ -44,6 +45,7 @@ class RankPlan:
         has_unknown_groups: Whether other hosts add groups, so that `fault_tolerance.group_size` is only a lower bound.
         outputs: Where the files that the rank writes go, if the launcher copies them to a store.
         origins: Where the settings and options come from, by key. The others have their defaults.
+        loops: What is known of the program's own training loops. None if the rank doesn't look for any.
     """
 
     config: Settings = field(default_factory=Settings)
@@ -55,6 +57,7 @@ class RankPlan:
     has_unknown_groups: bool = False
     outputs: OutputLocation | None = None
     origins: Mapping[str, Origin] = field(default_factory=dict)
+    loops: LoopPlan | None = None
 
     @property
     def is_in_pool(self) -> bool:
@@ -92,5 +95,6 @@ class RankPlan:
             "options": ScriptOptions.from_dict(values["options"]),
             "outputs": values["outputs"] and OutputLocation(**values["outputs"]),
             "origins": {key: Origin(number) for key, number in values["origins"].items()},
+            "loops": values.get("loops") and LoopPlan.from_dict(values["loops"]),
         }
         return cls(**values | parsed)

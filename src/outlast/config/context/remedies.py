@@ -14,6 +14,11 @@ def option(name: str, value: int | list[str]) -> str:
     return f"--survive {','.join(f'{name}={each}' for each in values)}"
 
 
+def training() -> str:
+    """Return what a message calls the place at which the program's training begins."""
+    return "the training loop" if launch_context.is_unmodified else "outlast.run"
+
+
 def allow_change(names: Iterable[str]) -> str:
     """Return how a script resumes although these entries of its fingerprint differ."""
     names = [*dict.fromkeys(names)]

@@ -51,6 +51,9 @@ class ScriptOptions:
     gpus_per_rank: int | None = None
     """GPUs for each rank, for a model that spans several in one process. A single rank sees them as cuda:0, cuda:1
     and so on. Default: 1."""
+    find_loops: bool | None = field(default=None, kw_only=True)
+    """Whether to find the loops of a script that has its own, and to resume it there. By default, that happens if a
+    new run makes an optimizer step outside a supported trainer, and hasn't imported outlast."""
     survive: str | None = None
     """Whether to call `survive` on the transformers, Lightning or torchtitan trainer of a script that doesn't call
     outlast itself: true, false (the same as --no-survive), or arguments of `survive`, as in

@@ -50,6 +50,8 @@ class LoaderPositions:
         """What the next checkpoint must warn of."""
         self._warned = set[tuple[str, str]]()
         self.stand_ins = dict[str, Any]()
+        self.on_batch: Callable[[Any], None] = lambda _: None
+        """Called with each batch that a loader delivers, except in a replay."""
 
     @contextmanager
     def installed(self) -> Iterator[None]:

@@ -38,6 +38,8 @@ class Observer(Protocol):
 
     stand_ins: dict[str, Any]
     """A batch of each loader that has been replayed, by its description."""
+    on_batch: Callable[[Any], None]
+    """Called with each batch that is delivered, except in a replay."""
 
     def before_read(self, iterator: "ObservedIterator") -> int:
         """Note a read, and give a replayed iterator its record. Return how many recent reads the record must keep."""
@@ -143,6 +145,7 @@ class ObservedIterator:
             raise
         finally:
             self._inputs_now = None
+        self._observer.on_batch(batch)
         record.watch(record.count, batch)
         record.add(inputs, state, num_recent)
         self.position += 1

@@ -43,7 +43,7 @@ def observing_precision(report: Callable[[float], None]) -> AbstractContextManag
     Unlike a hook or a dispatch mode, reading the autograd graph changes nothing that `torch.compile` generates.
     """
     original = torch.autograd.backward
-    inspect: Any = torch.compiler.disable(_graph_epsilon) if "torch._dynamo" in sys.modules else _graph_epsilon
+    inspect: Any = torch.compiler.disable(graph_epsilon) if "torch._dynamo" in sys.modules else graph_epsilon
 
     def backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
         report(inspect(tensors if isinstance(tensors, list | tuple) else [tensors]))
@@ -52,7 +52,8 @@ def observing_precision(report: Callable[[float], None]) -> AbstractContextManag
     return replaced(torch.autograd, "backward", backward)
 
 
-def _graph_epsilon(outputs: Iterable[Any]) -> float:
+def graph_epsilon(outputs: Iterable[Any]) -> float:
+    """Return the machine epsilon of the lowest precision in the autograd graph of some tensors."""
     nodes: list[Any] = [getattr(output, "grad_fn", None) for output in outputs]
     backends: Any = torch.backends
     seen = set[Any]([None])

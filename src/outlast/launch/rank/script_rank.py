@@ -96,8 +96,17 @@ def run_program(plan: RankPlan, prepare: Callable[[], AfterTraining]) -> int:
             raise
         code = EXIT_OK
     if not launch_context.has_begun:
-        raise UserError(f"{program.target} exited without calling outlast.run: wrap its training loop in that call")
+        raise UserError(f"{program.target} exited without calling outlast.run{_explain_missing_run(plan)}")
     return code
+
+
+def _explain_missing_run(plan: RankPlan) -> str:
+    """Return the end of the message for a program that has ended although no training has begun."""
+    if launch_context.why_unmanaged:
+        return f". It {launch_context.why_unmanaged}"
+    if plan.loops is None:
+        return ": wrap its training loop in that call"
+    return ", a trainer or the step() of a torch.optim optimizer: expected one of them, to tell where a step ends"
 
 
 def _set_up_process(plan: RankPlan) -> None:

@@ -15,6 +15,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from functools import partial
 
+from outlast.config.context.loop_plan import LoopPlan
 from outlast.config.context.rank_plan import RankPlan
 from outlast.errors import EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING, EXIT_REFUSED
 from outlast.events import kinds
@@ -122,6 +123,7 @@ class ReplicaPool:
         self._earlier_restarts: dict[int, Future[list[str]]] = {}
         """The restarts that there were when each group was last started."""
         self._held_exits: list[_HeldExit] = []
+        self._is_dismissing = False
         self._replaced_restarts = 0
         """Restarts of the groups whose numbers have since been reused."""
 
@@ -160,6 +162,24 @@ class ReplicaPool:
     def start(self) -> None:
         """Add the groups that the launch starts with."""
         self.add(range(self._job.first, self._job.first + self.options.groups))
+
+    def dismiss(self) -> None:
+        """Kill all groups without reporting their exits, because `start_over` is going to replace them."""
+        self._is_dismissing = True
+        self._held_exits.clear()
+        self._exits.clear()
+        for group in self.groups:
+            group.terminate = True  # for a rank that is being forked
+            group.state = "out" if group.state == "waiting" else group.state
+            group.signal(signal.SIGKILL)
+
+    def start_over(self, options: LaunchOptions, loops: LoopPlan | None) -> None:
+        """Replace the dismissed groups with those of other options, once none of them is active."""
+        self.options = options
+        self._job = replace(self._job, options=options, plan=replace(self._job.plan, loops=loops))
+        self._is_dismissing = False
+        self.groups = []
+        self.start()
 
     def add(self, numbers: Sequence[int]) -> None:
         """Add groups with these numbers, replacing any earlier groups that had them."""
@@ -439,6 +459,10 @@ class ReplicaPool:
     def _on_group_exit(self, group: ReplicaGroup) -> None:
         """Decide on the restart of a group whose ranks have all exited."""
         self._finish_events(group)
+        if self._is_dismissing:
+            self._release(group)
+            group.outcome = "stopped"
+            return
         group.killed |= group.incarnation in self._loop.progress.reloading  # which is no failure either
         rank, code, detail = restart_policy.first_failure(group.exits)
         group.raised = group.member(rank).output.raised if code == EXIT_FAILED else None

@@ -75,6 +75,14 @@ class Frames:
                 elif sys.version_info < (3, 13):  # `f_locals` is a copy, which would keep activations alive
                     del variables[key]
 
+    def release_values(self) -> None:
+        """Drop the copies of the variables until the next `read`, because they would keep activations alive."""
+        for mirror in self.mirrors.values():
+            for key in mirror.keys() - {"__name__", "__builtins__"}:
+                del mirror[key]
+        for frame in self.frames.values() if sys.version_info < (3, 13) else ():
+            frame.f_locals.clear()
+
     def write(self) -> None:
         """Assign the values in the mirrors to the frames' variables."""
         for name, frame in self.frames.items():

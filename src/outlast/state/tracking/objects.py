@@ -100,7 +100,7 @@ class Scope:
         inspected: The ids of libraries' objects that are inspected whatever they hold.
         opaque_types: Classes whose instances aren't inspected.
         filters: Class -> a function of an instance and an attribute's name that returns whether to inspect it.
-        package: An installed package that counts as the user's, because it runs the loop.
+        packages: The installed packages that count as the user's, because they run the loop.
         follows_code: Whether to inspect the user's classes, closures and Python modules.
         tracks_modes: Whether the `training` flags of registered modules count.
     """
@@ -110,7 +110,7 @@ class Scope:
     inspected: Collection[int] = ()
     opaque_types: tuple[type, ...] = ()
     filters: Mapping[Any, Callable[[Any, str], bool]] = dataclasses.field(default_factory=dict)
-    package: str = ""
+    packages: Collection[str] = ()
     follows_code: bool = True
     tracks_modes: bool = False
 
@@ -120,7 +120,7 @@ class Scope:
 
     def is_users(self, module: Any) -> bool:
         """Return whether the Python module with this name is part of the user's program."""
-        return type(module) is str and (module.partition(".")[0] == self.package or is_user_module(module))
+        return type(module) is str and (module.partition(".")[0] in self.packages or is_user_module(module))
 
     def kind_of(self, value: Any) -> Kind:
         """Return how an object is tracked."""

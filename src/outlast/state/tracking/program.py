@@ -43,6 +43,7 @@ class TrackedProgram:
         optimizer_states: By its root's name, each optimizer and a dictionary that mirrors its unsaved state.
         untracked: The names that the user has excluded.
         ignored: The names that were seen to belong to the process, with the reason if it is worth logging.
+        is_saved_elsewhere: Returns whether a front end restores the position of an iterator itself.
         per_group: The names that microbatches change, and that so differ between groups.
         lacking_secrets: The names that were restored without a secret that they had held.
         initial: The snapshot from the beginning of the loop. It is empty before that, and after the run.
@@ -74,6 +75,7 @@ class TrackedProgram:
         self._verified = dict[Any, str]()
         self.roots |= {name: mirror for name, (_, mirror) in self.optimizer_states.items()}
         self.untracked: Collection[str] = ()
+        self.is_saved_elsewhere: Callable[[Any], bool] = lambda _: False
         self.per_group = set[str]()
         self.ignored = dict[str, str]()
         self.main_names: Callable[[], Collection[str]] = tuple
@@ -289,6 +291,8 @@ class TrackedProgram:
         is_new = change.action == "set" and (change.old is None or change.old is MISSING)
         is_librarys = bool(self.library_owner(change)) or self.is_library_internal(change)
         is_helper = is_new and record.problem not in ("", ITERATOR) and is_librarys
+        if record.problem == ITERATOR:
+            is_helper = self.is_saved_elsewhere(change.entry.value if change.value is MISSING else change.value)
         return is_helper or self.is_cache(change) or change.entry in self.derived
 
     def apply(self, records: Sequence[Record], roots: Collection[str]) -> list[Record]:
@@ -334,6 +338,13 @@ class TrackedProgram:
 def _left_to_process(record: Record) -> Record:
     """Return the record of a value that a process makes on demand, which it wouldn't if it found a placeholder."""
     return record._replace(is_optional=True, text="" if record.problem == SECRET else record.text)
+
+
+def reachable_entries(scope: Scope) -> list[Entry]:
+    """Return the objects that the variables on the stack lead to, the nearest first, without copying any tensor."""
+    frames = Frames(scope)
+    frames.read(ignored=())
+    return [*Snapshot(frames.mirrors | frames.globals, scope, Limits(elements=0, hashed_bytes=None)).entries.values()]
 
 
 def _may_omit_state(o: Any) -> bool:

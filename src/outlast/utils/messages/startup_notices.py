@@ -20,6 +20,7 @@ NoticeCode = Literal[
     "edited_since_finished",
     "fewer_ranks",
     "finished_run_check",
+    "found_loops",
     "gradient_used",
     "idle_groups",
     "ignored_setting",

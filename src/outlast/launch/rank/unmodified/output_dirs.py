@@ -7,9 +7,11 @@ RUN/start/output-dirs/        an empty file for each directory that a process cr
 import json
 import os
 import sys
+import traceback
 import uuid
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +24,7 @@ from outlast.run_dir.script_start import first_value
 from outlast.utils.background import run_briefly
 from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.log import logger
+from outlast.utils.processes.rank_env import RankEnv
 from outlast.utils.user_sources import is_installed
 
 _CWD = "$CWD"
@@ -36,6 +39,8 @@ class OutputDirs:
         self._cwd = Path.cwd()
         with suppress(OSError):
             (self._records / "output-dirs").mkdir()
+        self._created: dict[str, list[Path]] = {}
+        """The directories that the script has created since its last training, by a hash of the calls that did so."""
         self._mkdir, os.mkdir = os.mkdir, self._recording_mkdir
 
     def share(self, trainer: Any) -> None:
@@ -62,6 +67,33 @@ class OutputDirs:
             sys.audit("outlast.output_dir", shared)  # for `output_watch`
         if RESTARTS in Path.cwd().parts:  # the script had entered its output directory, as Hydra can
             os.chdir(cwd)
+
+    def share_created(self) -> None:
+        """Link each directory that the script has created to the one that the same call created in the first process.
+
+        This is for a script with its own loop, whose output directory can't be told from its objects.
+        """
+        own = {call: str(paths[0]) for call, paths in self._created.items() if len(paths) == 1}
+        self._created = {}
+        if RankEnv.from_env().rank:
+            return
+        key = self._key(_CWD, [])
+        names = {call: path.replace(f"{self._cwd}/", f"{_CWD}/", 1) for call, path in own.items()}
+        if (outputs := launch_context.plan.outputs) and not (self._records / key).exists():
+            from outlast.store.startup_files import first_startup_file  # only a run with a store loads its code
+
+            data = json.dumps(names).encode()
+            names = json.loads(
+                run_briefly(lambda: first_startup_file(outputs.store, f"start/{key}/values.json", data)) or data
+            )
+        stored: Any = first_value(self._records, key, names)
+        first = {call: path.replace(_CWD, str(self._cwd), 1) for call, path in stored.items()}
+        for mine, shared in sorted((Path(own[call]), Path(first[call])) for call in own.keys() & first.keys()):
+            if mine.resolve() != shared.resolve() and self._may_rename(mine, shared):
+                self._link(mine, shared)
+                sys.audit("outlast.output_dir", shared)
+        if RESTARTS in Path.cwd().parts:
+            os.chdir(Path(*takewhile(RESTARTS.__ne__, Path.cwd().parts)))
 
     def _key(self, cwd: str, attributes: list[str]) -> str:
         """Return the name of this command's record. Other arguments or an edit may choose a directory on purpose."""
@@ -132,7 +164,10 @@ class OutputDirs:
             if not directory.exists():
                 self._marker(directory).touch()
         try:
-            return self._mkdir(path, mode)
+            self._mkdir(path, mode)
+            calls = [(frame.f_code.co_name, line) for frame, line in traceback.walk_stack(caller)]
+            call = xxhash.xxh3_64_hexdigest(repr([calls, len(directory.parts)]).encode())
+            self._created.setdefault(call, []).append(directory.absolute())
         except FileExistsError:
             is_library = is_installed(Path(caller.f_code.co_filename).absolute())
             is_own = self._marker(directory).exists() and (launch_context.is_unmodified or not imports_outlast())

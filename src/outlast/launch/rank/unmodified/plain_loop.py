@@ -45,14 +45,22 @@ _WRAP = "wrap the loop in `with outlast.run(…) as run:`, as `outlast docs own-
 _TIMEOUT_S = 30.0
 _rank_pid = 0
 """The rank's process id, in the rank and its forks."""
+_on_run_in_rank: Callable[[], None] = lambda: None  # noqa: E731
 
-Evidence = Literal["step", "framework", "run", "hang"]
-"""What a process has observed: an optimizer step, one of a framework, `outlast.run`, or a futile rendezvous."""
+Evidence = Literal["step", "child", "framework", "run", "hang"]
+"""What a process has observed: an optimizer step of the rank, of a child or of a framework, `outlast.run`, or a futile
+rendezvous."""
 
 
-def supervise_training(may_warm_up: Callable[[], bool]) -> None:
-    """Watch this rank and its descendants. `may_warm_up` tells whether a run may follow a framework's step."""
-    global _rank_pid
+def supervise_training(may_warm_up: Callable[[], bool], on_run: Callable[[], None] = lambda: None) -> None:
+    """Watch this rank and its descendants.
+
+    Args:
+        may_warm_up: Returns whether a run may follow a framework's step.
+        on_run: Called when the rank itself calls `outlast.run`.
+    """
+    global _rank_pid, _on_run_in_rank
+    _on_run_in_rank = on_run
     _rank_pid = os.getpid()
     site = str(Path(__file__).with_name("child_site"))
     os.environ[RANK_SOCKET] = f"{_rank_pid}.outlast.{os.urandom(8).hex()}"
@@ -80,7 +88,9 @@ def _serve(listener: socket.socket, may_warm_up: Callable[[], bool]) -> None:
             evidence, _, message = os.fsdecode(peer.recv(1 << 16)).partition(" ")
             is_training = evidence == "run" or (evidence == "framework" and not may_warm_up())
             if evidence == "hang" or (is_training and not _has_run()):
-                _reject(message)
+                reject(message)
+            if evidence == "child":
+                sys.modules[_CONTEXT_MODULE].launch_context.why_unmanaged = message.removeprefix("the program ")
             if not _has_run():
                 warning = (
                     "warning: the script made an optimizer step outside outlast.run, so each group trains its own "
@@ -92,7 +102,8 @@ def _serve(listener: socket.socket, may_warm_up: Callable[[], bool]) -> None:
             peer.send(b".")
 
 
-def _reject(message: str) -> NoReturn:
+def reject(message: str) -> NoReturn:
+    """End this process with a message, and with the exit code of a program that a restart won't help."""
     report_exit(message, EXIT_REFUSED)
     os._exit(EXIT_REFUSED)  # the program may catch an exception, or wait for its child forever
 
@@ -106,6 +117,8 @@ def _has_run() -> bool:
 def _on_run() -> None:
     if os.getpid() != _rank_pid:
         _report_child("run")
+    else:
+        _on_run_in_rank()
 
 
 def _on_step(*_: object) -> None:
@@ -117,7 +130,7 @@ def _on_step(*_: object) -> None:
     elif callers & _FABRIC_OPTIMIZERS:
         _report("framework", f"a Fabric optimizer made a step, so each group would train its own model: {_WRAP}")
     elif not callers & _TUNERS:
-        _report("step", "")
+        _report("step", "") if os.getpid() == _rank_pid else _report_child("child")
 
 
 def _report_child(evidence: Evidence) -> None:
@@ -155,8 +168,8 @@ def _watch_rendezvous(module: Any) -> None:
 def _report(evidence: Evidence, message: str) -> None:
     """Report to the rank once, and return unless it rejects the program with the message."""
     name = os.environ.get(RANK_SOCKET, "")
-    if not _rank_pid and name.startswith(f"{os.getpid()}.") and evidence != "step":  # `exec` has replaced the rank
-        _reject(message)
+    if not _rank_pid and name.startswith(f"{os.getpid()}.") and evidence != "child":  # `exec` has replaced the rank
+        reject(message)
     with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as rank:
         rank.settimeout(_TIMEOUT_S)
         rank.connect(f"\0{name}")

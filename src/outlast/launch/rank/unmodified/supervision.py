@@ -9,6 +9,7 @@ from typing import Any
 from outlast.api.adapters.wandb_runs import share_runs
 from outlast.api.checks.collectives import watch_collectives
 from outlast.config.context.launch_context import launch_context
+from outlast.config.context.loop_plan import LoopPlan
 from outlast.config.context.rank_plan import RankPlan
 from outlast.config.sources.torchtitan_args import is_torchtitan_train
 from outlast.frameworks.callback_setup import RECORDS, initialize_once
@@ -17,6 +18,7 @@ from outlast.launch.rank.unmodified.data_preparation import DataPreparation
 from outlast.launch.rank.unmodified.default_seed import RandomSeeds, use_default_seed
 from outlast.launch.rank.unmodified.detection import imports_outlast
 from outlast.launch.rank.unmodified.output_dirs import OutputDirs
+from outlast.launch.rank.unmodified.own_loops import OwnLoops
 from outlast.launch.rank.unmodified.plain_loop import supervise_training
 from outlast.launch.rank.unmodified.torchft_scripts import reject_managers
 from outlast.launch.rank.unmodified.trainer_hooks import TrainerHooks
@@ -43,7 +45,8 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
     if options.default_seed is not None:
         use_default_seed(options.default_seed, announces=is_first_rank)
         RandomSeeds(options.default_seed, announces=is_first_rank).install()
-    if (options.data_parallel or 1) > 1 and not config.fault_tolerance.semi_sync_method:
+    has_real_ranks = bool(plan.loops and plan.loops.nests)
+    if (options.data_parallel or 1) > 1 and not (config.fault_tolerance.semi_sync_method or has_real_ranks):
         watch_collectives()
     when_imported("torchft.manager", reject_managers)
     order_event_files()
@@ -73,10 +76,14 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
             )
         after_training.is_exclusive = is_replicated
 
-    TrainerHooks(config, arguments, announces, before_training).install()
+    run_dir = Path(config.job.run_dir).absolute()
+    own_loops = OwnLoops(plan.loops or LoopPlan(), run_dir, is_forced=bool(options.find_loops))
+    if plan.loops and output_dirs:  # first, so that its hook precedes that of `supervise_training`
+        own_loops.install(before_training=output_dirs.share_created)
+    if not (plan.loops and options.find_loops):
+        TrainerHooks(config, arguments, announces, before_training, own_loops.on_other_training).install()
     if launch_context.config.fault_tolerance.enable:  # not in a replay
-        run_dir = Path(config.job.run_dir).absolute()
-        supervise_training(may_warm_up=lambda: imports_outlast() or has_started(run_dir))
+        supervise_training(lambda: imports_outlast() or has_started(run_dir), own_loops.on_other_training)
     return after_training
 
 

@@ -42,14 +42,21 @@ class TrainerHooks:
         arguments: Keyword arguments for `survive`.
         announces: Whether this is the process that logs that `survive` was applied.
         before_training: Called with the trainer just before `survive`.
+        on_start: Called first whenever a trainer starts to train.
 
     Attributes:
         trainer: The last trainer on which `survive` was called, if any.
     """
 
     def __init__(
-        self, config: Settings, arguments: Mapping[str, Any], announces: bool, before_training: Callable[[Any], None]
+        self,
+        config: Settings,
+        arguments: Mapping[str, Any],
+        announces: bool,
+        before_training: Callable[[Any], None],
+        on_start: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_start = on_start
         self._before_training = before_training
         self._arguments = arguments
         self._announces = announces
@@ -92,6 +99,7 @@ class TrainerHooks:
     def _wrap(self, method: Callable[..., Any], name: str, integration: str) -> Callable[..., Any]:
         @functools.wraps(method)
         def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+            self._on_start()
             if _is_fault_tolerant(trainer) or _is_tuning(trainer) or (self.trainer is None and imports_outlast()):
                 return method(trainer, *args, **kwargs)
             if attach := self._detached.pop(trainer, None):

@@ -1,0 +1,183 @@
+"""The launcher's part in running a script that has loops of its own; see `outlast.loops`.
+
+Such a script needs one group, with real ranks. Whether a script is of that kind shows only at its first optimizer step,
+so a run's first launch begins as any other does. A rank then writes a new `LoopPlan`, and the launcher starts again.
+"""
+
+import shutil
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+from outlast.config.context.launch_context import training_location
+from outlast.config.context.loop_plan import LoopPlan
+from outlast.config.context.placement import Local
+from outlast.config.settings import with_values
+from outlast.config.sources.precedence import Origin
+from outlast.errors import ConfigError
+from outlast.events import event_files
+from outlast.launch.command_line.options import LaunchOptions
+from outlast.launch.event_loop import EventLoop
+from outlast.launch.replicas.replica_pool import ReplicaPool
+from outlast.run_dir import checkpoint_files
+from outlast.run_dir.loop_files import LOOPS, read_loop_plan, undo_created_paths
+from outlast.store import startup_files
+from outlast.store.checkpoint_store import CheckpointStore
+from outlast.store.client.read_retries import read_if_usable
+from outlast.store.client.remote_fs import RemoteFS
+from outlast.store.event_sync import stored_chunks
+from outlast.store.store_ownership import CLAIM
+from outlast.utils.files.atomic_fs import write_atomic
+
+_PORT = "port its loop to outlast.run, as `outlast docs own-loop` shows"
+
+
+def first_plan(options: LaunchOptions, run_dir: Path) -> LoopPlan | None:
+    """Return the plan with which a launch begins, or None if its ranks don't look for loops.
+
+    A run that has a checkpoint keeps its plan, or its lack of one. Any other may have been edited, and begins anew.
+
+    Raises:
+        UserError: The run has loops that this launch can't resume, or its store can't be read.
+    """
+    script_options = options.script_options
+    if not options.is_script or script_options.find_loops is False or script_options.survive_arguments() is None:
+        return None
+    obstacle = describe_obstacle(options)
+    has_checkpoint = bool(checkpoint_files.checkpoint_steps(run_dir))
+    if not has_checkpoint and (store := options.config.checkpoint.store):
+        has_checkpoint = bool(read_if_usable(store, lambda: _adopt_stored_plan(store, run_dir)))
+    if not has_checkpoint:
+        (run_dir / LOOPS).unlink(missing_ok=True)
+        return LoopPlan(obstacle=obstacle)
+    plan = read_loop_plan(run_dir) or (LoopPlan(obstacle=obstacle) if script_options.find_loops else None)
+    if plan and plan.nests and obstacle:
+        raise ConfigError(f"this run's script trains in its own loop, but {obstacle}")
+    return None if plan is None or plan.is_warm_up else plan
+
+
+def describe_obstacle(options: LaunchOptions) -> str:
+    """Return why a launch can't run a script that has its own loops, and what to do about it, or ""."""
+    script_options = options.script_options
+    origins = (options.origins.get(key, Origin.DEFAULT) for key in ("groups", "fault_tolerance.group_size"))
+    if options.groups > 1 and any(origin.is_explicit for origin in origins):
+        return f"only one group can run that, not {options.groups}: omit --groups, or {_PORT}"
+    if options.nodes > 1 or not isinstance(options.placement, Local):
+        return (
+            "only one host at a time can run that: omit --with-others, --lighthouse, --ray and --nodes-per-group, so "
+            f"that further hosts with the same --checkpoint.store wait to take over, or {_PORT}"
+        )
+    if options.config.fault_tolerance.semi_sync_method:
+        return f"that can't be semi-synchronous: {_PORT}"
+    if (script_options.batch_multiplier or 1) > 1 and not script_options.data_parallel:
+        return f"outlast can't multiply its batch: use --data-parallel for real ranks, or {_PORT}"
+    return ""
+
+
+def options_for(plan: LoopPlan | None, options: LaunchOptions) -> LaunchOptions:
+    """Return the options with the numbers of groups and ranks that a plan needs."""
+    if not (plan and plan.nests):
+        return options
+    ranks = options.script_options.data_parallel or options.ranks
+    sizes = {
+        "fault_tolerance.group_size": 1,
+        "fault_tolerance.min_replica_size": 1,
+        "parallelism.data_parallel_shard_degree": ranks,
+    }
+    return replace(options, groups=1, ranks=ranks, config=with_values(options.config, sizes))
+
+
+class LoopWatcher:
+    """Ends the groups when one of their ranks has written a new plan, and starts those that the plan needs.
+
+    Args:
+        loop: The launcher's event loop.
+        pool: Its groups.
+        plan: The result of `first_plan`.
+        options: The launch's options, as the user has given them.
+        start: Starts groups with other options and another plan.
+    """
+
+    def __init__(
+        self,
+        loop: EventLoop,
+        pool: ReplicaPool,
+        plan: LoopPlan | None,
+        options: LaunchOptions,
+        start: Callable[[LaunchOptions, LoopPlan | None], None],
+    ) -> None:
+        self._loop = loop
+        self._pool = pool
+        self._plan = plan
+        self._options = options
+        self._start = start
+        self._next_plan: LoopPlan | None = None
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the groups are being ended."""
+        return self._next_plan is not None
+
+    def poll(self) -> None:
+        """End or start the groups, if that is due."""
+        if self._plan is None or self._plan.obstacle:
+            return
+        if not self._next_plan and (plan := read_loop_plan(self._loop.run_dir)) not in (None, self._plan):
+            self._next_plan = plan
+            self._pool.dismiss()
+        if self._next_plan and not self._pool.is_active():
+            plan, self._next_plan = self._next_plan, None
+            self._start_again(plan)
+
+    def _start_again(self, plan: LoopPlan) -> None:
+        run_dir = self._loop.run_dir
+        store = self._pool.store
+        options = options_for(plan, self._options)
+        has_trained = bool(self._plan and self._plan.nests)
+        if plan.is_warm_up:
+            self._loop.log("those steps were only a warm-up, so starting again without their checkpoints")
+            self._loop.log("to avoid that, pass --find-loops false")
+            _forget_trainings(run_dir, store, self._loop.training)
+            self._loop.forget_trainings()
+        elif (options.groups, options.ranks) != (self._pool.options.groups, self._pool.options.ranks):
+            flags = f"--data-parallel {options.ranks}" + f" --ranks-per-group {options.ranks}" * (options.ranks > 1)
+            self._loop.log(f"such a script has one group, so starting again with that; to begin so, pass {flags}")
+        else:
+            self._loop.log("starting the script again, with checkpoints in that loop")
+        if not has_trained:
+            undo_created_paths(run_dir)
+        elif store:  # a rank uploads the first plan, once the store has accepted its run
+            read_if_usable(store, lambda: startup_files.publish(store, run_dir, LOOPS))
+        self._plan = None if plan.is_warm_up else plan
+        self._start(options, self._plan)
+
+
+def _adopt_stored_plan(store: str, run_dir: Path) -> bool:
+    """Return whether a store has a checkpoint, and if so, copy its plan. The driver's errors propagate."""
+    if not CheckpointStore(store).steps():
+        return False
+    (run_dir / LOOPS).unlink(missing_ok=True)
+    for name, data in startup_files.read_startup_files(store, run_dir, [LOOPS]).items():
+        write_atomic(run_dir / name, data.decode())
+    return True
+
+
+def _forget_trainings(run_dir: Path, store: str, num_trainings: int) -> None:
+    """Delete what would make the next process take a warm-up's checkpoints and events for those of its run."""
+
+    def forget_stored() -> None:
+        for address in (training_location(store, number) for number in range(1, num_trainings + 1)):
+            remote = RemoteFS(address)
+            checkpoints = CheckpointStore(address)
+            for step in checkpoints.steps():
+                checkpoints.remove(step)
+            for name in (CLAIM, *(name for name in stored_chunks(remote) if name.startswith("events/g"))):
+                remote.remove(name)
+
+    for directory in (checkpoint_files.checkpoints_dir(run_dir), run_dir / "trainings", run_dir / "after_training"):
+        shutil.rmtree(directory, ignore_errors=True)
+    checkpoint_files.unmark_done(run_dir)
+    for file in event_files(run_dir, "g"):
+        file.unlink()
+    if store:
+        read_if_usable(store, forget_stored)

@@ -1,0 +1,166 @@
+"""Decides in a rank whether a script trains in loops of its own, and asks the launcher to start it again if so.
+
+`outlast.loops` describes what happens then. The launcher's side is `launch/loop_watcher.py`.
+"""
+
+import os
+import sys
+import time
+import traceback
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from outlast.config.context.launch_context import launch_context
+from outlast.config.context.loop_plan import LoopPlan
+from outlast.errors import EXIT_FAILED, report_exit
+from outlast.launch.rank.unmodified.detection import imports_outlast
+from outlast.launch.rank.unmodified.plain_loop import TRAINER_MODULES, reject
+from outlast.loops import source
+from outlast.loops.discovery import FoundLoop, LoopFinder
+from outlast.loops.instrumentation import instrumenting
+from outlast.run_dir.loop_files import note_path, write_loop_plan
+from outlast.utils.files.own_writes import is_own_write, own_writes
+from outlast.utils.messages.log import logger
+from outlast.utils.messages.startup_notices import StartupNotice
+
+if TYPE_CHECKING:
+    from outlast.loops.runtime import LoopRuntime
+
+MAX_WARM_UP_STEPS = 100
+"""After this many steps in a loop that the launch can't resume, no trainer is expected any more."""
+RESTART_WAIT_S = 60.0
+"""How long a rank waits for its launcher to end it."""
+
+
+class OwnLoops:
+    """Watches the optimizer steps that nothing manages, and makes the loops that are already known resumable.
+
+    Args:
+        plan: What the launcher knows.
+        run_dir: The run directory.
+        is_forced: Whether to look for loops even in a trainer, or in a script that imports outlast.
+    """
+
+    def __init__(self, plan: LoopPlan, run_dir: Path, is_forced: bool) -> None:
+        self._plan = plan
+        self._run_dir = run_dir
+        self._is_forced = is_forced
+        self._pid = os.getpid()
+        self._finder = LoopFinder()
+        self._runtime: LoopRuntime | None = None
+        self._patches = ExitStack()
+        """Holds what stays replaced for the life of the process."""
+        self._num_steps = 0
+        self._has_warned = False
+
+    def install(self, before_training: Callable[[], None]) -> None:
+        """Install the hooks, before the script runs. `before_training` is called when it enters known loops."""
+        self._patches.enter_context(self._finder.installed())
+        register_optimizer_step_pre_hook(self._on_step)
+        if self._plan.nests:
+            from outlast.data.positions.loader_positions import LoaderPositions
+            from outlast.loops.runtime import LoopRuntime  # other programs load neither
+
+            self._patches.enter_context((loaders := LoaderPositions()).installed())
+            self._runtime = LoopRuntime(self._plan.nests, loaders, before_training)
+            self._patches.enter_context(instrumenting(self._plan.nests, self._runtime, reject))
+        elif not self._plan.obstacle:
+            sys.addaudithook(self._note_file_operation)
+
+    def on_other_training(self) -> None:
+        """Handle the start of a supported trainer or of `outlast.run`, before which all steps were a warm-up."""
+        if os.getpid() == self._pid and self._plan.nests:
+            self._start_again(LoopPlan(is_warm_up=True))
+        self._finder.is_paused = True
+
+    def _on_step(self, optimizer: Optimizer, *_: object) -> None:
+        if self._finder.is_paused or (self._runtime and self._runtime.training) or os.getpid() != self._pid:
+            return
+        if not self._is_forced and _is_in_trainer():
+            return
+        if not (loops := self._finder.nest_of_step(optimizer)):
+            launch_context.why_unmanaged = (
+                "makes its optimizer steps in no `for` or `while` loop that outlast can resume: expected one that is "
+                "in a source file, and that begins after the optimizer is created"
+            )
+        elif self._plan.nests:
+            self._on_later_loops(loops)
+        elif not (self._is_forced or self._num_steps) and imports_outlast():
+            self._finder.is_paused = True
+        else:
+            self._on_first_loops(loops)
+
+    def _on_first_loops(self, loops: list[FoundLoop]) -> None:
+        """Start again with some loops, or if that is impossible, reject them unless they turn out to be a warm-up."""
+        obstacle = self._plan.obstacle or _describe_obstacle(loops)
+        if not obstacle:
+            self._add_nest(loops)
+        self._num_steps += 1
+        launch_context.why_unmanaged = f"trains in its own loop, {loops[-1]}, but {obstacle}"
+        if self._num_steps > MAX_WARM_UP_STEPS:
+            reject(f"the script {launch_context.why_unmanaged}. If that is a warm-up, pass --find-loops false")
+
+    def _on_later_loops(self, loops: list[FoundLoop]) -> None:
+        """Start again with one more nest, or else warn that its steps have no checkpoints."""
+        is_known = tuple(loop.site for loop in loops) in self._plan.nests
+        if is_known and not launch_context.has_begun:
+            reject(f"the script's loop {loops[0]} can't be rewritten: expected Python to load its module from source")
+        if not (is_known or _describe_obstacle(loops)) and launch_context.plan.allows_several_trainings:
+            self._add_nest(loops)
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(f"warning: the steps in {loops[-1]} get no checkpoints, so a restart repeats them all")
+
+    def _add_nest(self, loops: list[FoundLoop]) -> NoReturn:
+        inside_out = " in ".join(map(str, reversed(loops)))
+        logger.info(StartupNotice("found_loops", f"outlast: the script trains in {inside_out}"))
+        self._start_again(LoopPlan((*self._plan.nests, tuple(loop.site for loop in loops))))
+
+    def _start_again(self, plan: LoopPlan) -> NoReturn:
+        """Give the launcher another plan, and wait until it kills this process. An exit would count as a failure."""
+        with own_writes():
+            write_loop_plan(self._run_dir, plan)
+        time.sleep(RESTART_WAIT_S)
+        report_exit("the launcher hasn't started the script again")
+        os._exit(EXIT_FAILED)
+
+    def _note_file_operation(self, event: str, args: tuple[Any, ...]) -> None:
+        """Record what the script creates and removes, so that the launcher can undo this start. It is an audit hook."""
+        if event not in ("open", "os.mkdir", "os.remove", "os.rename", "os.symlink") or self._finder.is_paused:
+            return
+        if (event == "open" and not args[2] & os.O_CREAT) or is_own_write():
+            return
+        with suppress(TypeError, ValueError, OSError), own_writes():  # as for a descriptor
+            if event in ("os.remove", "os.rename") and os.path.lexists(args[0]):
+                self._note_path("remove", args[0])
+            target = args[1] if event in ("os.rename", "os.symlink") else args[0]
+            if event != "os.remove" and not os.path.lexists(target):
+                self._note_path("create", target)
+
+    def _note_path(self, action: str, name: Any) -> None:
+        path = Path(os.path.abspath(os.fsdecode(name)))  # noqa: PTH100 (`resolve` would follow links)
+        is_cache = "__pycache__" in path.parts or any(part.startswith(".") for part in _parts_below_home(path)[:1])
+        if not (is_cache or path.is_relative_to(self._run_dir) or path.is_relative_to("/dev")):
+            note_path(self._run_dir, action, str(path))
+
+
+def _parts_below_home(path: Path) -> tuple[str, ...]:
+    home = os.path.expanduser("~")  # noqa: PTH111 (never raises)
+    return path.relative_to(home).parts if path.is_relative_to(home) else ()
+
+
+def _is_in_trainer() -> bool:
+    callers = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe()))
+    return not TRAINER_MODULES.keys().isdisjoint(callers)
+
+
+def _describe_obstacle(loops: list[FoundLoop]) -> str:
+    """Return why some loops can't be resumed, or ""."""
+    if loop := next((loop for loop in loops if source.suspends(loop.node)), None):
+        return f"{loop} has a `yield` or an `await`, so it can't be resumed: port it, as `outlast docs own-loop` shows"
+    return ""

@@ -1,0 +1,148 @@
+"""Finds the loops in a module's syntax tree, and rewrites those that train. Runs no code and imports no torch."""
+
+import ast
+import copy
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+
+from outlast.config.context.loop_plan import LoopSite
+
+RUNTIME = "__outlast_loops__"
+"""The name of the builtin through which a rewritten loop reaches `LoopRuntime`."""
+
+Loop = ast.For | ast.While
+_SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
+
+
+def loops_in(tree: ast.Module, module: str) -> dict[LoopSite, Loop]:
+    """Return all loops of a module, each before those that it contains."""
+    found = dict[LoopSite, Loop]()
+    counts = Counter[tuple[str, str]]()
+
+    def visit(node: ast.AST, scope: str) -> None:
+        if isinstance(node, _SCOPES):
+            scope = f"{scope}.{node.name}".lstrip(".")
+        elif isinstance(node, Loop):
+            key = scope, describe_header(_WithoutLiterals().visit(_header_of(node)))
+            found[LoopSite(module, *key, counts[key])] = node
+            counts[key] += 1
+        for child in ast.iter_child_nodes(node):
+            if not isinstance(child, ast.expr):
+                visit(child, scope)
+
+    visit(tree, "")
+    return found
+
+
+def describe_header(loop: Loop) -> str:
+    """Return the first line of a loop, such as `for epoch in range(10)`."""
+    if isinstance(loop, ast.While):
+        return f"while {ast.unparse(loop.test)}"
+    target = ast.unparse(loop.target)
+    return f"for {target[1:-1] if isinstance(loop.target, ast.Tuple) else target} in {ast.unparse(loop.iter)}"
+
+
+def is_in_body(loop: Loop, line: int) -> bool:
+    """Return whether a line belongs to a loop's body, and not to its `else` clause."""
+    return loop.body[0].lineno <= line <= (loop.body[-1].end_lineno or 0)
+
+
+def suspends(loop: Loop) -> bool:
+    """Return whether a loop hands control to its caller with `yield` or `await`."""
+    return any(isinstance(node, ast.Yield | ast.YieldFrom | ast.Await) for node in _nodes_of_scope(loop))
+
+
+def rewrite(tree: ast.Module, numbers: Mapping[Loop, int], outermost: Collection[int]) -> ast.Module:
+    """Add the calls of `runtime.py` to some loops of a tree, in place. New code gets the line of its loop's header.
+
+    Args:
+        tree: The module.
+        numbers: The number by which the runtime knows each of those loops.
+        outermost: The numbers of the loops with which a training begins.
+    """
+
+    class Rewriter(ast.NodeTransformer):
+        def visit(self, node: ast.AST) -> ast.AST | list[ast.stmt]:
+            node = self.generic_visit(node)
+            if isinstance(node, Loop) and node in numbers:
+                return _wrap(node, numbers[node], is_outermost=numbers[node] in outermost)
+            return node
+
+    Rewriter().visit(tree)
+    return tree
+
+
+def _wrap(loop: Loop, number: int, is_outermost: bool) -> list[ast.stmt]:
+    """Return the statements that replace a loop. With `H` for the variable of its handle, they are:
+
+    with __outlast_loops__.enter(NUMBER) as H:
+        if not H.has_ended:                        # only a finished training's outermost loop has
+            for TARGET in H.iterate(ITEMS):        # or: while H.is_repeating_pass() or TEST:
+                H.begin_pass()
+                BODY                               # where `return VALUE` becomes `return H.returning(VALUE)`
+            else:
+                H.exhaust()
+        elif H.has_returned:
+            return H.result
+    if H.is_exhausted:
+        ELSE CLAUSE
+    """
+    handle = f"__outlast_loop_{number}__"  # the tracker ignores such names
+
+    def parse(text: str) -> ast.stmt:
+        statement = ast.parse(text.replace("H", handle)).body[0]
+        for node in ast.walk(statement):
+            for name in ("lineno", "end_lineno", "col_offset", "end_col_offset"):
+                setattr(node, name, getattr(loop, name.removeprefix("end_")))
+        return statement
+
+    def call(method: str, *arguments: ast.expr) -> ast.expr:
+        statement = parse(f"H.{method}()")
+        assert isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Call)
+        statement.value.args = [*arguments]
+        return statement.value
+
+    else_clause, loop.orelse = loop.orelse, [parse("H.exhaust()")]
+    returns = [node for node in _nodes_of_scope(loop) if isinstance(node, ast.Return)] if is_outermost else []
+    for node in returns:
+        node.value = call("returning", *filter(None, [node.value]))
+    if isinstance(loop, ast.For):
+        loop.iter = ast.copy_location(call("iterate", loop.iter), loop.iter)
+    else:
+        loop.test = ast.copy_location(ast.BoolOp(ast.Or(), [call("is_repeating_pass"), loop.test]), loop.test)
+    loop.body.insert(0, parse("H.begin_pass()"))
+
+    block = parse(f"with {RUNTIME}.enter({number}) as H: pass")
+    guard = parse("if not H.has_ended: pass")
+    after = parse("if H.is_exhausted: pass")
+    assert isinstance(block, ast.With) and isinstance(guard, ast.If) and isinstance(after, ast.If)
+    block.body = [guard]
+    guard.body = [loop]
+    guard.orelse = [parse("if H.has_returned: return H.result")] if returns else []
+    after.body = else_clause
+    return [block, after] if else_clause else [block]
+
+
+def _nodes_of_scope(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield the nodes inside one, except for those of nested functions and classes."""
+    for child in ast.iter_child_nodes(node):
+        if not isinstance(child, (*_SCOPES, ast.Lambda)):
+            yield child
+            yield from _nodes_of_scope(child)
+
+
+def _header_of(loop: Loop) -> Loop:
+    """Return a copy of a loop without its body."""
+    header = copy.copy(loop)
+    header.body, header.orelse = [], []
+    return copy.deepcopy(header)
+
+
+class _WithoutLiterals(ast.NodeTransformer):
+    def visit_Constant(self, node: ast.Constant) -> ast.AST:
+        """Hide numbers, and text too, which may be a progress bar's label or a secret."""
+        return node if node.value is None or type(node.value) is bool else ast.Name("_")
+
+    def visit_JoinedStr(self, node: ast.JoinedStr) -> ast.AST:
+        """Hide an f-string, which versions of Python quote differently."""
+        return ast.Name("_")

@@ -1,0 +1,160 @@
+"""Further launches of scripts that have their own loops: hosts, ranks, libraries, and scripts that don't fit."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+from forked import outlast
+
+from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
+from outlast.launch.helpers.lighthouse import free_port
+from tests.system.loops.test_launch import EPOCHS, launch, plain_result, write
+
+DDP = """
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(10 + torch.distributed.get_rank())
+model = nn.parallel.DistributedDataParallel(nn.Sequential(nn.Linear(4, 99), nn.Linear(99, 4), model))
+optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+"""
+FSDP = """
+torch.distributed.init_process_group("gloo")
+torch.distributed.fsdp.fully_shard(model)
+torch.manual_seed(10 + torch.distributed.get_rank())
+optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+"""
+FABRIC = """
+from lightning import Fabric
+fabric = Fabric(accelerator="cpu", precision="bf16-mixed")
+model, optimizer = fabric.setup(model, optimizer)
+loader = fabric.setup_dataloaders(loader)
+"""
+ACCELERATE = """
+from accelerate import Accelerator
+accelerator = Accelerator(cpu=True)
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
+def update(x):
+    accelerator.backward(model(x).square().mean())
+    optimizer.step(), scheduler.step(), optimizer.zero_grad()
+"""
+PORT = """
+import outlast
+with outlast.run("run", model, optimizer, steps=5) as run:
+    for step in run:
+        for _ in step:
+            model(torch.ones(2, 4)).sum().backward()
+        optimizer.step()
+"""
+
+
+def result(directory: Path, host: str = "host") -> str:
+    return (directory / host / "result").read_text()
+
+
+@pytest.mark.parametrize(("setup", "ranks"), [(DDP, 3), (FSDP, 2), (ACCELERATE, 2), (FABRIC, 1)], ids=range(4))
+def test_ranks_and_libraries_have_their_plain_bits(tmp_path: Path, setup: str, ranks: int) -> None:
+    write(tmp_path, setup + EPOCHS)
+    code, out = launch(tmp_path, f"--data-parallel={ranks}")
+    assert code == EXIT_OK and "verified the resume" in out and "warning:" not in out, out
+    torchrun = ("-m", "torch.distributed.run", f"--nproc-per-node={ranks}", f"--master-port={free_port()}")
+    assert result(tmp_path) == plain_result(tmp_path, *(torchrun if ranks > 1 else ()))
+
+
+def test_ranks_without_a_process_group_are_rejected(tmp_path: Path) -> None:
+    write(tmp_path, EPOCHS)
+    code, out = launch(tmp_path, "--data-parallel=2")
+    assert code == EXIT_REFUSED and "2 ranks, but no process group" in out, out
+
+
+def test_new_hosts_continue_in_the_first_output_directory_and_repeat_the_end(tmp_path: Path) -> None:
+    directory = 'import time\nout = f"out/{time.time_ns()}"\nos.makedirs(out)\n'
+    loop = EPOCHS.replace(
+        "(1, 4))", "(1, 4), number=signal.SIGTERM)\n    torch.save(model.state_dict(), f'{out}/{epoch}.pt')"
+    )
+    write(tmp_path, directory + loop.replace("finish(model)", "finish(model, torch.load(f'{out}/0.pt'))"))
+    options = ("--data-parallel=1", f"--checkpoint.store={tmp_path}/store")
+    code, out = launch(tmp_path, *options, host="first")
+    assert code == EXIT_STOPPED and len([*tmp_path.glob("first/out/*")]) == 1, out
+    shutil.rmtree(tmp_path / "first")
+    expected = plain_result(tmp_path)
+    for host in ("second", "third"):
+        code, out = launch(tmp_path, *options, host=host)
+        assert code == EXIT_OK and "the script trains in" not in out and "warning" not in out, out
+        assert result(tmp_path, host) == expected
+    assert sorted(file.name for file in tmp_path.glob("store/outputs/out/*/*.pt")) == ["0.pt", "1.pt", "2.pt"]
+    assert outlast("audit", "store", cwd=tmp_path).returncode == EXIT_OK
+
+
+def test_folds_and_a_later_loop_are_trainings_of_their_own(tmp_path: Path) -> None:
+    text = """
+scores = []
+for fold in range(2):
+    model = network()
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    for i, x in enumerate(loader):
+        update(x)
+        fault((fold, i) == (1, 5))
+    scores.append(model[0].weight.sum().item())
+for step in range(8):
+    update(torch.randn(4, 4))
+    fault(step == 7, "later")
+finish(model, scores)
+"""
+    write(tmp_path, text)
+    code, out = launch(tmp_path, "--data-parallel=1")
+    assert code == EXIT_OK and "training 3 of the program" in out and "warning" not in out, out
+    assert result(tmp_path) == plain_result(tmp_path) and "trainings/3/checkpoints/step-00000004" in out
+
+
+def test_an_installed_package_may_own_the_loop(tmp_path: Path) -> None:
+    package = tmp_path / "host" / "site-packages" / "fitting"
+    package.mkdir(parents=True)
+    (package / "__init__.py").write_text("""
+def fit(model, loader, update, fault):
+    total = 0.0
+    for epoch in range(3):
+        for i, x in enumerate(loader):
+            update(x)
+            total += model[0].weight.sum().item()
+            fault((epoch, i) == (1, 4))
+    return total
+""")
+    write(
+        tmp_path,
+        f"sys.path.append('{package.parent}')\nimport fitting\nfinish(fitting.fit(model, loader, update, fault))",
+    )
+    shutil.copy(tmp_path / "train.py", tmp_path / "host")
+    code, out = launch(tmp_path, "--data-parallel=1", program="-m train")
+    assert code == EXIT_OK and "verified the resume" in out and result(tmp_path) == plain_result(tmp_path), out
+
+
+@pytest.mark.parametrize("groups", ["--data-parallel=2", "--groups=2"])
+def test_steps_before_a_run_were_a_warm_up(tmp_path: Path, groups: str) -> None:
+    setup = "torch.distributed.init_process_group('gloo')\nmodel = nn.Linear(4, 1)\n"
+    setup += "optimizer = torch.optim.SGD(model.parameters(), 0.1)\n"
+    write(tmp_path, f"{setup}for _ in range(5):\n    update(torch.ones(2, 4))\n{PORT}")
+    code, out = launch(tmp_path, groups, f"--checkpoint.store={tmp_path}/store")
+    assert code == EXIT_OK and "2 groups, 0 restarts" in out and "step 5/5" in out, out
+    assert outlast("audit", "store", cwd=tmp_path).returncode == EXIT_OK
+    code, out = launch(tmp_path, groups, f"--checkpoint.store={tmp_path}/store", host="second")
+    assert code == EXIT_OK and "the script trains in" not in out, out
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("for x in loader:\n    model(x)", "or the step() of a torch.optim optimizer"),
+        ("update(torch.randn(4, 4))", "in no `for` or `while` loop"),
+        ("def steps():\n    for x in loader:\n        yield update(x)\n[*steps()]", "has a `yield`"),
+        (
+            "import multiprocessing\ndef train():\n    for x in loader:\n        update(x)\n"
+            "(child := multiprocessing.get_context('fork').Process(target=train)).start()\nchild.join()",
+            "It trains in a child process",
+        ),
+    ],
+    ids=range(4),
+)
+def test_what_does_not_fit_gets_one_line(tmp_path: Path, text: str, message: str) -> None:
+    write(tmp_path, text)
+    code, out = launch(tmp_path, "--data-parallel=1")
+    assert code == EXIT_REFUSED and out.count(message) == 1 and "Traceback" not in out, out

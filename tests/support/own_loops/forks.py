@@ -1,0 +1,148 @@
+"""Runs a script with its own loops in forks of this process, plainly or on `outlast.loops`, without a launcher."""
+
+import json
+import logging
+import os
+import sys
+import traceback
+import uuid
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import astuple, dataclass
+from pathlib import Path
+from typing import Any
+
+import torch._dynamo  # noqa: F401 (the first optimizer imports it, which takes each fork a second)
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from outlast.config.context.launch_context import launch_context
+from outlast.config.context.loop_plan import LoopSite
+from outlast.config.context.rank_plan import RankPlan
+from outlast.config.settings import Settings, with_values
+from outlast.config.sources.precedence import Origin
+from outlast.data.positions.loader_positions import LoaderPositions
+from outlast.launch.rank.unmodified.plain_loop import reject
+from outlast.loops.discovery import LoopFinder
+from outlast.loops.instrumentation import instrumenting
+from outlast.loops.runtime import LoopRuntime
+from outlast.utils.messages.log import logger
+from outlast.utils.user_program import Program
+
+KILLED = 9
+PRELUDE = f"""
+import copy, hashlib, itertools, os, random, signal, sys
+import numpy as np, torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+torch.manual_seed(1), np.random.seed(2), random.seed(3)
+
+def network(outputs=1):
+    return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.2), nn.Linear(8, outputs))
+
+class Noisy(torch.utils.data.Dataset):
+    def __init__(self, length): self.rows = torch.randn(length, 4)
+    def __len__(self): return len(self.rows)
+    def __getitem__(self, i): return self.rows[i] + 0.1 * torch.randn(4) * random.random()
+
+def stepped():
+    '''Count an update, and cause the fault that FAULT_AFTER asks for, by the number of this process's updates.'''
+    os.environ["UPDATES"] = str(int(os.environ.get("UPDATES", 0)) + 1)
+    if os.environ["UPDATES"] == os.environ.get("FAULT_AFTER"):
+        os.kill(os.getpid(), signal.SIGTERM) if os.environ.get("STOPS") else os._exit({KILLED})
+
+def finish(*values):
+    def plain(value):
+        if isinstance(value, nn.Module):
+            return [getattr(t, "full_tensor", t.cpu)().tolist() for t in value.state_dict().values()]
+        return value.tolist() if isinstance(value, torch.Tensor) else value
+    text = repr([*map(plain, values), torch.rand(1).item(), random.random(), np.random.rand()])
+    if os.environ.get("RANK", "0") == "0":
+        with open("result", "w") as file:
+            file.write(hashlib.sha256(text.encode()).hexdigest())
+"""
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """How a process has ended: its exit code, its output, and what it has passed to `finish`, or None."""
+
+    code: int
+    output: str
+    result: str | None
+
+
+class Script:
+    """A script in a directory of its own, which follows `PRELUDE`.
+
+    Attributes:
+        expected: What the plain script passes to `finish`.
+        nest: Its loops.
+    """
+
+    def __init__(self, directory: Path, text: str) -> None:
+        self.file = directory / "train.py"
+        self.cwd = directory / "resumed"
+        self.run_dir = directory / "run"
+        self.edit(text)
+        plain = self._fork(directory / "plain", lambda _: None)
+        assert plain.code == 0 and plain.result, plain.output
+        self.expected = plain.result
+        found = self._fork(directory / "found", _find_nest)
+        assert found.code == 0, found.output
+        self.nest = tuple(LoopSite(*site) for site in json.loads((directory / "found" / "nest").read_text()))
+
+    def edit(self, text: str) -> None:
+        """Replace the script."""
+        self.file.write_text(PRELUDE + text)
+
+    def run(self, interval: int = 1, fault_after: int = 0, stops: bool = False, **settings: Any) -> Outcome:
+        """Start or resume the run in a new process, which may be killed or stopped in one of its updates."""
+        values = {"job.run_dir": str(self.run_dir), "checkpoint.interval": interval, **settings}
+        values["checkpoint.async_mode"] = "disabled"
+
+        def prepare(stack: ExitStack) -> None:
+            os.environ |= {"FAULT_AFTER": str(fault_after), "STOPS": "1" * stops}
+            config = with_values(Settings(), values)
+            origins = dict.fromkeys(values, Origin.FLAG)
+            launch_context.plan = RankPlan(config, uuid.uuid4().hex[:8], origins=origins)
+            stack.enter_context((loaders := LoaderPositions()).installed())
+            stack.enter_context(instrumenting([self.nest], LoopRuntime([self.nest], loaders), reject))
+
+        return self._fork(self.cwd, prepare)
+
+    def _fork(self, cwd: Path, prepare: Callable[[ExitStack], None]) -> Outcome:
+        cwd.mkdir(exist_ok=True)
+        result = cwd / "result"
+        result.unlink(missing_ok=True)
+        log = self.file.with_name("output")
+        if not (pid := os.fork()):
+            os._exit(self._run_as_child(cwd, log, prepare))
+        code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        return Outcome(code, log.read_text(), result.read_text() if result.exists() else None)
+
+    def _run_as_child(self, cwd: Path, log: Path, prepare: Callable[[ExitStack], None]) -> int:
+        try:
+            sys.stdout = sys.stderr = log.open("w", buffering=1)
+            logger.handlers = [logging.StreamHandler(sys.stdout)]
+            os.chdir(cwd)
+            vars(launch_context).update(vars(type(launch_context)()))  # an earlier test may have trained
+            with ExitStack() as stack:
+                prepare(stack)
+                Program(str(self.file)).run()
+        except SystemExit as e:
+            return int(e.code or 0)
+        except BaseException:
+            traceback.print_exc()
+            return 1
+        return 0
+
+
+def _find_nest(stack: ExitStack) -> None:
+    stack.enter_context((finder := LoopFinder()).installed())
+
+    def on_step(optimizer: Any, *_: object) -> None:
+        Path("nest").write_text(json.dumps([astuple(loop.site) for loop in finder.nest_of_step(optimizer)]))
+        os._exit(0)
+
+    register_optimizer_step_pre_hook(on_step)
