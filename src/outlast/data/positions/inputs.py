@@ -19,6 +19,8 @@ Values = dict[Any, Any]
 """The state of each generator by its path, and each number by its owner's path and its name."""
 MAX_DRAWS = 256
 """How many entries a `DrawLog` keeps. Each has a few kilobytes."""
+_MAX_INDICES = 1 << 26
+"""A sampler's array with more elements is taken for data."""
 _MT19937_BYTES = 4 * 625
 """The size of a Mersenne Twister's words and its position among them."""
 
@@ -229,13 +231,14 @@ def _parts_of(owner: Any) -> list[tuple[Any, Any]]:
 
 def _holds_indices(value: Any) -> bool:
     if isinstance(value, list):
-        return bool(value) and (isinstance(value[0], int | np.integer) or _holds_indices(value[0]))
+        is_flat = all(issubclass(kind, int | np.integer) for kind in set(map(type, value)))
+        return is_flat or all(map(_holds_indices, value))
     if isinstance(value, torch.Tensor):
-        return value.is_cpu and not value.is_floating_point()
-    return isinstance(value, np.ndarray) and value.dtype.kind in "iu"
+        return value.is_cpu and not value.is_floating_point() and value.numel() <= _MAX_INDICES
+    return type(value) is np.ndarray and value.dtype.kind in "iu" and value.size <= _MAX_INDICES
 
 
 def _copy(order: Any) -> Any:
     if isinstance(order, list) and order and not isinstance(order[0], int | np.integer):
         return [*map(_copy, order)]
-    return order.clone() if isinstance(order, torch.Tensor) else order.copy() if hasattr(order, "copy") else order
+    return order.clone() if isinstance(order, torch.Tensor) else order.copy()

@@ -71,7 +71,9 @@ class ObservedLoader:
 
     def describe(self) -> str:
         """Return words by which both the user and a restarted process can recognize the loader."""
-        length = "" if self.is_stream or not hasattr(self.dataset, "__len__") else f" with {len(self.dataset)} samples"
+        length = ""
+        with suppress(TypeError, NotImplementedError):
+            length = "" if self.is_stream else f" with {len(self.dataset)} samples"
         return f"the DataLoader of {type(self.dataset).__name__}{length} (batch size {self._batch_size})"
 
 
