@@ -74,11 +74,14 @@ class LoaderPositions:
 
     def iterate(self, depth: int, iterable: Iterable[Any]) -> Iterator[Any]:
         """Return an iterator over the items of the training loop at a given depth."""
-        loop = self._loops[depth] = Reader(stored=self._stored["loops"].pop(depth, None) if self._stored else None)
+        loop = self._loops[depth] = Reader()
         if self._stored is None:
             self._kept_loaders.clear()
-        for generator, num_reads in loop.stored.entered.items() if loop.stored else ():
-            self._replay_generator(generator, num_reads)
+        elif stored := self._stored["loops"].pop(depth, None):
+            self._end_stand_ins()
+            loop.begin_replay(stored)
+            for generator, num_reads in stored.entered.items():
+                self._replay_generator(generator, num_reads)
         with self._reading(loop):
             items = iter(iterable)
 
@@ -93,7 +96,8 @@ class LoaderPositions:
             finally:
                 self._active = outer
                 self._item += 1
-                loop.count_item(loop.num_reads - num_reads, is_typical=0 < num_passes == len(loop.passes))
+                if not loop.stored:
+                    loop.count_item(loop.num_reads - num_reads, is_typical=0 < num_passes == len(loop.passes))
 
         return itertools.starmap(next_item, itertools.repeat(()))
 
@@ -149,6 +153,7 @@ class LoaderPositions:
         """Move all iterators that aren't at their stored positions yet, and restore the loaders' generators."""
         if self._stored is None:
             return
+        self._end_stand_ins()
         for generator in self._stored["generators"]:
             self._replay_generator(generator, generator.num_reads)
         readers = [*self._loops.values(), *self._generators.values()]
@@ -176,6 +181,10 @@ class LoaderPositions:
 
     def before_read(self, iterator: ObservedIterator) -> int:
         """Count a read for its loop and its generator, and give a replayed iterator its record."""
+        if iterator.position < iterator.num_stand_ins:  # the path of nearly all reads of a replay, so it is short
+            for reader in iterator.readers:
+                reader.num_reads += 1
+            return 0
         if threading.get_ident() != self._thread:
             self._problems[iterator.record.description, f"is read ahead by another thread, {_INEXACT}"] = None
             self._in_other_threads.add(iterator.record)
@@ -199,7 +208,9 @@ class LoaderPositions:
             generator.count_read(record, iterator.position, None if active is generator else self._item)
         if loop:
             loop.count_read(record, iterator.position, self._item)
-        return max(loop.num_recent if loop else 1, generator.num_recent if generator else 1)
+        readers = [reader for reader in (loop, generator) if reader]
+        iterator.readers = readers if iterator.position < record.count else []
+        return max((reader.num_recent for reader in readers), default=1)
 
     def warn(self, description: str, problem: str) -> None:
         """Tell the user of a loader's problem, once."""
@@ -325,13 +336,20 @@ class LoaderPositions:
         reader = self._reader_of(generator.gi_frame)()
         assert reader is not None
         if reader.stored is None:
-            reader.stored = stored
+            reader.begin_replay(stored)
             reader.name(generator, stored.path)
-            reader.read_ahead = stored.read_ahead
             self._adopt_open_passes(reader, stored)
         with self._reading(reader):
             while reader.num_reads < num_reads and next(generator, MARKER) is not MARKER:
                 pass
+        self._end_stand_ins()
+
+    def _end_stand_ins(self) -> None:
+        """Make each iterator look up its readers again, because another one is about to be replayed."""
+        for source in self._ordered_sources.values():
+            for iterator in source.iterators.values():
+                iterator.num_stand_ins = 0
+                iterator.readers = []
 
     def _adopt_open_passes(self, reader: Reader, stored: Reader) -> None:
         """Replace the passes that a generator has begun before the replay, as for a look at the first batch."""
@@ -363,7 +381,7 @@ class LoaderPositions:
             if unused:
                 unused.pop().follow(record, record.count)
             if record.count and getattr(loader, "_initial_iter_for_state_dict", False):
-                loader._initial_iter_for_state_dict = False  # or torchdata would take this pass for its next one
+                vars(loader)["_initial_iter_for_state_dict"] = False  # or torchdata would take this for its next pass
         source.inputs.load_initial_numbers(stored["initial"])
         for iterator in [each for each in source.iterators.values() if each.is_restored]:
             iterator.position = iterator.record.count

@@ -91,6 +91,8 @@ class ObservedIterator:
         record: The current pass.
         position: How many batches the script has taken from the pass. It is behind `record.count` in a replay.
         is_restored: Whether `record` was recorded by an earlier process.
+        num_stand_ins: The position up to which a replay that has begun continues with stand-ins.
+        readers: The loop and the generator for which the observer counts those.
     """
 
     def __init__(self, source: ObservedLoader, create: Callable[[Any], Any], observer: Observer) -> None:
@@ -123,6 +125,9 @@ class ObservedIterator:
 
     def __next__(self) -> Any:
         num_recent = self._observer.before_read(self)
+        if self.position < self.num_stand_ins:
+            self.position += 1
+            return _copy_containers(self._stand_in)
         record = self.record
         if self.position < record.count:
             self.position += 1
@@ -178,6 +183,9 @@ class ObservedIterator:
         self.is_restored = is_restored
         self._num_read: int | None = None
         """How many batches torch's iterator has returned in this pass, or None if it isn't in this pass yet."""
+        self.num_stand_ins = 0
+        self.readers = list[Any]()
+        self._stand_in: Any = None
         self._num_drawn = 0
         self._num_skipped = 0
         self._peeked = list[Any]()
@@ -226,10 +234,11 @@ class ObservedIterator:
                 next(inner._worker_queue_idx_cycle)
         if not self.source.is_stream:
             entries = self.record.sampler_draws.entries
+            sampler = inner._sampler_iter
             for number in range(count - 1):  # as `draw` would, but several times as fast
                 if number in entries:
                     self.source.inputs.assign(entries[number])
-                next_index(inner)
+                next(sampler)
             self._num_drawn = count - 1
             self.draw(inner)
 
@@ -344,7 +353,9 @@ class ObservedIterator:
                 other = ObservedIterator(self.source, self._create, self._observer)
                 other.catch_up()
                 stand_ins[record.description] = other._read()[0]
-        return _copy_containers(stand_ins[record.description])
+        self._stand_in = stand_ins[record.description]
+        self.num_stand_ins = first_real
+        return _copy_containers(self._stand_in)
 
     def _read_again(self, number: int) -> Any:
         """Return a recorded batch, which is read with the inputs that it first had if those are known."""

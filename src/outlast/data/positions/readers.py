@@ -66,6 +66,12 @@ class Reader:
         """How many of the latest reads a replay repeats."""
         return self.read_ahead + _SPARE_READS
 
+    def begin_replay(self, stored: "Reader") -> None:
+        """Take over what an earlier process has observed of the reader."""
+        self.stored = stored
+        self.read_ahead = stored.read_ahead
+        self.sizes = stored.sizes
+
     def count_read(self, record: LoaderPass, position: int, item: int | None) -> None:
         """Count a read from a pass, for a loop's item with a given serial number."""
         if record not in self.known:
@@ -119,7 +125,7 @@ class Reader:
         return {
             "passes": [numbers[record] for record in self.passes],
             "entered": {numbers[reader]: count for reader, count in self.entered.items() if reader in numbers},
-            **{name: getattr(self, name) for name in ("starts", "num_reads", "read_ahead", "path")},
+            **{name: getattr(self, name) for name in ("starts", "num_reads", "read_ahead", "sizes", "path")},
             "variables": self._variables(),
         }
 
