@@ -468,9 +468,10 @@ class Run:
         step = self._sequence.current or self._engine.step
         if step >= self._engine.total_steps or self._loop.state.is_ending:
             return None
+        remedy = "let a callback stop the trainer" if self.front_end.has_fixed_loop else "call run.end()"
         return UserError(
             f"the script exited with code 0 at step {step}, so its run is unfinished, and the steps since the last "
-            "checkpoint are lost: to stop early, call run.end() instead"
+            f"checkpoint are lost: to stop early, {remedy} instead"
         )
 
     def _check_is_finished(self) -> None:
@@ -567,6 +568,7 @@ class Run:
         if isinstance(error, UserError) and outcome.code != EXIT_STOPPED:
             events.emit("refused", reason=outcome.reason)
         launch_context.run_exit_code = outcome.code
+        launch_context.run_error = outcome.reason if outcome.code else ""
         launch_context.has_finished = outcome.code == EXIT_OK
         self._until_exit.close()
         events.emit("exit", code=outcome.code, step=self.step, reason=outcome.reason)

@@ -311,6 +311,8 @@ class Quorum(GroupHeader):
     seconds: Seconds
     hosts: NotRequired[Checked[Mapping[str, str]]]
     """The host of each member, if that has changed."""
+    departures: NotRequired[Checked[Mapping[str, str]]]
+    """The members of the previous quorum that have given notice -> "stopped", "left_out" or "finished"."""
 
 
 class PlanFields(TypedDict):

@@ -14,7 +14,7 @@ from outlast.events import EventLog, EventTail, kinds
 from outlast.events.checks import DamageReporter, EventChecker
 from outlast.events.typed_emit import UncheckedKind, typed_emit
 from outlast.launch.console.screen import Progress, Screen
-from outlast.launch.store.launch_log import LAUNCHER, LaunchLog
+from outlast.launch.store.launch_log import LAUNCHER, POOL, LaunchLog
 from outlast.launch.store.store_reports import new_launch_name
 from outlast.utils.messages.credentials import redact, redact_output
 from outlast.utils.messages.plain_text import escape_controls
@@ -38,7 +38,9 @@ class EventLoop:
     def __init__(self, run_dir: Path, screen: Screen) -> None:
         self.run_dir = run_dir
         self.screen = screen
-        self.progress = Progress(self.log)
+        self.progress = Progress(self.log, self._log_host_change)
+        self.reports_hosts = False
+        """Whether to print the hosts that come and go. The events name only one host of each group."""
         self.signals: list[int] = []
         """Signals that were received and not yet handled."""
         self._read_at = 0.0
@@ -92,10 +94,14 @@ class EventLoop:
         if time.monotonic() - self._read_at >= READ_INTERVAL_S:
             self.read_events()
 
-    def log(self, text: str) -> None:
+    def log(self, text: str, process: str = LAUNCHER) -> None:
         """Print a launcher message, which may quote a user's text."""
         self.screen.print_line(f"outlast launch: {escape_controls(redact(text))}")
-        self.launch_log.append(LAUNCHER, [text])
+        self.launch_log.append(process, [text])
+
+    def _log_host_change(self, text: str) -> None:
+        if self.reports_hosts:
+            self.log(text, POOL)
 
     @typed_emit
     def emit(self, kind: UncheckedKind, **fields: Any) -> None:

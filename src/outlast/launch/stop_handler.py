@@ -18,6 +18,7 @@ from outlast.launch.store.stop_watcher import StopWatcher
 from outlast.lifecycle.ending import LaunchResult
 from outlast.store.stop_request import StopRequest
 from outlast.utils.background import run_cancellable
+from outlast.utils.messages.formatting import format_age
 from outlast.utils.processes.signals import NOTICE_SIGNALS, KeyPressTracker
 from outlast.utils.processes.stop_token import EXTRA_GRACE_S
 
@@ -149,5 +150,10 @@ class StopHandler:
         name = _STOP_CAUSES.get(self.reason_code, signal.Signals(number).name)
         hint = "; press Ctrl-C again to stop at once" if number == signal.SIGINT else ""
         who = "training stops after the" if len(self._pool.groups) == 1 else "the groups exit after their"
-        self._loop.log(f"{name}: {who} current step, within {grace_s:g} s{hint}")
+        if self._loop.progress.has_other_hosts and not self.request:
+            who = "this host leaves the pool after its"
+        limit = f", within {grace_s:g} s"
+        if grace_s > EXTRA_GRACE_S:
+            limit = f"; a slow step or upload may take up to {format_age(grace_s)}"
+        self._loop.log(f"{name}: {who} current step{limit}{hint}")
         self._shutdown.begin(LaunchResult(EXIT_STOPPED, f"stopped as asked ({name})"), grace_s, terminate=True)

@@ -273,7 +273,7 @@ class EffectHandler:
             case "heal":
                 engine.events.emit(kind, **fields)
                 if not fields.get("following"):
-                    engine.log(_describe_heal(fields, engine.step))
+                    engine.log(self._connection.quorums.name_hosts(_describe_heal(fields, engine.step)))
                 engine.workload.restart_clock()
             case "left_out":
                 engine.events.emit(kind, **fields)
@@ -315,7 +315,7 @@ def _describe_return(fields: Mapping[str, Any], step: int) -> str:
     """Return the log line for a group that was left out, and takes part again after `step`."""
     label = f"{fields['host']} ({fields['member'].partition(':')[0]})"
     if fields["takes_over"]:
-        return f"{label} takes over from step {step}, because the groups that took part have left"
+        return f"{label} takes over from step {step}, because the others have left; any later steps are repeated"
     return f"{label} takes part again"
 
 

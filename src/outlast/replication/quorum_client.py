@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -190,9 +191,20 @@ class QuorumClient:
         )
         hosts = {p.name: str(p.data.get("host", "")) for p in answer.participants}
         if hosts != self._logged_hosts:
+            if departures := self._membership.notices(self._logged_hosts):
+                fields["departures"] = departures
             fields["hosts"] = self._logged_hosts = hosts
         self._context.events.emit("quorum", **fields)
         return answer
+
+    def name_hosts(self, text: str) -> str:
+        """Replace each member's name in a text by that of its host, or by its group's if the host is this one."""
+
+        def label(member: re.Match[str]) -> str:
+            host = self._logged_hosts.get(member[0])
+            return host if host and host != self._logged_hosts.get(self._name) else member[1]
+
+        return re.sub(r"\b(g\d+):[\w-]+", label, text)
 
     def log_waiting(self, reason: str) -> None:
         """Log why this group is waiting, at most once per step."""
@@ -200,7 +212,7 @@ class QuorumClient:
         if context.step != self._logged_step:
             self._logged_step = context.step
             when = f"step {context.step + 1}" if context.step < context.total_steps else "after the last step"
-            context.log(f"{when}: waiting: {reason}")
+            context.log(f"{when}: waiting: {self.name_hosts(reason)}")
 
     def _call(self, effect: effects.RequestQuorum) -> dict[str, Any]:
         """Request a quorum on rank 0, and return the result as a JSON-compatible dict for the other ranks."""
@@ -254,7 +266,8 @@ class QuorumClient:
         try:
             if not (missing := self._lighthouse.client.wait_reason(self._name, self._timeouts.quorum_request)):
                 return  # this process was paused, and the request has ended
-            reason = f"is waiting: {missing}"
+            self.log_waiting(missing)
+            return
         except UnknownCallError:  # torchft's lighthouse
             if self._heartbeat.beats > beats_at_start:
                 reason = (

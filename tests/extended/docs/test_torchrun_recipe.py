@@ -74,7 +74,7 @@ def test_killed_group_rejoins_when_its_command_is_repeated(tmp_path: Path, ranks
     line = GROUP.replace(" --fault_tolerance.replica_id={group}", "")
     g1 = start_group(1, "g1-again.out", line, REPLICA_GROUP_ID="1", RUST_LOG="info")
     assert (g0.end(), g1.end()) == (0, 0), g0.output() + g1.output()
-    assert "healed from g0:" in g1.output()
+    assert "healed from g0" in g1.output()
     assert lighthouse.popen.poll() is None
     verdict = same_bits(run_dir, reference(ranks, **TINY))
     assert verdict.lives == 3 and len(commits(0)) == 16

@@ -174,7 +174,7 @@ def test_the_launcher_shows_no_incident_warning_or_lost_time(has_trained: bool) 
         progress.add(event)
     line = progress.line(pool.t)
     assert "groups 2/3" in line and "left out: g2" in line and "last:" not in line
-    assert progress.members == {0, 1} and not warnings and not progress.lost_time_s
+    assert progress.members == {0, 1} and not warnings and not progress.time_account.lost_s
 
 
 def test_the_time_for_which_a_group_is_left_out_belongs_to_no_phase() -> None:

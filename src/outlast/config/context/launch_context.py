@@ -79,6 +79,8 @@ class LaunchContext:
     """Whether the last call has finished the program's training, as far as is known."""
     run_exit_code: int = 0
     """The exit code of the last run that has ended, even if the program has caught its exception."""
+    run_error: str = ""
+    """That exception as one line, if the run has failed."""
     training: int = 1
     """The number of a launched program's current training, or between two, of the next."""
     is_between_trainings: bool = False

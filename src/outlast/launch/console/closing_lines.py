@@ -38,9 +38,10 @@ class ClosingLines:
     def lines(self, elapsed_s: float, stop_request: StopRequest | None) -> Iterator[str]:
         """Yield the lines, given how long the groups have run, and the record of `outlast stop` if there is one."""
         progress = self._loop.progress
-        if time_spent := progress.time_spent:
-            yield f"time spent: {time_spent}"
-        if lost_time := format_lost_time(progress.lost_time_s):
+        account = progress.time_account
+        if account.spent:
+            yield f"time spent: {account.spent}"
+        if lost_time := format_lost_time(account.lost_s):
             yield f"time lost to failures during this launch: about {lost_time}"
         if skipped := self._describe_skipped_updates():
             yield skipped
@@ -73,6 +74,8 @@ class ClosingLines:
     def _describe_step(self) -> str:
         """Return the step that the run has reached, followed by a space, or "" if this host can't tell."""
         progress = self._loop.progress
+        if progress.is_left_out and self._end.code != EXIT_OK:
+            return ""
         if self._options.nodes > 1 and self._options.uses_store and not progress.committed:  # only rank 0's host knows
             return ""
         steps = progress.steps or self._options.config.training.steps
@@ -106,7 +109,9 @@ class ClosingLines:
             yield f"to fetch the results: outlast download {shlex.quote(self._store)} DIR"
         if code in (EXIT_HALTED, EXIT_UNSAVED) and stop_request:
             yield f"later launches exit at once; to let them train again: {lift_command(stop_request.location)}"
-        if code in (EXIT_STOPPED, EXIT_HALTED, EXIT_UNSAVED):
+        if code == EXIT_STOPPED and self._loop.progress.is_left_out:
+            yield f"this host was left out, so the run goes on without it; to rejoin: {resume_command}"
+        elif code in (EXIT_STOPPED, EXIT_HALTED, EXIT_UNSAVED):
             if self._options.config.checkpoint.enable or self._options.with_others:  # other hosts have the state
                 yield f"to resume: {resume_command}"
             else:

@@ -1,14 +1,23 @@
 """The part of a run's model that the launcher's console and the dashboard share."""
 
 import math
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from outlast.events import kinds, known_steps
 from outlast.events.leader_losses import LeaderLosses
 from outlast.events.skipped_updates import SkippedUpdates
 from outlast.events.suspect_steps import SuspectTracker
-from outlast.launch.console.lost_time import Interruptions
+from outlast.launch.console.lost_time import Interruptions, StepCommit
 from outlast.launch.console.phase_times import PhaseTimes
 from outlast.launch.console.throughput import StepShape
+
+
+class TimeAccount(NamedTuple):
+    """The seconds that failures have cost, and each phase's percentage of the time in words, or "" if unknown."""
+
+    lost_s: float
+    spent: str
 
 
 class RunSummary:
@@ -37,3 +46,13 @@ class RunSummary:
         self.skipped_updates.add(event)
         self.leader_losses.add(event)
         self.suspect_steps.add(event)
+
+    def account_for_time(self, commits: Sequence[StepCommit], now: float | None, is_down: bool = False) -> TimeAccount:
+        """Return where the time has gone, for the closing lines, `outlast status` and the dashboard alike.
+
+        See `Interruptions.lost_time` for the arguments.
+        """
+        if commits and 0 < self.total_steps <= commits[-1].step:
+            now = None
+        lost_s, elapsed_s = self.interruptions.lost_time(commits, self.shape.max_groups, now, is_down)
+        return TimeAccount(lost_s, self.phase_times.describe(min(lost_s / elapsed_s, 1.0) if elapsed_s > 0 else 0.0))

@@ -17,8 +17,10 @@ from rich.text import Text
 from outlast.errors import EXIT_OK
 from outlast.events import kinds
 from outlast.events.checks import group_number
+from outlast.events.left_out import is_about_writer
+from outlast.launch.console.host_changes import HostChanges
 from outlast.launch.console.lost_time import StepCommit, is_routine_retry
-from outlast.launch.console.run_summary import RunSummary
+from outlast.launch.console.run_summary import RunSummary, TimeAccount
 from outlast.launch.console.throughput import (
     ETA_COMMITS,
     estimate_remaining_s,
@@ -32,7 +34,9 @@ from outlast.utils.messages.formatting import format_duration
 from outlast.utils.messages.plain_text import single_line
 
 PLAIN_INTERVAL_S = 10.0
-"""Interval between status lines when stdout is not a terminal."""
+"""The shortest interval between status lines when stdout is not a terminal."""
+MAX_PLAIN_INTERVAL_S = 300.0
+"""The longest. In between, it is a quarter of the time for which nothing has happened but steps."""
 IDLE_S = 2.0
 """Time without progress after which a worker's progress bar is appended to the status line."""
 WINDOW_S = 20.0
@@ -54,12 +58,24 @@ class StatusSource(Protocol):
         """Return a key of the current status. Without a terminal, the status is printed only when this key changes."""
         ...
 
+    def condition(self) -> str:
+        """Return a key that steps don't change. When anything else does, status lines become frequent again."""
+        ...
+
 
 class Progress:
-    """A run's progress for the launcher's status line, built from the events since the launch started."""
+    """A run's progress for the launcher's status line, built from the events since the launch started.
 
-    def __init__(self, log: Callable[[str], None] = lambda _: None) -> None:
+    Args:
+        log: Prints a line.
+        log_host_change: Prints one about a host that has come or gone.
+    """
+
+    def __init__(
+        self, log: Callable[[str], None] = lambda _: None, log_host_change: Callable[[str], None] = lambda _: None
+    ) -> None:
         self._log = log
+        self._log_host_change = log_host_change
         self.step = 0
         """The highest committed step of the run."""
         self.committed_step = 0
@@ -99,7 +115,7 @@ class Progress:
         self._hosts: dict[int | None, str] = {}
         """The name of each group's host, as far as it is known."""
         self._commits: list[StepCommit] = []
-        """The first commit of each step, as far as `Interruptions.lost_time_s` needs it."""
+        """The first commit of each step, as far as `Interruptions.lost_time` needs it."""
         self.first_step = 0
         """The lowest step committed during this launch, or 0."""
         self._outage = StoreOutage()
@@ -112,6 +128,10 @@ class Progress:
         self._members_t = 0.0
         self._local_groups: set[int] = set()
         """Every group that this launcher has ever run."""
+        self._host_changes = HostChanges(self._local_groups)
+        self.is_left_out = False
+        """Whether this launcher's groups were left out when they last reported."""
+        self._last_event_t = 0.0
         self._recent: deque[tuple[float, int, int]] = deque(maxlen=10_000)
         self._step_times: deque[tuple[float, int]] = deque(maxlen=ETA_COMMITS)
         """The time and the step of the last commits, however old they are."""
@@ -130,15 +150,20 @@ class Progress:
         return {number for number in map(group_number, names) if number is not None}
 
     @property
+    def has_other_hosts(self) -> bool:
+        """Whether the groups of another launcher train too, as far as is known."""
+        return self.is_left_out or bool(self.members - self._local_groups)
+
+    @property
     def _left_out(self) -> set[int]:
         """This launcher's running groups that are left out."""
         return {g for g, x in self.incarnations.items() if g in self.groups and f"g{g}:{x}" in self.summary.left_out}
 
     def for_next_training(self) -> "Progress":
         """Return an empty progress with the same groups, for the program's next training."""
-        new = Progress(self._log)
+        new = Progress(self._log, self._log_host_change)
         new.groups = self.groups
-        new._local_groups = self._local_groups
+        new._local_groups |= self._local_groups
         new.store = self.store
         return new
 
@@ -152,6 +177,11 @@ class Progress:
         if incident := _describe_incident(event):
             self.incident = incident
             self.incident_t = event["t"]
+        self._last_event_t = max(self._last_event_t, event["t"])
+        for line in self._host_changes.add(event):
+            if not 0 < self.steps <= self.step:  # after the last step, every host leaves
+                self._log_host_change(line)
+                self.incident = ""  # the line says it better than the cause of a retry
 
     def _track_first_microbatch(self, event: kinds.Event) -> None:
         """Note that an event's writer is alive, and whether it has got past its first microbatch."""
@@ -194,6 +224,8 @@ class Progress:
                 self._local_groups |= self.groups
             case "leave":
                 self.groups -= {*event["groups"]}
+            case "left_out" | "taken_back" if is_about_writer(event) and event["group"] in self._local_groups:
+                self.is_left_out = event["kind"] == "left_out"
             case "died":
                 self.incarnations.pop(event["group"], None)
                 self.holders.pop(event["group"], None)
@@ -214,6 +246,7 @@ class Progress:
         """Count a group's commit, which also shows that the group has the current weights."""
         group, incarnation = self._record_position(event)
         self.committed[incarnation] += 1
+        self.is_left_out &= group not in self._local_groups or bool(self._left_out)  # a restart isn't taken back
         self._lineages[incarnation] = event.get("lineage")
         self._add_commit(event)
         if "round" in event:
@@ -290,15 +323,10 @@ class Progress:
         self._commits.append(commit)
 
     @property
-    def lost_time_s(self) -> float:
-        """The time that failures have cost since the launch started."""
-        return self.summary.interruptions.lost_time_s(self._commits, self.summary.shape.max_groups)
-
-    @property
-    def time_spent(self) -> str:
-        """Where the time has gone since the launch started, or "" if that is unknown."""
-        lost_fraction = self.summary.interruptions.lost_fraction(self._commits, self.summary.shape.max_groups)
-        return self.summary.phase_times.describe(lost_fraction)
+    def time_account(self) -> TimeAccount:
+        """Where the time has gone since the launch started."""
+        is_over = self.has_finished or self.is_left_out
+        return self.summary.account_for_time(self._commits, None if is_over else self._last_event_t)
 
     @property
     def disagreement(self) -> str:
@@ -370,7 +398,11 @@ class Progress:
 
     def mark(self) -> str:
         """Return a key that changes with the step, the number of groups and the latest incident."""
-        return f"{self.step} {self._format_groups()} {self._format_left_out()} {self.incident}"
+        return f"{self.step} {self.condition()}"
+
+    def condition(self) -> str:
+        """Return a key that changes with the number of groups, the latest incident and an outage of the store."""
+        return f"{self._format_groups()} {self._format_left_out()} {self.incident} {self._outage.began}"
 
     def _format_groups(self) -> str:
         """Return the number of training groups, and the expected number if all belong to this launcher."""
@@ -430,7 +462,8 @@ class Screen:
         self._live: Live | None = None
         self._shown_at = time.monotonic()
         self._shown = self._mark = ""
-        self._changed_at = self._shown_at
+        self._changed_at = self._printed_at = self._quiet_since = self._shown_at
+        self._condition = ""
         if sys.stdout.isatty():
             # No auto-refresh thread, because the launcher spawns subprocesses while the display is live.
             self._live = Live(console=Console(highlight=False), auto_refresh=False, transient=True)
@@ -468,9 +501,16 @@ class Screen:
             if line != self._shown:
                 self._shown = line
                 self._live.update(Text(line, overflow="ellipsis", no_wrap=True), refresh=True)
-        elif mark != self._shown:
+        elif mark != self._shown and self._is_line_due(progress.condition(), now):
             self._shown = mark  # print only when something has changed
+            self._printed_at = now
             self.print_line(line)
+
+    def _is_line_due(self, condition: str, now: float) -> bool:
+        if condition != self._condition:
+            self._condition = condition
+            self._quiet_since = now
+        return now - self._printed_at >= min((now - self._quiet_since) / 4, MAX_PLAIN_INTERVAL_S)
 
     def close(self) -> None:
         """Remove the live status line."""

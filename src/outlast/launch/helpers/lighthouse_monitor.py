@@ -1,5 +1,6 @@
 """Restarts the launcher's lighthouse when it exits."""
 
+import contextlib
 import math
 import signal
 import time
@@ -52,6 +53,11 @@ class LighthouseMonitor:
         self.stop()
         self.lighthouse = LighthouseProcess(address, self._settings, state_dir, self._log, self._token)
         self._spawn()
+
+    def log(self, text: str) -> None:
+        """Add a line to the lighthouse's log. A full disk loses it."""
+        with contextlib.suppress(OSError), self._log.open("a") as file:
+            print(f"outlast launch: {text}", file=file)
 
     def _spawn(self) -> None:
         assert self.lighthouse

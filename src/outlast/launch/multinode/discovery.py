@@ -355,13 +355,18 @@ class Discovery:
 
     # Background polling ----------------------------------------------------------------------------
 
-    def watch(self, on_change: Callable[[str], None]) -> None:
-        """Poll the lighthouse from a background thread, and call `on_change` for each later change and each warning."""
+    def watch(self, on_change: Callable[[str], None], on_move: Callable[[str], None] | None = None) -> None:
+        """Poll the lighthouse from a background thread.
+
+        Args:
+            on_change: Called with each warning, and when its cause is over.
+            on_move: Called with the reason whenever the lighthouse has moved. By default, that is `on_change` too.
+        """
 
         def poll() -> None:
             had_lighthouse = self.lighthouse is not None
             if (message := self.poll()) and had_lighthouse:
-                on_change(message)
+                (on_move or on_change)(message)
 
         self._log = on_change
         self._repeat(POLL_INTERVAL_S, poll, delay_s=0.0)

@@ -108,7 +108,7 @@ class LighthouseFailover:
         """Wait until a lighthouse is found or this launcher is elected to run it.
 
         Args:
-            on_change: Called with a message when the lighthouse later changes, and with warnings.
+            on_change: Called with warnings. A move needs no action, so it goes into the lighthouse's own log.
             stopping: Returns whether this launcher was asked to stop.
 
         Raises:
@@ -118,7 +118,7 @@ class LighthouseFailover:
         """
         discovery = self._discovery
         deadline = time.monotonic() + FIND_TIMEOUT_S
-        discovery.watch(on_change)
+        discovery.watch(on_change, self._monitor.log)
         self._paths.start()
         while not discovery.lighthouse:
             if stopping():

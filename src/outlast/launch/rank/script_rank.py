@@ -104,9 +104,11 @@ def _explain_missing_run(plan: RankPlan) -> str:
     """Return the end of the message for a program that has ended although no training has begun."""
     if launch_context.why_unmanaged:
         return f". It {launch_context.why_unmanaged}"
-    if plan.loops is None:
-        return ": wrap its training loop in that call"
-    return ", a trainer or the step() of a torch.optim optimizer: expected one of them, to tell where a step ends"
+    expected = " or a trainer" if plan.loops is None else ", a trainer or the step() of a torch.optim optimizer"
+    return (
+        f"{expected}, so nothing was trained: expected such a call. If the script skips work that it finds finished, "
+        "move those results away to train again"
+    )
 
 
 def _set_up_process(plan: RankPlan) -> None:
@@ -251,10 +253,10 @@ def _exit_for_unfinished_run(program: Program) -> SystemExit:
     """Return the exit for a program that has ended normally, although its run has failed or was stopped."""
     code = launch_context.run_exit_code or EXIT_FAILED
     if code == EXIT_FAILED:
-        report_exit(
-            f"{program.target} ended before its run was finished: expected it to let the run's exceptions propagate, "
-            "and to wait for the thread that trains. To stop early, call run.end()"
-        )
+        cause = "expected it to let the run's exceptions propagate, and to wait for the thread that trains"
+        if launch_context.run_error:
+            cause = f"it has caught {launch_context.run_error}"
+        report_exit(f"{program.target} ended before its run was finished: {cause}")
     return SystemExit(code)
 
 

@@ -463,7 +463,8 @@ class ReplicaPool:
             self._release(group)
             group.outcome = "stopped"
             return
-        group.killed |= group.incarnation in self._loop.progress.reloading  # which is no failure either
+        is_reloading = group.incarnation in self._loop.progress.reloading
+        group.killed |= is_reloading  # which is no failure either
         rank, code, detail = restart_policy.first_failure(group.exits)
         group.raised = group.member(rank).output.raised if code == EXIT_FAILED else None
         self._note_error(group, rank, code, detail)
@@ -471,6 +472,8 @@ class ReplicaPool:
             self._count_failure(group, code)
         decision = self._decide(group, code)
         reason = f"{decision.reason}; {detail}" if detail else decision.reason
+        if is_reloading and code == EXIT_FAILED:
+            reason = "exited in order to load what the previous leader has left in a checkpoint"
         if code == -signal.SIGKILL and not (detail or self._has_sent_kill(group, rank)):
             self._loop.log(f"{group.name}: {restart_policy.UNEXPLAINED_KILL}")
         if len(group.members) > 1:

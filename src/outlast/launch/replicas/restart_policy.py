@@ -141,7 +141,7 @@ def after_exit(code: int, streak: FailureStreak, *, chaos: bool = False) -> Rest
             "given up", f"{reason}; giving up after {streak.count} consecutive failures {streak.where}"
         )
     if streak.count > 1:
-        reason += f"; consecutive failure {streak.count} {streak.where} (giving up at {MAX_FAILURES})"
+        reason += f"; {streak.count} consecutive failures {streak.where} (giving up at {MAX_FAILURES})"
     return RestartDecision("restart", reason, backoff_s(streak.count))
 
 

@@ -22,13 +22,15 @@ from outlast.utils.messages.credentials import redact_output, remember_process
 DIRECTORY = "logs"
 LAUNCHER = "launcher"
 """The `process` of the launcher's own messages."""
+POOL = "pool"
+"""The `process` of its lines about hosts that come and go, which every host of a pool writes."""
 FILE = re.compile(rf"{DIRECTORY}/(launch\.[0-9a-f]{{8}})(?:\.(\d{{8,}}))?\.log")
 """Matches a log or a chunk, and captures the launch and the chunk's offset."""
 _LINE = re.compile(r"(\d{4}-\d\d-\d\dT[\d:.]+\+00:00) (\S+) (\S+) (.*)", re.DOTALL)
 
 
 class LogLine(NamedTuple):
-    """One line of output, with the time in ISO 8601. The process is a rank such as `g0` or `g0.1`, or `LAUNCHER`."""
+    """One line of output, with the time in ISO 8601. The process is a rank such as `g0.1`, `LAUNCHER` or `POOL`."""
 
     time: str
     host: str

@@ -6,6 +6,8 @@ from collections.abc import Callable, Collection
 from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
 from outlast.replication.lighthouse.messages import FINISHED, LEFT_OUT, STOPPED_AS_ASKED
 
+_NOTICES = {STOPPED_AS_ASKED: "stopped", LEFT_OUT: "left_out", FINISHED: "finished"}
+
 
 class MembershipWatcher:
     """Listens in a thread for the lighthouse's notices that a peer has left, and aborts the all-reduce if one has.
@@ -39,7 +41,7 @@ class MembershipWatcher:
         self._interrupt = interrupt
         self._changed = threading.Condition()
         self._departed: dict[str, tuple[str, int]] = {}
-        self._with_notice = set[str]()
+        self._with_notice: dict[str, str] = {}
         self._created = 0
         self._watched: Collection[str] = ()
         self._sending = sending
@@ -64,7 +66,7 @@ class MembershipWatcher:
         self._peers = list(peers)
         with self._changed:
             self._created = created_ns
-            self._with_notice.difference_update(peers)
+            self._with_notice = {name: notice for name, notice in self._with_notice.items() if name not in peers}
             self._departed = {
                 name: (reason, after) for name, (reason, after) in self._departed.items() if not 0 < after < created_ns
             }
@@ -98,6 +100,10 @@ class MembershipWatcher:
         """Return whether a member has been absent since it was asked to stop or was left out, or since it finished."""
         return member in self._with_notice
 
+    def notices(self, members: Collection[str]) -> dict[str, str]:
+        """Return the field `departures` of a `quorum` event, for those of some members that have left with notice."""
+        return {name: notice for name in members if (notice := self._with_notice.get(name))}
+
     def close(self) -> None:
         """Close the connection and stop the threads."""
         self._closed.set()
@@ -122,8 +128,8 @@ class MembershipWatcher:
             try:
                 for name, reason, gone, after in self._client.attend(self._name, self._probe, self._peers):
                     with self._changed:
-                        if reason in (STOPPED_AS_ASKED, LEFT_OUT, FINISHED):
-                            self._with_notice.add(name)
+                        if reason in _NOTICES:
+                            self._with_notice[name] = _NOTICES[reason]
                         if 0 < after < self._created:  # 0 comes from a lighthouse that has just started
                             continue
                         self._departed[name] = reason, after

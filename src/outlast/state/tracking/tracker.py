@@ -318,8 +318,7 @@ class StateTracker:
         names = [name for name in names if name not in self._library_internals]
         reasons = {name: "a reading of this process's clock" for name in names if name in self.program.clocks.names}
         saved = [name for name in names if name not in reasons]
-        message = "also saving what training has changed: {}. You can exclude a name"
-        self.report(saved, message, "saved_values")
+        self.report(saved, "also saving what training has changed: {}", "saved_values")
         self.report(sorted(map(display_name, self._objects.references.late_classes)), _LATE_CLASS)
         self.report(_withheld_names(self.state()), "not saving the credential in {}")
         reasons |= self.program.ignored

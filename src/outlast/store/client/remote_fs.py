@@ -13,12 +13,14 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import CancelledError
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path, PurePath
 from typing import Any, TypeVar
 
 from outlast.config.store_urls import is_folder, is_hub_bucket
 from outlast.errors import StorageError, UserError
 from outlast.store.client import s3_transfer
+from outlast.store.client.command_waits import await_store
 from outlast.store.client.retries import backoff, retry
 from outlast.utils.background import run_cancellable
 from outlast.utils.files.atomic_fs import unique_suffix
@@ -120,6 +122,17 @@ class RemoteFS:
             return sorted(name.removeprefix(root).lstrip("/") for name in found - {path})
 
         return self._call(list_directories)
+
+    def check_bucket(self) -> None:
+        """Raise `FileNotFoundError` if the bucket or the container doesn't exist."""
+
+        def check(fs: Any, root: str, _: _Progress) -> None:
+            container = root.partition("/")[0]
+            if "abfs" in fs.protocol and not fs.exists(container):  # adlfs lists a missing one as empty
+                raise FileNotFoundError(f"the container {container} doesn't exist")
+
+        self.files("events")
+        self._call(check)
 
     def read_range(self, name: str, start: int, end: int) -> bytes:
         """Return a file's bytes from one offset up to another."""
@@ -245,7 +258,7 @@ class RemoteFS:
                 _transfer_with_driver(fs, path, file, is_upload, progress)
                 mark_done(path)
 
-        self._call(transfer)
+        self._call(transfer, is_transfer=True)
 
     def copy(self, name: str | PurePath, to: str | PurePath) -> None:
         """Copy a file within the store, without downloading it."""
@@ -261,7 +274,7 @@ class RemoteFS:
                 time.sleep(COPY_POLL_S)
                 fs.invalidate_cache()
 
-        self._call(copy)
+        self._call(copy, is_transfer=True)
 
     def remove(self, name: str | PurePath) -> None:
         """Delete a file if it exists, and its directory if that becomes empty."""
@@ -291,8 +304,13 @@ class RemoteFS:
         options = {"use_listings_cache": False} if self.address.startswith("s3") else {}
         return fsspec.core.url_to_fs(self.address, **options)
 
-    def _call(self, operation: Callable[[Any, str, _Progress], T]) -> T:
-        """Run `operation(fs, root, progress)`. If the credentials are rejected, reload them and run it once more."""
+    def _call(self, operation: Callable[[Any, str, _Progress], T], is_transfer: bool = False) -> T:
+        """Run `operation(fs, root, progress)`. See `await_store` for the other argument."""
+        request = partial(self._authorized, operation)
+        return request() if is_folder(self.address) else await_store(self.address, request, is_transfer)
+
+    def _authorized(self, operation: Callable[[Any, str, _Progress], T]) -> T:
+        """Run an operation. If the credentials are rejected, reload them and run it once more."""
         try:
             return self._attempt(operation)
         except Exception as error:  # each driver has its own types

@@ -169,6 +169,12 @@ class AlertRules:
                 yield from self._open_problem("left out", event["reason"], event["t"], event["host"])
             case "taken_back" if is_about_writer(event):
                 self._end_waiting(event["group"], event["t"])
+                if event.get("takes_over"):
+                    text = (
+                        f"{event['host']} takes over, because the hosts that took part have left; any steps that "
+                        f"they made after step {event['step'] - 1} are repeated"
+                    )
+                    yield from self._resolve_problem("left out", text, event["host"])
             case "died":
                 self._end_waiting(event["group"], event["t"])
                 self._running.pop(event["group"], None)

@@ -11,6 +11,7 @@ import numpy as np
 
 from outlast.audit.incident_causes import Disruption
 from outlast.audit.records import Committed
+from outlast.events.launch_ends import CLEAN_EXITS
 from outlast.tools.dashboard import timeline
 from outlast.tools.dashboard.incidents import NEAR_S, SETTLED_S, TimedIncident, incidents_between
 from outlast.tools.dashboard.run_model import DisruptionKey, RunFollower, RunState
@@ -113,8 +114,16 @@ class RunView:
                 if now > after + 3 * SETTLED_S:  # other sites' events arrive late
                     self._settled[key] = near
             host = state.member_hosts.get(d.incarnation.name, "") if d.incarnation is not None else ""
-            found += [asdict(i.incident) | {"t": i.t, "host": host} for i in near]
+            found += [asdict(i.incident) | {"t": i.t, "host": host, "error": _error_of(state, d)} for i in near]
         return found
+
+
+def _error_of(state: RunState, disruption: Disruption) -> str:
+    """Return the exception or the signal that has ended a disruption's process, or "" if that is unknown."""
+    incarnation = state.timeline.incarnations.get(disruption.ended_member.replace(":", "."))
+    if incarnation and incarnation.exit and incarnation.exit.code not in CLEAN_EXITS:
+        return incarnation.exit.reason
+    return state.deaths.get((disruption.group, disruption.t), "") if disruption.kind == "crash" else ""
 
 
 def _recovered_at(state: RunState, disruption: Disruption) -> float:
@@ -167,7 +176,7 @@ def _smooth(values: Sequence[float]) -> list[float]:
 
 
 def build_lanes(state: RunState, steps: Column, step_range: StepRange, last: float) -> dict[str, Any]:
-    """Return the timeline chart's data: each group's state and share of the work over time.
+    """Return the timeline chart's data: each host's state and share of the work over time.
 
     It covers the given steps, up to the Unix time `last`.
     """
@@ -178,15 +187,24 @@ def build_lanes(state: RunState, steps: Column, step_range: StepRange, last: flo
     begin = float(times[0]) if step_range.first > 1 and len(times) else began
     end = float(times[-1]) if step_range.last and step_range.last < state.steps.last and len(times) else last
     edges = np.linspace(begin, max(end, begin + 1), NUM_TIME_BINS + 1)
-    states = {g: timeline.bin_states(state.timeline.spans(g, last), edges.tolist()) for g in state.timeline.groups()}
-    shares = state.steps.shares(steps, edges)
+    group_shares = state.steps.shares(steps, edges)
+    states = dict[str, list[int]]()
+    shares = dict[str, Column]()
+    for name, spans in state.timeline.rows(last).items():
+        bins = {group: np.array(timeline.bin_states(each, edges.tolist())) for group, each in spans.items()}
+        if np.any([*bins.values()]):
+            states[name] = np.max([*bins.values()], axis=0).tolist()
+            own = [share * (bins[group] > 0) for group, share in group_shares.items() if group in bins]
+            shares[name] = sum(own, np.zeros(NUM_TIME_BINS))
+    if not states:
+        return {"edges": [], "groups": {}}
     timeline.mark_stragglers(states, shares, state.summary.shape.max_groups)
     is_training = (np.array([*states.values()]) == timeline.STATES.index("training")).any(axis=0)
-    shares = {group: np.where(is_training, share, math.nan) for group, share in shares.items()}
+    total = np.maximum(np.sum([*shares.values()], axis=0), 1.0)  # a group may move to another host within a bin
+    shares = {name: np.where(is_training, share / total, math.nan) for name, share in shares.items()}
     return {
         "states": timeline.STATES,
         "edges": [round(t, 3) for t in edges.tolist()],
-        "groups": {f"g{group}": timeline.run_length_encode(bins) for group, bins in states.items()},
-        "hosts": {f"g{group}": state.timeline.host_changes(group) for group in states},
-        "shares": {f"g{g}": [None if s != s else round(float(s), 3) for s in share] for g, share in shares.items()},
+        "groups": {name: timeline.run_length_encode(bins) for name, bins in states.items()},
+        "shares": {name: [None if s != s else round(float(s), 3) for s in share] for name, share in shares.items()},
     }

@@ -28,7 +28,8 @@ class StatusLine:
 
     def __init__(self, run: RunFollower) -> None:
         self._run = run
-        self._condition = ()
+        self._condition = ""
+        self._steps_at_risk = 0
 
     def line(self, now: float) -> str:
         """Return the status line as of the Unix time `now`."""
@@ -37,7 +38,8 @@ class StatusLine:
         members = status["members"]
         has_groups = status["state"] in ("training", "waiting")
         lost_time = format_lost_time(status["lost_s"] or 0.0)
-        self._condition = status["state"], status["damaged"], status["at_risk"]["steps"]
+        self._condition = f"{status['state']} {status['damaged']} {members}"
+        self._steps_at_risk = status["at_risk"]["steps"]
         age_s = status["step_age_s"]
         at_risk = describe_at_risk(status["at_risk"])
         parts = [
@@ -65,7 +67,11 @@ class StatusLine:
 
     def mark(self) -> str:
         """Return a value that changes with new events and with the state, so that the status is printed again."""
-        return f"{self._run.version} {self._condition}"
+        return f"{self._run.version} {self._steps_at_risk} {self._condition}"
+
+    def condition(self) -> str:
+        """Return a value that changes with the state and the groups."""
+        return self._condition
 
 
 def _format_checkpoint(save: Mapping[str, Any] | None, step: int) -> str:

@@ -36,7 +36,7 @@ _MAX_LINES_BEFORE_START = 5000
 """How far into an event file its `start` event is looked for."""
 _SLOW_SEARCH_S = 0.5
 """A search for disruptions that takes longer, as after thousands of restarts, isn't repeated at once."""
-_MEMBER = re.compile(rb'"(g[0-9]+:[^"]*)"')
+MEMBER = re.compile(rb'"(g[0-9]+:[^"]*)"')
 """Matches the name of a quorum's member, such as `g0:ID`, in an event's JSON."""
 _RARE_KINDS = frozenset(
     b"start exit heal left_out taken_back undo bucket died chaos lighthouse join leave stop".split()
@@ -86,7 +86,7 @@ class EventSummary:
     def _add_commit(self, source: str, line: bytes) -> None:
         """Keep the step that a commit ends if something has happened in it, and otherwise only remember the commit."""
         recent = self._recent[source]
-        members = _MEMBER.findall(line)
+        members = MEMBER.findall(line)
         if members == self._members.get(source):
             recent[:] = [line]
             return
@@ -126,7 +126,7 @@ class EventSummary:
 def _is_repetition(kind: bytes, line: bytes, recent: list[bytes]) -> bool:
     """Return whether one of the last two lines has the same kind and members, as when a waiting group asks again."""
     for earlier in recent[1:][-2:]:  # the first line is normally the commit
-        if peek_kind(earlier) == kind and _MEMBER.findall(earlier) == _MEMBER.findall(line):
+        if peek_kind(earlier) == kind and MEMBER.findall(earlier) == MEMBER.findall(line):
             return True
     return False
 

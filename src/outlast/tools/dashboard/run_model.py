@@ -97,6 +97,8 @@ class RunState:
         self.checkpoint_events: dict[str, kinds.Checkpoint] = {}
         """The newest `checkpoint` event of each action. Upload failures are under `store_fail`."""
         self.launchers = Launchers()
+        self.deaths: dict[tuple[int | None, float], str] = {}
+        """The reason of each `died` event, by its group and its time."""
         self.stop_request: StopRequest | None = None
         """The stop that `outlast stop` has requested, while it is in force."""
         self.is_script = False
@@ -154,7 +156,8 @@ class RunState:
         for d in self.disruptions:
             source = d.incarnation.name.replace(":", ".") if d.incarnation else ""
             if d.kind != "leave" and (incarnation := self.timeline.incarnations.get(source)):
-                incarnation.interruptions.append(("paused" if d.kind == "stop" else "gone", d.t, d.ended_at))
+                has_survived = d.kind == "stop" or d.ended_at < math.inf
+                incarnation.interruptions.append(("paused" if has_survived else "gone", d.t, d.ended_at))
         for member, periods in self.summary.left_out.periods.items():
             if incarnation := self.timeline.incarnations.get(member.replace(":", ".")):
                 incarnation.interruptions += [("spare", *period) for period in periods]
@@ -264,6 +267,8 @@ class RunState:
                 self.store_used_at = max(self.store_used_at, event["t"])
             case "spawn":
                 self.timeline.spawns.setdefault(event["group"], []).append(event["t"])
+            case "died":
+                self.deaths[event["group"], event["t"]] = event["reason"]
             case "stop":
                 self.timeline.stops |= {member.replace(":", "."): event["t"] for member in event["members"]}
             case "alive":

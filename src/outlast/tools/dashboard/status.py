@@ -12,6 +12,7 @@ from outlast.config.context.launch_context import training_location
 from outlast.events import HEARTBEAT_S, SILENCE_S, describe_outage, kinds
 from outlast.events.launch_ends import is_finished, last_failure
 from outlast.events.skipped_updates import describe_skipped
+from outlast.launch.console.run_summary import TimeAccount
 from outlast.launch.console.screen import round_status
 from outlast.launch.console.throughput import ETA_COMMITS, estimate_remaining_s
 from outlast.store.store_outage import SILENT_S
@@ -50,7 +51,7 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
     step, step_at = (int(steps[-1]), float(times[-1])) if len(steps) else (0, 0.0)
     if run.stored_checkpoint and step:  # the last commit may be that of a group which was catching up
         step = max(step, run.stored_checkpoint["step"])
-    step_s = _step_s(times, steps)
+    step_s = _step_s(run, times, steps)
 
     all_lost = run.update_disruptions(now)
     # A store's events arrive late, so judge such a run as of the last one.
@@ -84,11 +85,9 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
     left_out = _left_out_hosts(run, judged_at, step_s) if running else []
     is_fault_tolerant = "quorum" in run.newest
     max_groups = summary.shape.max_groups if is_fault_tolerant else 0
-    commits = run.steps.commits_around_changes(summary.interruptions.retried_steps)
-    lost_fraction = summary.interruptions.lost_fraction(commits, max_groups) if is_fault_tolerant else 0.0
+    account = _account_for_time(run, state, now)
     loss = _last_finite_loss(run, steps)
     rounds = [commit for commit in run.rounds if commit["t"] > run.last_event_at - 10 * WINDOW_S]
-    lost_s = summary.interruptions.lost_time_s(commits, max_groups) + _ongoing_stall_s(run, state, now, step_at, step_s)
     skipped = summary.skipped_updates.reasons(step)
     failure = last_failure(run.launchers.ends)
     location = "RUN" if run.store else training_location(run_dir, run.training)
@@ -119,12 +118,12 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
         if running
         else [],
         "machine_hours": run.launchers.machine_seconds(run.last_event_at) / 3600 if run.launchers.launches else None,
-        "lost_s": lost_s if is_fault_tolerant else None,
+        "lost_s": account.lost_s if is_fault_tolerant or account.lost_s else None,
         "num_skipped": len(skipped),
         "skipped": describe_skipped(skipped, step),
         "last_failure": dataclasses.asdict(failure) if failure else None,
         "stop": str(run.stop_request or ""),
-        "time_spent": summary.phase_times.describe(lost_fraction),
+        "time_spent": account.spent,
         "save": save,
         "at_risk": {"steps": unsaved, "seconds": unsaved * step_s, "unreported_s": unreported_s},
         "rounds": round_status(rounds) if rounds else None,
@@ -146,18 +145,18 @@ def describe_at_risk(at_risk: Mapping[str, Any]) -> str:
     return text
 
 
-def _ongoing_stall_s(run: RunState, state: str, now: float, step_at: float, step_s: float) -> float:
-    """Return for how long a failure has kept the run from its next step. A long step or evaluation is no failure."""
-    if not step_at or run.summary.interruptions.was_stopped_after(step_at):
-        return 0.0
-    if state in ("waiting", "starting"):
-        has_fault = any(d.t >= step_at and d.kind not in ("join", "leave") for d in run.disruptions)
-        has_lost_host = any(end.t >= step_at for end in run.launchers.ends) or run.last_launch_at > step_at
-        if not (has_fault or has_lost_host):
-            return 0.0
-    elif state not in ("silent", "preempted"):
-        return 0.0
-    return max(0.0, now - step_at - step_s)
+def _account_for_time(run: RunState, state: str, now: float) -> TimeAccount:
+    """Return where the run's time has gone, including the failures that no launcher has lived to report."""
+    commits = run.steps.commits_around_changes(run.summary.interruptions.retried_steps)
+    is_down = state in ("silent", "preempted")
+    if commits:
+        since = commits[-1].t
+        is_down |= run.steps.is_repeating
+        if state in ("waiting", "starting"):
+            is_down |= any(d.t >= since and d.kind not in ("join", "leave") for d in run.disruptions)
+            is_down |= any(end.t >= since for end in run.launchers.ends) or run.last_launch_at > since
+    until = run.last_event_at if state in ("failed", "stopped", "unknown") else now
+    return run.summary.account_for_time(commits, None if state == "finished" else until, is_down)
 
 
 def _live_hosts(run: RunState, members: Sequence[str], now: float) -> list[str]:
@@ -232,10 +231,10 @@ def _number(value: float) -> float | None:
     return float(f"{value:.6g}") if math.isfinite(value) else None
 
 
-def _step_s(times: Column, steps: Column) -> float:
-    """Return the median duration of the recent steps in seconds, or 0 if there are too few."""
+def _step_s(run: RunState, times: Column, steps: Column) -> float:
+    """Return the median duration of the recent steps in seconds, or 0 if that is unknown."""
     if len(times) < 2:
-        return 0.0
+        return float(np.nansum(run.steps.column("seconds", steps)))
     return float(np.median(np.diff(times[-50:]) / np.diff(steps[-50:])))
 
 
@@ -245,7 +244,7 @@ def _rates(run: RunState, steps: Column, times: Column, step_s: float, until: fl
     if len(recent) > 1:
         seconds = max(until - float(run.steps.times(recent)[0]), 1e-3)
         return float(np.nansum(run.steps.column("tokens", recent)[1:])) / seconds, (recent[-1] - recent[0]) / seconds
-    if not step_s:
+    if not step_s or len(steps) < 2:
         return math.nan, math.nan
     tokens_per_step = float(run.steps.column("tokens", steps)[-1] / (steps[-1] - steps[-2]))
     return tokens_per_step / step_s, 1 / step_s
@@ -315,14 +314,17 @@ def _state(run: RunState, now: float, step: int, step_at: float, step_s: float, 
         return "waiting", "the groups of this host are left out, and other hosts make the steps"
     if not step or step_at < run.last_launch_at:
         return "starting", "the groups are starting up"
-    if now - step_at < max(MIN_WAITING_S, MIN_WAITING_STEPS * step_s):
+    commit_s = float(np.median(np.diff(times[-50:]))) if len(times := _recent_steps(run)[1]) > 1 else step_s
+    if now - step_at < max(MIN_WAITING_S, MIN_WAITING_STEPS * commit_s):  # a round has many steps
         return "training", ""
     return "waiting", _waiting_reason(run, now, step_at)
 
 
 def _waiting_reason(run: RunState, now: float, since: float) -> str:
     """Explain why no step has been committed since the given time."""
-    groups = group_states(run.timeline, now)
+    hosts = run.timeline.hosts()
+    labels = {group: f"{host} ({group})" for group, host in hosts.items()} if len({*hosts.values()}) > 1 else {}
+    groups = {labels.get(group, group): state for group, state in group_states(run.timeline, now).items()}
     missing = [f"{group} is {state}" for group, state in groups.items() if state in ("gone", "paused")]
     healing = [f"{group} is healing" for group, state in groups.items() if state == "healing"]
     for kind, field in (("retry", "cause"), ("plan", "reason")):

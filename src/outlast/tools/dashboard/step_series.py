@@ -21,7 +21,8 @@ _METRICS = ("loss", "lr", "grad_norm", "tokens", "seconds")
 _COLUMNS = {
     "t": (np.float64, NO_TIME),
     "attempt": (np.int64, 0),
-    "members": (np.int32, 0),
+    "first_t": (np.float64, NO_TIME),
+    "first_members": (np.int32, 0),
     **dict.fromkeys(_METRICS, (np.float32, math.nan)),
 }
 
@@ -38,18 +39,20 @@ class StepSeries:
         self._counts: dict[int, Column] = {}
         """The number of microbatches that each group computed in each step."""
         self._member_sets: dict[frozenset[str], int] = {}
-        """The number by which the column `members` refers to each set of member names, in ascending order."""
+        """The number by which the column `first_members` refers to each set of member names, in ascending order."""
 
     def is_known(self, step: int, attempt: int, t: float) -> bool:
-        """Return whether a commit event can be skipped: another group reported it, or its step was redone later."""
+        """Return whether a commit event can be skipped: another group reported it, or it is neither first nor last."""
         if not 0 <= step <= self.last:
             return False
         times = self._columns["t"]
+        first_times = self._columns["first_t"]
         if self._columns["attempt"][step] == attempt:
             if t < times[step]:  # keep the earliest time, because a paused group reports late
                 times[step] = t
+                first_times[step] = min(first_times[step], t)
             return True
-        return t < times[step] < NO_TIME
+        return first_times[step] <= t < times[step] < NO_TIME
 
     def put(self, step: int, attempt: int, t: float, metrics: Mapping[str, Any], counts: Mapping[int, int]) -> None:
         """Store a committed step's metrics. Those that are missing, None or out of range are stored as NaN."""
@@ -61,10 +64,14 @@ class StepSeries:
                 for name, column in self._columns.items()
             }
             self._counts = {group: np.pad(column, (0, extra)) for group, column in self._counts.items()}
+        if t < self._columns["first_t"][step]:
+            self._columns["first_t"][step] = t
+            members = frozenset(metrics.get("by") or ())
+            self._columns["first_members"][step] = self._member_sets.setdefault(members, len(self._member_sets))
+        if t < self._columns["t"][step] < NO_TIME:  # the step was redone later
+            return
         self._columns["t"][step] = t
         self._columns["attempt"][step] = attempt
-        members = frozenset(metrics.get("by") or ())
-        self._columns["members"][step] = self._member_sets.setdefault(members, len(self._member_sets))
         for name in _METRICS:
             value = metrics.get(name)
             self._columns[name][step] = math.nan if value is None or abs(value) > _MAX_FLOAT32 else value
@@ -76,6 +83,13 @@ class StepSeries:
             self._counts[group][step] = min(count, 0xFFFF)
         self.last = max(self.last, step)
         self.last_commit_at = max(self.last_commit_at, t)
+
+    @property
+    def is_repeating(self) -> bool:
+        """Whether an earlier step has been committed again since the highest one was first reached."""
+        steps = self.between(self.last - 10_000, self.last)
+        is_redone = self.column("t", steps) > self.column("first_t", steps)
+        return bool((self.column("t", steps)[is_redone] > self._columns["first_t"][self.last]).any())
 
     def between(self, first: int, last: int) -> Column:
         """Return the committed steps from `first` to `last`, inclusive. Semi-synchronous runs may skip numbers."""
@@ -116,10 +130,10 @@ class StepSeries:
         return [(int(steps[i + 1]), float(times[i]), float(times[i + 1])) for i in np.flatnonzero(is_stall)]
 
     def commits_around_changes(self, retried_steps: Collection[int]) -> list[StepCommit]:
-        """Return the first and the last commit, and those on both sides of each retry and each change of members."""
+        """Return the first commits of the first and last step, and of those around a retry or a change of members."""
         steps = self.between(1, self.last)
-        members = self.column("members", steps)
-        times = self.times(steps)
+        members = self.column("first_members", steps)
+        times = np.maximum.accumulate(self.column("first_t", steps))
         follows_change = (members[1:] != members[:-1]) | np.isin(steps[1:], list(retried_steps))
         is_needed = np.ones(len(steps), bool)
         is_needed[1:-1] = follows_change[:-1] | follows_change[1:]

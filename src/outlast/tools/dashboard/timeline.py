@@ -1,9 +1,10 @@
 """The timeline of each group's state: training, slow, spare, healing, paused or gone."""
 
 import math
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby
+from itertools import groupby, pairwise
 
 import numpy as np
 
@@ -17,6 +18,9 @@ A spare is a group that is left out, or one that `mark_stragglers` finds without
 """
 STRAGGLER_SHARE = 0.5
 """A group is a straggler if it computes less than this fraction of an equal share."""
+
+Span = tuple[str, float, float]
+"""One of `STATES`, and the Unix times at which it began and ended."""
 
 
 @dataclass
@@ -39,6 +43,11 @@ class IncarnationSpan:
     """The time of its `start` event, by which it has been accepted as part of the run."""
     exit: LaunchEnd | None = None
     """How it has exited, if it has reported that."""
+
+    @property
+    def has_died(self) -> bool:
+        """Whether the process has crashed, was killed or was lost for good."""
+        return any(state == "gone" and end == math.inf for state, _, end in self.interruptions)
 
     @property
     def ended_at(self) -> float:
@@ -69,31 +78,56 @@ class GroupTimeline:
         """Return the host of each group's latest incarnation that has named one, by the group's name."""
         return {f"g{x.group}": x.host for x in sorted(self.incarnations.values(), key=lambda x: x.began) if x.host}
 
-    def host_changes(self, group: int) -> list[tuple[float, str]]:
-        """Return the hosts on which a group has run, each with the time at which it began there."""
-        starts = sorted((x.began, x.host) for x in self.incarnations.values() if x.group == group and x.host)
-        return [next(same_host) for _, same_host in groupby(starts, key=lambda start: start[1])]
+    def spans(self, group: int, now: float) -> Iterator[Span]:
+        """Yield the intervals in which a group was in one of `STATES`, other than slow, until `now`."""
+        gone_since = math.inf
+        for incarnation, begin, end, spans in self._incarnations_of(group, now):
+            if gone_since < begin:
+                yield "gone", gone_since, begin
+            yield from spans
+            gone_since = math.inf if incarnation.exited_at < math.inf else end
+        if gone_since < now:
+            yield "gone", gone_since, now
 
-    def spans(self, group: int, now: float) -> Iterator[tuple[str, float, float]]:
-        """Yield (state, start, end) intervals in which a group was in one of `STATES`, other than slow, until `now`."""
+    def rows(self, now: float) -> dict[str, dict[int, list[Span]]]:
+        """Return the name of each row of the chart -> the spans of its groups, in the order of their first starts.
+
+        A row is a host, or one of the groups that a host runs at once. It is empty while nothing runs there, apart
+        from a mark at each death.
+        """
+        by_host = defaultdict[str, list[tuple[float, float, int, list[Span]]]](list)
+        for group in self.groups():
+            host = ""
+            for incarnation, begin, end, spans in self._incarnations_of(group, now):
+                host = incarnation.host or host
+                if incarnation.has_died:
+                    spans.append(("gone", end if incarnation.training_since < end else begin, end))
+                by_host[host].append((begin, min(end, incarnation.last_event_at), group, spans))
+        rows = defaultdict[str, dict[int, list[Span]]](dict)
+        for host, runs in sorted(by_host.items(), key=lambda item: min(begin for begin, *_ in item[1])):
+            is_shared = any(later[0] < earlier[1] for earlier, later in pairwise(sorted(runs)))
+            for _, _, group, spans in runs:
+                name = host
+                if is_shared or not host:
+                    name = f"g{group} on {host}" if host and len(by_host) > 1 else f"g{group}"
+                rows[name].setdefault(group, []).extend(spans)
+        return rows
+
+    def _incarnations_of(self, group: int, now: float) -> Iterator[tuple[IncarnationSpan, float, float, list[Span]]]:
+        """Yield each of a group's incarnations, the times at which it began and ended, and its spans in between."""
         sources = sorted((name for name, x in self.incarnations.items() if x.group == group), key=self._began)
         incarnations = [self.incarnations[source] for source in sources]
         spawns = sorted(self.spawns.get(group, ()))
-        gone_since = math.inf
         for i, incarnation in enumerate(incarnations):
             before = incarnations[i - 1].last_event_at if i else -math.inf
             begin = max((t for t in spawns if before < t <= incarnation.began), default=incarnation.began)
             end = min(incarnation.ended_at, now, *(x.began for x in incarnations[i + 1 : i + 2]))
-            if gone_since < begin:
-                yield "gone", gone_since, begin
-            yield "healing", begin, min(incarnation.training_since, end)
+            spans: list[Span] = [("healing", begin, min(incarnation.training_since, end))]
             # A stopping group only saves, and its exit may never reach the store.
             if incarnation.training_since < (trained_until := min(end, self.stops.get(sources[i], end))):
-                yield "training", incarnation.training_since, trained_until
-            yield from ((state, a, min(b, end)) for state, a, b in incarnation.interruptions if a < end)
-            gone_since = math.inf if incarnation.exited_at < math.inf else end
-        if gone_since < now:
-            yield "gone", gone_since, now
+                spans.append(("training", incarnation.training_since, trained_until))
+            spans += [(state, a, min(b, end)) for state, a, b in incarnation.interruptions if a < end]
+            yield incarnation, begin, end, spans
 
     def _began(self, source: str) -> float:
         return self.incarnations[source].began
@@ -118,15 +152,15 @@ def bin_states(spans: Iterable[tuple[str, float, float]], edges: Sequence[float]
     return bins.tolist()
 
 
-def mark_stragglers(states: Mapping[int, list[int]], shares: Mapping[int, Column], max_groups: int = 0) -> None:
+def mark_stragglers(states: Mapping[str, list[int]], shares: Mapping[str, Column], max_groups: int = 0) -> None:
     """Mark a group as slow in the time bins where it computes much less than an equal share of the microbatches.
 
     A low share right after a pause counts as healing, and one right before the group leaves counts as training.
     If more groups train than can get work, those with the lowest shares are spares instead.
 
     Args:
-        states: Each group's result of `bin_states`. Modified in place.
-        shares: Each group's share of the work per bin, NaN where no step was in progress.
+        states: Each row's result of `bin_states`. Modified in place.
+        shares: Each row's share of the work per bin, NaN where no step was in progress.
         max_groups: The number of groups that can get work in a step, or 0 if that is unknown.
     """
     training, slow, healing, paused, spare = map(STATES.index, ("training", "slow", "healing", "paused", "spare"))

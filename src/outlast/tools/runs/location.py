@@ -2,6 +2,7 @@
 
 import argparse
 import re
+import sys
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -13,8 +14,12 @@ from outlast.errors import DataError
 from outlast.store.client.remote_fs import RemoteFS, explain_read_errors
 from outlast.store.event_sync import source_of
 from outlast.utils.messages.cli_args import Parser
+from outlast.utils.messages.plain_text import single_line
 
 MAX_PARALLEL_REQUESTS = 16
+MAX_SUBDIRECTORIES = 64
+"""A directory with more is taken for a dataset, unless a sample of `NUM_SAMPLED` of them holds a run."""
+NUM_SAMPLED = 16
 EVENT_FILE = re.compile(r"(?:trainings/(\d+)/)?events/((?:g\d+|launch|branch)(?:\.[\w-]+)*)\.jsonl")
 """Matches an event log or a chunk, and captures the number of a later training and the file's stem."""
 _IDENTITY_FILES = ("run.json", "run_id")
@@ -131,16 +136,26 @@ def find_runs(prefix: str, max_depth: int) -> list[str]:
                 return None
         return [child for name, child in children.items() if not name.startswith(".")]
 
-    found = list[str]()
-    level = [""]
+    def search(level: list[str], depth: int) -> list[str]:
+        """Return the runs in some directories, and at most `depth` levels below them."""
+        results = dict(zip(level, in_parallel(inspect, level), strict=True))
+        found = [directory for directory, children in results.items() if children is None]
+        below = list[str]()
+        for directory, children in results.items():
+            if not (children and depth):
+                continue
+            is_large = directory and len(children) > MAX_SUBDIRECTORIES
+            if is_large and not search(children[:: len(children) // NUM_SAMPLED], depth - 1):
+                text = f"skipped {prefix}/{directory}, which seems to be a dataset; to search it, name it as PREFIX"
+                print(single_line(f"outlast: {text}"), file=sys.stderr)
+            else:
+                below += children
+        return found + search(below, depth - 1) if below else found
+
     with explain_read_errors(prefix):
-        for _ in range(max_depth + 1):
-            results = dict(zip(level, in_parallel(inspect, level), strict=True))
-            found += [f"{prefix}/{directory}".rstrip("/") for directory, below in results.items() if below is None]
-            level = [child for below in results.values() for child in below or ()]
-        if not found:
-            remote.files("events")  # which raises an error if the bucket doesn't exist
-    return sorted(found)
+        if not (runs := search([""], max_depth)):
+            remote.check_bucket()
+    return sorted(f"{prefix}/{directory}".rstrip("/") for directory in runs)
 
 
 def in_parallel(call: Callable[[T], R], items: Iterable[T]) -> list[R]:

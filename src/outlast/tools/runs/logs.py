@@ -7,11 +7,12 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
+from datetime import datetime
+from typing import Any, NamedTuple
 
 from outlast.errors import EXIT_OK, DataError
 from outlast.launch.store import launch_log
-from outlast.launch.store.launch_log import LAUNCHER, LogLine, parse_lines
+from outlast.launch.store.launch_log import LAUNCHER, POOL, LogLine, parse_lines
 from outlast.store.client.read_retries import read_with_retries
 from outlast.store.client.remote_fs import RemoteFS, explain_read_errors
 from outlast.store.event_sync import PART
@@ -24,6 +25,8 @@ DEFAULT_TAIL = 1000
 FOLLOW_INTERVAL_S = 3.0
 STATE_INTERVAL_S = 15.0
 """Interval at which `--follow` checks whether the run has ended."""
+SAME_CHANGE_S = 60.0
+"""The time within which the hosts of a pool report the same arrival or loss."""
 _ENDED_STATES = ("finished", "failed", "stopped")
 _OTHER_RANK = re.compile(r"g\d+\.\d+")
 
@@ -49,11 +52,13 @@ class LogReader:
         self._has_all_ranks = has_all_ranks
         self._offsets: dict[str, int] = {}
         """The offset in each file up to which it has been read or left out."""
+        self._reports: dict[str, list[LogLine]] = {}
+        """Each change, such as "spot-b was lost" -> the hosts' lines about its latest occurrence."""
 
     def read_tail(self, files: Mapping[str, int], count: int) -> list[LogLine]:
         """Return the last `count` lines of all logs among some files, or with 0 all lines."""
         tails = in_parallel(lambda sizes: self._tail_of_launch(sizes, count), _logs_by_launch(files))
-        return _merge(tails)[-count:]
+        return self._merge(tails)[-count:]
 
     def read_new(self) -> list[LogLine]:
         """Return the lines that have been added since the last call of either method."""
@@ -64,7 +69,21 @@ class LogReader:
         for block, data in zip(blocks, in_parallel(self._read, blocks), strict=True):
             self._offsets[block.name] = block.start + data.rfind(b"\n") + 1
             lines.append(self._parse(data))
-        return _merge(lines)
+        return self._merge(lines)
+
+    def _merge(self, logs: Sequence[Sequence[LogLine]]) -> list[LogLine]:
+        lines = sorted((line for log in logs for line in log), key=lambda line: line.time)
+        return [line for line in lines if not self._is_repetition(line)]
+
+    def _is_repetition(self, line: LogLine) -> bool:
+        """Return whether a line reports an arrival or a loss that another host has already reported."""
+        if line.process != POOL:
+            return False
+        reports = self._reports.setdefault(line.text.partition(";")[0], [])  # hosts may count the others differently
+        if any(each.host == line.host or _seconds_between(each, line) > SAME_CHANGE_S for each in reports):
+            reports.clear()
+        reports.append(line)
+        return len(reports) > 1
 
     def _tail_of_launch(self, sizes: Sequence[tuple[str, int]], count: int) -> list[LogLine]:
         self._offsets |= dict(sizes)
@@ -118,20 +137,24 @@ def logs_command(args: Sequence[str]) -> int:
 def _follow(address: str, reader: LogReader, as_json: bool) -> None:
     """Print new lines until the run has ended. A run without hosts may get another, so that isn't an end."""
     check_at_s = 0.0
-    while True:
-        has_ended = False
+    state = ""
+    while state not in _ENDED_STATES:
+        notice = ""
         if time.monotonic() >= check_at_s:
             check_at_s = time.monotonic() + STATE_INTERVAL_S
-            has_ended = read_with_retries(address, lambda: _read_state(address)) in _ENDED_STATES
+            status = read_with_retries(address, lambda: _read_status(address))
+            if status["state"] in ("silent", "preempted") and status["state"] != state:  # no host is left to log that
+                notice = status["why"]
+            state = status["state"]
         time.sleep(FOLLOW_INTERVAL_S)  # also after the end, which a launcher uploads before its last lines
         _print_lines(read_with_retries(address, reader.read_new), as_json)
-        if has_ended:
-            return
+        if notice:
+            print(f"outlast: {notice}", file=sys.stderr)
 
 
-def _read_state(address: str) -> str:
+def _read_status(address: str) -> dict[str, Any]:
     location = RunLocation(address, RemoteFS(address).files())
-    return read_status(location, is_brief=True)[1]["state"] if location.has_run else "stopped"
+    return read_status(location, is_brief=True)[1] if location.has_run else {"state": "stopped"}
 
 
 def _explain_missing_logs(location: RunLocation) -> str:
@@ -159,13 +182,13 @@ def _blocks_from_end(sizes: Sequence[tuple[str, int]]) -> Iterator[_Block]:
             yield _Block(name, max(0, end - PART), end)
 
 
-def _merge(logs: Sequence[Sequence[LogLine]]) -> list[LogLine]:
-    return sorted((line for log in logs for line in log), key=lambda line: line.time)
+def _seconds_between(first: LogLine, second: LogLine) -> float:
+    return abs((datetime.fromisoformat(second.time) - datetime.fromisoformat(first.time)).total_seconds())
 
 
 def _print_lines(lines: Sequence[LogLine], as_json: bool) -> None:
     for line in lines:
-        label = "outlast launch:" if line.process == LAUNCHER else f"[{line.process}]"
+        label = "outlast launch:" if line.process in (LAUNCHER, POOL) else f"[{line.process}]"
         text = f"{line.time[:19]}Z {line.host} {label} {line.text}"
         print(json.dumps(line._asdict()) if as_json else single_line(text))
     sys.stdout.flush()

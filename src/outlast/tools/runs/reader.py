@@ -1,7 +1,7 @@
 """Loads the dashboard's model of a run once, from the few events that its current state depends on.
 
-A long run has gigabytes of events. Of each chunk, only the last few of each kind and the skipped updates are parsed,
-and a cache keeps those, so a chunk is downloaded only once.
+A long run has gigabytes of events. Of each chunk, only the last few of each kind, the skipped updates and the
+commits around a failure are parsed. A cache keeps those, so a chunk is downloaded only once.
 """
 
 import contextlib
@@ -17,12 +17,14 @@ from outlast.state.checkpoint.sync.download import cached_run_dir
 from outlast.store import stop_request
 from outlast.store.client.remote_fs import explain_read_errors
 from outlast.store.event_sync import chunk_ranges, source_of
+from outlast.tools.dashboard.incidents import MEMBER
 from outlast.tools.dashboard.run_model import HOSTS_MARKER, SKIPPED_MARKER, RunState
 from outlast.tools.dashboard.status import run_status
 from outlast.tools.runs.location import EVENT_FILE, RunLocation, in_parallel
 from outlast.utils.files.atomic_fs import write_atomic
 
 KEPT_OF_EACH_KIND = 10
+_ALWAYS_KEPT = (b"retry", b"died", b"leave", b"left_out", b"taken_back")
 _KIND = re.compile(rb'"kind":"(?:(checkpoint)"[^\n]*?"action":")?(\w+)"')
 
 
@@ -31,7 +33,7 @@ def read_status(location: RunLocation, is_brief: bool = False) -> tuple[RunState
 
     Args:
         location: The run.
-        is_brief: Whether to leave out the middle of each event log. That changes only the count of skipped updates.
+        is_brief: Whether to leave out the middle of each event log. That changes only the totals over the whole run.
 
     Raises:
         StorageError: The run can't be read.
@@ -63,9 +65,19 @@ def excerpt_of(events: bytes) -> bytes:
     """Return the lines of a chunk that the state depends on, in order. Each checkpoint action counts as a kind."""
     latest = defaultdict[tuple[bytes, bytes], deque[int]](lambda: deque(maxlen=KEPT_OF_EACH_KIND))
     events = events[: events.rfind(b"\n") + 1]
+    offsets = list[int]()
+    members = None
     for match in _KIND.finditer(events):
-        latest[match[1], match[2]].append(match.start())
-    offsets = [offset for kept in latest.values() for offset in kept]
+        recent = latest[match[1], match[2]]
+        if match[2] in _ALWAYS_KEPT:
+            offsets.append(match.start())
+            members = None
+        elif match[2] == b"commit":
+            previous, members = members, MEMBER.findall(events, match.start(), events.index(b"\n", match.start()))
+            if members != previous:
+                offsets += [recent[-1] if recent else match.start(), match.start()]
+        recent.append(match.start())
+    offsets += [offset for kept in latest.values() for offset in kept]
     offsets += [match.start() for match in re.finditer(re.escape(SKIPPED_MARKER), events)]
     offsets += [match.start() for match in re.finditer(re.escape(HOSTS_MARKER), events)][-KEPT_OF_EACH_KIND:]
     starts = sorted({events.rfind(b"\n", 0, offset) + 1 for offset in offsets})

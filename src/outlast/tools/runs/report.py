@@ -6,6 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from outlast.errors import EXIT_HALTED, EXIT_OK
+from outlast.launch.console.lost_time import format_lost_time
+from outlast.launch.console.throughput import format_rate
 from outlast.tools.dashboard.status import describe_at_risk
 from outlast.tools.runs.location import (
     RunLocation,
@@ -18,7 +20,14 @@ from outlast.tools.runs.location import (
 )
 from outlast.tools.runs.reader import read_status
 from outlast.utils.messages.cli_args import Parser
-from outlast.utils.messages.formatting import format_age, format_bytes, format_time, join_some, to_jsonable
+from outlast.utils.messages.formatting import (
+    format_age,
+    format_bytes,
+    format_duration,
+    format_time,
+    join_some,
+    to_jsonable,
+)
 from outlast.utils.messages.plain_text import single_line
 
 EXIT_UNFINISHED = 7
@@ -65,7 +74,7 @@ def ls_command(args: Sequence[str]) -> int:
     if options.json:
         print(json.dumps(runs, indent=2))
     elif runs:
-        print_table([("RUN", "STATE", "STEP", "LAST SEEN", "SIZE"), *map(_list_row, runs)])
+        print_table([("RUN", "STATE", "STEP", "LAST SEEN", "SIZE", "SPEED", "TIME LEFT"), *map(_list_row, runs)])
     else:
         print(single_line(f"no runs within {options.depth} levels of {prefix}"))
     return EXIT_OK
@@ -97,6 +106,9 @@ def _summary(location: RunLocation, status: Mapping[str, Any]) -> dict[str, Any]
         "steps": status["steps"] or None,
         "last_seen_s": round(max(0.0, status["now"] - status["heard"]), 1) if status["heard"] else None,
         "bytes": sum(location.files.values()),
+        "rate": status["rate"] if status["state"] in ("training", "waiting") else None,
+        "rate_unit": status["rate_unit"],
+        "left_s": status["left_s"],
     }
 
 
@@ -109,6 +121,7 @@ def _details(status: Mapping[str, Any]) -> dict[str, Any]:
         "hosts": status["live_hosts"],
         "left_out": status["left_out"],
         "machine_hours": status["machine_hours"],
+        "lost_s": status["lost_s"],
         "skipped_updates": status["num_skipped"],
         "lost_with_leader": status["lost_with_leader"],
         "last_failure": status["last_failure"],
@@ -122,7 +135,14 @@ def _format_step(run: Mapping[str, Any]) -> str:
 
 
 def _list_row(run: Mapping[str, Any]) -> tuple[str, ...]:
-    return run["run"], run["state"], _format_step(run), _format_last_seen(run), format_bytes(run["bytes"])
+    size = format_bytes(run["bytes"])
+    return run["run"], run["state"], _format_step(run), _format_last_seen(run), size, *_format_pace(run)
+
+
+def _format_pace(run: Mapping[str, Any]) -> tuple[str, str]:
+    """Return a run's speed and the time that it still needs, each of which is "" if it is unknown."""
+    time_left = "" if run["left_s"] is None else format_duration(run["left_s"])
+    return format_rate(run["rate"] or 0.0, run["rate_unit"]), time_left
 
 
 def _format_last_seen(run: Mapping[str, Any]) -> str:
@@ -142,6 +162,7 @@ def _status_rows(location: RunLocation, status: Mapping[str, Any]) -> Iterator[t
     if (failure := status["last_failure"]) and status["state"] != "failed":
         yield "last failure", f"at {format_time(failure['t'])}, exit code {failure['code']}: {failure['reason']}"
     yield "step", _format_step(summary)
+    yield from (row for row in zip(("speed", "time left"), _format_pace(summary), strict=True) if row[1])
     if status["loss"] is not None:
         yield "loss", f"{status['loss']:.4f}"
     if status["skipped"]:
@@ -155,6 +176,10 @@ def _status_rows(location: RunLocation, status: Mapping[str, Any]) -> Iterator[t
         yield "left out", each["reason"]
     if status["machine_hours"] is not None:
         yield "machine-hours", f"{status['machine_hours']:,.2f}"
+    if status["time_spent"]:
+        yield "time spent", status["time_spent"]
+    if lost_time := format_lost_time(status["lost_s"] or 0.0):
+        yield "time lost", f"about {lost_time}, to failures"
     yield "last seen", _format_last_seen(summary)
     for warning in filter(None, (*status["suspect"], *status["lost_with_leader"], status["damaged"])):
         yield "warning", warning

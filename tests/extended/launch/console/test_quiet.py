@@ -118,7 +118,7 @@ COMMON = (
     r"outlast launch: to follow the run: outlast watch store",
     r"outlast launch: g1: outlast didn't send that SIGKILL\. .*",
     r"outlast launch: g1: killed by SIGKILL; restarting",
-    r"healed from g0:\w+ to step 3",
+    r"healed from g0 to step 3",
     r"outlast launch: SIGTERM: the groups exit after their current step, within 30 s",
     r"stopping after this step",
     r"outlast launch: g\d: stopped as asked",
@@ -140,7 +140,7 @@ EXPECTED = {
     "lightning": (
         *(SURVIVE, BATCH, VERIFIED),
         r"epoch \d, step \d: loss \S+  accuracy \S+",
-        r"also saving what training has changed: sampler\.epoch, module\.accuracy\. You can exclude a name; .*",
+        r"also saving what training has changed: sampler\.epoch, module\.accuracy; .*",
     ),
     "built-in": (r"8 steps are \S+ epochs of the text", r"step \d/8  loss \S+  lr \S+  grad norm .*"),
 }
@@ -151,7 +151,7 @@ OPTIONAL = (
     r"step \d/8(  loss \S+)?(  \S+ \w+/s)?  groups \S+( of \d+ possible)?(  ETA \S+)?"
     r"(  last: (g1 killed|g1 healed|g\d stopped as asked|step 4 retried).*|  .*%\|.*)?",
     r"outlast launch: time lost to failures during this launch: about .*",
-    r"step [147]: waiting: the lighthouse at \S+ is waiting: .*",
+    r"step [147]: waiting: .* (ready|quorum).*",
     r"step [147]: waiting: the first microbatch is slow here .*",
     # Lightning's logger writes its hyperparameters before training.
     r"outlast launch: also uploading what the script wrote beside its results before training: \S+(, \S+)*",

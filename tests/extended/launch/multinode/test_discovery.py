@@ -77,7 +77,7 @@ def test_training_continues_after_the_lighthouse_host_dies(network: Network, tmp
     third = hosts.launch("third", 0, **env)
     assert (second.end(), third.end()) == (0, 0), second.output() + third.output()
     same_bits(tmp_path / "run", reference(1, training__steps=STEPS))
-    assert "has not responded for" in second.output() and "network partition" not in second.output()
+    assert "was lost; 1 group is left" in second.output() and "network partition" not in second.output()
 
 
 def test_both_sides_of_a_network_partition_reach_identical_weights(network: Network, tmp_path: Path) -> None:

@@ -132,7 +132,10 @@ def test_a_frozen_lighthouse_is_restarted_and_a_frozen_host_is_replaced(hosts):
     with frozen(first.pid):
         hosts.wait_for_commit("b", groups=1)
     hosts.wait_for_commit("a", groups=2)
-    assert len(hosts.events("b", "lighthouse")) == 1 and "the lighthouse moved" in first.output()
+    assert len(hosts.events("b", "lighthouse")) == 1
+    assert any(
+        "the lighthouse moved" in log.read_text() for log in hosts.directory.glob("a/runs/*/logs/lighthouse.log")
+    )
     assert "network partition" not in first.output() + second.output()
     hosts.finish([first, second])
 

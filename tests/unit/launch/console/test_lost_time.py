@@ -17,7 +17,7 @@ def lost_time_s(run: FakeRun, run_dir: Path) -> float:
         progress.add(event)
     write_run(run_dir, run.events)
     lost_s = run_status(load_state(run_dir, order=-1), run.t)["lost_s"]
-    assert progress.lost_time_s == pytest.approx(lost_s)
+    assert progress.time_account.lost_s == pytest.approx(lost_s)
     return lost_s
 
 
@@ -101,3 +101,18 @@ def test_joins_leaves_and_slow_steps_are_no_failures(tmp_path: Path) -> None:
     run.run(11).emit("exit", 1, code=143, step=11, reason="stopped as asked")
     del run.life[1], run.held[1]
     assert lost_time_s(run.run(20), tmp_path) == 0
+
+
+@pytest.mark.parametrize("first_crash", [0, 1, 5])
+def test_crashes_that_keep_no_step_count_and_the_total_never_shrinks(tmp_path: Path, first_crash: int) -> None:
+    run = FakeRun(steps=100)
+    run.start(0)
+    totals = list[float]()
+    for attempt in range(4):
+        run.run(first_crash).t += 10
+        run.kill(0, chaos=False)
+        totals.append(lost_time_s(run, tmp_path / str(attempt)))
+        run.step = 0
+        run.start(0)
+    totals.append(lost_time_s(run.run(8), tmp_path / "last"))
+    assert totals == sorted(totals) and totals[-1] >= 4 * (10 + 6 * first_crash)

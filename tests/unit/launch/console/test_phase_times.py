@@ -74,7 +74,7 @@ def test_the_wait_for_a_lost_peer_is_no_exchange(spend) -> None:
 
 def test_the_launcher_and_the_dashboard_show_the_lost_time_as_recovering(tmp_path: Path) -> None:
     run, progress = five_steps(2), Progress()
-    assert not progress.time_spent
+    assert not progress.time_account.spent
     run.emit("times", 0, step=5, phases={"computing": 12})
     run.emit("times", 1, step=5, phases={"computing": 12, "exchanging": 3})
     run.kill(1)
@@ -84,7 +84,7 @@ def test_the_launcher_and_the_dashboard_show_the_lost_time_as_recovering(tmp_pat
         progress.add(event)
     write_run(tmp_path, run.events)
     expected = "60% computing, 10% waiting for data, 5% exchanging or waiting for peers, 25% recovering"
-    assert progress.time_spent == run_status(load_state(tmp_path, order=-1), run.t)["time_spent"] == expected
+    assert progress.time_account.spent == run_status(load_state(tmp_path, order=-1), run.t)["time_spent"] == expected
 
 
 def test_a_single_group_does_not_wait_for_peers() -> None:

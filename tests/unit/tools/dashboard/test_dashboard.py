@@ -163,7 +163,7 @@ def test_a_spare_is_neither_slow_nor_healing(tmp_path: Path) -> None:
     run.start(0, 1, 2)
     write_run(tmp_path, with_hosts(run.run(10).events))
     view = build_charts(state := load_state(tmp_path), StepRange(), run.t)
-    assert states_of(view, "g1") == ["healing", "training"] and states_of(view, "g2") == ["healing", "spare"]
+    assert states_of(view, "node1") == ["healing", "training"] and states_of(view, "node2") == ["healing", "spare"]
     status = run_status(state, run.t)
     assert (status["groups"]["g2"], status["spares"], status["max_groups"]) == ("training", ["g2"], 2)
     assert status["hosts"] == {"g0": "node0", "g1": "node1", "g2": "node2"}
@@ -357,3 +357,19 @@ def test_a_host_that_vanished_does_not_hide_how_its_successor_ended() -> None:
     assert run_status(state, 21)["state"] == "stopped"
     add("g0.a", 15, "unit", group=0, life="g0:a")
     assert state.end is None, "the first host is alive after all"
+
+
+def test_each_host_has_a_row_that_ends_with_it(tmp_path: Path) -> None:
+    run = FakeRun(steps=100)
+    for host, steps in (("first", 5), ("broken", 0), ("last", 5)):
+        run.start(0, step=run.step)
+        run.events[-1]["host"] = host
+        run.t += 2
+        run.run(run.step + steps).kill(0, chaos=False)
+        run.t += 20
+    write_run(tmp_path, run.events)
+    view = build_charts(load_state(tmp_path), StepRange(), run.t)
+    assert states_of(view, "first") == states_of(view, "last") == ["healing", "training", "gone"]
+    assert states_of(view, "broken") == ["gone"]
+    rows = view["lanes"]["groups"]
+    assert rows["first"][-1][2] < rows["broken"][0][1]

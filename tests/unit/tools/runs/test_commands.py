@@ -1,12 +1,14 @@
 """`outlast ls`, `status`, `logs` and `stop` on stores and run directories with synthetic events."""
 
 import json
+import threading
 import time
 from pathlib import Path
 from typing import Any
 
 import pytest
 from fake_run import FakeRun, pick, write_run
+from fsspec.implementations.memory import MemoryFileSystem
 
 from outlast.audit import audit, audit_command
 from outlast.cli import main
@@ -14,6 +16,7 @@ from outlast.errors import EXIT_HALTED, EXIT_REFUSED
 from outlast.events import HEARTBEAT_S, read_events, to_line
 from outlast.launch.store.launch_log import LAUNCHER, LaunchLog
 from outlast.store import event_sync
+from outlast.store.client import command_waits
 from outlast.store.event_sync import upload_events
 from outlast.tools.dashboard.status import run_status
 from outlast.tools.runs import logs
@@ -226,3 +229,57 @@ def test_logs_are_complete_across_chunks_and_hosts(
     first.append("g0", expected)
     first.upload(store)
     assert [line.text for line in reader.read_new()] == expected and not reader.read_new()
+
+
+def test_status_gives_the_speed_the_time_left_and_the_lost_time_of_the_dashboard(
+    tmp_path: Path, capsys: Capture
+) -> None:
+    run = launched(steps=300, age_s=0)
+    for step in range(10, 200, 10):
+        run.run(step).t += 60  # an evaluation
+        run.run(step + 3).kill(0)
+        run.t += 5
+        run.start(0, step=run.step)
+    run.run(200).emit("alive")
+    found = status(capsys, stored(tmp_path, run))[1]
+    assert found["lost_s"] == pytest.approx(run_status(load_state(tmp_path / ".hosts/store"), run.t)["lost_s"])
+    assert found["left_s"] == pytest.approx(100 * 6, rel=0.1) and found["rate"] > 0
+
+
+def test_a_run_whose_first_step_was_long_is_training(tmp_path: Path, capsys: Capture) -> None:
+    run = launched(age_s=40).run(1)
+    pick(run.events, "commit")["seconds"] = 60.0
+    write_run(tmp_path, run.events)
+    assert status(capsys, str(tmp_path))[1]["state"] == "training"
+
+
+def test_ls_skips_a_dataset_but_not_a_directory_of_many_runs(tmp_path: Path, capsys: Capture) -> None:
+    for number in range(70):
+        (tmp_path / f"images/{number}").mkdir(parents=True)
+        write_run(tmp_path / f"sweep/{number}", launched().events)
+    assert main(["ls", str(tmp_path), "--json"]) == 0
+    out, err = capsys.readouterr()
+    assert len(json.loads(out)) == 70 and err.count("\n") == 1 and f"skipped {tmp_path}/images" in err
+
+
+def test_a_command_says_that_it_waits_for_a_store_and_gives_up(
+    capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answered = threading.Event()
+    monkeypatch.setattr(MemoryFileSystem, "find", lambda *_, **__: answered.wait(60))
+    monkeypatch.setattr(command_waits, "NOTICE_S", 0.0)
+    monkeypatch.setattr(command_waits, "FIRST_ANSWER_S", 1.0)
+    assert main(["status", "memory://stalled"]) == 1
+    answered.set()
+    notice, error = capsys.readouterr().err.splitlines()
+    assert "waiting for an answer from memory://stalled" in notice and "no answer within 1 s" in error
+
+
+def test_logs_show_a_loss_once_although_every_host_reports_it(tmp_path: Path, capsys: Capture) -> None:
+    write_run(tmp_path, launched().events)
+    (tmp_path / "logs").mkdir()
+    for number, host in enumerate("ab"):
+        lines = [f"2027-01-04T10:00:{t}{number}+00:00 {host} pool c was lost; {number} left\n" for t in (1, 4)]
+        (tmp_path / f"logs/launch.0000000{number}.log").write_text("".join(lines))
+    assert main(["logs", str(tmp_path)]) == 0
+    assert capsys.readouterr().out.count("outlast launch: c was lost") == 2

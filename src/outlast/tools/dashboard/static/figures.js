@@ -100,7 +100,8 @@ function showGradNorm(visible) {
 const STATES = ["training", "slow", "spare", "healing", "paused", "gone"];
 
 export function legend() {
-  const labels = { slow: "slow: does less than half its share of the work", spare: "spare: left out, or a step has no work for it", healing: "starting or healing" };
+  const labels = { slow: "slow: does less than half its share of the work", spare: "spare: left out, or a step has no work for it", healing: "starting or catching up",
+    paused: "paused or cut off", gone: "died, or died while starting" };
   document.getElementById("legend").replaceChildren(...STATES.map((state) => {
     const item = make("li", labels[state] ?? state);
     item.prepend(make("i", "", `swatch ${state}`));
@@ -108,45 +109,43 @@ export function legend() {
   }));
 }
 
-// Returns a label wherever a group's lane moves to another host, unless the next label would overlap it.
-function hostLabels({ edges, hosts = {} }, width) {
-  const secondsPerCharacter = 7 * (edges.at(-1) - edges[0]) / width;
-  return Object.entries(hosts).flatMap(([name, changes]) => changes.flatMap(([began, host], i) => {
-    const from = Math.max(began, edges[0]), end = from + (host.length + 1) * secondsPerCharacter;
-    if (from > edges.at(-1) || end > changes[i + 1]?.[0]) return [];
-    const fits = end < edges.at(-1);
-    return [{ x: new Date(1000 * (fits ? from : edges.at(-1))), xanchor: fits ? "left" : "right", y: name, text: asText(host),
-      showarrow: false, borderpad: 0, bgcolor: faint(css("card"), 0.75), font: { size: 10 } }];
-  }));
+// Returns a label for each area of the shares, in the middle of its longest stretch of sufficient height, if it fits there.
+function shareLabels(shares, middles, width) {
+  const below = middles.map(() => 0);
+  return Object.entries(shares).flatMap(([name, share]) => {
+    const center = share.map((s, i) => below[i] + s / 2);
+    share.forEach((s, i) => { below[i] += s; });
+    let from = 0, best = [0, 0];
+    share.forEach((s, i) => {
+      if (Math.abs(center[i] - center[from]) > s / 2 - 0.06) from = i; // the label's line has left the area
+      if (s > 0.12 && i - from > best[1] - best[0]) best = [from, i];
+    });
+    if ((best[1] - best[0]) * width / share.length < 8 * name.length) return [];
+    return [{ x: middles[(best[0] + best[1]) >> 1], y: center[best[0]], yref: "y2", text: asText(name), showarrow: false, font: { size: 11 } }];
+  });
 }
 
 export function groups(view) {
   const { edges, groups: rows = {}, states = [], shares = {} } = view.lanes;
   const names = Object.keys(rows), when = edges.map((t) => new Date(1000 * t));
   const node = document.getElementById("groups");
-  const lanes = Math.max(names.length, 1) * (names.length > 24 ? 12 : 24), work = names.length > 1 ? 130 : 0;
+  const lanes = Math.min(24 * Math.max(names.length, 1), 720), work = names.length > 1 ? 130 : 0;
   node.style.height = `${lanes + work + 64}px`;
   const bars = STATES.map((state) => {
     const found = names.flatMap((name) => rows[name].filter(([s]) => states[s] === state).map(([, from, to]) => [name, from, to]));
-    return { type: "bar", orientation: "h", name: state, y: found.map(([name]) => name), base: found.map(([, from]) => when[from]),
+    return { type: "bar", orientation: "h", name: state, y: found.map(([name]) => asText(name)), base: found.map(([, from]) => when[from]),
       x: found.map(([, from, to]) => 1000 * (edges[to] - edges[from])), marker: { color: css(state), line: { width: 0 } },
       text: found.map(([, from, to]) => seconds(edges[to] - edges[from])), textposition: "none", hovertemplate: `%{y} ${state} for %{text}<extra></extra>` };
   });
   const middles = edges.slice(1).map((t, i) => new Date(500 * (t + edges[i])));
-  const areas = (work ? Object.keys(shares) : []).map((name, i) => ({ x: middles, y: shares[name], name, stackgroup: "work", yaxis: "y2", mode: "lines",
-    line: { width: 0.5, color: css("card"), shape: "hvh" }, fillcolor: css(`share-${i % 4}`), hovertemplate: `${name} %{y:.0%}<extra></extra>` }));
+  const areas = (work ? Object.keys(shares) : []).map((name, i) => ({ x: middles, y: shares[name], name: asText(name), stackgroup: "work", yaxis: "y2", mode: "lines",
+    line: { width: 0.5, color: css("card"), shape: "hvh" }, fillcolor: css(`share-${i % 4}`), hovertemplate: `%{fullData.name} %{y:.0%}<extra></extra>` }));
   const split = work / (lanes + work);
-  const marks = areas.map((area, i) => {
-    const first = shares[area.name].findIndex((s) => s > 0.08);
-    const below = Object.keys(shares).slice(0, i).reduce((sum, name) => sum + (shares[name][first] ?? 0), 0);
-    return first < 0 || areas.length > 8 ? null : { x: middles[first], y: below + shares[area.name][first] / 2, yref: "y2", text: area.name, showarrow: false,
-      xanchor: "left", xshift: 4, font: { size: 11 } };
-  }).filter(Boolean);
   return draw("groups", [...bars, ...areas], {
-    barmode: "overlay", hovermode: "closest", annotations: [...marks, ...hostLabels(view.lanes, node.clientWidth)], margin: { l: 46, r: 8, t: 4, b: 40 },
+    barmode: "overlay", hovermode: "closest", annotations: work ? shareLabels(shares, middles, node.clientWidth - 100) : [], margin: { l: 46, r: 8, t: 4, b: 40 },
     xaxis: { type: "date", range: [when[0], when.at(-1)], nticks: Math.max(3, Math.floor(node.clientWidth / 130)), tickangle: 0, anchor: work ? "y2" : "y" },
-    yaxis: { domain: [split ? split + 0.05 : 0, 1], autorange: "reversed", showgrid: false, type: "category", categoryarray: names, categoryorder: "array",
-      ...(names.length > 24 && { nticks: 12 }) },
+    yaxis: { domain: [split ? split + 0.05 : 0, 1], autorange: "reversed", showgrid: false, type: "category", categoryarray: names.map(asText), categoryorder: "array",
+      ...(names.length > 50 && { nticks: 40 }) },
     ...(work && { yaxis2: { domain: [0, split], range: [0, 1], tickformat: ".0%", tickvals: [0, 0.5, 1], showgrid: false } }),
-  }, names.map((name) => `${name} ${view.now.groups[name] ?? ""}`).join(", ") || "Groups: none yet");
+  }, names.map((name) => `${name} ${states[rows[name].at(-1)[0]]}`).join(", ") || "Groups: none yet");
 }

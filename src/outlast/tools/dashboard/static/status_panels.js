@@ -36,7 +36,7 @@ function whatHappened({ kind, stopped_by: trigger }) {
   return trigger === "SIGTERM" ? "was preempted or stopped (SIGTERM)" : `was stopped (${trigger})`;
 }
 
-export const incident = (i) => i.group == null ? whatHappened(i) : `g${i.group}${i.host ? ` on ${i.host}` : ""} ${whatHappened(i)}`;
+export const incident = (i) => i.group == null ? whatHappened(i) : `${i.host ? `${i.host} (g${i.group})` : `g${i.group}`} ${whatHappened(i)}`;
 
 function trainingLinks({ training, trainings }) {
   const nav = document.getElementById("trainings"), key = `${training}/${trainings}`;
@@ -105,7 +105,10 @@ export function now(view) {
   $("loss-unit").textContent = n.loss_unit;
   $("speed-unit").textContent = `${n.rate_unit} per second`;
 
-  const alive = Object.values(n.groups).filter((state) => !["gone", "paused"].includes(state)).length;
+  // In a pool, each new host has new groups, so those of lost hosts would pile up.
+  const groups = Object.fromEntries(Object.entries(n.groups).filter(([name, state]) =>
+    state !== "gone" || !n.hosts[name] || n.live_hosts.includes(n.hosts[name])));
+  const alive = Object.values(groups).filter((state) => !["gone", "paused"].includes(state)).length;
   const tiles = [tile("Loss", n.loss == null ? "–" : n.loss.toFixed(4))];
   if (n.evaluation) {
     const { name, step, value } = n.evaluation;
@@ -115,7 +118,7 @@ export function now(view) {
   tiles.push(tile(running ? "Throughput" : "Final throughput", short(n.rate), `${n.rate_unit} per second`));
   if (running) {
     const more = n.max_groups - Math.max(alive, n.members.length); // a store may lack a member's events
-    tiles.push(tile(`Groups: ${alive} of ${Object.keys(n.groups).length} alive`, dots(n), more > 0 ? `${more} more could be used` : ""));
+    tiles.push(tile(`Groups: ${alive} of ${Object.keys(groups).length} alive`, dots({ ...n, groups }), more > 0 ? `${more} more could be used` : ""));
   }
   if (n.rounds) {
     tiles.push(tile(`Round ${n.rounds.round}`, `${Math.round(100 * n.rounds.computing)} % of time computing`,
@@ -136,7 +139,7 @@ export function incidents(view) {
     const row = make("tr");
     const isOngoing = i.gap_s == null && i.step > view.now.step && view.now.step_age_s != null;
     const stall = isOngoing ? `${seconds(view.now.step_age_s)} so far` : seconds(i.gap_s);
-    const cells = [clock(i.t, days), i.step.toLocaleString("en"), incident(i), stall, seconds(i.heal_s), i.redone_units ?? "–"];
+    const cells = [clock(i.t, days), i.step.toLocaleString("en"), incident(i) + (i.error ? `: ${i.error}` : ""), stall, seconds(i.heal_s), i.redone_units ?? "–"];
     row.append(...cells.map((text) => make("td", text)));
     return row;
   });
