@@ -22,6 +22,7 @@ from outlast.parallel import first_line
 from outlast.replication.lighthouse import messages
 from outlast.replication.lighthouse.client import SOCKET_CLOSED, LighthouseClient, LighthouseError, UnknownCallError
 from outlast.replication.lighthouse.heartbeat import Heartbeat
+from outlast.replication.lighthouse.port_probe import PROBE_TIMEOUT_S
 from outlast.replication.lighthouse.reconnection import wait_for_lighthouse
 from outlast.replication.peer_links import PeerLinks
 from outlast.replication.protocol import effects
@@ -35,6 +36,8 @@ PATIENCE_S = 5.0
 """How long to wait for the lighthouse before logging that."""
 OPTIONAL_BEATS = 4
 """The number of heartbeat timeouts after which a group that can finish without a quorum abandons its request."""
+FOLLOWING_S = 5.0
+"""How long a running peer is given to find a new lighthouse. Its launcher may have to read the address from a store."""
 
 
 class LighthouseConnection:
@@ -45,6 +48,9 @@ class LighthouseConnection:
         self._timeouts = timeouts
         self.client = LighthouseClient(address, job_token())
         self._last_quorum: tuple[int, list[str]] = (0, [])
+        self._last_members: Sequence[Participant] = ()
+        """Those of the last quorum that was accepted."""
+        self._awaits_peers_until = math.inf
 
     def wait_until_ready(self) -> None:
         """Wait until the address accepts connections, and check that a lighthouse there accepts this job.
@@ -72,8 +78,17 @@ class LighthouseConnection:
             time.sleep(timeouts.heartbeat)
         return None  # it may be paused; the first quorum request waits for it, and logs that
 
-    def quorum(self, request: Participant, num_ranks: int, should_cancel: Callable[[], bool]) -> QuorumResult:
+    def quorum(
+        self,
+        request: Participant,
+        num_ranks: int,
+        should_cancel: Callable[[], bool],
+        may_follow: Callable[[Participant], bool] = lambda _: False,
+    ) -> QuorumResult:
         """Request a quorum and wait for it, until `should_cancel` returns true.
+
+        Quorums are rejected for a while if they lack an earlier member for which `may_follow` holds, because it may yet
+        find a new lighthouse. Otherwise a second leader would replace one that hasn't left.
 
         Raises:
             LighthouseError: There is no usable answer.
@@ -90,7 +105,12 @@ class LighthouseConnection:
         previous, self._last_quorum = self._last_quorum, (int(q.quorum_id), [m.replica_id for m in q.participants])
         if self._last_quorum[0] <= previous[0] and self._last_quorum[1] != previous[1]:  # its ids restarted from 0
             raise LighthouseError("the lighthouse has restarted, and may not have heard from every group yet")
-        members = [
+        missing = (m for m in self._last_members if m.name not in self._last_quorum[1])
+        if time.monotonic() < self._awaits_peers_until and any(map(may_follow, missing)):
+            self._awaits_peers_until = min(self._awaits_peers_until, time.monotonic() + FOLLOWING_S)
+            raise LighthouseError("the lighthouse may be a new one, and hasn't heard from a running group yet")
+        self._awaits_peers_until = math.inf
+        self._last_members = members = [
             Participant(m.replica_id, m.step, m.address, m.store_address, _parse(m.data)) for m in q.participants
         ]
         created_ns = q.created.seconds * 10**9 + q.created.nanos
@@ -144,6 +164,7 @@ class QuorumClient:
         self._name = name
         self._lighthouse = lighthouse
         self._membership = links.membership
+        self._network = links.network
         self._heartbeat = heartbeat
         self._timeouts = timeouts
         self._logged_step = -1
@@ -243,7 +264,7 @@ class QuorumClient:
             return False
 
         try:
-            answer = self._lighthouse.quorum(effect.request, self._ranks.size, should_cancel)
+            answer = self._lighthouse.quorum(effect.request, self._ranks.size, should_cancel, self._may_follow)
             participants = [vars(p) for p in answer.participants]
             return {"key": answer.key, "created_ns": answer.created_ns, "answer": participants}
         except UserError as e:
@@ -259,6 +280,12 @@ class QuorumClient:
             )
             error = f"no answer from the lighthouse at {self._lighthouse.address}: {first_line(e)}"
             return {"error": error, "gone": not is_back}
+
+    def _may_follow(self, peer: Participant) -> bool:
+        """Return whether a peer that a quorum lacks is running, and may only have missed a change of the lighthouse."""
+        if not (self._membership.was_disconnected and self._network):
+            return False
+        return self._network.is_listening(peer.name, peer.address, PROBE_TIMEOUT_S)
 
     def _explain_delay(self, beats_at_start: int) -> None:
         """Ask the lighthouse why a pending quorum request is taking so long, and log the reason."""

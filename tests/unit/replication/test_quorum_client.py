@@ -7,8 +7,9 @@ import pytest
 
 from outlast.config.timeouts import Timeouts
 from outlast.replication.lighthouse import messages
+from outlast.replication.lighthouse.client import LighthouseError
 from outlast.replication.protocol.effects import Participant
-from outlast.replication.quorum_client import LighthouseConnection, main_value_reports
+from outlast.replication.quorum_client import FOLLOWING_S, LighthouseConnection, main_value_reports
 from outlast.trainer.config import FaultTolerance
 from tests.unit.replication.test_large_groups import after_a_step
 
@@ -21,6 +22,31 @@ def test_a_participant_with_unreadable_data_has_none(data: str, monkeypatch: pyt
     lighthouse = LighthouseConnection("unused", Timeouts.from_config(FaultTolerance()))
     quorum = lighthouse.quorum(Participant("g0:a", 0, "", "", {}), 1, lambda: False)
     assert [p.data for p in quorum.participants] == [{}]
+
+
+@pytest.mark.parametrize("ending", ["arrives", "exits", "stays away"])
+def test_a_new_lighthouse_forms_no_quorum_without_a_running_peer(ending: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    world = SimpleNamespace(reply=None, now_s=0.0, is_running=True)
+    client = SimpleNamespace(quorum=lambda *_: world.reply)
+    monkeypatch.setattr("outlast.replication.quorum_client.LighthouseClient", lambda *_: client)
+    monkeypatch.setattr("outlast.replication.quorum_client.time", SimpleNamespace(monotonic=lambda: world.now_s))
+    lighthouse = LighthouseConnection("unused", Timeouts.from_config(FaultTolerance()))
+
+    def ask(quorum_id: int, *names: str) -> None:
+        members = [messages.QuorumMember(replica_id=name) for name in names]
+        world.reply = messages.Quorum(quorum_id=quorum_id, participants=members)
+        lighthouse.quorum(Participant("g1:a", 0, "", "", {}), 1, lambda: False, lambda _: world.is_running)
+
+    ask(3, "g0:a", "g1:a")
+    for _ in range(3):
+        with pytest.raises(LighthouseError, match="a running group"):
+            ask(5000, "g1:a")
+    if ending == "arrives":
+        ask(5001, "g0:a", "g1:a")
+    else:
+        world.is_running = ending != "exits"
+        world.now_s += FOLLOWING_S * world.is_running
+        ask(5000, "g1:a")
 
 
 @pytest.mark.parametrize("difference", ["lineage", "state"])

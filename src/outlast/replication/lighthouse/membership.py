@@ -46,6 +46,8 @@ class MembershipWatcher:
         self._watched: Collection[str] = ()
         self._sending = sending
         self._peers: Collection[str] = ()
+        self.was_disconnected = False
+        """Whether the connection has failed since the last quorum, so that the lighthouse may be a new one."""
         self._closed = threading.Event()
         threading.Thread(target=self._run, name="attendance", daemon=True).start()
         threading.Thread(target=self._vouch, name="vouching", daemon=True).start()
@@ -64,6 +66,7 @@ class MembershipWatcher:
             peers: The names of its other members.
         """
         self._peers = list(peers)
+        self.was_disconnected = False
         with self._changed:
             self._created = created_ns
             self._with_notice = {name: notice for name, notice in self._with_notice.items() if name not in peers}
@@ -140,4 +143,5 @@ class MembershipWatcher:
             except UnknownCallError:
                 return  # torchft's lighthouse; all-reduces rely on their timeouts
             except (LighthouseError, ValueError):  # a closed channel raises ValueError
+                self.was_disconnected = True
                 self._closed.wait(self._pause_s)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from outlast.network.addresses import Endpoint
-from outlast.network.connections import Dialer
+from outlast.network.connections import PROBE, Dialer
 from outlast.network.keys import JobKey
 from outlast.network.listener import Listener, Service
 
@@ -93,6 +93,15 @@ class RankNetwork:
             return Peer(name, rank, Endpoint.parse(str(fields["ranks"][rank])), replace(self._dialer, key=key))
         except (ValueError, LookupError, TypeError):
             raise ConnectionError(f"the quorum has no valid address for rank {rank} of {name}") from None
+
+    def is_listening(self, name: str, address: str, timeout_s: float) -> bool:
+        """Return whether rank 0 of another group answers, given that group's name and address in a quorum."""
+        try:
+            peer = self.find_peer(name, address, rank=0)
+            peer.dialer.connect(peer.endpoint, name, PROBE, timeout_s).close()
+        except OSError:
+            return False
+        return True
 
     def close(self) -> None:
         """Free the port."""
