@@ -231,6 +231,10 @@ class IntegrationRun(Run):
         """
         self._loop.batches = batches
 
+    def drop_late_gradients(self) -> None:
+        """Don't keep a gradient that is made after the optimizer's step, because the front end takes care of it."""
+        self._unapplied.keeps_late_gradients = False
+
     def forbid_abandoning(self) -> None:
         """Make a stop complete the open step, because what runs between its microbatches can't be undone."""
         self._loop.forbid_abandoning()

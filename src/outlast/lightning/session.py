@@ -123,6 +123,7 @@ class Session:
         find_obstacle = partial(find_gradient_access, trainer)
         run = IntegrationRun.open(run_dir, trainer.lightning_module, state.objects, options, find_obstacle)
         self._run = self._run_context.enter_context(run)
+        self._run.drop_late_gradients()  # Lightning clears them, or else `FitState` keeps them
         run.follow_leader(state.callbacks)
         record_program()
         if not (run.step or state.is_loaded):  # later on, a file of such a name may be another run's

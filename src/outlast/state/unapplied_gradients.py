@@ -1,5 +1,6 @@
 """Gradients that a script accumulates over several steps, as in `if step % 4 == 0: optimizer.step()`."""
 
+import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -11,15 +12,17 @@ from torch.autograd.graph import get_gradient_edge
 from torch.distributed.tensor import DTensor
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from outlast.parallel.shards import full_tensor
+from outlast.parallel.shards import full_tensor, local
+from outlast.state.checkpoint.serialization import memory_of
 from outlast.state.stateful_objects import StatefulObjects
 
 
 class UnappliedGradients:
     """Carries gradients over to the next step if the script has neither applied nor cleared them.
 
-    All other gradients are cleared after a step, whether or not the script calls `zero_grad`. One that the script left
-    as zeros, by `zero_grad(set_to_none=False)`, is zero instead of None in later steps that don't produce it.
+    That includes a gradient that is made after the optimizer's step, as by the backward pass of a penalty. All other
+    gradients are cleared after a step, whether or not the script calls `zero_grad`. One that the script left as zeros,
+    by `zero_grad(set_to_none=False)`, is zero instead of None in later steps that don't produce it.
 
     Where a gradient is withheld from the script, `p.grad` is a placeholder filled with -0.0. Adding to it is exact, and
     its sign reveals `p.grad.data.zero_()`, which no version counter does.
@@ -43,6 +46,10 @@ class UnappliedGradients:
         self._zeroed: list[str] = []
         self.stepped: list[torch.optim.Optimizer] = []
         """The optimizers that have stepped since the last microbatch loop."""
+        self.keeps_late_gradients = True
+        """Whether to keep those that are made after an optimizer's step."""
+        self._used: dict[Tensor, tuple[weakref.ref[Tensor], int] | None] = {}
+        """For each parameter of those optimizers, its gradient and that one's version after the step."""
         self.is_watching = False
         """Whether gradients must stay in `p.grad` during the current microbatch, for `watching_clears`."""
 
@@ -64,8 +71,18 @@ class UnappliedGradients:
 
         def record(optimizer: torch.optim.Optimizer, *_: Any) -> None:
             self.stepped.append(optimizer)
+            if self.keeps_late_gradients:
+                self._note_used([p for group in optimizer.param_groups for p in group["params"]])
 
         return register_optimizer_step_post_hook(record).remove
+
+    def _note_used(self, params: list[Tensor]) -> None:
+        """Remember the gradients with which an optimizer has stepped."""
+        if earlier := [p for p, used in self._used.items() if used and p.grad is not None and used[0]() is p.grad]:
+            storages = {_storage(p.grad) for p in params}  # views share a version, which this step may have advanced
+            params = [*params, *(p for p in earlier if _storage(p.grad) in storages)]
+        for p in params:
+            self._used[p] = None if p.grad is None else (weakref.ref(p.grad), p.grad._version)
 
     def assign(self, objects: StatefulObjects, zeros_like: Callable[[Tensor], Tensor]) -> None:
         """Set `p.grad` to the carried-over gradients at the start of a step, where the script may still clear them.
@@ -155,24 +172,37 @@ class UnappliedGradients:
         A missing gradient becomes zeros if the script had left it so with `zero_grad(set_to_none=False)`.
         """
         self.stepped.clear()
+        self._used = {}
         params = objects.parameters() if self._zeroed and not is_skipped else {}
         for p in (params[name] for name in self._zeroed if name in params):
             if p.grad is None:
                 p.grad = torch.zeros_like(p)
 
     def collect(self, objects: StatefulObjects, is_skipped: bool) -> None:
-        """Save, at the end of a step, the gradients of parameters whose optimizer didn't step, for the next step."""
+        """Save, at the end of a step, the gradients that no optimizer has applied, for the next step."""
         idle = [optimizer for optimizer in objects.optimizers if optimizer not in self.stepped]
         waiting = parameter_ids(idle) - parameter_ids(self.stepped) if idle else set[int]()
         zeroed = parameter_ids([o for o in objects.optimizers if o not in idle and _has_only_zeros(o)])
+        waiting |= self._late_gradients() - zeroed
         stepped = [o for o in objects.optimizers if o not in idle and self._watches_top]
-        applied = {id(p) for o in stepped for g in o.param_groups for p in g["params"] if _is_dense(p.grad)} - zeroed
+        applied = {id(p) for o in stepped for g in o.param_groups for p in g["params"] if _is_dense(p.grad)}
+        applied -= zeroed | waiting
         params = objects.parameters() if waiting or zeroed or applied else {}
         if not is_skipped:
             self._has_cleared |= bool(stepped) and not applied
             self._uncleared = self._applied = [n for n, p in params.items() if id(p) in applied]
             self._zeroed = [n for n, p in params.items() if id(p) in zeroed and _is_dense(p.grad)]
         self._grads = {n: p.grad.detach().clone() for n, p in params.items() if id(p) in waiting and p.grad is not None}
+
+    def _late_gradients(self) -> set[int]:
+        """Return the ids of the parameters whose gradient was made or changed after their optimizer's step."""
+        found = set[int]()
+        for p, used in self._used.items():
+            grad = p.grad
+            if grad is not None and not (used and used[0]() is grad and used[1] == grad._version):
+                found.add(id(p))
+        self._used = {}
+        return found
 
 
 def parameter_ids(optimizers: Collection[torch.optim.Optimizer]) -> set[int]:
@@ -182,6 +212,11 @@ def parameter_ids(optimizers: Collection[torch.optim.Optimizer]) -> set[int]:
 
 def _is_dense(grad: Tensor | None) -> bool:
     return grad is not None and grad.layout == torch.strided
+
+
+def _storage(grad: Tensor | None) -> int:
+    """Return a number that is equal for gradients in one buffer."""
+    return memory_of(local(grad))[0] if grad is not None and _is_dense(grad) else id(grad)
 
 
 def _is_zeroed(grad: Tensor | None) -> bool:

@@ -19,6 +19,7 @@ from hf_programs import (
     Trainer,
     grpo,
     make,
+    on,
     points,
     terminate,
 )
@@ -69,6 +70,20 @@ def test_training_matches_the_plain_trainer_and_restarts_are_bitwise_identical(n
         resumed, seen = trained(name, tmp_path / "resumed")
         assert_weights(resumed, uninterrupted, 0.0)
         assert seen[:-2] == events[:-2] and seen[-2]["train_loss"] == events[-2]["train_loss"]
+
+
+def test_a_backward_pass_at_the_end_of_a_step_reaches_the_next_update(tmp_path: Path) -> None:
+    def train(directory: str, *callbacks: Any, wrap: Any = survive) -> Any:
+        penalty = on("on_step_end", lambda model, **_: (model.head.weight - 3).square().sum().backward())
+        trainer = make(tmp_path / directory, callbacks=[penalty, *callbacks], num_train_epochs=2)
+        wrap(trainer).train()
+        return trainer
+
+    uninterrupted = train("uninterrupted")
+    assert_weights(uninterrupted, train("plain", wrap=lambda trainer: trainer))
+    with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
+        train("resumed", terminate(2))
+    assert_weights(train("resumed"), uninterrupted, 0.0)
 
 
 @pytest.mark.parametrize("strategy", ["steps", "epoch"])

@@ -1,5 +1,6 @@
 """Gradients that a custom loop clears anywhere in a step give the weights of plain PyTorch."""
 
+import copy
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,25 @@ CLEARS: dict[str, Callable[[nn.Module], Any]] = {
     "zeros": lambda model: model.zero_grad(set_to_none=False),
     "data": lambda model: [p.grad.data.zero_() for p in model.parameters() if p.grad is not None],
 }
+
+
+@pytest.mark.parametrize("how", CLEARS)
+def test_a_gradient_that_is_made_after_the_update_reaches_the_next(tmp_path: Path, how: str):
+    def train(model: nn.Linear, optimizer: Any, microbatches: Any) -> None:
+        for _ in microbatches:
+            model(torch.ones(2)).square().sum().backward()
+        optimizer.step()
+        CLEARS[how](model)
+        (model.weight - 3).square().sum().backward()
+
+    plain = nn.Linear(2, 1)
+    model = copy.deepcopy(plain)
+    plain_optimizer, optimizer = (torch.optim.SGD(each.parameters(), 0.05) for each in (plain, model))
+    with outlast.run(tmp_path, model, optimizer, steps=3, microbatches=1) as run:
+        for step in run:
+            train(model, optimizer, step)
+            train(plain, plain_optimizer, [None])
+    torch.testing.assert_close(model.state_dict(), plain.state_dict())
 
 
 @pytest.mark.parametrize("how", by_check(["none", "zeros"], release=CLEARS))
