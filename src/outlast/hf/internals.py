@@ -5,7 +5,7 @@ import socket
 import time
 import uuid
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -21,6 +21,7 @@ from outlast.hf.decisions import FLAGS
 from outlast.hf.session import Session
 from outlast.hf.sharding import FsdpSharding, accelerate_states
 from outlast.utils.default_env import default_env_vars
+from outlast.utils.patching import replaced
 
 METHODS = (
     *("_determine_best_metric", "_load_best_model", "_load_from_checkpoint", "_load_optimizer_and_scheduler"),
@@ -162,9 +163,14 @@ class TrainerOverrides(Trainer):
             with self._on_ranks(reads=True):
                 super()._load_best_model()
             return
-        session.state.best.restore()
+        best = session.state.best
+        best.restore()
         if self._is_leader_group():
             session.checkpoint_dirs.write_best_if_lost()
+        # Only a subclass's override is left to run. If it reads the checkpoint itself, a follower's host may lack that.
+        with self._on_ranks(reads=True), replaced(Trainer, "_load_best_model", lambda _: best.restore()):
+            with nullcontext() if self._is_leader_group() else suppress(OSError):
+                super()._load_best_model()
 
     def _disable_distributed(self) -> None:
         """Make transformers and accelerate see a single process: the run divides microbatches among ranks itself."""

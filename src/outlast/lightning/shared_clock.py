@@ -3,11 +3,10 @@
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from math import inf, isfinite
 from typing import Any
 
-from outlast.lightning.hooks import inherits
+from outlast.lightning.hooks import inherits, is_builtin
 from outlast.utils.patching import replaced
 
 _KEY = "clock"
@@ -54,11 +53,17 @@ class SharedClock:
             stack.callback(self._restart_intervals)
             for timer in self.timers:
                 stack.callback(self._hand_back, timer)
-                stack.enter_context(replaced(timer, "time_elapsed", partial(self._time_elapsed, timer.time_elapsed)))
+            for base in {cls for timer in self.timers for cls in type(timer).__mro__ if _is_timer_class(cls)}:
+                stack.enter_context(replaced(base, "time_elapsed", self._sharing_time(base.time_elapsed)))
             yield
 
-    def _time_elapsed(self, original: Callable[[str], float], stage: str = "train") -> float:
-        return self._elapsed_s if stage == "train" else original(stage)
+    def _sharing_time(self, original: Callable[..., float]) -> Callable[..., float]:
+        """Return a replacement for the method in Lightning's class, which a subclass's override may call."""
+
+        def time_elapsed(timer: Any, stage: str = "train") -> float:
+            return self._elapsed_s if stage == "train" and timer in self.timers else original(timer, stage)
+
+        return time_elapsed
 
     def _hand_back(self, timer: Any) -> None:
         timer._start_time["train"] = time.monotonic() - self._elapsed_s + timer._offset
@@ -99,3 +104,7 @@ class SharedClock:
 
     def _now_s(self) -> float:
         return time.monotonic() - self._origin_s
+
+
+def _is_timer_class(cls: type) -> bool:
+    return is_builtin(cls) and "time_elapsed" in vars(cls)

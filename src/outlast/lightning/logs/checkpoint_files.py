@@ -1,11 +1,14 @@
 """The files of Lightning's `ModelCheckpoint`, which a run may have lost with a leader or a host."""
 
+import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from outlast.config.context.launch_context import launch_context
+from outlast.frameworks.folding import is_defined_in
 from outlast.frameworks.relocation import relocate, replace_dirs, working_dir
 from outlast.lightning.hooks import inherits
 from outlast.outputs import trainer_checkpoints
@@ -92,7 +95,9 @@ class CheckpointFiles:
         A resumed run writes some files again, and each host has other files on its disk.
         """
         for callback in self._callbacks:
-            stack.enter_context(replaced(callback, "file_exists", _is_taken))
+            stack.enter_context(
+                replaced(callback, "file_exists", partial(_file_exists, callback, callback.file_exists))
+            )
         if launch_context.is_launched:  # otherwise another `fit` may resume the same run
             stack.callback(_earlier_callbacks.extend, self._callbacks)
 
@@ -174,6 +179,12 @@ def _paths_in(state: Mapping[str, Any]) -> list[str]:
     return [str(path) for path in paths if path]
 
 
-def _is_taken(filepath: Any, trainer: Any) -> bool:
-    callbacks = (*_earlier_callbacks, *_model_checkpoints(trainer))
-    return any(str(filepath) in _kept_paths(callback) for callback in callbacks)
+def _file_exists(callback: Any, original: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
+    """Replace `file_exists` where Lightning chooses a name. A subclass's own calls get the answer of its method."""
+    if not sys._getframe(1).f_globals.get("__name__", "").startswith(("lightning.", "pytorch_lightning.")):
+        return original(*args, **kwargs)
+    path, trainer = args
+    # An override may know of files with other names, such as a directory of shards.
+    has_other_file = not is_defined_in(original, "lightning", "pytorch_lightning") and original(path, trainer)
+    is_taken = any(str(path) in _kept_paths(each) for each in (*_earlier_callbacks, *_model_checkpoints(trainer)))
+    return is_taken or (has_other_file and not callback._fs.exists(path))
