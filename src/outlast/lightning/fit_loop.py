@@ -10,7 +10,7 @@ from outlast.config.context.training_context import TrainingContext
 from outlast.errors import ConfigError, exit_on_user_error
 from outlast.lightning.data.loader_sources import snapshot_unseeded_samplers
 from outlast.lightning.hooks import Phase, reseed
-from outlast.lightning.internals import Mixin, import_for
+from outlast.lightning.internals import Mixin, end_restart, import_for
 from outlast.lightning.logs.leader import LeaderRole
 from outlast.lightning.loop_mixins import Fetcher
 from outlast.lightning.ranks.multiplied_batches import set_up_multiplied
@@ -109,7 +109,7 @@ class FitLoop(Mixin):
             except StopIteration:
                 break
             finally:
-                self.on_iteration_done()
+                end_restart(self)
         session.end()
         if self.continues_epoch:  # the run ended in mid-epoch, and its state precedes the hooks of the epoch's end
             self.continues_epoch = False

@@ -17,7 +17,7 @@ PRIVATE_NAMES: Mapping[str, tuple[str, ...]] = {
     "loops.fit_loop._FitLoop": ("_data_fetcher", "_can_stop_early", "on_advance_start", "on_run_end", "on_run_start"),
     "loops.training_epoch_loop._TrainingEpochLoop": (
         *("_build_kwargs", "_num_ready_batches_reached", "_start_profiler", "_should_check_val_fx"),
-        *("_update_learning_rates", "_broadcast_sigterm_tensor", "_should_accumulate"),
+        *("_update_learning_rates", "_should_accumulate"),
     ),
     "loops.evaluation_loop._EvaluationLoop": (
         *("_evaluation_step", "_combined_loader", "_is_sequential", "_seen_batches_per_dataloader"),
@@ -66,6 +66,13 @@ def package_of(trainer: Any) -> str:
 def import_for(trainer: Any, module: str = "") -> Any:
     """Return a trainer's package, or one of its modules. The two packages have separate classes."""
     return import_module(f".{module}", package_of(trainer))
+
+
+def end_restart(loop: Any) -> None:
+    """Tell one of Lightning's loops that it no longer has to adjust to a loaded checkpoint."""
+    loop._restarting = False
+    if hasattr(loop, "on_iteration_done"):  # since Lightning 2.5
+        loop.on_iteration_done()
 
 
 def check_private_api(root: str) -> None:

@@ -73,7 +73,7 @@ class EpochLoop(Mixin):
             super()._update_learning_rates(*args, **kwargs)
 
     def _broadcast_sigterm_tensor(self) -> None:
-        """Skip Lightning's collective, because outlast decides when the ranks stop."""
+        """Skip the collective that newer releases of Lightning have, because outlast decides when the ranks stop."""
 
     def on_advance_end(self, *args: Any) -> None:
         """Validate if that is due, and note which actions with a time interval have followed the batch."""

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from outlast.frameworks.relocation import WORKING_DIR
 from outlast.lightning.hooks import inherits, is_builtin
+from outlast.lightning.internals import end_restart
 from outlast.lightning.logs.checkpoint_files import CheckpointFiles
 from outlast.lightning.shared_clock import SharedClock
 from outlast.utils.stored_types import SCALARS
@@ -81,7 +82,7 @@ class LoopProgress(DeferredState):
         self._loop.load_state_dict(dict(values))
         inner = self._loop.epoch_loop
         for loop in (self._loop, inner, inner.automatic_optimization, inner.manual_optimization, inner.val_loop):
-            loop.on_iteration_done()
+            end_restart(loop)
 
 
 class CallbackStates(DeferredState):
