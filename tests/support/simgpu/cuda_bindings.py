@@ -5,6 +5,7 @@ This module is imported while torch is, just before `torch.cuda`, so at first on
 
 import ctypes
 import functools
+import math
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -113,8 +114,15 @@ class EventBase(_C.Event):
         return super().__new__(cls, device="cuda", **options)
 
     def elapsed_time(self, end: "EventBase") -> float:
-        """Return one millisecond, because time isn't simulated. The inherited method accepts no subclass."""
-        return 1.0
+        """Return the milliseconds until another event. The inherited method accepts no subclass."""
+        if not (self.event_id and end.event_id):
+            raise RuntimeError("Both events must be recorded before calculating elapsed time.")
+        elapsed_ms = backend().simgpu_elapsed_ms
+        elapsed_ms.restype = ctypes.c_double
+        milliseconds = elapsed_ms(ctypes.c_void_p(self.event_id), ctypes.c_void_p(end.event_id))
+        if math.isnan(milliseconds):
+            raise RuntimeError("Both events must be completed before calculating elapsed time.")
+        return milliseconds
 
 
 class GraphBase:

@@ -7,6 +7,7 @@ import os
 import resource
 import signal
 import threading
+import time
 import warnings
 from collections.abc import Callable
 from pathlib import Path
@@ -310,3 +311,22 @@ def test_it_says_why_it_cannot_run(
     monkeypatch.setattr(build, "_torch_dir", lambda: tmp_path)
     monkeypatch.setenv("CXX", str(tmp_path / "missing"))
     assert reason in build.unavailable_reason()
+
+
+def time_between_events() -> list[float]:
+    start, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))
+    before = time.perf_counter()
+    start.record()
+    inner_start = time.perf_counter()
+    ones().sum().item()  # this wait precedes the second event
+    inner_s = time.perf_counter() - inner_start
+    end.record()
+    with pytest.raises(RuntimeError, match="must be completed"):
+        start.elapsed_time(end)
+    end.synchronize()
+    return [inner_s, start.elapsed_time(end) / 1e3, time.perf_counter() - before]
+
+
+def test_events_have_a_time_once_the_host_has_waited_for_them(gpu: Runner, tmp_path: Path) -> None:
+    inner_s, measured_s, outer_s = gpu.call(time_between_events, cwd=tmp_path).value
+    assert inner_s <= measured_s <= outer_s

@@ -67,24 +67,24 @@ struct GuardImpl final : c10::impl::DeviceGuardImplInterface {
   void record(void** event, const c10::Stream& stream, c10::DeviceIndex index, c10::EventFlag) const override {
     TORCH_CHECK(index == -1 || index == stream.device_index(), "Event device does not match recording stream's device");
     if (!*event) {
-      *event = new VectorClock;
+      *event = new TimedEvent;
     }
-    *static_cast<VectorClock*>(*event) = record_event(stream_index(stream));
+    *static_cast<TimedEvent*>(*event) = record_timed_event(stream_index(stream));
   }
 
   void block(void* event, const c10::Stream& stream) const override {
     if (event) {
-      wait_event(stream_index(stream), *static_cast<VectorClock*>(event));
+      wait_event(stream_index(stream), *static_cast<TimedEvent*>(event));
     }
   }
 
   void destroyEvent(void* event, c10::DeviceIndex) const noexcept override {
-    delete static_cast<VectorClock*>(event);
+    delete static_cast<TimedEvent*>(event);
   }
 
   bool queryEvent(void* event) const override {
     if (event) {
-      observe_event(*static_cast<VectorClock*>(event));
+      observe_event(*static_cast<TimedEvent*>(event));
     }
     return true;
   }
@@ -96,7 +96,7 @@ struct GuardImpl final : c10::impl::DeviceGuardImplInterface {
 
   void synchronizeEvent(void* event) const override {
     if (event) {
-      synchronize_event(*static_cast<VectorClock*>(event));
+      synchronize_event(*static_cast<TimedEvent*>(event));
     }
   }
 
@@ -112,9 +112,10 @@ struct GuardImpl final : c10::impl::DeviceGuardImplInterface {
     record_stream(pointer, stream);
   }
 
-  // Time isn't simulated. One millisecond keeps callers from dividing by zero.
-  double elapsedTime(void*, void*, c10::DeviceIndex) const override {
-    return 1.0;
+  double elapsedTime(void* start, void* end, c10::DeviceIndex) const override {
+    double milliseconds = elapsed_ms(*static_cast<TimedEvent*>(start), *static_cast<TimedEvent*>(end));
+    TORCH_CHECK(!std::isnan(milliseconds), "Both events must be completed before calculating elapsed time.");
+    return milliseconds;
   }
 };
 

@@ -71,6 +71,10 @@ void simgpu_set_host_wait_handler(Handler handler) {
   host_wait_handler = handler;
 }
 
+double simgpu_elapsed_ms(const TimedEvent* start, const TimedEvent* end) {
+  return elapsed_ms(*start, *end);
+}
+
 void simgpu_read_counters(Counters* result) {
   StateLock lock(state_mutex);
   *result = counters;

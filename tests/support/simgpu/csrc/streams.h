@@ -6,6 +6,9 @@
 
 #include <c10/core/Stream.h>
 
+#include <chrono>
+#include <cmath>
+
 #include "driver.h"
 #include "reporting.h"
 
@@ -87,6 +90,27 @@ inline Launch launch_kernel(StreamIndex stream) {
 inline VectorClock record_event(StreamIndex stream) {
   StateLock lock(state_mutex);
   return stream_clocks[stream];
+}
+
+// What a `torch.Event` points to. Kernels run at once, so the host's time of recording it is also the GPU's.
+struct TimedEvent : VectorClock {
+  Launch launch;
+  std::chrono::steady_clock::time_point time;
+};
+
+inline TimedEvent record_timed_event(StreamIndex stream) {
+  StateLock lock(state_mutex);
+  Launch launch = stream_clocks[stream].advance(stream);  // so that no earlier wait includes the event
+  return {stream_clocks[stream], launch, std::chrono::steady_clock::now()};
+}
+
+// Returns the milliseconds between two events, or NaN if the host can't know that the GPU has reached both.
+inline double elapsed_ms(const TimedEvent& start, const TimedEvent& end) {
+  StateLock lock(state_mutex);
+  if (!host_clock.includes(start.launch) || !host_clock.includes(end.launch)) {
+    return NAN;
+  }
+  return std::chrono::duration<double, std::milli>(end.time - start.time).count();
 }
 
 inline void wait_event(StreamIndex stream, const VectorClock& event) {
