@@ -31,7 +31,7 @@ class Classifier(L.LightningModule):
         return loss
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
-        return torch.optim.AdamW(self.parameters())
+        return torch.optim.AdamW(p for p in self.parameters() if p.requires_grad)
 
 
 class Turns(L.Callback):
@@ -42,13 +42,29 @@ class Turns(L.Callback):
 
     def on_before_optimizer_step(self, trainer: L.Trainer, *_: object) -> None:
         turn, remainder = divmod(trainer.global_step + 1, self.steps_per_turn)
-        if remainder:
+        if remainder or not trainer.is_global_zero:
             return
         with Path("times").open("a") as file:
             print(time.process_time(), file=file, flush=True)
             while not Path(f"turn-{turn}").exists():
                 time.sleep(0.01)
             print(time.process_time(), file=file)
+
+
+class LoraLlama(nn.Module):
+    """A narrow Llama with LoRA, which takes embeddings and predicts the last token."""
+
+    def __init__(self, width: int) -> None:
+        import peft
+        from transformers import LlamaConfig, LlamaForCausalLM
+
+        super().__init__()
+        sizes = {"hidden_size": width, "intermediate_size": width, "vocab_size": NUM_CLASSES}
+        llama = LlamaForCausalLM(LlamaConfig(num_hidden_layers=32, num_attention_heads=2, **sizes))
+        self.model = peft.get_peft_model(llama, peft.LoraConfig(r=2, target_modules="all-linear"))
+
+    def forward(self, embeddings: Tensor) -> Tensor:
+        return self.model(inputs_embeds=embeddings).logits[:, -1]
 
 
 def build(model: str) -> tuple[nn.Module, tuple[int, ...]]:
@@ -58,6 +74,8 @@ def build(model: str) -> tuple[nn.Module, tuple[int, ...]]:
         for _ in range(3):
             network.extend([nn.Linear(256, 256), nn.BatchNorm1d(256), nn.ReLU()])
         return network, (128, 256)
+    if model == "lora":
+        return LoraLlama(width=16), (1, 4, 16)
     from transformers import ResNetConfig, ResNetForImageClassification
 
     widths = [64, 128, 256, 512]

@@ -2,8 +2,9 @@
 
 import dataclasses
 import math
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property
 from typing import Any
 
@@ -19,7 +20,8 @@ from outlast.effects.watch import Watch, can_undo, combine
 from outlast.errors import UserError
 from outlast.state.tracking.hook_flags import without_hook_flags
 from outlast.state.tracking.objects import MISSING, Kind, Scope, attributes, holds_resource, kind_of_class
-from outlast.state.tracking.snapshot import Change, Entry, Limits, Path
+from outlast.state.tracking.ownership import prefixes
+from outlast.state.tracking.snapshot import KEYED, Change, Entry, Limits, Path
 from outlast.state.tracking.tracker import StateTracker
 
 _THOROUGH = Limits(length=1_000_000, elements=2**24)
@@ -79,9 +81,21 @@ class BatchWatch(Watch):
 
     @cached_property
     def lists(self) -> list[Entry]:
-        """The lists and deques outside of metrics."""
-        found = {id(e.value): e for e in (*self._code.other_entries, *self.objects.other_entries) if is_plain_list(e)}
+        """The lists and deques outside of metrics, except for the stable ones of layers."""
+        found = {
+            id(e.value): e for e in (*self._code.entries.values(), *self.objects.other_entries) if is_plain_list(e)
+        }
         return [entry for entry in found.values() if entry.contents is not None and not self._has_metric(entry.owners)]
+
+    def has_alias(self, change: Change) -> bool:
+        """Return whether a change is in a root's member that the program can also reach without that root."""
+        ids = (id(owner.value) for owner in change.entry.owners[1:])
+        return any(self._num_references[each] > 1 or each in self.objects.aliased_ids for each in ids)
+
+    @cached_property
+    def _num_references(self) -> Counter[int]:
+        owners = (e for e in self._possible_owners() if e.kind in (*KEYED, Kind.SEQUENCE) and e.contents)
+        return Counter(id(held) for e in owners for held in (e.contents.values() if e.kind in KEYED else e.contents))
 
     def is_current(self) -> bool:
         """Return whether a new watch is known to be equal to this one."""
@@ -120,8 +134,7 @@ class BatchWatch(Watch):
         return any(isinstance(entry.value, self._metric_types) for entry in entries)
 
     def _possible_owners(self) -> Iterable[Entry]:
-        """Return the objects that aren't stable, and those through which a list was found."""
-        return {*self.objects.other_entries, *(entry.parent for entry in self.lists if entry.parent)}
+        return [*self.objects.possible_owners, *self._code.entries.values()]
 
 
 class BatchWatcher:
@@ -166,15 +179,22 @@ class BatchWatcher:
         objects = BulkSnapshot(self._roots, self._scope, limits, self._is_stable, latest and latest.objects)
         stateful = self._program.objects
         others = combine(watch_schedules(stateful), watch_flags(stateful.parameters()))
-        self._latest = BatchWatch(
-            objects, self._code.current(objects), others, self._metric_types, self._program.is_tracked
-        )
+        self._latest = BatchWatch(objects, self._code.current(objects), others, self._metric_types, self._is_watched)
         return self._latest
 
+    def _is_watched(self, name: str) -> bool:
+        """Return whether a variable is tracked, or was until it was seen to differ, which one group wouldn't see."""
+        return self._program.is_tracked(name) or any(map(self._program.ignored.get, prefixes(name)))
+
     def _is_stable(self, entry: Entry) -> bool:
-        """Return whether an object is a layer. A root or a metric often changes."""
-        bases = type(entry.value).__mro__  # quicker than `isinstance` with an abstract class
-        return entry.parent is not None and nn.Module in bases and not any(cls in bases for cls in self._metric_types)
+        """Return whether an object is a layer, or a part of one. A root, a metric or a growing list often changes.
+
+        A tensor doesn't count, because a write through `.data` would leave its version as it is.
+        """
+        bases = {base for owner in entry.owners[1:] for base in type(owner.value).__mro__}
+        is_growing = entry.kind is Kind.SEQUENCE and self._growing_lists and entry.name in self._growing_lists
+        is_in_layer = nn.Module in bases and bases.isdisjoint(self._metric_types)
+        return is_in_layer and entry.kind is not Kind.ARRAY and not is_growing
 
     def keep_watching(self, changes: Sequence[Change]) -> None:
         """Make sure that all later watches show changes like these."""
@@ -204,25 +224,37 @@ class BatchWatcher:
         self._latest = watch
 
     @contextmanager
-    def out_of_turn(self, start: BatchWatch | None = None) -> Iterator[BatchWatch]:
+    def out_of_turn(self, start: BatchWatch | None = None, is_batch_ahead: bool = False) -> Iterator[BatchWatch]:
         """Context manager whose changes are undone. It yields a watch of the state that its code begins with.
 
         That is the state with which `start` began, or else the present one.
+
+        Args:
+            start: An earlier watch.
+            is_batch_ahead: Whether the program has only loaded a batch since the last comparison, and its code in the
+                block ends with another one. That saves two tests of the layers.
         """
-        present = self.watch()
+        with self._trusting_layers(self._latest, is_batch_ahead):
+            present = self.watch()
         if start is not None and start is not present:
             self.restore(start)
         yield start or present
-        self.restore(present)
+        with self._trusting_layers(present, is_batch_ahead):
+            self.restore(present)
         self._tracker.report(
             present.lasting,
             "warning: a batch changes {}, which can't be undone or sent, so with several groups each sees only the "
             "changes of its own batches. If training depends on it, change it in on_train_batch_end",
         )
 
+    def _trusting_layers(self, watch: BatchWatch | None, is_allowed: bool) -> AbstractContextManager[None]:
+        if not (is_allowed and watch and self._latest):
+            return nullcontext()
+        return watch.objects.trusting_subtrees(self._latest.objects)
+
     @contextmanager
-    def noting_reads(self, watch: BatchWatch, reads: set[str]) -> Iterator[None]:
-        """Context manager that adds to `reads` the dotted paths of the lists that are read or replaced.
+    def noting_reads(self, watch: BatchWatch, was_read: dict[str, bool]) -> Iterator[None]:
+        """Context manager that adds to `was_read`, by dotted path, whether each list is read or replaced.
 
         A layer's list, and a variable's that had items when training began, are covered once they are seen to grow.
         """
@@ -230,7 +262,9 @@ class BatchWatcher:
         references = watch.references_to([entry.value for entry in lists]) if lists else {}
         with standing_in(watch, lists, references, has_items=True) as stand_ins:
             yield
-        reads.update(describe(_path_of(entry)) for entry, stand_in in stand_ins.items() if stand_in.was_read)
+        for entry, stand_in in stand_ins.items():
+            is_in_tuple = any(isinstance(owner.value, tuple) for owner, _ in references[id(entry.value)])
+            was_read[describe(_path_of(entry))] = stand_in.was_read or is_in_tuple  # which holds no stand-in
 
     def _may_grow(self, entry: Entry, watch: BatchWatch) -> bool:
         """Return whether a list needs a stand-in. A constant mustn't get one, since `torch.compile` would notice."""

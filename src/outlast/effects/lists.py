@@ -18,12 +18,11 @@ from outlast.state.tracking.objects import fill
 from outlast.state.tracking.ownership import summarize
 from outlast.state.tracking.snapshot import Entry
 
-_READS = (
-    *("__len__", "__iter__", "__getitem__", "__contains__", "__reversed__", "__add__", "__mul__", "__eq__", "__repr__"),
-    *("__setitem__", "__delitem__", "clear", "pop", "popleft", "remove", "insert", "appendleft", "extendleft"),
-    *("copy", "count", "index", "sort", "reverse", "rotate"),
-)
-"""The methods whose result or effect depends on the items."""
+_NOT_READS = {
+    *("append", "extend", "__iadd__", "maxlen"),
+    *("__new__", "__init__", "__class_getitem__", "__getattribute__", "__hash__", "__doc__", "__module__"),
+}
+"""The members of a list or deque whose result and effect don't depend on the items. Any other counts as a read."""
 
 
 class ListStandIn:
@@ -183,10 +182,9 @@ def _noting_read(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
     return read
 
 
-for _kind in (_List, _Deque):
-    for _name in _READS:
-        if hasattr(_kind, _name):
-            setattr(_kind, _name, _noting_read(_name, getattr(_kind, _name)))
+for _kind, _base in ((_List, list), (_Deque, deque)):
+    for _name in vars(_base).keys() - _NOT_READS:
+        setattr(_kind, _name, _noting_read(_name, getattr(_base, _name)))
 
 
 def is_plain_list(entry: Entry) -> bool:

@@ -2,7 +2,7 @@
 
 import io
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -52,17 +52,20 @@ def _version(tensor: Tensor) -> int:
 
 
 class ParameterGuard:
-    """Rejects batches that write to a module's parameters. `BatchBuffers` takes care of the buffers."""
+    """Rejects batches that write to some parameters of a module. `BatchBuffers` takes care of the buffers."""
 
-    def __init__(self, module: nn.Module) -> None:
-        self._parameters = {name: p for name, p in module.named_parameters("module") if is_dense(p)}
-        self._versions = [*map(_version, self._parameters.values())]
-        self._contents = sampled_contents([*self._parameters.values()])
+    def __init__(self, module: nn.Module, parameters: Iterable[Tensor]) -> None:
+        self._module = module
+        self._parameters = [*filter(is_dense, parameters)]
+        self._versions = [*map(_version, self._parameters)]
+        self._contents = sampled_contents(self._parameters)
 
     def check(self) -> None:
         """Raise a `UserError` if a parameter has both another version and other contents than at first."""
-        for (name, p), version, contents in zip(self._parameters.items(), self._versions, self._contents, strict=True):
+        for p, version, contents in zip(self._parameters, self._versions, self._contents, strict=True):
             if _version(p) != version and sampled_contents([p]) != [contents]:
+                names = (name for name, each in self._module.named_parameters("module") if each is p)
+                name = next(names, "a parameter of the optimizer")
                 raise UserError(
                     f"{name} changed while a batch was computed, but only the optimizer and hooks may change it, "
                     "because each group computes different batches: move the update to on_train_batch_end"

@@ -6,7 +6,9 @@ import json
 import operator
 import random
 from collections import deque
+from collections.abc import Iterable
 from contextlib import contextmanager
+from itertools import product
 
 import numpy as np
 import pytest
@@ -36,6 +38,7 @@ READS = {
     "insert": lambda items: items.insert(0, torch.ones(1)),
     "assign": lambda items: items.__setitem__(0, torch.zeros(1)),
     "reverse": lambda items: items.reverse(),
+    "!=": lambda items: operator.ne(items, []),
 }
 LIST_READS = {
     "json": lambda items: json.dumps(items, default=float),
@@ -77,6 +80,29 @@ def test_a_read_interrupts_a_batch_that_lacks_the_items(read):
         owner["losses"].append(torch.zeros(1))
         (READS | LIST_READS)[read](owner["losses"])
     assert type(owner["losses"]) is list and len(owner["losses"]) == 1
+
+
+@pytest.mark.parametrize("kind", [list, deque])
+def test_every_method_whose_result_depends_on_the_items_is_a_read(kind):
+    def outcome(items, name, args):
+        """Return the result of a call in a form that can be compared."""
+        try:
+            result = getattr(items, name)(*args)
+        except (TypeError, ValueError, IndexError) as e:
+            result = type(e)
+        is_iterable = isinstance(result, Iterable) and not isinstance(result, str) and result is not items
+        return [*result] if is_iterable and not isinstance(result, type) else result is items or repr(result)
+
+    methods = {name for name, member in vars(kind).items() if callable(member)} - {"__init__", "__getattribute__"}
+    reads = set()
+    for name, args in product(sorted(methods), [(), (0,), (1,), (2,), (0, 1), (kind([1]),)]):
+        if outcome(kind([1]), name, args) != outcome(kind([2, 3] if name != "__lt__" else [0]), name, args):
+            reads.add(name)
+            owner = {"items": kind([1])}
+            with with_stand_in(owner, has_items=True) as stand_in:
+                outcome(owner["items"], name, args)
+            assert stand_in.was_read, name
+    assert {"__ne__", "__lt__", "__le__", "__rmul__", "__len__"} <= reads
 
 
 def test_a_native_function_cant_take_a_stand_in_without_items_for_an_empty_list():

@@ -3,8 +3,8 @@
 They are its calls of `self.log` and of torchmetrics objects, and its changes to attributes.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -17,9 +17,11 @@ from outlast.effects.obstacles import Obstacle
 from outlast.effects.record import CALL_RESULT, Call, Effect, EffectRecord, Output, Write, describe
 from outlast.effects.training_watch import FLAGS
 from outlast.lightning.internals import import_for
+from outlast.lightning.step.callback_reads import noting_callback_reads
 from outlast.lightning.step.metric_calls import MetricRecorder, is_same_result, replay_call, watch_metrics
 from outlast.state.tracking.objects import resolve
 from outlast.state.tracking.snapshot import Path
+from outlast.state.value_encoding import UnsupportedValue, encode
 from outlast.utils.patching import assigned, replaced
 
 MAX_BYTES = 2**24
@@ -36,7 +38,8 @@ class Recording(EffectRecord):
 
     Attributes:
         reduced_values: The results of torchmetrics objects that DDP would compute from all ranks' batches.
-        reads: The names of the lists that were read, and not only appended to.
+        was_read: By dotted path, whether the lists and the callbacks' attributes that were observed have been read.
+        changed: The result of `find_dependency` for its changes.
         buffers: For a forward pass, the batch's writes to buffers, which `BatchBuffers` applies.
         unchanged: The watch from before the pass, if the pass has changed nothing in it but metrics.
     """
@@ -44,7 +47,8 @@ class Recording(EffectRecord):
     def __init__(self) -> None:
         super().__init__(MAX_BYTES)
         self.reduced_values: list[Tensor] = []
-        self.reads: set[str] = set()
+        self.was_read: dict[str, bool] = {}
+        self.changed = ""
         self.buffers: dict[str, Any] = {}
         self.unchanged: BatchWatch | None = None
 
@@ -58,7 +62,8 @@ class Recording(EffectRecord):
         return {
             "effects": self.encode(),
             "obstacle": self.obstacle,
-            "reads": sorted(self.reads),
+            "was read": self.was_read,
+            "changed": self.changed,
             "buffers": self.buffers,
         }
 
@@ -99,16 +104,21 @@ class BatchEffects:
         """
         recording = Recording()
         before = before or self._watcher.watch()
-        with self.recording_calls(recording, batch, before.metrics, is_first) as metric_calls:
-            with nullcontext() if is_first else self._watcher.noting_reads(before, recording.reads):
-                yield recording
+        with ExitStack() as stack:
+            metric_calls = stack.enter_context(self.recording_calls(recording, batch, before.metrics, is_first))
+            if not is_first:
+                stack.enter_context(self._watcher.noting_reads(before, recording.was_read))
+                stack.enter_context(noting_callback_reads(self._trainer, before.objects.roots, recording.was_read))
+            yield recording
         recording.reduced_values = metric_calls.reduced_values
         if is_backward and metric_calls.has_results:  # at its replay, it is too late to run the forward pass
             recording.add_obstacle("a metric's result in the backward pass")
         changes = before.collection_changes()
         if not before.objects.has_new_hooks() and all(map(before.is_in_metric, changes)):
             recording.unchanged = before
-        for write in before.writes(changes):
+        writes = [*before.writes(changes)]
+        recording.changed = find_dependency(writes)
+        for write in writes:
             recording.add(describe(write.path), write)
             if write.path[0] == FLAGS:
                 recording.add_obstacle(write.path[1])
@@ -159,15 +169,26 @@ class BatchEffects:
 
     # Replaying ---------------------------------------------------------------------------------------
 
-    def obstacle(self, recorded: Mapping[str, Any], start: BatchWatch) -> str:
-        """Return the name of what prevents replaying the `side_values` of a pass, or an empty string.
+    def missed_change(self, recorded: Mapping[str, Any], start: BatchWatch, suspects_all: bool) -> str:
+        """Return the name of a change since `start` on which a pass that has seen that state may depend, if any.
 
-        `start` has the attributes from which the batch was computed.
+        Args:
+            recorded: The `side_values` of the pass.
+            start: Has the attributes from which the batch was computed.
+            suspects_all: Whether a change also counts if no read of it could have been observed.
         """
-        if recorded["obstacle"] or not recorded["reads"]:
-            return recorded["obstacle"]
-        changed = {describe(write.path[: i + 1]) for write in start.writes() for i in range(len(write.path))}
-        return next((name for name in recorded["reads"] if name in changed), "")
+        observed = recorded["was read"]
+        if not (suspects_all or any(observed.values())):
+            return ""
+        for change in start.collection_changes():
+            for write in start.writes([change]):
+                owners = [describe(write.path[: i + 1]) for i in range(len(write.path))]
+                if any(map(observed.get, owners)):
+                    return owners[-1]
+                is_observed = owners[-1] in observed or (owners[0] in observed and not start.has_alias(change))
+                if suspects_all and not is_observed:
+                    return owners[-1]
+        return ""
 
     def begin_replay(self, effects: Sequence[Effect], checks_results: bool = True) -> Callable[[], None]:
         """Repeat a record's calls of metrics, and return a function that applies its other effects.
@@ -218,6 +239,21 @@ class BatchEffects:
             self._results.reset(metrics=False, fx=hook)
         self._results.log(hook, name, value, sync_dist_fn=self._trainer.strategy.reduce, **options)
         connector._current_fx = hook
+
+
+def find_dependency(writes: Iterable[Write]) -> str:
+    """Return the name of the first change that makes a step sequential, or an empty string.
+
+    That is any change but an append, or the assignment of an object that can't be sent. A restarted process creates
+    such an object again, so the mode must not depend on it. `BatchEffects.missed_change` covers both.
+    """
+    for path, action, value in writes:
+        if path[0] == FLAGS:
+            return path[1]
+        with suppress(UnsupportedValue):
+            if action != "append" and encode(value):
+                return describe(path)
+    return ""
 
 
 def _call_all(functions: Sequence[Callable[[], None]]) -> None:

@@ -1,22 +1,26 @@
 """Detects that a batch depends on the earlier ones of its step, so that groups can't share them."""
 
-from contextlib import suppress
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from outlast.config.context import remedies
 from outlast.effects.batch_watch import BatchWatch
-from outlast.effects.record import describe
 from outlast.effects.training_watch import FLAGS
 from outlast.effects.weights import Weights
 from outlast.gradients.gradient_hooks import unobserved_grad
+from outlast.lightning.data.training_data import UnreadBatch
 from outlast.lightning.hooks import has_hook
+from outlast.lightning.step.batch_effects import find_dependency
 from outlast.lightning.step.context import FitContext, Span
-from outlast.state.value_encoding import UnsupportedValue, encode
 from outlast.utils.messages.log import logger
 
 
 class DependencyDetector:
     """Watches what changes between the batches of one step, and tells the `BatchSharingPolicy`.
+
+    All groups must find the same. So outside the module, only what a batch's own passes change counts: a hook may run
+    only in the main process, and a batch may be loaded by only one group. `BatchReplayer` checks those other changes.
 
     Attributes:
         found: Why the batches can't be computed independently, or an empty string.
@@ -37,6 +41,30 @@ class DependencyDetector:
         self._weights = Weights(context.trainer.lightning_module) if watches_weights else None
         self._before_hooks: tuple[dict[str, Any], list[Any]] | None = None
         self._changed_weights = ""
+        self._changed_by_batch = ""
+
+    def watch_passes(self, closure: Any, batch: Any) -> None:
+        """Note what the passes in Lightning's closure will change, for a batch that this process computes in order."""
+
+        def watched(function: Callable[..., Any], *args: Any) -> Any:
+            if isinstance(batch, UnreadBatch):
+                batch.read()
+            before = self._context.watcher.watch()
+            result = function(*args)
+            changes = before.collection_changes()
+            if name := find_dependency(before.writes(changes)):
+                self._changed_by_batch = self._changed_by_batch or name
+                self._context.watcher.keep_watching(changes)
+            return result
+
+        if self._is_watching and not self.found:
+            closure._step_fn = partial(watched, closure._step_fn)
+            closure._backward_fn = closure._backward_fn and partial(watched, closure._backward_fn)
+
+    def note_record(self, recorded: Mapping[str, Any]) -> None:
+        """Note what a replayed batch has changed, given its microbatch's side values."""
+        passes = (recorded[name] for name in ("forward", "backward") if name in recorded)
+        self._changed_by_batch = next((each["changed"] for each in passes if each["changed"]), "")
 
     def watch_zero_grad(self, closure: Any) -> None:
         """Note the changes to weights that the hooks for zeroing the gradient will make in Lightning's closure."""
@@ -84,14 +112,10 @@ class DependencyDetector:
             self._context.sharing.note_independent()
 
     def _find_change(self) -> str:
-        name = self._changed_weights or self._context.buffers.written
         changes = self._start.collection_changes()
-        for path, action, value in self._start.writes(changes):
-            if not name and path[0] == FLAGS:
-                name = path[1]
-            elif not name and path[0] == "module" and action != "append":
-                with suppress(UnsupportedValue):  # an object that can't be sent is taken for a by-product
-                    name = encode(value) and describe(path)
+        in_module = (write for write in self._start.writes(changes) if write.path[0] in (FLAGS, "module"))
+        name = self._changed_weights or self._context.buffers.written or find_dependency(in_module)
+        name = name or self._changed_by_batch
         if name:  # a group that gets no microbatch undoes none, and must still find this in every step
             self._context.watcher.keep_watching(changes)
         return name and f"{name} changes between the batches of a step"

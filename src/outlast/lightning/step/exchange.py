@@ -12,7 +12,7 @@ from outlast.api.step import Microbatch
 from outlast.effects.weights import ParameterGuard, StagedWeights
 from outlast.lightning.data.training_data import UnreadBatch
 from outlast.lightning.step.context import StateReplaced, StepState
-from outlast.lightning.step.gradients import Gradients, assign_gradients, take_gradients
+from outlast.lightning.step.gradients import Gradients, all_parameters, assign_gradients, take_gradients_of
 from outlast.lightning.step.microbatches import serve
 from outlast.lightning.step.out_of_turn import OutOfTurnRunner
 from outlast.lightning.step.rank_effects import RankEffects
@@ -30,15 +30,16 @@ class GroupExchange:
         self._effects = effects
         self._staging = staging
         self._microbatches = iter(() if state.span.is_local else state.step)
+        self._parameters = all_parameters(self._trainer)  # once for the step, because that visits every layer
         self._gradients: Gradients = []
 
     @contextmanager
     def providing_gradient(self) -> Iterator[None]:
         """Context manager for a batch's replay, which leaves the whole step's gradient in the parameters."""
-        take_gradients(self._trainer)
+        take_gradients_of(self._parameters)
         self.finish()
         yield
-        take_gradients(self._trainer)  # those of a backward pass that had to run again
+        take_gradients_of(self._parameters)  # those of a backward pass that had to run again
         assign_gradients(self._gradients)
 
     def finish(self) -> None:
@@ -57,7 +58,7 @@ class GroupExchange:
                 context.buffers.apply(values.get("forward", {}).get("buffers", {}))
         if state.plan.num_shared and state.step.is_replaced:
             raise StateReplaced
-        self._gradients = take_gradients(self._trainer)
+        self._gradients = take_gradients_of(self._parameters)
 
     def _declare_batches(self) -> None:
         """Let the run prefetch this group's batches, and balance the groups by their sizes."""
@@ -77,7 +78,7 @@ class GroupExchange:
 
     def _serve_all(self) -> None:
         """Compute each microbatch that the run assigns to this process. The iteration ends with the all-reduce."""
-        parameters = ParameterGuard(self._trainer.lightning_module)
+        parameters = ParameterGuard(self._trainer.lightning_module, self._parameters)
         with self._staging.swapped():  # between microbatches, the run and its peers see the committed weights
             for microbatch in self._microbatches:
                 with self._staging.swapped():  # a batch sees the weights as the hooks have left them
@@ -111,10 +112,10 @@ class GroupExchange:
             self._serve(microbatch, first)
             return
         # A microbatch past the end of its epoch gets the last batch's record, without a gradient or buffer writes.
-        earlier = take_gradients(self._trainer)
+        earlier = take_gradients_of(self._parameters)
         self._serve(microbatch, first, folds=False)
         microbatch.values.get("forward", {}).get("buffers", {}).clear()
-        take_gradients(self._trainer)
+        take_gradients_of(self._parameters)
         assign_gradients(earlier)
 
     def _serve_probe(self, microbatch: Microbatch) -> None:

@@ -89,10 +89,16 @@ class StepExecutor:
             self.gradients.separate_residual(closure)
         if self._dependencies.find_new(i, is_edited) and i < state.plan.num_shared > 1:
             self._fall_back(i)
+        is_last = index == state.span.indices[-1]
+        is_replayed = state.plan.batches[i].action is Action.REPLAY
+        if not (is_last or is_replayed):
+            self._dependencies.watch_passes(closure, batch)
         result = self._follow_plan(i, closure, run)
+        if is_replayed:
+            self._dependencies.note_record(state.recorded(i))
         if state.plan.batches[i].adds_residual:
             self.gradients.add_residual()
-        if index == state.span.indices[-1]:
+        if is_last:
             self._finish()
         else:
             self._dependencies.after_batch()

@@ -1,6 +1,6 @@
 """The arithmetic on `p.grad` that is neither Lightning's nor the run's."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import cached_property
 from typing import Any
@@ -98,7 +98,12 @@ def all_parameters(trainer: Any) -> list[Tensor]:
 
 def take_gradients(trainer: Any) -> Gradients:
     """Remove the gradients from a trainer's parameters, and return them."""
-    taken = [(p, p.grad) for p in all_parameters(trainer) if p.grad is not None]
+    return take_gradients_of(all_parameters(trainer))
+
+
+def take_gradients_of(parameters: Iterable[Tensor]) -> Gradients:
+    """Remove the gradients from some parameters, and return them."""
+    taken = [(p, p.grad) for p in parameters if p.grad is not None]
     for p, _ in taken:
         p.grad = None
     return taken

@@ -18,6 +18,7 @@ from outlast.lightning.ranks.rank_hooks import RankBatch
 from outlast.lightning.ranks.rank_strategy import has_rank_loop
 from outlast.lightning.step.batch_effects import STEP_OUTPUT, Recording
 from outlast.lightning.step.context import StepState
+from outlast.lightning.step.plan import Action
 from outlast.lightning.step.weight_writes import WRITTEN_WEIGHTS, recording_weight_writes
 from outlast.utils.patching import replaced
 
@@ -49,10 +50,13 @@ class OutOfTurnRunner:
             backward: Whether to run its backward pass.
             on_batch: Receives the batch before `training_step` does.
         """
+        state = self._state
         context = self._context
-        with self._progress_at(self._state.span.indices[i]), torch.enable_grad():
+        is_exchanging = state.plan.batches[i].action is Action.REPLAY and not (state.step.settled or state.span.leased)
+        is_batch_ahead = is_exchanging and not context.has_batch_hooks
+        with self._progress_at(state.span.indices[i]), torch.enable_grad():
             batch, needs_transfer = self._read(i)  # what loading changes, such as a cache, isn't undone
-            with context.watcher.out_of_turn(None if is_present else self._state.start) as watch:
+            with context.watcher.out_of_turn(None if is_present else state.start, is_batch_ahead) as watch:
                 if needs_transfer:
                     batch = context.data.transfer(batch)
                 if on_batch:

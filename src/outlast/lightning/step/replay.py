@@ -4,7 +4,7 @@ If the record has an *obstacle*, which is an effect that can't be sent, every gr
 """
 
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -50,7 +50,6 @@ class BatchReplayer:
         """
         state = self._state
         context = self._context
-        effects = self._context.effects
         recorded = state.recorded(i)
         if "forward" not in recorded:  # the loader has yielded None
             with attempt():
@@ -60,8 +59,9 @@ class BatchReplayer:
         backward = recorded["backward"]
         if forward["obstacle"] == WRITTEN_WEIGHTS:
             note_written_weights(state)
-        backward_obstacle = effects.obstacle(backward, state.start)
-        obstacle = effects.obstacle(forward, state.start) or backward_obstacle  # a backward pass needs its forward pass
+        backward_obstacle = backward["obstacle"] or self._missed_change(i, backward, only_reads=True)
+        # A backward pass needs its forward pass.
+        obstacle = forward["obstacle"] or backward_obstacle or self._missed_change(i, forward)
         backward_fn = closure._backward_fn if backward_obstacle else partial(self._replay_backward, backward)
         if not obstacle:
             try:
@@ -82,6 +82,18 @@ class BatchReplayer:
         if has_other_gradient:
             raise _dependency_error(f"batch {state.span.indices[i]} has another gradient", "than", obstacle)
         return result
+
+    def _missed_change(self, i: int, recorded: Mapping[str, Any], only_reads: bool = False) -> str:
+        """Return the name of a change before batch `i` on which one of its passes may depend, or an empty string."""
+        context = self._context
+        suspects_all = not only_reads and context.sharing.is_automatic and self._can_check(i)
+        start = self._state.start
+        is_compared = context.sharing.is_automatic and not self._state.span.leased  # just now, by `DependencyDetector`
+        with start.objects.trusting_subtrees(start.objects) if is_compared else nullcontext():
+            name = context.effects.missed_change(recorded, start, suspects_all)
+        if suspects_all and context.run.ranks.any(bool(name)):  # a hook may make a change on only one rank
+            return name or "a value that another rank changes"
+        return name
 
     def _run_forward(self, i: int, step_fn: Callable[[], Any]) -> Any:
         self._state.reseed(i)
