@@ -202,7 +202,7 @@ def test_a_large_value_reaches_the_next_leader_through_a_checkpoint(tmp_path: Pa
     best_step, (handover, *_), output = lose_leader(tmp_path, signal_name, 7)
     assert best_step == 6 and "best" in handover["lacks"] and handover["step"] in steps, output
     assert ("rolling back" in output) == (signal_name == "SIGKILL") and "warning" not in output, output
-    assert "consecutive failure" not in output
+    assert "consecutive failure" not in output and "on purpose" not in output, output
 
 
 def test_a_large_value_that_is_out_of_reach_is_named(tmp_path: Path) -> None:
