@@ -94,6 +94,11 @@ class ScriptTraining:
         program.roots["returned"] = self.returned
         program.is_saved_elsewhere = self._restores_iterator
 
+    @property
+    def step(self) -> int:
+        """The number of committed steps."""
+        return self._engine.step
+
     # Start -----------------------------------------------------------------------------------------
 
     def start(self) -> None:

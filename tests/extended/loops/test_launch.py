@@ -158,3 +158,19 @@ def test_what_does_not_fit_gets_one_line(tmp_path: Path, text: str, message: str
     write(tmp_path, text)
     code, out = launch(tmp_path, "--data-parallel=1")
     assert code == EXIT_REFUSED and out.count(message) == 1 and "Traceback" not in out, out
+
+
+@pytest.mark.parametrize(
+    ("change", "headline"),
+    [
+        ("pass", "IDENTICAL: the weights of all 12 steps"),
+        ("x += next(offsets)", "DIFFERENT in step 4: the weights"),
+        ("x += os.getpid()", "DIFFERENT in step 1: the weights of the plain script"),
+    ],
+    ids=range(3),
+)
+def test_a_rehearsal_compares_with_the_plain_script(tmp_path: Path, change: str, headline: str) -> None:
+    write(tmp_path, "offsets = map(float, range(99))" + EPOCHS.replace("update(x)", f"{change}\n        update(x)"))
+    done = outlast("rehearse", "train.py", "--data-parallel=1", cwd=tmp_path)
+    assert done.stdout.startswith(headline) and (done.returncode == EXIT_OK) == (change == "pass"), done
+    assert not (tmp_path / "result").exists()

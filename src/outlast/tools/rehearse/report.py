@@ -2,7 +2,7 @@
 
 import textwrap
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from itertools import pairwise
 from statistics import median
 from typing import Any
@@ -61,6 +61,22 @@ def to_json(verdict: Verdict, plain: Events, disturbed: Events, observed: Events
         },
         "original": None,
         "costs": costs,
+    }
+
+
+def own_loops_json(verdict: Verdict, steps: int, observed: Events) -> dict[str, Any]:
+    """Return the report for a script that has its own loops. It has no costs, because it has no peers."""
+    warnings, notices = _sort_messages(observed)
+    coverage = {"steps": steps, "total_steps": None, "epoch_ends": None, "epoch_batches": None, "clock_readings": []}
+    original = replace(verdict, reason="the script itself, without outlast, was compared after each update")
+    return asdict(verdict) | {
+        "faults": dict.fromkeys(("kill", "heal", "stop", "resume")),
+        "saved": [],
+        "warnings": warnings,
+        "notices": notices,
+        "coverage": coverage,
+        "original": asdict(original),
+        "costs": None,
     }
 
 
@@ -143,9 +159,10 @@ def _rows(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     covered = report["coverage"]
     original = report["original"]
     total = f" of {covered['total_steps']}" if covered["total_steps"] else ""
-    ends = f"{pluralize(len(covered['epoch_ends']), 'end')} of an epoch"
+    ends = f"{pluralize(len(covered['epoch_ends'] or ()), 'end')} of an epoch"
     short = f", with epochs shortened to {covered['epoch_batches']} batches" if covered["epoch_batches"] else ""
-    yield "tested", f"{covered['steps']}{total} steps and {ends}{short}; --steps N tests more"
+    epochs = f" and {ends}{short}" if covered["epoch_ends"] is not None else ""
+    yield "tested", f"{covered['steps']}{total} steps{epochs}; --steps N tests more"
     yield "untested", "the code after the loop, including any further training"
     if places := ", ".join(covered["clock_readings"]):
         yield "untested", f"the clock is read at {places}. If training depends on that, faults change the result"

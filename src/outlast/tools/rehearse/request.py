@@ -31,6 +31,7 @@ class RehearsalRequest:
         stop_after: The step after which all groups are stopped, or 0.
         recorded_samples: If set, optimizer steps are recorded for `--original`, in epochs of so many samples (0: all).
         recorded_ranks: The number of DDP ranks on which the original is to be compared.
+        plain_updates: If it isn't 0, a script with its own loops runs without outlast, for this many updates.
     """
 
     scratch: str
@@ -42,6 +43,7 @@ class RehearsalRequest:
     stop_after: int = 0
     recorded_samples: int | None = None
     recorded_ranks: int = 1
+    plain_updates: int = 0
 
     def record_file(self, step: int) -> Path:
         """Return the file with the record of an optimizer step."""

@@ -16,6 +16,7 @@ _SEMI_SYNC = (
     "Semi-synchronous training isn't reproducible across faults, so the two runs aren't compared. The costs and "
     "--steps count rounds"
 )
+_OWN_LOOPS = "They are also those of the script without outlast. The faults were a kill and a stop"
 _FLOAT = "float accumulation has no fixed order here; use --data-parallel or exact accumulation"
 _UNSAVED = (
     "A restarted process lacks some state; see any warnings below. Keep it as plain values or tensors in a variable or "
@@ -153,3 +154,26 @@ def judge(plain: Events, disturbed: Events, failure: str) -> Verdict:
     if first.committed_steps != second.committed_steps:
         return Verdict("failed", steps, reason=f"The run without faults went on to step {first.committed_steps}")
     return Verdict("identical", steps, reason=caveat)
+
+
+def select_updates(events: Events) -> list[Mapping[str, Any]]:
+    """Return the events with the weights after each update of a script that has its own loops."""
+    return [event for event in select(events, STATE) if "update" in event]
+
+
+def judge_own_loops(plain: Events, undisturbed: Events, disturbed: Events, failure: str) -> Verdict:
+    """Compare a script that has its own loops without outlast, with outlast, and with faults. See `judge`."""
+    expected = dict[int, list[str]]()
+    for theirs, event in zip(select_updates(plain), select_updates(undisturbed), strict=False):
+        if theirs["update"] != event["update"]:
+            return Verdict("different", event["step"], ("the weights of the plain script",), _UNSEEDED)
+        expected.setdefault(event["step"], []).append(event["update"])
+    for event in select_updates(disturbed):
+        if event["step"] in expected and event["update"] not in expected[event["step"]]:
+            return Verdict("different", event["step"], ("the weights",), _UNSAVED)
+    steps = max((event["step"] for event in select_updates(disturbed or undisturbed)), default=0)
+    if failure:
+        return Verdict("failed", steps + 1, reason=f"{'With' if disturbed else 'Even without'} faults: {failure}")
+    if len(select(disturbed, "checkpoint", action="load")) < 2 or steps != max(expected, default=0):
+        return Verdict("inconclusive", steps, reason="The events don't show a restart and a resume up to the last step")
+    return Verdict("identical", steps, reason=_OWN_LOOPS)

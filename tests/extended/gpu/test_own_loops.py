@@ -1,0 +1,70 @@
+"""A script with its own loops on simulated GPUs: it has its plain bits, and a step never waits for the GPU."""
+
+from pathlib import Path
+
+import pytest
+from simgpu.runner import Runner
+
+from outlast.errors import EXIT_OK
+from outlast.events import read_events
+from tests.system.loops.test_launch import OPTIONS, write
+
+MIXED_PRECISION = """
+from simgpu.library import counters
+loader = DataLoader(Noisy(48), 4, shuffle=True, pin_memory=True)
+optimizer = torch.optim.AdamW(model.cuda().parameters(), 0.01, fused=True)
+scaler = torch.amp.GradScaler(init_scale=4.0, growth_interval=3)
+for epoch in range(2):
+    for i, x in enumerate(loader):
+        with open("waits", "a") as file:
+            print(counters().thread_host_waits, file=file)
+        with torch.autocast("cuda"):
+            loss = model(x.cuda(non_blocking=True) + torch.randn(4, device="cuda")).square().mean()
+        scaler.scale(loss).backward()
+        scaler.step(optimizer), scaler.update(), optimizer.zero_grad()
+        fault((epoch, i) == (1, 6))
+finish(model, torch.rand(1, device="cuda"))
+print("last loss", loss.item())
+"""
+RANKS = """
+torch.distributed.init_process_group("nccl")
+torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+model = {wrap}(model.cuda())
+optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+for epoch in range(3):
+    for i, x in enumerate(loader):
+        update(x.cuda() + torch.distributed.get_rank())
+        fault((epoch, i) == (1, 4))
+finish(model)
+"""
+
+
+def launch(gpu: Runner, directory: Path, *args: str, **env: str) -> str:
+    """Launch the script that lies beside a new directory, and return the output."""
+    words = ("launch", "../train.py", "--run-dir=run", *OPTIONS, *args)
+    result = gpu.outlast(*words, cwd=directory, gpus=2, env=env)
+    assert result.code == EXIT_OK and result.backward_kernels and "warning:" not in result.output, result.output
+    return result.output
+
+
+def test_mixed_precision_has_its_plain_bits_and_its_unscaled_loss_without_a_wait(gpu: Runner, tmp_path: Path) -> None:
+    write(tmp_path, MIXED_PRECISION)
+    plain = gpu.python(tmp_path / "train.py", cwd=tmp_path / "plain")
+    out = launch(gpu, tmp_path / "host", "--data-parallel=1", "--checkpoint.interval=16", FAULTS=str(tmp_path))
+    assert (
+        "verified the resume" in out
+        and (tmp_path / "host/result").read_text() == (tmp_path / "plain/result").read_text()
+    )
+    commits = [event for event in read_events(tmp_path / "host" / "run") if event["kind"] == "commit"]
+    assert commits[-1]["loss"] == pytest.approx(float(plain.output.rpartition("last loss")[2]))
+    waits, plain_waits = ([*map(int, (tmp_path / name / "waits").read_text().split())] for name in ("host", "plain"))
+    assert waits[11] - waits[9] == plain_waits[11] - plain_waits[9]
+
+
+@pytest.mark.parametrize("wrap", ["nn.parallel.DistributedDataParallel", "torch.distributed.fsdp.fully_shard"])
+def test_a_kill_of_a_rank_changes_no_bit(gpu: Runner, tmp_path: Path, wrap: str) -> None:
+    write(tmp_path, RANKS.format(wrap=wrap))
+    options = ("--data-parallel=2", "--ranks-per-group=2")
+    launch(gpu, tmp_path / "alone", *options)
+    assert "verified the resume" in launch(gpu, tmp_path / "killed", *options, FAULTS=str(tmp_path))
+    assert (tmp_path / "killed/result").read_text() == (tmp_path / "alone/result").read_text()
