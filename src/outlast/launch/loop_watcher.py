@@ -139,6 +139,8 @@ class LoopWatcher:
             self._loop.log("to avoid that, pass --find-loops false")
             _forget_trainings(run_dir, store, self._loop.training)
             self._loop.forget_trainings()
+        elif not plan.nests:
+            self._loop.log("starting the script again without those variables, as `python` would")
         elif (options.groups, options.ranks) != (self._pool.options.groups, self._pool.options.ranks):
             flags = f"--data-parallel {options.ranks}" + f" --ranks-per-group {options.ranks}" * (options.ranks > 1)
             self._loop.log(f"such a script has one group, so starting again with that; to begin so, pass {flags}")

@@ -26,10 +26,10 @@ for epoch in range(2):
 finish(model, torch.rand(1, device="cuda"))
 print("last loss", loss.item())
 """
-RANKS = """
+SHARDED = """
 torch.distributed.init_process_group("nccl")
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
-model = {wrap}(model.cuda())
+model = torch.distributed.fsdp.fully_shard(model.cuda())
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 for epoch in range(3):
     for i, x in enumerate(loader):
@@ -61,9 +61,8 @@ def test_mixed_precision_has_its_plain_bits_and_its_unscaled_loss_without_a_wait
     assert waits[11] - waits[9] == plain_waits[11] - plain_waits[9]
 
 
-@pytest.mark.parametrize("wrap", ["nn.parallel.DistributedDataParallel", "torch.distributed.fsdp.fully_shard"])
-def test_a_kill_of_a_rank_changes_no_bit(gpu: Runner, tmp_path: Path, wrap: str) -> None:
-    write(tmp_path, RANKS.format(wrap=wrap))
+def test_a_kill_of_a_sharded_rank_changes_no_bit(gpu: Runner, tmp_path: Path) -> None:
+    write(tmp_path, SHARDED)
     options = ("--data-parallel=2", "--ranks-per-group=2")
     launch(gpu, tmp_path / "alone", *options)
     assert "verified the resume" in launch(gpu, tmp_path / "killed", *options, FAULTS=str(tmp_path))

@@ -27,10 +27,13 @@ from lightning import Fabric
 fabric = Fabric(accelerator="cpu", precision="bf16-mixed")
 model, optimizer = fabric.setup(model, optimizer)
 loader = fabric.setup_dataloaders(loader)
+def update(x):
+    fabric.backward(model(x).square().mean())
+    optimizer.step(), optimizer.zero_grad()
 """
 ACCELERATE = """
 from accelerate import Accelerator
-accelerator = Accelerator(cpu=True)
+accelerator, loader = Accelerator(cpu=True), DataLoader(Noisy(48), 4, shuffle=True)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
 model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
 def update(x):
@@ -52,8 +55,11 @@ def result(directory: Path, host: str = "host") -> str:
 
 
 @pytest.mark.parametrize(("setup", "ranks"), [(DDP, 3), (FSDP, 2), (ACCELERATE, 2), (FABRIC, 1)], ids=range(4))
-def test_ranks_and_libraries_have_their_plain_bits(tmp_path: Path, setup: str, ranks: int) -> None:
-    write(tmp_path, setup + EPOCHS)
+def test_ranks_and_libraries_have_their_plain_bits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setup: str, ranks: int
+) -> None:
+    monkeypatch.setenv("FORKED_EXECS_CHILDREN", "1")  # an import may draw random numbers, so none is preloaded
+    write(tmp_path, setup + EPOCHS + "torch.distributed.destroy_process_group()" * (ranks > 1))
     code, out = launch(tmp_path, f"--data-parallel={ranks}")
     assert code == EXIT_OK and "verified the resume" in out and "warning:" not in out, out
     torchrun = ("-m", "torch.distributed.run", f"--nproc-per-node={ranks}", f"--master-port={free_port()}")
@@ -171,6 +177,14 @@ def test_what_does_not_fit_gets_one_line(tmp_path: Path, text: str, message: str
 )
 def test_a_rehearsal_compares_with_the_plain_script(tmp_path: Path, change: str, headline: str) -> None:
     write(tmp_path, "offsets = map(float, range(99))" + EPOCHS.replace("update(x)", f"{change}\n        update(x)"))
-    done = outlast("rehearse", "train.py", "--data-parallel=1", cwd=tmp_path)
-    assert done.stdout.startswith(headline) and (done.returncode == EXIT_OK) == (change == "pass"), done
+    env = {"FORKED_EXECS_CHILDREN": "1"}  # a forked rank would inherit the exit handler that deletes the sandbox
+    done = outlast("rehearse", "train.py", "--data-parallel=1", cwd=tmp_path, **env)
+    assert done.stdout.startswith(headline) and (done.returncode == EXIT_OK) == (change == "pass"), done.stderr
     assert not (tmp_path / "result").exists()
+
+
+@pytest.mark.parametrize("as_rank", ["torch.distributed.init_process_group('missing')", "torch.manual_seed(7)"])
+def test_a_script_that_only_tests_for_a_rank_runs_as_under_python(tmp_path: Path, as_rank: str) -> None:
+    write(tmp_path, f"if int(os.environ.get('RANK', -1)) != -1:\n    {as_rank}\n{EPOCHS}")
+    code, out = launch(tmp_path, "--data-parallel=1")
+    assert code == EXIT_OK and "Traceback" not in out and result(tmp_path) == plain_result(tmp_path), out

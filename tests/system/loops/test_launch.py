@@ -23,7 +23,7 @@ def update(x):
 def fault(is_due, name="fault", number=signal.SIGKILL):
     '''Send this process a signal, once in a test.'''
     marker = f"{os.environ.get('FAULTS')}/{name}"
-    if is_due and "FAULTS" in os.environ and os.environ.get("RANK") == "0" and not os.path.exists(marker):
+    if is_due and "FAULTS" in os.environ and os.environ.get("RANK", "0") == "0" and not os.path.exists(marker):
         open(marker, "w").close()
         os.kill(os.getpid(), number)
 """

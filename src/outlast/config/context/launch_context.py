@@ -63,6 +63,8 @@ class LaunchContext:
     """Given an engine of any front end, returns the coordinator that replaces the one that the settings select."""
     before_run: Callable[[], None] | None = None
     """Called first by `outlast.run`, so that a rank can reject a run in its child process."""
+    on_early_failure: Callable[[Exception], None] = lambda error: None
+    """Called with the error that has ended a launched program before any training. It may not return."""
     place_training: Callable[..., None] = lambda own_dir, is_custom_loop: None
     """Called with the directory that the program has chosen for a training, before its location is read from `plan`."""
     take_warnings: Callable[[], list[str]] = list

@@ -40,14 +40,16 @@ class LoopPlan:
         nests: The loops that are known to train. A rank makes these resumable, and looks for further ones.
         obstacle: Why this launch can't run such a script, and what to do about it, or "".
         is_warm_up: Whether a trainer or `outlast.run` has turned out to follow those steps, which then don't count.
+        hides_rank: Whether a single rank runs without torchrun's variables, which would mislead the script.
     """
 
     nests: tuple[Nest, ...] = ()
     obstacle: str = ""
     is_warm_up: bool = False
+    hides_rank: bool = False
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> "LoopPlan":
         """Build a plan from the result of `dataclasses.asdict`."""
         nests = tuple(tuple(LoopSite(**site) for site in nest) for nest in values["nests"])
-        return cls(nests, values["obstacle"], values["is_warm_up"])
+        return cls(nests, values["obstacle"], values["is_warm_up"], values["hides_rank"])

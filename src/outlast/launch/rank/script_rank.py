@@ -92,6 +92,8 @@ def run_program(plan: RankPlan, prepare: Callable[[], AfterTraining]) -> int:
         if _ended_early_on_restart(e, config.job.run_dir):
             _report_early_end(program, config.job.run_dir, is_clean_exit)
             raise
+        if isinstance(e, Exception) and not launch_context.has_begun:
+            launch_context.on_early_failure(e)
         if launch_context.has_begun or not is_clean_exit:
             raise
         code = EXIT_OK

@@ -235,7 +235,7 @@ class Scope:
         if id(module) not in self.registered:
             return found | module._buffers | module._parameters
         if not self.tracks_modes:
-            del found["training"]
+            found.pop("training", None)  # a wrapper may have deleted it
         return found | {name: t for name, t in module._buffers.items() if name in module._non_persistent_buffers_set}
 
 

@@ -15,6 +15,7 @@ from outlast.config.sources.parser import Sources
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, ConfigError, UserError
 from outlast.events import read_events
 from outlast.launch.command_line import torchrun_flags
+from outlast.run_dir.loop_files import read_loop_plan
 from outlast.tools.rehearse.launcher import launch
 from outlast.tools.rehearse.original import compare_steps, read_records
 from outlast.tools.rehearse.report import epoch_ends, format_report, own_loops_json, to_json
@@ -213,7 +214,8 @@ def _rehearse_own_loops(
     end = args.index("--") if "--" in args else len(args)
     shape = ["--groups=1", f"--ranks-per-group={select(undisturbed, 'start')[0]['ranks']}"]
     shaped, untouched = ([*args[:end], *shape, *flags, *args[end:]] for flags in ([], ["--no-survive"]))
-    without = replace(request, plain_updates=len(updates))
+    plan = read_loop_plan(request.run_dir)
+    without = replace(request, plain_updates=len(updates), hides_rank=bool(plan and plan.hides_rank))
     failure = failure or _run(without, untouched, plain, "training again, without outlast", verbose)
     failure = failure or _run(faults, shaped, disturbed, "training again, with a kill and a stop", verbose)
     failure = failure or _run(request, shaped, disturbed, "resuming", verbose)

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from outlast.config import Settings
+from outlast.config.context.loop_plan import LoopPlan
 from outlast.config.settings import with_values
 from outlast.config.sources.precedence import Origin
 from outlast.errors import EXIT_STOPPED
@@ -39,6 +40,8 @@ def rehearse_own_loops(request: RehearsalRequest, values: dict[str, Any]) -> dic
     """Install a rank's hooks. Return its plan with a checkpoint two steps before the kill, which so is verified too."""
     plan = read_plan(values)
     UpdateReporter(request, plan.config)
+    if request.plain_updates:
+        plan = replace(plan, loops=LoopPlan(hides_rank=request.hides_rank))
     settings = {"checkpoint.interval": request.kill_after or request.last_step, "checkpoint.async_mode": "disabled"}
     origins = {**plan.origins, **dict.fromkeys(settings, Origin.FLAG)}
     return replace(plan, config=with_values(plan.config, settings), origins=origins).to_dict()

@@ -32,6 +32,7 @@ class RehearsalRequest:
         recorded_samples: If set, optimizer steps are recorded for `--original`, in epochs of so many samples (0: all).
         recorded_ranks: The number of DDP ranks on which the original is to be compared.
         plain_updates: If it isn't 0, a script with its own loops runs without outlast, for this many updates.
+        hides_rank: Whether it then has no variables of torchrun; see `LoopPlan`.
     """
 
     scratch: str
@@ -44,6 +45,7 @@ class RehearsalRequest:
     recorded_samples: int | None = None
     recorded_ranks: int = 1
     plain_updates: int = 0
+    hides_rank: bool = False
 
     def record_file(self, step: int) -> Path:
         """Return the file with the record of an optimizer step."""

@@ -77,7 +77,7 @@ class OutputDirs:
         self._created = {}
         if RankEnv.from_env().rank:
             return
-        key = self._key(_CWD, [])
+        key = self._key(_CWD, [], sys.argv[1:])  # the script may be elsewhere on another host
         names = {call: path.replace(f"{self._cwd}/", f"{_CWD}/", 1) for call, path in own.items()}
         if (outputs := launch_context.plan.outputs) and not (self._records / key).exists():
             from outlast.store.startup_files import first_startup_file  # only a run with a store loads its code
@@ -95,9 +95,9 @@ class OutputDirs:
         if RESTARTS in Path.cwd().parts:
             os.chdir(Path(*takewhile(RESTARTS.__ne__, Path.cwd().parts)))
 
-    def _key(self, cwd: str, attributes: list[str]) -> str:
+    def _key(self, cwd: str, attributes: list[str], arguments: list[str] | None = None) -> str:
         """Return the name of this command's record. Other arguments or an edit may choose a directory on purpose."""
-        command = xxhash.xxh3_64(json.dumps([sys.argv, cwd, attributes]).encode())
+        command = xxhash.xxh3_64(json.dumps([sys.argv if arguments is None else arguments, cwd, attributes]).encode())
         with suppress(OSError):
             command.update((self._cwd / sys.argv[0]).read_bytes())
         return f"output-{command.hexdigest()}{training_suffix(launch_context.training)}"

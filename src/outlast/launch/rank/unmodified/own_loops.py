@@ -17,12 +17,14 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.loop_plan import LoopPlan
-from outlast.errors import EXIT_FAILED, report_exit
+from outlast.errors import EXIT_FAILED, UserError, report_exit
 from outlast.launch.rank.unmodified.detection import imports_outlast
 from outlast.launch.rank.unmodified.plain_loop import TRAINER_MODULES, reject
+from outlast.launch.rank.unmodified.rank_lookups import RankLookups
 from outlast.loops import source
 from outlast.loops.discovery import FoundLoop, LoopFinder
 from outlast.loops.instrumentation import instrumenting
+from outlast.parallel import first_line
 from outlast.run_dir.loop_files import note_path, write_loop_plan
 from outlast.utils.files.own_writes import is_own_write, own_writes
 from outlast.utils.messages.log import logger
@@ -52,6 +54,7 @@ class OwnLoops:
         self._is_forced = is_forced
         self._pid = os.getpid()
         self._finder = LoopFinder()
+        self._lookups = RankLookups()
         self._runtime: LoopRuntime | None = None
         self._patches = ExitStack()
         """Holds what stays replaced for the life of the process."""
@@ -71,12 +74,22 @@ class OwnLoops:
             self._patches.enter_context(instrumenting(self._plan.nests, self._runtime, reject))
         elif not self._plan.obstacle:
             sys.addaudithook(self._note_file_operation)
+            self._patches.enter_context(self._lookups.installed())
+            launch_context.on_early_failure = self._on_early_failure
 
     def on_other_training(self) -> None:
         """Handle the start of a supported trainer or of `outlast.run`, before which all steps were a warm-up."""
         if os.getpid() == self._pid and self._plan.nests:
             self._start_again(LoopPlan(is_warm_up=True))
         self._finder.is_paused = True
+
+    def _on_early_failure(self, error: Exception) -> None:
+        """Start again as plain `python` would, if torchrun's variables may have caused an error."""
+        may_have_own_loops = not (self._finder.is_paused or self._plan.hides_rank or isinstance(error, UserError))
+        if may_have_own_loops and self._lookups.may_be_misled and not imports_outlast():
+            message = f"outlast: the script has looked for torchrun's variables, and has failed: {first_line(error)}"
+            logger.info(StartupNotice("found_loops", message))
+            self._start_again(LoopPlan(hides_rank=True))
 
     def _on_step(self, optimizer: Optimizer, *_: object) -> None:
         if self._finder.is_paused or (self._runtime and self._runtime.training) or os.getpid() != self._pid:
@@ -119,7 +132,8 @@ class OwnLoops:
     def _add_nest(self, loops: list[FoundLoop]) -> NoReturn:
         inside_out = " in ".join(map(str, reversed(loops)))
         logger.info(StartupNotice("found_loops", f"outlast: the script trains in {inside_out}"))
-        self._start_again(LoopPlan((*self._plan.nests, tuple(loop.site for loop in loops))))
+        nests = (*self._plan.nests, tuple(loop.site for loop in loops))
+        self._start_again(LoopPlan(nests, hides_rank=self._plan.hides_rank or self._lookups.are_unneeded))
 
     def _start_again(self, plan: LoopPlan) -> NoReturn:
         """Give the launcher another plan, and wait until it kills this process. An exit would count as a failure."""

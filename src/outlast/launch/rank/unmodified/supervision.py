@@ -20,6 +20,7 @@ from outlast.launch.rank.unmodified.detection import imports_outlast
 from outlast.launch.rank.unmodified.output_dirs import OutputDirs
 from outlast.launch.rank.unmodified.own_loops import OwnLoops
 from outlast.launch.rank.unmodified.plain_loop import supervise_training
+from outlast.launch.rank.unmodified.rank_lookups import hide_torchrun_variables
 from outlast.launch.rank.unmodified.torchft_scripts import reject_managers
 from outlast.launch.rank.unmodified.trainer_hooks import TrainerHooks
 from outlast.trackers.mlflow_callback import defer_during_outages
@@ -45,6 +46,8 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
     if options.default_seed is not None:
         use_default_seed(options.default_seed, announces=is_first_rank)
         RandomSeeds(options.default_seed, announces=is_first_rank).install()
+    if plan.loops and plan.loops.hides_rank:
+        hide_torchrun_variables()
     has_real_ranks = bool(plan.loops and plan.loops.nests)
     if (options.data_parallel or 1) > 1 and not (config.fault_tolerance.semi_sync_method or has_real_ranks):
         watch_collectives()
