@@ -76,7 +76,7 @@ class BulkSnapshot(Snapshot):
         self._may_pass_on_subtrees = True
         self._visited = [entry for key, entry in self.entries.items() if key not in self._subtrees.entries]
         self._contents = _Contents({entry: containers[entry] for entry in self._visited if entry in containers})
-        self.entries |= self._subtrees.entries
+        self.entries.update(self._subtrees.entries)
 
     @property
     def possible_owners(self) -> list[Entry]:
