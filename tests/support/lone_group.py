@@ -47,6 +47,7 @@ class LoneGroup(ReplicatedCoordinator):
     def join(self) -> Connection:
         engine, spec, numbers = self.engine, self.engine.workload.spec, itertools.count(1)
         quorums = SimpleNamespace(
+            name_hosts=lambda text: text,
             request=lambda effect: effects.QuorumResult(f"{next(numbers)}.0", [effect.request]), requested_at=0.0
         )
         collectives = SimpleNamespace(
