@@ -48,7 +48,8 @@ class LoneGroup(ReplicatedCoordinator):
         engine, spec, numbers = self.engine, self.engine.workload.spec, itertools.count(1)
         quorums = SimpleNamespace(
             name_hosts=lambda text: text,
-            request=lambda effect: effects.QuorumResult(f"{next(numbers)}.0", [effect.request]), requested_at=0.0
+            request=lambda effect: effects.QuorumResult(f"{next(numbers)}.0", [effect.request]),
+            requested_at=0.0,
         )
         collectives = SimpleNamespace(
             deadlines=Deadlines(self.timeouts, engine.schedule),
