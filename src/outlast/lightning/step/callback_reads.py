@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from outlast.frameworks.mixins import mix_in, remove_mixin
+from outlast.frameworks.mixins import mix_in, original_class, remove_mixin
 from outlast.state.tracking.objects import attributes
 
 
@@ -18,6 +18,8 @@ class _NotingReads:
 
     def __getattribute__(self, name: str) -> Any:
         attributes(self).setdefault("_outlast_reads", set()).add(name)
+        if name == "__class__":  # through which a callback may assign a variable of its class
+            return original_class(self)
         return super().__getattribute__(name)
 
 
