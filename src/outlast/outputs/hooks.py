@@ -36,6 +36,8 @@ CHECKPOINT_WAIT_S = 10.0
 """How long a checkpoint's upload waits for the files that were written before it."""
 URGENT_WAIT_S = 3.0
 """The same for the last checkpoint, which may have little time."""
+SILENCE_S = 10.0
+"""How long a leaving leader waits for a first answer of the store."""
 RESTORE_TURN_S = 600.0
 """How long a group leaves the download of outputs to another one of its host. After that, both download."""
 RESTORE_RETRY_DELAYS_S = tuple(backoff(patience_s=5))
@@ -237,7 +239,10 @@ def store_for_next_leader(timeout_s: float) -> bool:
         return True
     flush_files()
     mark_step_end(journal)
-    return request_copy(journal, "handover", timeout_s)
+    deadline = time.monotonic() + timeout_s
+    if timeout_s > SILENCE_S and run_briefly(lambda: OutputIndex.read(journal.store), SILENCE_S) is None:
+        return False  # the peers wait meanwhile, so an outage mustn't use up a long grace period
+    return request_copy(journal, "handover", max(0.0, deadline - time.monotonic()))
 
 
 def is_complete_checkpoint(step: int) -> bool | None:

@@ -89,7 +89,7 @@ def test_the_requests_to_the_store_follow_what_has_changed(tmp_path: Path, monke
         uploader.copy(host.remote, is_last=False, is_finished=False)
         return calls
 
-    monkeypatch.setattr(RemoteFS, "_call", lambda remote, each: calls.append(each.__name__) or call(remote, each))
+    monkeypatch.setattr(RemoteFS, "_call", lambda fs, each, **kw: calls.append(each.__name__) or call(fs, each, **kw))
     for number in range(20):
         host.write(f"samples/{number}", "x")
     host.write("train.log", "1\n", "log")

@@ -37,5 +37,7 @@ def test_a_difference_is_named_unless_only_the_library_knows_the_value(
         for tracker in trackers:
             tracker.commit(step, is_checkpoint=True)
         trackers[0].compare([tracker.summary for tracker in trackers])
-    assert any("differs between groups" in line for line in lines) == is_named
+    is_main_value = changed_by == (0,)  # which is kept through a change of leader, and needs no warning
+    assert any("differs between groups" in line for line in lines) == (is_named and not is_main_value)
+    assert bool(trackers[0].main.hidden) == (is_named and is_main_value)
     assert f"model.card.{attribute}" in [record.name for record in trackers[0].state().records]

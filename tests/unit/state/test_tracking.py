@@ -390,7 +390,7 @@ def test_a_layer_whose_creation_shifts_the_first_microbatchs_random_numbers_is_n
 def test_the_list_of_saved_values_omits_the_private_attributes_of_a_library(tmp_path, capsys):
     lines = {"setup": "import simulators; scorer, total = simulators.Scorer(), 0", "update": "total += scorer.score(1)"}
     train_until(tmp_path, lines, 4)
-    assert "also saving what training has changed: total." in capsys.readouterr().out
+    assert "also saving what training has changed: total;" in capsys.readouterr().out
 
 
 QUEUE = """dataset.at = 0
@@ -499,7 +499,7 @@ def test_the_log_names_what_is_saved_accumulated_and_unrestorable_but_shows_no_v
     lines = {"setup": "seen, token, extra = 0, '', itertools.cycle('abc')", "microbatch": "seen += len(x)"}
     train_until(tmp_path, lines | {"update": "token = 'hunter2'; next(extra)"}, 1)
     out = capsys.readouterr().out
-    assert "changed: seen, token." in out and "hunter2" not in out
+    assert "changed: seen, token;" in out and "hunter2" not in out
     assert (
         "warning: each microbatch changes seen," in out and "warning: extra has changed, but holds an iterator" in out
     )
