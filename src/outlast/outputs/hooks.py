@@ -132,8 +132,9 @@ def on_becoming_leader(step: int, is_cancelled: Callable[[], bool] = bool) -> No
     set_point(point)
 
     def fetch() -> None:
+        # In an outage, the launcher's download may hold the lock for minutes, so the store must answer first.
+        index = run_with_timeout(lambda: OutputIndex.read(journal.store), INDEX_TIMEOUT_S)
         with file_lock(journal.lock_file("restore"), RESTORE_TURN_S):
-            index = run_with_timeout(lambda: OutputIndex.read(journal.store), INDEX_TIMEOUT_S)
             restorer = take_over(journal, index, point, has_other_hosts, is_cancelled)
         if restorer:
             _warn_of_unrestored(journal, restorer, step)

@@ -214,6 +214,18 @@ def test_a_joiner_finds_out_whether_it_has_the_large_value_of_a_lone_leader(in_a
     assert joiner.tracker.main.lacking == ([] if in_all else ["callback.extra"])
 
 
+def test_a_value_that_a_joiner_turns_out_to_have_is_no_difference():
+    def update(callback: Callback, step: int, is_main: bool) -> None:
+        if is_main and step == 1:
+            callback.best = 1.0
+
+    first, joiner = Group(), Group()
+    train(update, range(1, 3), first)
+    joiner.load(first.tracker.state())
+    train(update, range(3, 9), first, joiner)
+    assert first.lines == joiner.lines == [] and not first.tracker.main.hidden
+
+
 def test_a_value_that_only_a_full_examination_finds_is_lacking_after_a_restart_too():
     def update(callback: Callback, step: int, is_main: bool) -> None:
         if is_main:

@@ -341,7 +341,9 @@ class StateTracker:
         self._update_guards([(change, record) for change, record in recorded if change.name not in earlier], earlier)
         self._examine_hook_flags([c for c in changes if earlier.get(c.name) != self._digests[c.name]])
         self._report_unrestorable(recorded, earlier)
-        return records + of_leader, self._summarize(recorded, earlier)
+        # A value that the leader's has replaced isn't compared, even if the next quorum shows that all groups have it.
+        replaced = {record.name: ["", "", False, False] for record in of_leader}
+        return records + of_leader, replaced | self._summarize(recorded, earlier)
 
     def _examine_hook_flags(self, new: Sequence[Change]) -> None:
         self.report(
