@@ -90,6 +90,13 @@ def test_a_batch_sees_an_earlier_change_or_is_rejected(
         assert not (use in ASSIGNMENTS and (changer == "batch" or owner in ("module", "layer"))), "expected sequential"
 
 
+def test_a_run_that_cannot_check_a_change_names_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys) -> None:
+    share_steps(monkeypatch)
+    monkeypatch.setattr("outlast.frameworks.interface.IntegrationRun.is_deterministic", False)
+    train(tmp_path, survive, "global", "number", "hook")
+    assert "variables.number changes between the batches of a step, and only" in "".join(capsys.readouterr())
+
+
 @pytest.mark.parametrize("use", by_check(["item"], release=["item", "number", "!="]))
 def test_a_callbacks_change_that_no_batch_reads_costs_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, use: str

@@ -86,13 +86,18 @@ class BatchReplayer:
     def _missed_change(self, i: int, recorded: Mapping[str, Any], only_reads: bool = False) -> str:
         """Return the name of a change before batch `i` on which one of its passes may depend, or an empty string."""
         context = self._context
-        suspects_all = not only_reads and context.sharing.is_automatic and self._can_check(i)
+        suspects_all = not only_reads and context.sharing.is_automatic and i > 0 and not self._state.span.leased
         start = self._state.start
         is_compared = context.sharing.is_automatic and not self._state.span.leased  # just now, by `DependencyDetector`
         with start.objects.trusting_subtrees(start.objects) if is_compared else nullcontext():
             name = context.effects.missed_change(recorded, start, suspects_all)
         if suspects_all and context.run.ranks.any(bool(name)):  # a hook may make a change on only one rank
-            return name or "a value that another rank changes"
+            name = name or "a value that another rank changes"
+        if name and suspects_all and not context.run.is_deterministic:
+            context.run.notify(
+                f"warning: {name} changes between the batches of a step, and only a deterministic run can check that "
+                f"training_step doesn't depend on it. If it does, pass {remedies.option('sequential', True)}"
+            )
         return name
 
     def _run_forward(self, i: int, step_fn: Callable[[], Any]) -> Any:
