@@ -56,6 +56,7 @@ class OutputIndex:
         left_out: Name -> why a host hasn't uploaded that file or directory; see `selection.Reason`.
         published: Each launch that has completed the run and stored its results, oldest first. Releases up to 0.5.0
             recorded neither this nor `left_out`.
+        damaged: The hosts' files that can't be parsed.
     """
 
     uploads: dict[str, list[OutputVersion]] = field(default_factory=lambda: defaultdict(list))
@@ -69,6 +70,7 @@ class OutputIndex:
     working_dirs: dict[str, set[PurePosixPath]] = field(default_factory=lambda: defaultdict(set))
     left_out: dict[str, str] = field(default_factory=dict)
     published: list[Sources] = field(default_factory=list)
+    damaged: list[str] = field(default_factory=list)
 
     @classmethod
     def read(cls, store: str) -> "OutputIndex":
@@ -76,8 +78,12 @@ class OutputIndex:
         remote = RemoteFS(store)
         index = cls()
         for name in (each for each in remote.files(INDEX) if each.endswith(".json")):
-            with suppress(FileNotFoundError, ValueError, KeyError, TypeError, AttributeError):
+            try:
                 index._add(bounded_json.loads(remote.read(name, _MAX_INDEX_BYTES), max_bytes=_MAX_INDEX_BYTES))
+            except FileNotFoundError:
+                continue
+            except (ValueError, KeyError, TypeError, AttributeError):
+                index.damaged.append(name)
         for versions in index.uploads.values():
             versions.sort(key=lambda version: version.time_s)
         index.published.sort(key=lambda sources: sources.published_s)

@@ -104,7 +104,11 @@ def _download_outputs(store: str, listing: StoreListing, directory: Path) -> int
             f"the store's copy of {join_some(damaged)} differs from what the run has uploaded, and was saved with the "
             f"suffix {DAMAGED_SUFFIX}"
         )
-    return EXIT_OK if listing.is_finished and not (listing.lost or listing.absent or damaged) else EXIT_FAILED
+    if listing.index.damaged:
+        problem = f"the files can't be verified, because {join_some(listing.index.damaged)} in the store is damaged"
+        report_exit(escape_controls(f"{problem}: check them yourself, and then delete that record"))
+    has_problem = listing.lost or listing.absent or damaged or listing.index.damaged
+    return EXIT_OK if listing.is_finished and not has_problem else EXIT_FAILED
 
 
 def _report_damage(problem: str) -> None:

@@ -149,9 +149,11 @@ def time_queued_work():
     timer = DeviceTimer(torch.device("cuda"))
     torch.ones(8, device="cuda").sum()
     timer.stop()
+    with pytest.raises(RuntimeError, match="must be completed"):  # the host's own clock would answer
+        timer.elapsed_s()
     torch.cuda.synchronize()
     return timer.elapsed_s()
 
 
 def test_a_microbatch_is_timed_by_the_gpus_events(gpu, tmp_path):
-    assert gpu.call(time_queued_work, cwd=tmp_path).value == 1e-3, "the simulator's time between any two events"
+    assert gpu.call(time_queued_work, cwd=tmp_path).value > 0

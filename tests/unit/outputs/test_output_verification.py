@@ -14,6 +14,7 @@ import pytest
 from cases import by_check
 
 from outlast.cli import main
+from outlast.errors import StorageError
 from outlast.events.rollback_log import Rollback
 from outlast.launch.store.outputs import OutputCopier
 from outlast.outputs import log_transfer
@@ -24,6 +25,7 @@ from outlast.outputs.restore import FileRestorer, restore_logs
 from outlast.outputs.transfer import FileUploader
 from outlast.outputs.verification import OutputVerifier
 from outlast.store.client.remote_fs import RemoteFS
+from outlast.tools.runs import remove
 from tests.unit.outputs.test_outputs import Host
 
 FILES = ("model.pt", "out/config.json", "out/deep/weights")
@@ -230,6 +232,19 @@ def test_a_new_host_restores_no_damaged_file(tmp_path: Path) -> None:
     DAMAGE["changed"](tmp_path / "store/outputs/best.pt")
     assert restore(second).damaged == ["best.pt"]
     assert not (second.cwd / "best.pt").exists() and (second.cwd / "config").exists()
+
+
+def test_a_damaged_index_does_not_turn_off_the_verification(tmp_path: Path, capfd: Any) -> None:
+    host = Host(tmp_path / "a", tmp_path / "store")
+    host.write("best.pt", "intact")
+    finish(host)
+    assert download(tmp_path / "store")[0] == 0
+    for path in (tmp_path / "store" / INDEX).glob("*.json"):
+        path.write_bytes(path.read_bytes()[:20])
+    code, files = download(tmp_path / "store")
+    assert (code, files["best.pt"]) == (1, "intact") and "can't be verified" in capfd.readouterr().err
+    with pytest.raises(StorageError, match="nothing was deleted"):
+        remove._verify_outputs(str(tmp_path / "store"))
 
 
 def test_a_store_without_hashes_downloads(tmp_path: Path, capfd: Any) -> None:

@@ -167,6 +167,11 @@ def _best_step(location: RunLocation) -> int | None:
 def _verify_outputs(store: str) -> None:
     """Raise `StorageError` unless a store has all outputs as they were uploaded. This downloads each of them."""
     listing = StoreListing.read(store)
+    if listing.index.damaged:
+        raise StorageError(
+            f"nothing was deleted, because {single_line(join_some(listing.index.damaged))} in {store} is damaged, so "
+            "the outputs can't be verified: omit --last"
+        )
     if not (problems := listing.lost + listing.absent):
         num_bytes = sum(chunks[-1].end for chunks in listing.outputs.values())
         print(

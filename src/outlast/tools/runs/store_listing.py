@@ -92,7 +92,10 @@ class StoreListing:
 
     @property
     def predates_hashes(self) -> bool:
-        """Whether a release up to 0.6.0 has uploaded some of the outputs."""
+        """Whether a release up to 0.6.0 has uploaded some of the outputs. The first ones wrote no index at all."""
+        index = self.index
+        if self.is_finished and self.outputs and not (index.uploads or index.logs or index.damaged):
+            return True
         return any(not version.hash for name in self.outputs if (version := self.index.stored(name)))
 
     @cached_property
