@@ -15,6 +15,7 @@ from outlast.audit.records import (
     Checkpoint,
     Died,
     Exit,
+    Handover,
     Join,
     Leave,
     Lighthouse,
@@ -184,8 +185,9 @@ class _RecordedDisruptions:
 
 
 def _without_deliberate_exits(run: RecordedRun, found: list[Disruption], losses: list[Disruption]) -> list[Disruption]:
-    """Drop the crashes of groups that exited in order to be restarted: after a rollback, or far behind their peers."""
+    """Drop the crashes of groups that exited to be restarted: after a rollback or a handover, or far behind peers."""
     explained = {x for x in run.incarnations if x.start and x.first_after(Undo, x.start.t)}
+    explained |= {x for x in run.incarnations if any(not handover.is_lost for handover in x.all(Handover))}
     explained |= {d.incarnation for d in losses if d.ended_at == math.inf}
     return [d for d in found if d.kind != "crash" or d.incarnation not in explained]
 

@@ -325,6 +325,13 @@ class Suspect(Record):
     steps: tuple[int, int] | None
 
 
+@_event(kinds.Handover)
+class Handover(Record):
+    """Event: a group lacks what only the leader had. Unless that is lost, it restarts to load it from a checkpoint."""
+
+    is_lost: bool
+
+
 @_event(kinds.Exit)
 class Exit(Record):
     """Event: a group's process exited cleanly."""

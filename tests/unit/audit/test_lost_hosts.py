@@ -18,6 +18,7 @@ from outlast.tools.dashboard.event_reader import EventChunkReader
 from outlast.tools.dashboard.other_sites import download_new_events
 from outlast.tools.dashboard.run_model import RunFollower, RunState
 from outlast.tools.dashboard.status import run_status
+from tests.unit.tools.dashboard.test_dashboard import load_state
 
 Found = list[tuple[str, int | None]]
 
@@ -168,3 +169,20 @@ def test_a_group_without_events_that_is_killed_has_crashed_unless_it_was_leaving
         run.t += 1
     run.emit("died", group=1, pid=999, code=-9, restart_in=1.0, reason="killed")
     assert [incident.kind for incident in audit(run.run(8).end()).incidents] == kinds
+
+
+@pytest.mark.parametrize(("is_lost", "kinds"), [(False, []), (True, ["crash"])])
+def test_a_restart_that_loads_the_previous_leaders_checkpoint_is_no_crash(
+    tmp_path: Path, is_lost: bool, kinds: list[str]
+) -> None:
+    run = pool(1)
+    run.emit("handover", 0, step=5, lacks="best", is_lost=is_lost)
+    run.emit("exit", 0, code=1, step=5, reason="")
+    run.emit("died", group=0, pid=1, code=1, restart_in=0.0, reason="")
+    run.t += 1
+    run.start(0, step=5)
+    write_run(tmp_path, run.run(20).end())
+    assert [incident.kind for incident in audit(run.events).incidents] == kinds
+    state = load_state(tmp_path)
+    state.update_disruptions(run.t)
+    assert [disruption.kind for disruption in state.disruptions] == kinds

@@ -29,6 +29,8 @@ class HostChanges:
         self._training = set[str]()
         self._gone = set[str]()
         """The hosts and groups whose departure has been reported."""
+        self._reloading = set[int | None]()
+        """The groups that restart together after a change of leader, until they train again. Their hosts stay."""
 
     def add(self, event: kinds.Event) -> Iterator[str]:
         """Record an event of any kind, and yield its lines."""
@@ -47,6 +49,8 @@ class HostChanges:
                     yield from self._arrivals(members)
             case "left_out" if is_about_writer(event) and writer == self._followed:
                 self._stop_following()
+            case "handover" if not event["is_lost"] and writer == self._followed:
+                self._reloading = {*map(group_number, self._training)}
             case "died" if event["group"] == group_number(self._followed):
                 self._stop_following()
 
@@ -61,7 +65,9 @@ class HostChanges:
         """Yield the lines for a step. A host that is new itself doesn't report those that were there before it."""
         before = self._training or {name for name in members if not self._is_local(name)}
         self._training = before | {*members}
-        for subject, (_, total) in self._changes(self._training - before, before).items():
+        arrived = {name for name in self._training - before if group_number(name) not in self._reloading}
+        self._reloading -= {*map(group_number, members)}
+        for subject, (_, total) in self._changes(arrived, before).items():
             yield f"{subject} {'is back' if subject in self._gone else 'joined'}; {total} training"
 
     def _departures(self, quorum: kinds.Quorum) -> Iterator[str]:

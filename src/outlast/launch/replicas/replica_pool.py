@@ -473,7 +473,7 @@ class ReplicaPool:
         decision = self._decide(group, code)
         reason = f"{decision.reason}; {detail}" if detail else decision.reason
         if is_reloading and code == EXIT_FAILED:
-            reason = "exited in order to load what the previous leader has left in a checkpoint"
+            reason = "must load a checkpoint, because the leader has changed"
         if code == -signal.SIGKILL and not (detail or self._has_sent_kill(group, rank)):
             self._loop.log(f"{group.name}: {restart_policy.UNEXPLAINED_KILL}")
         if len(group.members) > 1:

@@ -39,7 +39,7 @@ _SLOW_SEARCH_S = 0.5
 MEMBER = re.compile(rb'"(g[0-9]+:[^"]*)"')
 """Matches the name of a quorum's member, such as `g0:ID`, in an event's JSON."""
 _RARE_KINDS = frozenset(
-    b"start exit heal left_out taken_back undo bucket died chaos lighthouse join leave stop".split()
+    b"start exit heal left_out taken_back undo handover bucket died chaos lighthouse join leave stop".split()
 )
 
 

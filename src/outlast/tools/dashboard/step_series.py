@@ -131,7 +131,7 @@ class StepSeries:
 
     def commits_around_changes(self, retried_steps: Collection[int]) -> list[StepCommit]:
         """Return the first commits of the first and last step, and of those around a retry or a change of members."""
-        steps = self.between(1, self.last)
+        steps = self._steps_with_first_commit()
         members = self.column("first_members", steps)
         times = np.maximum.accumulate(self.column("first_t", steps))
         follows_change = (members[1:] != members[:-1]) | np.isin(steps[1:], list(retried_steps))
@@ -139,6 +139,23 @@ class StepSeries:
         is_needed[1:-1] = follows_change[:-1] | follows_change[1:]
         member_sets = list(self._member_sets)
         return [StepCommit(int(steps[i]), float(times[i]), member_sets[members[i]]) for i in np.flatnonzero(is_needed)]
+
+    def _steps_with_first_commit(self) -> Column:
+        """Return the committed steps, except those of which an excerpt of the events has only a repetition.
+
+        Such a step lies between two commits of the same members, but has a later time than both. The times alone
+        wouldn't tell it from a change to a host whose clock is behind.
+        """
+        steps = self.between(1, self.last)
+        members = self.column("first_members", steps)
+        times = self.column("first_t", steps)
+        _, firsts = np.unique(members, return_index=True)
+        _, lasts_from_end = np.unique(members[::-1], return_index=True)
+        is_repetition = np.zeros(len(steps), bool)
+        for first, last in zip(firsts, len(steps) - 1 - lasts_from_end, strict=True):
+            span = slice(first, last)
+            is_repetition[span] |= (members[span] != members[last]) & (times[span] > times[last])
+        return steps[~is_repetition]
 
     def idle_groups(self, step: int) -> list[int]:
         """Return the groups that computed no microbatch of a step, whether or not they took part in it."""

@@ -52,37 +52,39 @@ class LogReader:
         self._has_all_ranks = has_all_ranks
         self._offsets: dict[str, int] = {}
         """The offset in each file up to which it has been read or left out."""
-        self._reports: dict[str, list[LogLine]] = {}
-        """Each change, such as "spot-b was lost" -> the hosts' lines about its latest occurrence."""
+        self._reports: dict[str, dict[str, LogLine]] = {}
+        """Each change, such as "spot-b was lost" -> each launch's line about its latest occurrence."""
 
     def read_tail(self, files: Mapping[str, int], count: int) -> list[LogLine]:
         """Return the last `count` lines of all logs among some files, or with 0 all lines."""
-        tails = in_parallel(lambda sizes: self._tail_of_launch(sizes, count), _logs_by_launch(files))
-        return self._merge(tails)[-count:]
+        logs = _logs_by_launch(files)
+        tails = in_parallel(lambda sizes: self._tail_of_launch(sizes, count), [*logs.values()])
+        return self._merge(dict(zip(logs, tails, strict=True)))[-count:]
 
     def read_new(self) -> list[LogLine]:
         """Return the lines that have been added since the last call of either method."""
-        sizes = {name: size for log in _logs_by_launch(self._remote.files(launch_log.DIRECTORY)) for name, size in log}
-        blocks = [_Block(name, self._offsets.get(name, 0), size) for name, size in sizes.items()]
+        logs = _logs_by_launch(self._remote.files(launch_log.DIRECTORY))
+        launches = {name: launch for launch, log in logs.items() for name, _ in log}
+        blocks = [_Block(name, self._offsets.get(name, 0), size) for log in logs.values() for name, size in log]
         blocks = [block for block in blocks if block.start < block.end]
-        lines = list[list[LogLine]]()
+        lines = defaultdict[str, list[LogLine]](list)
         for block, data in zip(blocks, in_parallel(self._read, blocks), strict=True):
             self._offsets[block.name] = block.start + data.rfind(b"\n") + 1
-            lines.append(self._parse(data))
+            lines[launches[block.name]] += self._parse(data)
         return self._merge(lines)
 
-    def _merge(self, logs: Sequence[Sequence[LogLine]]) -> list[LogLine]:
-        lines = sorted((line for log in logs for line in log), key=lambda line: line.time)
-        return [line for line in lines if not self._is_repetition(line)]
+    def _merge(self, logs: Mapping[str, Sequence[LogLine]]) -> list[LogLine]:
+        lines = sorted(((launch, line) for launch, log in logs.items() for line in log), key=lambda pair: pair[1].time)
+        return [line for launch, line in lines if not self._is_repetition(launch, line)]
 
-    def _is_repetition(self, line: LogLine) -> bool:
-        """Return whether a line reports an arrival or a loss that another host has already reported."""
+    def _is_repetition(self, launch: str, line: LogLine) -> bool:
+        """Return whether a line reports an arrival or a loss that another launch has already reported."""
         if line.process != POOL:
             return False
-        reports = self._reports.setdefault(line.text.partition(";")[0], [])  # hosts may count the others differently
-        if any(each.host == line.host or _seconds_between(each, line) > SAME_CHANGE_S for each in reports):
+        reports = self._reports.setdefault(line.text.partition(";")[0], {})  # hosts may count the others differently
+        if launch in reports or any(_seconds_between(each, line) > SAME_CHANGE_S for each in reports.values()):
             reports.clear()
-        reports.append(line)
+        reports[launch] = line
         return len(reports) > 1
 
     def _tail_of_launch(self, sizes: Sequence[tuple[str, int]], count: int) -> list[LogLine]:
@@ -167,13 +169,13 @@ def _explain_missing_logs(location: RunLocation) -> str:
     )
 
 
-def _logs_by_launch(files: Mapping[str, int]) -> list[list[tuple[str, int]]]:
+def _logs_by_launch(files: Mapping[str, int]) -> dict[str, list[tuple[str, int]]]:
     """Return the names and sizes of the files of each launch's log, in order."""
     logs = defaultdict[str, list[tuple[str, int]]](list)
     for name in sorted(files, key=lambda name: (len(name), name)):
         if match := launch_log.FILE.fullmatch(name):
             logs[match[1]].append((name, files[name]))
-    return [*logs.values()]
+    return logs
 
 
 def _blocks_from_end(sizes: Sequence[tuple[str, int]]) -> Iterator[_Block]:

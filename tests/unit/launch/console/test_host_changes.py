@@ -62,6 +62,22 @@ def test_a_group_is_named_if_its_host_has_others() -> None:
     assert lines_of(run.run(7), 0, hosts="abb")[-1] == "g2 on spot-b was lost; 2 groups are left"
 
 
+def test_hosts_whose_groups_restart_after_a_change_of_leader_have_not_left() -> None:
+    run = pool()
+    run.kill(0)
+    run.quorum()
+    for group in (1, 2):
+        run.emit("handover", group, step=4, lacks="best", is_lost=False)
+        run.kill(group, chaos=False)
+    run.step = 4
+    run.start(1, step=4)
+    run.run(5).join(2, 1.0)
+    run.run(7).kill(2)
+    run.run(8).join(2, 1.0)
+    changes = [line.partition(";")[0] for line in lines_of(run.run(9), 1)[2:]]
+    assert changes == ["spot-a was lost", "spot-c was lost", "spot-c is back"]
+
+
 def test_status_lines_become_rare_until_something_happens(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

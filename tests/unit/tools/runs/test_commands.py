@@ -17,6 +17,7 @@ from outlast.events import HEARTBEAT_S, read_events, to_line
 from outlast.launch.store.launch_log import LAUNCHER, LaunchLog
 from outlast.store import event_sync
 from outlast.store.client import command_waits
+from outlast.store.client.remote_fs import RemoteFS
 from outlast.store.event_sync import upload_events
 from outlast.tools.dashboard.status import run_status
 from outlast.tools.runs import logs
@@ -275,11 +276,26 @@ def test_a_command_says_that_it_waits_for_a_store_and_gives_up(
     assert "waiting for an answer from memory://stalled" in notice and "no answer within 1 s" in error
 
 
-def test_logs_show_a_loss_once_although_every_host_reports_it(tmp_path: Path, capsys: Capture) -> None:
+@pytest.mark.parametrize("hosts", ["ab", "aa"])
+def test_logs_show_a_loss_once_although_every_host_reports_it(tmp_path: Path, hosts: str, capsys: Capture) -> None:
     write_run(tmp_path, launched().events)
     (tmp_path / "logs").mkdir()
-    for number, host in enumerate("ab"):
+    for number, host in enumerate(hosts):
         lines = [f"2027-01-04T10:00:{t}{number}+00:00 {host} pool c was lost; {number} left\n" for t in (1, 4)]
         (tmp_path / f"logs/launch.0000000{number}.log").write_text("".join(lines))
     assert main(["logs", str(tmp_path)]) == 0
     assert capsys.readouterr().out.count("outlast launch: c was lost") == 2
+    assert len(logs.LogReader(RemoteFS(str(tmp_path)), has_all_ranks=False).read_new()) == 2
+
+
+def test_status_counts_a_rollback_once_although_it_reads_only_excerpts(tmp_path: Path) -> None:
+    run = launched(steps=120)
+    run.run(60).kill(0, chaos=False)
+    run.t += 20
+    run.step = 10
+    run.start(0, step=10)
+    run.run(120).end()
+    state, _ = read_status(RunLocation(store := stored(tmp_path, run), RemoteFS(store).files()))
+    commits = state.steps.commits_around_changes(())
+    assert state.summary.account_for_time(commits, None).lost_s == pytest.approx(20 + 50 * 6)
+    assert [commit.step for commit in commits[:2]] == [1, 60]
