@@ -43,6 +43,8 @@ RESTORE_TURN_S = 600.0
 RESTORE_RETRY_DELAYS_S = tuple(backoff(patience_s=5))
 INDEX_TIMEOUT_S = 10.0
 """How long a new leader, and so all groups, wait for each attempt to read the index."""
+FRESH_INDEX_S = 0.1
+"""After a longer wait for a lock, it reads the index again, because its predecessor may still be uploading."""
 FOLLOWER_NOTE_S = 10.0
 """The interval at which a host that writes no checkpoints notes the step, so that a rollback can discard its files."""
 
@@ -131,10 +133,16 @@ def on_becoming_leader(step: int, is_cancelled: Callable[[], bool] = bool) -> No
     point = journal.read().last_start.training, step
     set_point(point)
 
+    def read_index() -> OutputIndex:
+        return run_with_timeout(lambda: OutputIndex.read(journal.store), INDEX_TIMEOUT_S)
+
     def fetch() -> None:
         # In an outage, the launcher's download may hold the lock for minutes, so the store must answer first.
-        index = run_with_timeout(lambda: OutputIndex.read(journal.store), INDEX_TIMEOUT_S)
+        index = read_index()
+        read_at = time.monotonic()
         with file_lock(journal.lock_file("restore"), RESTORE_TURN_S):
+            if time.monotonic() > read_at + FRESH_INDEX_S:
+                index = read_index()
             restorer = take_over(journal, index, point, has_other_hosts, is_cancelled)
         if restorer:
             _warn_of_unrestored(journal, restorer, step)
@@ -241,7 +249,8 @@ def store_for_next_leader(timeout_s: float) -> bool:
     flush_files()
     mark_step_end(journal)
     deadline = time.monotonic() + timeout_s
-    if timeout_s > SILENCE_S and run_briefly(lambda: OutputIndex.read(journal.store), SILENCE_S) is None:
+    read_index = partial(retry, partial(OutputIndex.read, journal.store), RESTORE_RETRY_DELAYS_S)
+    if timeout_s > SILENCE_S and run_briefly(read_index, SILENCE_S) is None:
         return False  # the peers wait meanwhile, so an outage mustn't use up a long grace period
     return request_copy(journal, "handover", max(0.0, deadline - time.monotonic()))
 

@@ -87,7 +87,7 @@ def _download_outputs(store: str, listing: StoreListing, directory: Path) -> int
         num_intact, damaged = _fetch_outputs(listing, staging)
     logger.info(f"downloaded {pluralize(num_intact, 'file')} to {directory}")
     if listing.predates_hashes:
-        logger.info("the files that releases up to 0.6.0 have stored have no hashes, so they weren't verified")
+        logger.info("the store has no hashes for some files, as in releases up to 0.6.0, so they weren't verified")
     names = set(listing.objects)
     _list_left_out(listing.index.left_out_by_reason(names), store)
     _warn_of_aliases(listing.index.directory_aliases(names), directory)

@@ -185,7 +185,7 @@ def _verify_outputs(store: str) -> None:
             f"damaged, so the last checkpoint {_WHY_SPARED}: omit --last, and see what `outlast download` reports"
         )
     if listing.predates_hashes:
-        print("The files that releases up to 0.6.0 have stored have no hashes, so they weren't verified.")
+        print("The store has no hashes for some files, as in releases up to 0.6.0, so they weren't verified.")
 
 
 def _is_behind_link(address: str, name: str) -> bool:
