@@ -311,7 +311,8 @@ def _checked_variable(_: str, get_item: Callable[[Any, Any], Any]) -> Callable[[
         if key is not _WORLD_SIZE_VARIABLE or torch.compiler.is_compiling():
             return value
         caller = _caller()
-        while caller.f_code in (Mapping.get.__code__, os.getenv.__code__) and caller.f_back:
+        outermost = type(environ).__getitem__  # which may be a later wrapper of this function
+        while caller.f_code in (outermost.__code__, Mapping.get.__code__, os.getenv.__code__) and caller.f_back:
             caller = caller.f_back
         if value.isdecimal() and _is_users(caller):
             _check_read(key, int(value), caller)

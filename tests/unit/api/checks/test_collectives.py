@@ -14,6 +14,7 @@ import torch
 import outlast
 from outlast.api.checks import collectives
 from outlast.config.context.launch_context import launch_context
+from outlast.launch.rank.unmodified.rank_lookups import RankLookups
 from outlast.utils.batch_multiplier import DATA_PARALLEL
 
 
@@ -50,6 +51,16 @@ def test_only_the_scripts_own_reads_of_the_variable_are_named(warned: set[str], 
     collectives.warn_at_start([], 1, is_custom_loop=True)
     assert len(warned) == 2
     assert all(line.startswith(Path(__file__).name) and "keep it where it splits data" in line for line in warned)
+
+
+def test_a_read_is_named_while_the_launcher_observes_the_variables_too(warned: set[str], monkeypatch: Any):
+    monkeypatch.setenv("WORLD_SIZE", "1")
+    kind = type(os.environ)
+    monkeypatch.setattr(kind, "__getitem__", collectives._checked_variable("", kind.__getitem__))
+    with RankLookups().installed():
+        assert os.environ["WORLD_SIZE"] == "1"
+    collectives.warn_at_start([], 1, is_custom_loop=True)
+    assert len(warned) == 1
 
 
 def test_a_collective_does_not_keep_its_callers_tensors_until_a_garbage_collection(library: Any):
