@@ -139,6 +139,8 @@ class LoopWatcher:
             self._loop.log("to avoid that, pass --find-loops false")
             _forget_trainings(run_dir, store, self._loop.training)
             self._loop.forget_trainings()
+        elif plan.needs_rank:
+            self._loop.log("those variables weren't the cause, so starting the script again with them")
         elif not plan.nests:
             self._loop.log("starting the script again without those variables, as `python` would")
         elif (options.groups, options.ranks) != (self._pool.options.groups, self._pool.options.ranks):

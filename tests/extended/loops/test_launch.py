@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from forked import outlast
 
-from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
+from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.launch.helpers.lighthouse import free_port
 from tests.system.loops.test_launch import EPOCHS, launch, plain_result, write
 
@@ -188,3 +188,39 @@ def test_a_script_that_only_tests_for_a_rank_runs_as_under_python(tmp_path: Path
     write(tmp_path, f"if int(os.environ.get('RANK', -1)) != -1:\n    {as_rank}\n{EPOCHS}")
     code, out = launch(tmp_path, "--data-parallel=1")
     assert code == EXIT_OK and "Traceback" not in out and result(tmp_path) == plain_result(tmp_path), out
+
+
+LOOKUP = "rank = int(os.environ.get('LOCAL_RANK', -1))\n"
+FAILS_ONCE = """
+if not os.path.exists("../failed"):
+    os.system("touch ../failed")  # what the script itself creates is deleted before its second start
+    raise ConnectionError("the hub is down")
+"""
+GROUP = "torch.distributed.init_process_group('gloo')\n"
+
+
+@pytest.mark.parametrize("start", [FAILS_ONCE + GROUP, "os.environ['WORLD_SIZE']\n"], ids=range(2))
+def test_a_script_that_also_requires_a_rank_keeps_it(tmp_path: Path, start: str) -> None:
+    write(tmp_path, LOOKUP + start + EPOCHS)
+    code, out = launch(tmp_path, "--data-parallel=1")
+    assert code == EXIT_OK and "Traceback" not in out and "step 18/18" in out, out
+
+
+def test_a_bug_in_a_script_that_requires_a_rank_has_its_traceback(tmp_path: Path) -> None:
+    write(tmp_path, LOOKUP + GROUP + "undefined")
+    code, out = launch(tmp_path, "--data-parallel=1")
+    assert code == EXIT_FAILED and "NameError: name 'undefined'" in out and "ValueError" not in out, out
+
+
+def test_a_passing_failure_leaves_a_trainer_its_rank(tmp_path: Path) -> None:
+    training = """
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+model = GPT2LMHeadModel(GPT2Config(vocab_size=8, n_embd=8, n_layer=1, n_head=1))
+rows = [{"input_ids": x, "labels": x} for x in torch.randint(8, (16, 4))]
+Trainer(model, TrainingArguments("out", max_steps=2, use_cpu=True), train_dataset=rows).train()
+if rank == 0:
+    finish(model)
+"""
+    write(tmp_path, LOOKUP + FAILS_ONCE + training)
+    code, out = launch(tmp_path, "--data-parallel=2")
+    assert code == EXIT_OK and "again with them" in out and "2 groups" in out and result(tmp_path), out

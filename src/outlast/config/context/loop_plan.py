@@ -41,15 +41,17 @@ class LoopPlan:
         obstacle: Why this launch can't run such a script, and what to do about it, or "".
         is_warm_up: Whether a trainer or `outlast.run` has turned out to follow those steps, which then don't count.
         hides_rank: Whether a single rank runs without torchrun's variables, which would mislead the script.
+        needs_rank: Whether a start without those variables has shown that the script must keep them.
     """
 
     nests: tuple[Nest, ...] = ()
     obstacle: str = ""
     is_warm_up: bool = False
     hides_rank: bool = False
+    needs_rank: bool = False
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> "LoopPlan":
         """Build a plan from the result of `dataclasses.asdict`."""
         nests = tuple(tuple(LoopSite(**site) for site in nest) for nest in values["nests"])
-        return cls(nests, values["obstacle"], values["is_warm_up"], values["hides_rank"])
+        return cls(nests, values["obstacle"], values["is_warm_up"], values["hides_rank"], values["needs_rank"])

@@ -20,7 +20,7 @@ from outlast.config.context.loop_plan import LoopPlan
 from outlast.errors import EXIT_FAILED, UserError, report_exit
 from outlast.launch.rank.unmodified.detection import imports_outlast
 from outlast.launch.rank.unmodified.plain_loop import TRAINER_MODULES, reject
-from outlast.launch.rank.unmodified.rank_lookups import RankLookups
+from outlast.launch.rank.unmodified.rank_lookups import RankLookups, names_torchrun_variable
 from outlast.loops import source
 from outlast.loops.discovery import FoundLoop, LoopFinder
 from outlast.loops.instrumentation import instrumenting
@@ -81,12 +81,18 @@ class OwnLoops:
         """Handle the start of a supported trainer or of `outlast.run`, before which all steps were a warm-up."""
         if os.getpid() == self._pid and self._plan.nests:
             self._start_again(LoopPlan(is_warm_up=True))
+        if os.getpid() == self._pid and self._plan.hides_rank:  # a passing failure must not change what it computes
+            self._start_again(LoopPlan(needs_rank=True))
         self._finder.is_paused = True
 
     def _on_early_failure(self, error: Exception) -> None:
-        """Start again as plain `python` would, if torchrun's variables may have caused an error."""
-        may_have_own_loops = not (self._finder.is_paused or self._plan.hides_rank or isinstance(error, UserError))
-        if may_have_own_loops and self._lookups.may_be_misled and not imports_outlast():
+        """Start again as plain `python` would, if torchrun's variables may have caused an error, or undo that."""
+        if self._finder.is_paused or self._plan.needs_rank or isinstance(error, UserError):
+            return
+        if self._plan.hides_rank:
+            if names_torchrun_variable(error):
+                self._start_again(LoopPlan(needs_rank=True))
+        elif self._lookups.may_be_misled and not imports_outlast():
             message = f"outlast: the script has looked for torchrun's variables, and has failed: {first_line(error)}"
             logger.info(StartupNotice("found_loops", message))
             self._start_again(LoopPlan(hides_rank=True))
@@ -133,7 +139,8 @@ class OwnLoops:
         inside_out = " in ".join(map(str, reversed(loops)))
         logger.info(StartupNotice("found_loops", f"outlast: the script trains in {inside_out}"))
         nests = (*self._plan.nests, tuple(loop.site for loop in loops))
-        self._start_again(LoopPlan(nests, hides_rank=self._plan.hides_rank or self._lookups.are_unneeded))
+        hides_rank = self._plan.hides_rank or (self._lookups.are_unneeded and not self._plan.needs_rank)
+        self._start_again(LoopPlan(nests, hides_rank=hides_rank))
 
     def _start_again(self, plan: LoopPlan) -> NoReturn:
         """Give the launcher another plan, and wait until it kills this process. An exit would count as a failure."""

@@ -5,6 +5,7 @@ look whether they are set, and then take another path than under plain `python`,
 """
 
 import os
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -27,15 +28,22 @@ def hide_torchrun_variables() -> None:
             os.environ.pop(name, None)
 
 
+def names_torchrun_variable(error: Exception) -> bool:
+    """Return whether an error names one of those variables, as Python's and PyTorch's do for a missing one."""
+    return not _VARIABLES.isdisjoint(re.findall(r"\w+", str(error)))
+
+
 class RankLookups:
     """Observes how a script reads those variables.
 
     Attributes:
         begins_with_test: Whether its first lookup has allowed for their absence. None before that.
+        only_tests: Whether all its lookups have.
     """
 
     def __init__(self) -> None:
         self.begins_with_test: bool | None = None
+        self.only_tests = True
 
     @property
     def may_be_misled(self) -> bool:
@@ -44,8 +52,8 @@ class RankLookups:
 
     @property
     def are_unneeded(self) -> bool:
-        """Whether, in addition, it has begun to train without a process group."""
-        return self.may_be_misled and not dist.is_initialized()
+        """Whether, in addition, it has begun to train without requiring them, and without a process group."""
+        return self.may_be_misled and self.only_tests and not dist.is_initialized()
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -54,7 +62,7 @@ class RankLookups:
         look_up = environment.__getitem__
 
         def observed(variables: Any, name: str) -> Any:
-            if self.begins_with_test is None and name in _VARIABLES:
+            if name in _VARIABLES:
                 self._note_lookup()
             return look_up(variables, name)
 
@@ -67,4 +75,6 @@ class RankLookups:
             frame = frame.f_back
         is_test = caller.f_code.co_name in ("get", "__contains__")
         if (is_test or frame is caller) and str(frame.f_globals.get("__name__")).partition(".")[0] not in _ADAPTED:
-            self.begins_with_test = is_test and frame is not caller
+            self.only_tests &= is_test and frame is not caller
+            if self.begins_with_test is None:
+                self.begins_with_test = self.only_tests
