@@ -2,11 +2,13 @@
 
 Such a script loads its newest checkpoint, and sets numbers such as `start_epoch` and `best_loss` from it. That
 checkpoint may be older or newer than outlast's, which holds only what training has changed since the script's first
-start. So if a start has other weights than the first one, its numbers are reset to those of the first.
+start. So if a start has other weights than the first one, its numbers are reset to those of the first. So is
+whatever was None then, such as the checkpoint's path, which may make the loop skip batches.
 """
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from types import NoneType
 from typing import Any
 
 from outlast.config.context import remedies
@@ -19,6 +21,7 @@ from outlast.state.tracking.snapshot import Entry
 INITIAL_STATE = "initial_state"
 """The entry of `allow_change` that permits other initial weights together with other arguments."""
 _MAX_NUMBERS = 2000
+_NUMBERS = (int, float, bool)
 
 
 @dataclass(frozen=True)
@@ -29,6 +32,7 @@ class ScriptStart:
         weights: A hash of its weights.
         arguments: A hash of its command line.
         numbers: Its numeric variables, and the numeric attributes of the objects that variables hold, by name.
+            Those that are None follow. Strings are omitted, because they may be secrets or belong to a host.
     """
 
     weights: str
@@ -38,8 +42,8 @@ class ScriptStart:
 
 def read_numbers(program: TrackedProgram) -> dict[str, Any]:
     """Return `ScriptStart.numbers`, from the tracker's initial snapshot."""
-    numbers = [(entry.name_of(key), value) for entry, key, value in _numbers(program)]
-    return dict(numbers[:_MAX_NUMBERS])
+    found = [*_members(program, _NUMBERS), *_members(program, (NoneType,))]
+    return {entry.name_of(key): value for entry, key, value in found[:_MAX_NUMBERS]}
 
 
 def undo_own_resume(program: TrackedProgram, first: ScriptStart, present: ScriptStart, may_differ: bool) -> str:
@@ -54,7 +58,7 @@ def undo_own_resume(program: TrackedProgram, first: ScriptStart, present: Script
             f"another directory or store; to continue the run, pass {remedies.allow_change([INITIAL_STATE])}"
         )
     names = list[str]()
-    for entry, key, value in [*_numbers(program)]:
+    for entry, key, value in [*_members(program, (*_NUMBERS, str, NoneType))]:
         name = entry.name_of(key)
         if name in first.numbers and repr(first.numbers[name]) != repr(value):
             assign(entry.value, key, first.numbers[name])
@@ -68,11 +72,11 @@ def undo_own_resume(program: TrackedProgram, first: ScriptStart, present: Script
     )
 
 
-def _numbers(program: TrackedProgram) -> Iterator[tuple[Entry, Any, Any]]:
+def _members(program: TrackedProgram, types: tuple[type, ...]) -> Iterator[tuple[Entry, Any, Any]]:
     for entry in program.initial.entries.values():
         if entry.kind in (Kind.VARIABLES, Kind.OBJECT) and len(entry.owners) <= 2:
             for key, value in entry.contents.items():
-                if type(value) not in (int, float, bool) or not program.is_tracked(name := entry.name_of(key)):
+                if type(value) not in types or not program.is_tracked(name := entry.name_of(key)):
                     continue
                 if not program.clocks.describe(name, value):
                     yield entry, key, value

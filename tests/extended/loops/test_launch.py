@@ -224,3 +224,24 @@ if rank == 0:
     write(tmp_path, LOOKUP + FAILS_ONCE + training)
     code, out = launch(tmp_path, "--data-parallel=2")
     assert code == EXIT_OK and "again with them" in out and "2 groups" in out and result(tmp_path), out
+
+
+def test_a_newer_checkpoint_of_the_script_skips_no_batch(tmp_path: Path) -> None:
+    """The run's checkpoint is that of step 8, and the script's own is that of step 10."""
+    loop = """
+path = "own.pt" if os.path.exists("own.pt") else None
+if path:
+    weights, resume_at = torch.load(path)
+    model.load_state_dict(weights)
+for epoch in range(3):
+    for i, x in enumerate(loader):
+        if path and (epoch, i) <= resume_at:
+            continue
+        update(x)
+        fault((epoch, i) == (1, 4))
+        torch.save((model.state_dict(), (epoch, i)), "own.pt")
+finish(model)
+"""
+    write(tmp_path, loop)
+    code, out = launch(tmp_path, "--data-parallel=1")
+    assert code == EXIT_OK and "the values of path" in out and result(tmp_path) == plain_result(tmp_path), out
