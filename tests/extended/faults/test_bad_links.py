@@ -134,7 +134,9 @@ def test_a_host_that_is_left_out_doesnt_take_over_from_a_busy_leader(pool: Pool,
     (pool.directory / activity).touch()
     if activity == "saving":
         pool.hurry()
-    eventually(lambda: "waiting for the newest state" in pool.output(1), "the second host asks for a quorum", TIMEOUT_S)
+    # Between two steps, the leader stays in the quorum, because no peer has shown that it has the same variables.
+    reason = "waiting for the newest state" if activity == "saving" else "isn't ready"
+    eventually(lambda: reason in pool.output(1), "the second host asks for a quorum", TIMEOUT_S)
     (pool.directory / activity).unlink()
     pool.finish(shares=1)
     assert not pool.events(1, "plan") and len(pool.events(1, "spawn")) == 1

@@ -162,11 +162,13 @@ def test_a_connection_does_not_grow_with_the_calls_that_it_has_carried() -> None
             writer.write(request("", b"", stream))
             await reader.readuntil(frame(HEADERS, END_HEADERS | END_STREAM, stream)[3:])
             if stream in (201, 999):
-                sizes[stream] = tracemalloc.get_traced_memory()[0]
-        assert sizes[999] - sizes[201] < 15_000
+                sizes[stream] = sum(trace.size for trace in tracemalloc.take_snapshot().filter_traces(own).traces)
+        assert 0 < sizes[999] < sizes[201] + 15_000
         writer.close()
 
-    tracemalloc.start()
+    # Only what the event loop allocates counts, because earlier tests may have left threads running.
+    own = [tracemalloc.Filter(True, "*/asyncio/*", all_frames=True), tracemalloc.Filter(False, tracemalloc.__file__)]
+    tracemalloc.start(10)
     try:
         asyncio.run(scenario())
     finally:
