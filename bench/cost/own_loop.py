@@ -1,14 +1,11 @@
 """Measure what outlast costs a script that has its own loop: in each step, and to resume late in a long epoch.
 
-    python -m bench own_loop resnet|lora [--steps 200]
+    python -m bench own_loop resnet|lora [--turns 60]
     python -m bench own_loop resume [--batches 100000]
 
 `resnet` trains ResNet-18 on batches of four 32x32 images. `lora` trains adapters on a Llama with 32 layers of width 16,
-whose arithmetic is negligible. Both run plainly and under `outlast launch`, with its default checkpoints. Prints one
-JSON line, with the training thread's CPU time per step after the tenth:
-
-    plain_ms, launched_ms, ratio    the medians
-    mean_ratio                      the ratio of the means, which includes checkpoints and verification records
+whose arithmetic is negligible. The plain script and one under `outlast launch` take turns of four steps. Prints one
+JSON line, with the median CPU time per step of each in milliseconds, and the median and quartiles of their ratio.
 
 `resume` stops a loop over a shuffled loader in its 10th batch, and in the 10th from its end. It prints `early_s`,
 `late_s` and their `ratio`: the CPU time of a whole launch that resumes and makes one step, with all of its processes.
@@ -18,17 +15,18 @@ import argparse
 import json
 import os
 import resource
-import statistics
 import subprocess
 import sys
 import tempfile
-from itertools import pairwise
 from pathlib import Path
 
+from bench.common.cpu_time_comparison import measure_turns, summarize_turns
+
+STEPS_PER_TURN = 4
 STEPS = """
-import sys, time, torch, transformers
+import os, sys, time, torch, transformers
 from torch.utils.data import DataLoader
-kind, steps = sys.argv[1], int(sys.argv[2])
+kind, steps, steps_per_turn = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 torch.manual_seed(0)
 if kind == "resnet":
     sizes = {"depths": [2, 2, 2, 2], "hidden_sizes": [64, 128, 256, 512], "layer_type": "basic", "num_labels": 10}
@@ -42,13 +40,19 @@ else:
     model = peft.get_peft_model(model, peft.LoraConfig(r=2, target_modules="all-linear"))
     optimizer, size, parts = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], fused=True), 1, 2
     rows = [{"input_ids": ids, "labels": ids} for ids in torch.randint(32, (parts * steps, 4))]
-times = open("times", "w", buffering=1)
+def end_turn(turn):
+    with open("times", "a", buffering=1) as times:
+        print(time.process_time(), file=times)
+        while not os.path.exists(f"turn-{turn}"):
+            time.sleep(0.01)
+        print(time.process_time(), file=times)
 for i, batch in enumerate(DataLoader(rows, size, shuffle=True), 1):
     model(**batch).loss.backward()
     if i % parts == 0:
         optimizer.step()
         optimizer.zero_grad()
-        print(time.thread_time(), file=times)
+    if i % (parts * steps_per_turn) == 0:
+        end_turn(i // (parts * steps_per_turn))
 """
 RESUME = """
 import os, signal, sys, torch
@@ -75,14 +79,6 @@ def run(directory: str, *command: object, code: int = 0, **env: str) -> float:
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
-def time_steps(*command: object) -> list[float]:
-    """Return the seconds of each step after the tenth."""
-    with tempfile.TemporaryDirectory() as directory:
-        Path(directory, "train.py").write_text(STEPS)
-        run(directory, *command)
-        return [b - a for a, b in pairwise(map(float, Path(directory, "times").read_text().split()[10:]))]
-
-
 def time_resume(batches: int, position: int) -> float:
     """Return the seconds of a launch that resumes at a position, and stops again."""
     with tempfile.TemporaryDirectory() as directory:
@@ -95,19 +91,17 @@ def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("kind", choices=("resnet", "lora", "resume"))
-    parser.add_argument("--steps", type=int, default=200)
+    parser.add_argument("--turns", type=int, default=60)
     parser.add_argument("--batches", type=int, default=100_000)
     args = parser.parse_args()
     if args.kind == "resume":
         early_s, late_s = (time_resume(args.batches, position) for position in (10, args.batches - 10))
-        result = {"early_s": early_s, "late_s": late_s, "ratio": late_s / early_s}
+        result = {"early_s": round(early_s, 3), "late_s": round(late_s, 3), "ratio": round(late_s / early_s, 3)}
     else:
-        plain = time_steps(sys.executable, "train.py", args.kind, args.steps)
-        launched = time_steps(*LAUNCH, "--", args.kind, args.steps)
-        plain_ms, launched_ms = (1000 * statistics.median(each) for each in (plain, launched))
-        result = {"plain_ms": plain_ms, "launched_ms": launched_ms, "ratio": launched_ms / plain_ms}
-        result["mean_ratio"] = statistics.mean(launched) / statistics.mean(plain)
-    print(json.dumps({"kind": args.kind} | {key: round(value, 3) for key, value in result.items()}))
+        arguments = [args.kind, args.turns * STEPS_PER_TURN, STEPS_PER_TURN]
+        seconds = measure_turns(STEPS, arguments, {"plain": None, "launched": ["--data-parallel=1"]}, args.turns)
+        result = summarize_turns(seconds, STEPS_PER_TURN)
+    print(json.dumps({"kind": args.kind} | result))
 
 
 if __name__ == "__main__":
