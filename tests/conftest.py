@@ -23,7 +23,7 @@ from shared_session import begin_session
 from tiny_runs import tiny_corpus
 
 from outlast.config.context.launch_context import launch_context
-from outlast.data.private_generators import PrivateGenerators
+from outlast.programs.data.private_generators import PrivateGenerators
 
 pytest_plugins = ["cases", "results", "retries", "shards", "titan_servers"]
 

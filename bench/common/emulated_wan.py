@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.common.netns import configure, connect, inside, namespaces
-from outlast.events import read_events
+from outlast.core.events import read_events
 from outlast.utils.processes.parent_death import die_with_parent
 
 HUB, S3_PORT = "10.77.255.1", 9000

@@ -39,15 +39,15 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from bench.common.workloads import Workload, make_corpus, settings
-from outlast.events import NullEventLog
-from outlast.gradients.exact.accumulator import ExactAccumulator, Exchange, Wait
-from outlast.gradients.exchange.chunk_pipeline import ChunkPipeline
-from outlast.gradients.exchange.overlap import Background
-from outlast.gradients.float.float_accumulator import make_accumulator
-from outlast.gradients.float.share_accumulator import ShareAccumulator
-from outlast.gradients.float.shares import divide
-from outlast.gradients.numerics.tensor_hash import state_inputs
-from outlast.parallel import Ranks
+from outlast.core.events import NullEventLog
+from outlast.core.gradients.exact.accumulator import ExactAccumulator, Exchange, Wait
+from outlast.core.gradients.exchange.chunk_pipeline import ChunkPipeline
+from outlast.core.gradients.exchange.overlap import Background
+from outlast.core.gradients.float.float_accumulator import make_accumulator
+from outlast.core.gradients.float.share_accumulator import ShareAccumulator
+from outlast.core.gradients.float.shares import divide
+from outlast.core.gradients.numerics.tensor_hash import state_inputs
+from outlast.core.parallel import Ranks
 from outlast.trainer import Trainer
 from outlast.trainer.config import load_config
 from outlast.trainer.optimizers.optimizer import build_optimizer
@@ -246,7 +246,7 @@ def count(
                 totals = trainer.settle(exchange)
             trainer.commit(totals)
         peer.result()
-        with meter.during("digest"), patch("outlast.state.checkpoint.state_dict.state_inputs", state_inputs_as_on_gpu):
+        with meter.during("digest"), patch("outlast.core.checkpoint.state_dict.state_inputs", state_inputs_as_on_gpu):
             trainer.digest()
     c, both = meter.counts, meter.counts + background_meter.counts
     return {

@@ -21,7 +21,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from outlast.data.positions.loader_positions import LoaderPositions
+from outlast.programs.data.positions.loader_positions import LoaderPositions
 
 
 def make_header(args: argparse.Namespace) -> Iterator[Any]:

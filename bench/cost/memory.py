@@ -45,7 +45,7 @@ from typing import Any
 
 from bench import ROOT
 from bench.common.workloads import tiny_settings
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 HERE = Path(__file__).resolve().parent
 PROGRAMS, OPTIONS = ("plain", "ddp", "run", "trainer"), ("unfolded", "float", "bf16", "fsdp", "groups")

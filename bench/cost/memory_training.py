@@ -21,8 +21,8 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
 
 import outlast
-from outlast.events import last_commit
-from outlast.replication.healing.recovery import Recovery
+from outlast.core.events import last_commit
+from outlast.core.replication.healing.recovery import Recovery
 from outlast.trainer import Trainer
 from outlast.utils.host import memory
 

@@ -61,7 +61,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compr
 import outlast
 from bench.common.netns import NamespaceError, connect, namespaces, python_in
 from bench.common.sleeping_model import GRADIENT_SCALE, SleepingModel
-from outlast.replication.transport import cross_group
+from outlast.core.replication.transport import cross_group
 from outlast.utils.host.memory import retain_freed_memory
 from outlast.utils.processes.safe_stdout import fast_exit
 

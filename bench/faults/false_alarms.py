@@ -23,7 +23,7 @@ import time
 from pathlib import Path
 
 from bench.common.workloads import tiny_settings
-from outlast.events import read_events
+from outlast.core.events import read_events
 from outlast.trainer import Trainer
 
 INTERVAL = 20

@@ -35,13 +35,13 @@ import xxhash
 
 from bench.common.netns import NamespaceError, connect, inside, namespaces
 from bench.common.workloads import tiny_settings
-from outlast.events import read_events
-from outlast.network.addresses import Endpoint
-from outlast.network.connections import Dialer
-from outlast.network.keys import JobKey
-from outlast.replication.transfer.client import fetch
-from outlast.replication.transfer.server import CHUNK, PayloadServer, pack
-from outlast.replication.transport.rank_network import Peer, RankNetwork
+from outlast.core.events import read_events
+from outlast.core.network.addresses import Endpoint
+from outlast.core.network.connections import Dialer
+from outlast.core.network.keys import JobKey
+from outlast.core.replication.transfer.client import fetch
+from outlast.core.replication.transfer.server import CHUNK, PayloadServer, pack
+from outlast.core.replication.transport.rank_network import Peer, RankNetwork
 from outlast.trainer import Trainer
 
 TOKEN, NAME, TENSORS = "t", "state/1/x", 40

@@ -45,7 +45,7 @@ from bench.common.netns import NamespaceError
 from bench.common.processes import results_directory
 from bench.common.rented_hosts import INTERFACE, RentedHosts, hostname
 from bench.faults import links_training
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 MBIT = 50
 SLOW_MBIT = 5

@@ -26,7 +26,7 @@ from matplotlib.figure import Figure
 
 from bench import ROOT
 from outlast.audit.event_source import open_run
-from outlast.events import to_spans
+from outlast.core.events import to_spans
 from outlast.tools.plot import PlotData, plot_data
 
 SCRIPT = ROOT / "examples/finetune/answers.py"

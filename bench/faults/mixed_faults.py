@@ -31,7 +31,7 @@ from typing import Any
 
 from bench.common.workloads import tiny_settings
 from outlast.audit import audit, compare
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 FAULTS = ("kill", "stop for 3s", "kill lighthouse", "join", "leave")
 WARM_UP_S = 3.0

@@ -69,14 +69,14 @@ from outlast.utils.processes.parent_death import die_with_parent
 
 SYSTEMS = ("outlast", "torchft", "restart")
 LAZY_IMPORTS = (
-    "outlast.api.arguments",
-    "outlast.api.state.batch_feed",
-    "outlast.api.state.built_in_objects",
-    "outlast.api.resume.data_check",
-    "outlast.api.checks.diagnostics",
-    "outlast.api.microbatches.microbatch_runner",
-    "outlast.api.training_run",
-    "outlast.gradients.float.share_accumulator",
+    "outlast.programs.api.arguments",
+    "outlast.programs.api.state.batch_feed",
+    "outlast.programs.api.state.built_in_objects",
+    "outlast.programs.api.resume.data_check",
+    "outlast.programs.api.checks.diagnostics",
+    "outlast.programs.api.microbatches.microbatch_runner",
+    "outlast.programs.api.training_run",
+    "outlast.core.gradients.float.share_accumulator",
     "torch.utils.serialization",
     "typeguard",
     "tyro._backends._tyro_backend",

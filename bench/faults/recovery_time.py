@@ -32,7 +32,7 @@ from torch import Tensor
 
 from bench.common.workloads import tiny_settings
 from outlast.audit import audit
-from outlast.events import read_events
+from outlast.core.events import read_events
 from outlast.trainer import Trainer
 
 PERIODS_S = {"kill": 3.1, "stop": 7.1, "hang": 17.3}

@@ -27,8 +27,8 @@ from bench import ROOT
 from bench.gpu import gradient_sums
 from bench.gpu.harness import Harness, SkippedError
 from bench.gpu.report import format_report
+from outlast.core.gradients.numerics import fixed_point, tensor_hash
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
-from outlast.gradients.numerics import fixed_point, tensor_hash
 from outlast.utils.host.gpus import count_gpus, has_driver
 from outlast.utils.host.memory import available_memory
 

@@ -12,12 +12,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.gradients.exact.accumulator import ExactAccumulator, Exchange, IncompleteStepError, Wait
-from outlast.gradients.exchange.overlap import Background
-from outlast.gradients.numerics import sum_codec
-from outlast.gradients.numerics.sum_codec import Encoding
-from outlast.gradients.watcher import Expected
-from outlast.parallel.devices import on_stream, side_stream
+from outlast.core.gradients.exact.accumulator import ExactAccumulator, Exchange, IncompleteStepError, Wait
+from outlast.core.gradients.exchange.overlap import Background
+from outlast.core.gradients.numerics import sum_codec
+from outlast.core.gradients.numerics.sum_codec import Encoding
+from outlast.core.gradients.watcher import Expected
+from outlast.core.parallel.devices import on_stream, side_stream
 
 SIZES, CHUNK = (30_001, 3, 12_289, 5000), 8209
 """Odd sizes, so that parameters and chunks are misaligned and straddle each other. Half a chunk is enough to pack."""

@@ -16,7 +16,7 @@ import torch
 
 from bench import SMALL_LLAMA
 from outlast.audit import audit
-from outlast.events import read_events
+from outlast.core.events import read_events
 from outlast.trainer.commands.demo import Check
 
 T = TypeVar("T")

@@ -4,7 +4,7 @@ import torch
 import torch.distributed as dist
 
 import outlast
-from outlast.gradients.numerics.probe import all_reduce_probe
+from outlast.core.gradients.numerics.probe import all_reduce_probe
 
 has_gpu = torch.cuda.is_available()
 dist.init_process_group("nccl" if has_gpu else "gloo")

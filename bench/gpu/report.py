@@ -14,7 +14,7 @@ import torch
 
 import outlast
 from bench.gpu.harness import Harness
-from outlast.gradients.numerics.host_description import describe_gpu, describe_processor
+from outlast.core.gradients.numerics.host_description import describe_gpu, describe_processor
 
 LIBRARIES = ("torch", "triton", "bitsandbytes", "flash_attn", "liger_kernel", "transformers", "peft", "trl")
 MEASURING_PARTS = ("memory", "overhead", "lengths", "speed", "exchange")

@@ -31,8 +31,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from bench.common.netns import NamespaceError, configure, connect, inside, namespaces
-from outlast.run_dir import checkpoint_files
-from outlast.store.client.s3_transfer import CONNECTIONS
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.store.client.s3_transfer import CONNECTIONS
 from outlast.utils.files.atomic_fs import staging_dir
 
 VARIANTS = ("rclone", "rclone-defaults", "outlast", "s3fs")
@@ -45,7 +45,7 @@ from pathlib import Path
 variant, direction, directory = sys.argv[1:]
 if variant == "s3fs":
     sys.modules["s3transfer"] = None
-from outlast.store.checkpoint_store import CheckpointStore
+from outlast.core.store.checkpoint_store import CheckpointStore
 store = CheckpointStore(f"s3://bucket/{{variant}}")
 if direction == "upload":
     store.send(Path(directory), {STEP})

@@ -35,7 +35,7 @@ import psutil
 from moto.server import DomainDispatcherApplication, create_backend_app
 from werkzeug.serving import make_server
 
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 TIMEOUT_S, LEAVE_S = 300, 10
 

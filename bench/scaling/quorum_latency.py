@@ -29,9 +29,9 @@ import zlib
 from pathlib import Path
 from typing import Any
 
-from outlast.network.keys import job_key
-from outlast.replication.lighthouse import messages
-from outlast.replication.lighthouse.http2_frames import (
+from outlast.core.network.keys import job_key
+from outlast.core.replication.lighthouse import messages
+from outlast.core.replication.lighthouse.http2_frames import (
     DATA,
     END_HEADERS,
     END_STREAM,

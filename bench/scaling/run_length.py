@@ -23,7 +23,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TextIO
 
-from outlast.events import HASH_BITS, VERSION
+from outlast.core.events import HASH_BITS, VERSION
 
 MICROBATCHES = 64
 ROUND_STEPS = 10

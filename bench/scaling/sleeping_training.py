@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 import outlast
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 TIMEOUT_S = 3600
 

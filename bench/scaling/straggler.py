@@ -22,7 +22,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from outlast.events import read_events
+from outlast.core.events import read_events
 from outlast.launch.helpers.lighthouse import free_port
 from outlast.trainer.corpus import prepare
 

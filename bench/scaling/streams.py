@@ -17,7 +17,7 @@ import datasets
 from torch.utils.data import DataLoader, IterableDataset
 
 import outlast
-from outlast.data.open_source import open_source
+from outlast.programs.data.open_source import open_source
 
 BATCH_SIZE, STEPS, SAMPLES = 8, (1_000, 10_000), 100_000
 decoded = Counter[Any]()

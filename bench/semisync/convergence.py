@@ -33,8 +33,8 @@ import torch
 from torch import Tensor
 
 from bench import SMALL_LLAMA
-from outlast.events import EventLog, read_events
-from outlast.semisync.outer_schedule import automatic_schedule
+from outlast.core.events import EventLog, read_events
+from outlast.core.semisync.outer_schedule import automatic_schedule
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config, load_config
 from outlast.trainer.optimizers import muon

@@ -16,8 +16,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from outlast.events import read_events
-from outlast.gradients.exact.accumulator import Totals
+from outlast.core.events import read_events
+from outlast.core.gradients.exact.accumulator import Totals
 from outlast.trainer import Trainer
 from outlast.trainer.corpus import prepare
 

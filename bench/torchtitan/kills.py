@@ -54,7 +54,7 @@ from bench.common.processes import (
 from bench.common.workloads import Workload, make_corpus, settings
 from bench.torchtitan.installation import Peer, read_step_log, require_peer
 from outlast.audit import audit
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 POLL_INTERVAL_S = 0.2
 START_TIMEOUT_S = 180.0

@@ -37,7 +37,7 @@ from bench.common.workloads import Workload
 from bench.torchtitan.installation import Peer, add_peer_arguments, read_step_log, require_peer
 from bench.torchtitan.interleaving import TimedTrainer, interleave_steps
 from bench.trainer.step_time import BackgroundLoadMeter, start, start_process
-from outlast.events import EventTail
+from outlast.core.events import EventTail
 from outlast.launch.helpers.lighthouse import free_port
 
 BATCHES = (2, 8)

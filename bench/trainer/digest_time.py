@@ -21,8 +21,8 @@ import torch
 
 from bench.common.workloads import make_corpus
 from outlast.config.bundled_files import config_name, resolve_config_file
+from outlast.core.events import NullEventLog
 from outlast.errors import UserError
-from outlast.events import NullEventLog
 from outlast.trainer import Trainer
 from outlast.trainer.commands import demo
 from outlast.trainer.config import load_config

@@ -25,7 +25,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from bench import SMALL_LLAMA
-from outlast.events import read_events
+from outlast.core.events import read_events
 from outlast.trainer.config import Config, load_config
 from outlast.trainer.corpus.build import open_data
 from outlast.trainer.corpus.sampler import stack_samples

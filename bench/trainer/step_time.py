@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.common.workloads import Workload, make_corpus, settings
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 Event = dict[str, Any]
 STOP_TIMEOUT_S = 10.0

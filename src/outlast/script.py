@@ -29,6 +29,7 @@ from outlast.config.sources.torchtitan_args import (
     is_torchtitan_train,
     torchtitan_sources,
 )
+from outlast.core.run_dir import checkpoint_files
 from outlast.errors import (
     EXIT_OK,
     UserError,
@@ -39,8 +40,7 @@ from outlast.launch.rank.rank_setup import (
 )
 from outlast.launch.rank.script_rank import run_script
 from outlast.launch.rank.standalone import run_standalone
-from outlast.run_dir import checkpoint_files
-from outlast.run_dir.script_start import fix_options, stored_data_parallel
+from outlast.programs.records.script_start import fix_options, stored_data_parallel
 from outlast.utils.messages.log import logger
 from outlast.utils.processes.parent_death import die_with_torchrun
 from outlast.utils.processes.rank_env import GROUP_ENV, UNDER_TORCHRUN, RankEnv

@@ -26,8 +26,8 @@ from torch.distributed.elastic.rendezvous.api import RendezvousError
 
 from outlast.config.settings import CheckpointSettings
 from outlast.config.sources.parser import Sources
+from outlast.core.parallel.torch_versions import configure_torchrun
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED, EXIT_STOPPED, UserError
-from outlast.parallel.torch_versions import configure_torchrun
 from outlast.utils.files import bounded_json
 from outlast.utils.host.sockets import serve_store
 from outlast.utils.processes.rank_env import STORE

@@ -6,7 +6,7 @@ import sys
 from contextlib import suppress
 from types import SimpleNamespace
 
-from outlast.replication.lighthouse.compilations import CompilationTracker
+from outlast.core.replication.lighthouse.compilations import CompilationTracker
 
 reports = list[float]()
 tracker = CompilationTracker(reports.append)

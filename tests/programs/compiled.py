@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from outlast.gradients.numerics import fixed_point, tensor_hash
+from outlast.core.gradients.numerics import fixed_point, tensor_hash
 
 CAPABILITIES = (80, 90)
 """The compute capabilities of an A100 and an H100."""

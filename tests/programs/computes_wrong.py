@@ -9,7 +9,7 @@ import random
 
 from torch import Tensor
 
-from outlast.parallel.shards import local
+from outlast.core.parallel.shards import local
 from outlast.trainer import Trainer
 
 ERROR = 0.05

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from simgpu.library import on_host_wait
 
-from outlast.gradients.exact import sum_buffer
+from outlast.core.gradients.exact import sum_buffer
 from outlast.trainer import Trainer
 
 sum_buffer.PIECE_BYTES["cuda"] = 1 << 17

@@ -207,10 +207,12 @@ def train(case: str, directory: Path, wrap: Callable[[Any], Any] = lambda t: t, 
 
 def record_exchanges() -> None:
     """Make group 0 write to exchanges.txt whether each all-reduce between groups starts during a backward pass."""
-    kind = import_module("outlast.gradients.float.term_exchange").TermExchange
+    kind = import_module("outlast.core.gradients.float.term_exchange").TermExchange
     start = kind.start
-    import_module("outlast.gradients.exact.sum_buffer").PIECE_BYTES["cpu"] = 1024  # a single chunk wouldn't overlap
-    import_module("outlast.gradients.exchange.link_meter").LinkMeter.request = lambda _: (
+    import_module("outlast.core.gradients.exact.sum_buffer").PIECE_BYTES["cpu"] = (
+        1024  # a single chunk wouldn't overlap
+    )
+    import_module("outlast.core.gradients.exchange.link_meter").LinkMeter.request = lambda _: (
         None
     )  # nor would a timed all-reduce
 

@@ -11,10 +11,10 @@ from typing import Any
 import torch
 from scripted import OddTrainer
 
-from outlast.gradients.exact.accumulator import IncompleteStepError, Wait
-from outlast.gradients.exchange.interface import LocalExchange
-from outlast.semisync.fragment_sync import FragmentExchanger
-from outlast.semisync.strategy import RoundTotals, SemiSync
+from outlast.core.gradients.exact.accumulator import IncompleteStepError, Wait
+from outlast.core.gradients.exchange.interface import LocalExchange
+from outlast.core.semisync.fragment_sync import FragmentExchanger
+from outlast.core.semisync.strategy import RoundTotals, SemiSync
 from outlast.trainer import Trainer
 
 POINTS = ("before", "inside", "after", "committed")

@@ -23,12 +23,12 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import outlast
-from outlast.gradients.exact import sum_buffer
-from outlast.gradients.exact.chunk_exchange import ChunkExchange
-from outlast.gradients.exchange.microbatch_stats import IncompleteStepError
-from outlast.gradients.float.early_pieces import EarlyPieces
-from outlast.gradients.float.term_exchange import TermExchange
-from outlast.gradients.float.term_reduction import TermReduction
+from outlast.core.gradients.exact import sum_buffer
+from outlast.core.gradients.exact.chunk_exchange import ChunkExchange
+from outlast.core.gradients.exchange.microbatch_stats import IncompleteStepError
+from outlast.core.gradients.float.early_pieces import EarlyPieces
+from outlast.core.gradients.float.term_exchange import TermExchange
+from outlast.core.gradients.float.term_reduction import TermReduction
 from outlast.trainer import Trainer
 from outlast.utils.batch_multiplier import data_parallel
 from outlast.utils.processes.rank_env import RankEnv

@@ -63,7 +63,7 @@ def perform(step: int, verb: str, name: str, num_bytes: int, is_disk_full: bool)
 @contextmanager
 def full_run_directory() -> Iterator[None]:
     """Context manager in which the kernel cuts off the next record of outlast's journal, and rejects all others."""
-    module = sys.modules.get("outlast.outputs.journal")
+    module = sys.modules.get("outlast.launch.outputs.journal")
     if not (module and module.Journal.of_this_rank()):
         yield
         return

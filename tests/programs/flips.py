@@ -12,7 +12,7 @@ import signal
 import torch
 from torch import Tensor
 
-from outlast.state.checkpoint import state_dict
+from outlast.core.checkpoint import state_dict
 from outlast.trainer import Trainer
 
 state_dict._SLICE = 64  # as in a large model, the lineage takes thousands of steps to cover all state

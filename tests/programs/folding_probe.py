@@ -8,7 +8,7 @@ from struck import inject_fault
 from torch import Tensor, nn
 
 from outlast.config.context.launch_context import launch_context
-from outlast.gradients.exchange.reduction import Reduction
+from outlast.core.gradients.exchange.reduction import Reduction
 
 freed: list[bool] = []
 """For each backward pass, whether the middle layer's gradient was gone before the first layer's existed."""

@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader, TensorDataset, default_collate
 from torchmetrics import MeanSquaredError
 
 from outlast.config.context.launch_context import launch_context
-from outlast.events import read_events
+from outlast.core.events import read_events
 from outlast.lightning import survive
 
 LAYOUTS = {  # the trainer's devices, `--data-parallel`, and whether a tuner rules out the rank loop

@@ -5,7 +5,7 @@ import sys
 import gpu_loop
 import torch
 
-from outlast.parallel.devices import side_stream
+from outlast.core.parallel.devices import side_stream
 
 
 def wait_stream(self: torch.cuda.Stream, other: torch.cuda.Stream, original=torch.cuda.Stream.wait_stream) -> None:

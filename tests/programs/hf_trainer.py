@@ -281,7 +281,7 @@ def renamed_method() -> Trainer:
 
 def late_leader() -> Trainer:
     """Return a trainer whose group becomes the leader only after the last step, as if the leader had just died."""
-    from outlast.api.run import Run
+    from outlast.programs.api.run import Run
 
     run_class: Any = Run
     run_class.is_leader = run_class.leads = property(lambda run: run._leads_after_end is not None)

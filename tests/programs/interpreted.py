@@ -9,8 +9,8 @@ import sys
 import torch
 from torch import Tensor
 
-from outlast.gradients.numerics import fixed_point, tensor_hash
-from outlast.gradients.numerics.fixed_point_ranges import DEFAULT_LIMIT
+from outlast.core.gradients.numerics import fixed_point, tensor_hash
+from outlast.core.gradients.numerics.fixed_point_ranges import DEFAULT_LIMIT
 
 BITS = 48
 LIMIT = 2.0**DEFAULT_LIMIT

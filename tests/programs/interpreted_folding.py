@@ -14,7 +14,7 @@ from unittest.mock import patch
 from paths import ROOT
 from torch import Tensor
 
-from outlast.gradients.numerics import fixed_point
+from outlast.core.gradients.numerics import fixed_point
 
 
 def assert_disjoint(a: Tensor, b: Tensor) -> None:

@@ -15,8 +15,8 @@ from torch import nn
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 import outlast
-from outlast.replication.lighthouse.client import LighthouseClient
-from outlast.state.checkpoint.tensor_files import CheckpointTensors
+from outlast.core.checkpoint.tensor_files import CheckpointTensors
+from outlast.core.replication.lighthouse.client import LighthouseClient
 
 RANKS, PARAMETERS = 1000, 723  # as many parameters as Llama 3 70B has
 largest = {"request": 0, "collective": 0}

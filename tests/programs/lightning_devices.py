@@ -52,7 +52,7 @@ class Model(L.LightningModule):
         return loss
 
     def on_before_optimizer_step(self, optimizer: Any) -> None:
-        if "outlast.api.run" in sys.modules:
+        if "outlast.programs.api.run" in sys.modules:
             group = launch_context.group
             if self.global_rank == group:
                 inject_fault(group, self.global_step + 1, "reduced")

@@ -15,7 +15,7 @@ from torch import nn
 from torch.utils.data import ConcatDataset, DataLoader
 from torchmetrics import MeanMetric
 
-from outlast.api.steps import step_sequence
+from outlast.programs.api.steps import step_sequence
 from outlast.utils.processes.stop_token import StopToken
 
 K, STEPS, HELD_STEP = 4, 12, 7

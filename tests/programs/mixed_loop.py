@@ -18,8 +18,8 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import outlast
-from outlast.parallel.shards import full_tensor
-from outlast.replication.healing import leader_copy
+from outlast.core.parallel.shards import full_tensor
+from outlast.core.replication.healing import leader_copy
 
 STEPS, MICROBATCHES = 40, 8
 IS_OLD_CPU = torch.backends.cpu.get_cpu_capability() == "DEFAULT"

@@ -17,9 +17,9 @@ import torch
 
 import outlast
 from outlast.config.context.launch_context import launch_context
-from outlast.events import read_events
-from outlast.network import connections
-from outlast.replication.transport.streams import Stream
+from outlast.core.events import read_events
+from outlast.core.network import connections
+from outlast.core.replication.transport.streams import Stream
 
 case, drawn = sys.argv[1], torch.rand(()).item()
 if case == "remote":

@@ -18,11 +18,11 @@ from torch.distributed import distributed_c10d
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
+from outlast.core.checkpoint.writer import write_checkpoint_files
+from outlast.core.events import NullEventLog
+from outlast.core.parallel import Ranks
+from outlast.core.run_dir import checkpoint_files
 from outlast.errors import StorageError
-from outlast.events import NullEventLog
-from outlast.parallel import Ranks
-from outlast.run_dir import checkpoint_files
-from outlast.state.checkpoint.writer import write_checkpoint_files
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config
 from outlast.trainer.models.llama import distribute_like

@@ -23,9 +23,9 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import outlast
-from outlast.api.state import step_results
-from outlast.api.steps import step_update
 from outlast.config.context.launch_context import launch_context
+from outlast.programs.api.state import step_results
+from outlast.programs.api.steps import step_update
 
 STEPS, STOP_STEP, PAUSE_STEP, WAKE_STEP = 16, 4, 5, 9
 WORDS, GROUP = os.environ.get("WORDS", "").split(), launch_context.group

@@ -31,9 +31,9 @@ TRAIN, HELD_OUT = ([{"x": torch.ones(2), "labels": torch.tensor(label)}] * 8 for
 def reach(step: int) -> None:
     """Inject the faults and write the files that are due once a step is complete. Step -1 is before training."""
     if step >= 0 and os.environ.get("UNSENT_STEP") == str(step + 1):
-        hooks = sys.modules["outlast.outputs.hooks"]
+        hooks = sys.modules["outlast.launch.outputs.hooks"]
         journal = hooks.Journal.of_this_rank()
-        remote = sys.modules["outlast.store.client.remote_fs"].RemoteFS(f"{journal.store}/outputs")
+        remote = sys.modules["outlast.core.store.client.remote_fs"].RemoteFS(f"{journal.store}/outputs")
         hooks.FileUploader(journal, print).copy(remote, is_last=True, is_finished=False)
         fcntl.flock(os.open(journal.lock_file("files"), os.O_RDONLY), fcntl.LOCK_EX)
         vars(hooks).update(CHECKPOINT_WAIT_S=0.1, URGENT_WAIT_S=0.1)

@@ -17,7 +17,7 @@ from torch import nn
 
 import outlast
 from outlast.config.context.launch_context import launch_context
-from outlast.events import read_events
+from outlast.core.events import read_events
 from outlast.trainer import Trainer
 
 STEPS, SYNC_STEPS, MICROBATCHES = 24, 4, 2

@@ -9,7 +9,7 @@ import time
 import torch
 from torch import Tensor
 
-from outlast.events import last_commit
+from outlast.core.events import last_commit
 from outlast.trainer import Trainer
 
 

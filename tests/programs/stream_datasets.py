@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
-from outlast.data.batch_source import BatchSource
-from outlast.state.checkpoint.serialization import flatten, unflatten
+from outlast.core.checkpoint.serialization import flatten, unflatten
+from outlast.programs.data.batch_source import BatchSource
 
 
 class Numbers(IterableDataset):

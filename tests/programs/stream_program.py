@@ -15,7 +15,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import outlast
-from outlast.data.streams import worker as stream_worker
+from outlast.programs.data.streams import worker as stream_worker
 
 SAMPLES, EPOCHS = 150, 2
 

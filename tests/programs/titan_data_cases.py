@@ -27,12 +27,12 @@ from titan_jobs import write_assets
 from outlast.config import FaultToleranceSettings, Settings
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.rank_plan import RankPlan
-from outlast.data.batch_contents import hash_batch
+from outlast.core.replication.protocol.division.assignment import assign_microbatches
 from outlast.errors import ConfigError, DataError
 from outlast.examples.titan.cpu import IS_03
 from outlast.frameworks.interface import IntegrationRun
-from outlast.replication.protocol.division.assignment import assign_microbatches
-from outlast.state.fingerprint.entries import FingerprintEntries
+from outlast.programs.data.batch_contents import hash_batch
+from outlast.programs.state.fingerprint.entries import FingerprintEntries
 from outlast.titan import internals
 from outlast.titan.data import TrainingData
 from outlast.titan.data_feeds import RoundFeed, StepFeed

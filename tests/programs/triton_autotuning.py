@@ -9,7 +9,7 @@ import triton
 import triton.language as tl
 from triton.runtime.errors import OutOfResources
 
-from outlast.parallel.kernel_selection import deterministic_kernels
+from outlast.core.parallel.kernel_selection import deterministic_kernels
 
 
 def fit(arguments):

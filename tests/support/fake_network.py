@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from outlast.gradients.exchange.interface import Wait
+from outlast.core.gradients.exchange.interface import Wait
 
 
 @dataclass

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from outlast.events import to_ranges
-from outlast.replication.protocol.leases import LeaseTable
+from outlast.core.events import to_ranges
+from outlast.core.replication.protocol.leases import LeaseTable
 
 Event = dict[str, Any]
 

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from outlast.config.context.launch_context import launch_context
-from outlast.events import read_events
+from outlast.core.events import read_events
+from outlast.core.replication.protocol.decisions import Attempt
+from outlast.core.replication.protocol.effects import QuorumResult, RequestQuorum
+from outlast.core.replication.protocol.state_machine import Action, StepStateMachine
+from outlast.core.replication.quorum_client import QuorumClient
 from outlast.launch.rank import main as rank
-from outlast.replication.protocol.decisions import Attempt
-from outlast.replication.protocol.effects import QuorumResult, RequestQuorum
-from outlast.replication.protocol.state_machine import Action, StepStateMachine
-from outlast.replication.quorum_client import QuorumClient
 
 POLL_S = 0.1
 _HOLDS, _LIMIT_FILE = "HOLDS", "STEP_LIMIT_FILE"

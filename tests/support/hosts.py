@@ -16,8 +16,8 @@ from runs import Event, Shell, end_all, eventually, reference, settings
 
 from outlast.audit import audit, compare
 from outlast.config import host_port
-from outlast.events import read_events
-from outlast.run_dir import checkpoint_files
+from outlast.core.events import read_events
+from outlast.core.run_dir import checkpoint_files
 
 LIGHTHOUSE = "outlast lighthouse --bind 10.0.0.1:29510 --heartbeat-timeout-ms 500"
 GROUP = (

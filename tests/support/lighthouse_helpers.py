@@ -4,8 +4,8 @@ from collections.abc import Collection, Mapping
 
 from hypothesis import strategies as st
 
-from outlast.replication.lighthouse import messages
-from outlast.replication.lighthouse.http2_frames import (
+from outlast.core.replication.lighthouse import messages
+from outlast.core.replication.lighthouse.http2_frames import (
     DATA,
     END_HEADERS,
     HEADERS,
@@ -15,7 +15,7 @@ from outlast.replication.lighthouse.http2_frames import (
     header,
     message,
 )
-from outlast.replication.lighthouse.quorum import QuorumRules
+from outlast.core.replication.lighthouse.quorum import QuorumRules
 
 NAMES = st.sampled_from("abcdef")
 

@@ -14,11 +14,11 @@ from runs import eventually
 
 from outlast.config.fault_tolerance import FaultToleranceSettings
 from outlast.config.timeouts import Timeouts
-from outlast.network.addresses import Endpoint
-from outlast.network.connections import Dialer
-from outlast.network.keys import JobKey
-from outlast.replication.transport.cross_group import CrossGroupTransport
-from outlast.replication.transport.rank_network import Peer, RankNetwork
+from outlast.core.network.addresses import Endpoint
+from outlast.core.network.connections import Dialer
+from outlast.core.network.keys import JobKey
+from outlast.core.replication.transport.cross_group import CrossGroupTransport
+from outlast.core.replication.transport.rank_network import Peer, RankNetwork
 from outlast.utils.host.sockets import listen, serve_store
 
 KEY = JobKey(b"the job's key")
@@ -46,10 +46,10 @@ def peer_at(port: int, name: str = "g0:a", key: JobKey = KEY) -> Peer:
 
 def treat_loopback_as_a_network(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make ranks encrypt their connections, and open several to each peer, as they do between distant hosts."""
-    monkeypatch.setattr("outlast.network.connections.is_local", lambda sock: False)
-    monkeypatch.setattr("outlast.replication.transport.streams.is_local", lambda sock: False)
-    monkeypatch.setattr("outlast.replication.transport.streams.is_nearby", lambda sock: False)
-    monkeypatch.setattr("outlast.replication.transport.cross_group.is_loopback", lambda host: False)
+    monkeypatch.setattr("outlast.core.network.connections.is_local", lambda sock: False)
+    monkeypatch.setattr("outlast.core.replication.transport.streams.is_local", lambda sock: False)
+    monkeypatch.setattr("outlast.core.replication.transport.streams.is_nearby", lambda sock: False)
+    monkeypatch.setattr("outlast.core.replication.transport.cross_group.is_loopback", lambda host: False)
 
 
 def connect_all(transports: Sequence[CrossGroupTransport], attempt: str = "first") -> None:

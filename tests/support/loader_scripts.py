@@ -17,9 +17,9 @@ from torch.utils.data import (
     get_worker_info,
 )
 
-from outlast.data.batch_contents import hash_batch
-from outlast.data.positions.loader_positions import LoaderPositions
-from outlast.gradients.numerics.rng import RngState, seed_all
+from outlast.core.gradients.numerics.rng import RngState, seed_all
+from outlast.programs.data.batch_contents import hash_batch
+from outlast.programs.data.positions.loader_positions import LoaderPositions
 
 EPOCHS = 3
 

@@ -13,18 +13,18 @@ from typing import Any
 
 from listeners import open_network
 
-from outlast.engine.interfaces import Coordinator, Workers
-from outlast.replication.connection import Connection
-from outlast.replication.coordinator import ReplicatedCoordinator
-from outlast.replication.deadlines import Deadlines
-from outlast.replication.healing.recovery import Recovery
-from outlast.replication.protocol import effects
-from outlast.replication.protocol.member_info import ProtocolRules
-from outlast.replication.protocol.replica import Replica
-from outlast.replication.protocol.state_machine import StepStateMachine
-from outlast.replication.quorum_warnings import QuorumWarnings
-from outlast.replication.share_splitting import ShareSplitting
-from outlast.replication.transfer.server import PayloadServer
+from outlast.core.engine.interfaces import Coordinator, Workers
+from outlast.core.replication.connection import Connection
+from outlast.core.replication.coordinator import ReplicatedCoordinator
+from outlast.core.replication.deadlines import Deadlines
+from outlast.core.replication.healing.recovery import Recovery
+from outlast.core.replication.protocol import effects
+from outlast.core.replication.protocol.member_info import ProtocolRules
+from outlast.core.replication.protocol.replica import Replica
+from outlast.core.replication.protocol.state_machine import StepStateMachine
+from outlast.core.replication.quorum_warnings import QuorumWarnings
+from outlast.core.replication.share_splitting import ShareSplitting
+from outlast.core.replication.transfer.server import PayloadServer
 
 
 def unlimited(*args: Any, **kwargs: Any) -> Any:

@@ -10,9 +10,9 @@ import pytest
 from runs import eventually
 from tiny_runs import tiny_config
 
+from outlast.core.checkpoint.sync.store_sync import StoreSync
+from outlast.core.run_dir import checkpoint_files
 from outlast.launch.helpers.lighthouse import free_port
-from outlast.run_dir import checkpoint_files
-from outlast.state.checkpoint.sync.store_sync import StoreSync
 from outlast.trainer.config import Config
 from outlast.utils.files.atomic_fs import staging_dir
 

@@ -19,9 +19,9 @@ import pytest
 from results import CHECK_OPTIONS
 
 from outlast.audit import audit
+from outlast.core.events import read_events
+from outlast.core.store.run_id import read_run_id
 from outlast.errors import UserError
-from outlast.events import read_events
-from outlast.store.run_id import read_run_id
 
 COMPARISON = re.compile(
     r"digest|sha256|lineage|same_bits|\bcompare|\.same\b|\.broken\b|exactly_once|torch\.equal|assert_close|diverge",

@@ -30,8 +30,8 @@ from shared_session import shared_directory
 
 from outlast.audit import Audit, audit, compare
 from outlast.config.sources.script_settings import IGNORED_SETTINGS
-from outlast.events import EventTail, from_ranges, read_events
-from outlast.run_dir import checkpoint_files
+from outlast.core.events import EventTail, from_ranges, read_events
+from outlast.core.run_dir import checkpoint_files
 from outlast.trainer.corpus import prepare
 from outlast.utils.processes.parent_death import die_with_parent
 

@@ -21,9 +21,9 @@ import outlast.script
 from outlast.config import Settings, leaf_values
 from outlast.config.context.launch_context import LaunchContext, launch_context
 from outlast.config.context.rank_plan import RankPlan
+from outlast.core.store.signed_json import sign
 from outlast.errors import UserError
 from outlast.launch.script import launch_command
-from outlast.store.signed_json import sign
 from outlast.trainer.commands.train import train_command
 
 GOLDEN = Path(__file__).parents[1] / "data" / "golden_settings.json"

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from outlast.events import iter_events
+from outlast.core.events import iter_events
 from outlast.tools.dashboard.evaluations import Evaluations
 
 

@@ -16,11 +16,11 @@ from typing import Any
 
 import pytest
 
+from outlast.core.network.addresses import Endpoint
+from outlast.core.replication.lighthouse.gateway_client import GatewayClient, Health
 from outlast.launch.multinode import discovery
 from outlast.launch.multinode.discovery import CONNECT_TIMEOUT_S, POLL_INTERVAL_S, Discovery
 from outlast.launch.multinode.shared_files import MIN_WRITE_INTERVAL_S, REQUEST_TIMEOUT_S
-from outlast.network.addresses import Endpoint
-from outlast.replication.lighthouse.gateway_client import GatewayClient, Health
 
 
 @dataclass

@@ -14,7 +14,7 @@ from pathlib import Path
 import forked
 from runs import eventually
 
-from outlast.engine.core import Engine
+from outlast.core.engine.engine import Engine
 from outlast.errors import EXIT_OK, EXIT_STOPPED
 
 KILL_STEP, STOP_STEP = 3, 6

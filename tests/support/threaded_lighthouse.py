@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Self
 
+from outlast.core.network.addresses import Endpoint
+from outlast.core.network.keys import JobKey
+from outlast.core.replication.lighthouse.gateway import Gateway
+from outlast.core.replication.lighthouse.gateway_client import GatewayAddress
+from outlast.core.replication.lighthouse.quorum import QuorumRules
+from outlast.core.replication.lighthouse.server import LighthouseServer, ServerSettings
 from outlast.launch.helpers.lighthouse import free_port
-from outlast.network.addresses import Endpoint
-from outlast.network.keys import JobKey
-from outlast.replication.lighthouse.gateway import Gateway
-from outlast.replication.lighthouse.gateway_client import GatewayAddress
-from outlast.replication.lighthouse.quorum import QuorumRules
-from outlast.replication.lighthouse.server import LighthouseServer, ServerSettings
 
 
 class ThreadedLighthouse:

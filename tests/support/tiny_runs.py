@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from outlast.events import EventLog, read_events
+from outlast.core.events import EventLog, read_events
 from outlast.trainer.config import Config, check_config
 from outlast.trainer.corpus import prepare
 

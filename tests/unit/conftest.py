@@ -13,7 +13,7 @@ import pytest
 from paths import ROOT
 
 import outlast
-from outlast.data.streams.reader import StreamReader
+from outlast.programs.data.streams.reader import StreamReader
 
 TESTS = f"{ROOT}/tests/"
 PROJECT = (TESTS, *outlast.__path__)

@@ -13,8 +13,8 @@ from outlast.audit.record_store import count_until, group_by
 from outlast.audit.records import Checkpoint, Committed, Exit, Heal, Lighthouse, Plan, Quorum, Round, Undo
 from outlast.audit.run_model import Incarnation, RecordedRun
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
+from outlast.core.events import SILENCE_S
 from outlast.errors import EXIT_STOPPED
-from outlast.events import SILENCE_S
 
 
 @dataclass

@@ -22,8 +22,8 @@ from outlast.audit.records import (
     Validation,
 )
 from outlast.audit.run_model import Incarnation, RecordedRun
-from outlast.events import to_ranges
-from outlast.run_dir.run_identity import MIXED_HARDWARE, display_name, ignored_entries
+from outlast.core.events import to_ranges
+from outlast.core.run_dir.run_identity import MIXED_HARDWARE, display_name, ignored_entries
 
 Invariant = Literal["events", "config", "steps", "units", "samples", "weights", "bits", "digests"]
 

@@ -16,9 +16,9 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeE
 from outlast.audit.run_model import RecordedRun, read_run
 from outlast.config import is_folder
 from outlast.config.store_urls import check_store
+from outlast.core.events import event_files, iter_line_blocks, parse_events
+from outlast.core.store.event_sync import download_events, source_of
 from outlast.errors import DataError, StorageError
-from outlast.events import event_files, iter_line_blocks, parse_events
-from outlast.store.event_sync import download_events, source_of
 from outlast.utils.messages.formatting import pluralize
 from outlast.utils.messages.log import STDERR, logger
 from outlast.utils.messages.plain_text import single_line
@@ -72,7 +72,7 @@ def fetch_event_files(run: str) -> list[Path]:
     """Return a run's event files, after downloading them if `run` is a checkpoint store URL."""
     run_dir = Path(run)
     if not is_folder(run):
-        from outlast.state.checkpoint.sync.download import cached_run_dir  # deferred because it imports numpy
+        from outlast.core.checkpoint.sync.download import cached_run_dir  # deferred because it imports numpy
 
         check_store("RUN", run)
         run_dir = cached_run_dir(run)

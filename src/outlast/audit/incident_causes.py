@@ -25,9 +25,9 @@ from outlast.audit.records import (
 )
 from outlast.audit.run_model import Incarnation, RecordedRun, run_changes
 from outlast.audit.timeline import Timeline
+from outlast.core.events.checks import group_number
+from outlast.core.events.reason_codes import ReasonCode
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
-from outlast.events.checks import group_number
-from outlast.events.reason_codes import ReasonCode
 
 Kind = Literal["kill", "stop", "crash", "lost", "rollback", "lighthouse", "bucket", "join", "leave"]
 _EXIT_S = 3.0

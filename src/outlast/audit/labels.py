@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from outlast.config import DEFAULT_TRAINER
-from outlast.events import SCRIPT_TRAINER
+from outlast.core.events import SCRIPT_TRAINER
 
 
 class Labels(NamedTuple):

@@ -1,4 +1,4 @@
-"""Comparing values that different versions of outlast computed. See `outlast.state.checkpoint.numerics_version`."""
+"""Comparing values that different versions of outlast computed. See `outlast.core.checkpoint.numerics_version`."""
 
 import math
 from dataclasses import dataclass

@@ -70,7 +70,7 @@ class RangeSet(Set[int]):
         return hash(frozenset(self))
 
     def __str__(self) -> str:
-        """Format the set as `outlast.events.to_ranges` does."""
+        """Format the set as `outlast.core.events.to_ranges` does."""
         return ",".join(f"{first}-{end - 1}" if end > first + 1 else f"{first}" for first, end in self.spans())
 
     def __repr__(self) -> str:

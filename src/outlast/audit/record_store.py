@@ -28,7 +28,7 @@ from outlast.audit.records import (
     event_fields,
     new_record,
 )
-from outlast.events import to_ranges
+from outlast.core.events import to_ranges
 
 BLOCK_RECORDS = 256
 _BUCKET_STEPS = 32

@@ -3,8 +3,9 @@
 Each class is one event kind, with only the fields that the audit needs. Unknown kinds and fields are ignored. A missing
 or invalid field in a known kind is reported as a one-line finding.
 
-A field has the type that `events/kinds.py` declares for it. The audit relies on no other reader's checks, and decides
-here what it tolerates: a field may be null only if its annotation allows None, and missing only if it has a default.
+A field has the type that `core/events/kinds.py` declares for it. The audit relies on no other reader's checks, and
+decides here what it tolerates: a field may be null only if its annotation allows None, and missing only if it has a
+default.
 """
 
 import dataclasses
@@ -18,10 +19,10 @@ from typing import Any, TypeVar, dataclass_transform, get_args
 from outlast.audit.labels import Labels
 from outlast.audit.range_set import RangeSet
 from outlast.config import MAX_LEASED
-from outlast.events import SCRIPT_TRAINER, VERSION, from_ranges, kinds, parse_ranges
-from outlast.events import checks as event_checks
-from outlast.events.checks import Validator, group_number, mapping_of, optional, read_field, string
-from outlast.events.reason_codes import ReasonCode
+from outlast.core.events import SCRIPT_TRAINER, VERSION, from_ranges, kinds, parse_ranges
+from outlast.core.events import checks as event_checks
+from outlast.core.events.checks import Validator, group_number, mapping_of, optional, read_field, string
+from outlast.core.events.reason_codes import ReasonCode
 
 
 def microbatch_ranges(value: Any) -> frozenset[int]:

@@ -13,9 +13,9 @@ from rich.text import Text
 from outlast.audit.event_source import fetch_event_files, open_run, stream_events
 from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.verdict import Audit, Comparison, audit_run, compare
+from outlast.core.events import known_steps
+from outlast.core.events.skipped_updates import are_most_skipped, describe_skipped
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, UserError
-from outlast.events import known_steps
-from outlast.events.skipped_updates import are_most_skipped, describe_skipped
 from outlast.utils.messages.cli_args import Parser
 from outlast.utils.messages.formatting import pluralize, to_jsonable
 from outlast.utils.messages.plain_text import single_line

@@ -32,10 +32,10 @@ from outlast.audit.records import (
     read_record,
 )
 from outlast.config.skipped_batches import SkippedBatches
+from outlast.core.events import is_silent
+from outlast.core.events.left_out import LeftOutGroups
+from outlast.core.run_dir.run_identity import NUMERICS_KEY, SEMI_SYNC_METHOD, numerics_version
 from outlast.errors import ConfigError
-from outlast.events import is_silent
-from outlast.events.left_out import LeftOutGroups
-from outlast.run_dir.run_identity import NUMERICS_KEY, SEMI_SYNC_METHOD, numerics_version
 
 
 class Incarnation(RecordLog):

@@ -6,7 +6,7 @@ A script's events number its microbatches, and not its samples. The numbers stay
 from collections.abc import Sequence
 
 from outlast.audit.records import Change
-from outlast.run_dir.run_identity import SAMPLE_ORDER_ENTRIES, display_name, moved_start
+from outlast.core.run_dir.run_identity import SAMPLE_ORDER_ENTRIES, display_name, moved_start
 
 
 def describe_reordering(changes: Sequence[Change]) -> list[str]:

@@ -20,7 +20,7 @@ from outlast.audit.records import Digest, Round, Unit
 from outlast.audit.run_model import Incarnation, run_changes
 from outlast.audit.semisync_history import RoundHistory
 from outlast.config import MAX_LEASED
-from outlast.events import HASH_BITS, to_ranges
+from outlast.core.events import HASH_BITS, to_ranges
 
 AGREED_FIELDS: dict[str, Invariant] = {
     "work": "units",

@@ -18,7 +18,7 @@ from outlast.audit.record_store import group_by, iter_from
 from outlast.audit.records import Change, Checkpoint, Digest, Fragment, Heal, Plan, Retry, Round, Start, Unit
 from outlast.audit.run_model import Incarnation, RecordedRun
 from outlast.config import MAX_UNITS
-from outlast.run_dir.run_identity import SEMI_SYNC_METHOD
+from outlast.core.run_dir.run_identity import SEMI_SYNC_METHOD
 
 _SHARED_FIELDS = ("work", "by", "weights", "data", "outer", "key", "lineage", "previous")
 """The large fields of a commit, which are normally equal in all groups and then stored once."""

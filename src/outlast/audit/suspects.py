@@ -5,8 +5,8 @@ from collections.abc import Iterator, Sequence
 from outlast.audit.record_store import group_by
 from outlast.audit.records import Suspect, Undo, Wrong
 from outlast.audit.run_model import RecordedRun
-from outlast.events.checks import group_number
-from outlast.events.suspect_steps import SuspectSteps, SuspectTracker
+from outlast.core.events.checks import group_number
+from outlast.core.events.suspect_steps import SuspectSteps, SuspectTracker
 
 
 def find_suspect_steps(run: RecordedRun) -> tuple[SuspectSteps, ...]:

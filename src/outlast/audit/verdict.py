@@ -28,9 +28,9 @@ from outlast.audit.sample_order import describe_reordering
 from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.semisync_history import RoundHistory, round_history
 from outlast.audit.suspects import find_suspect_steps
-from outlast.events.launch_ends import Attempt, LaunchEnd, deciding_end, last_failure
-from outlast.events.suspect_steps import SuspectSteps
-from outlast.run_dir.run_identity import (
+from outlast.core.events.launch_ends import Attempt, LaunchEnd, deciding_end, last_failure
+from outlast.core.events.suspect_steps import SuspectSteps
+from outlast.core.run_dir.run_identity import (
     DATASET_ENTRIES,
     NUMERICS_KEY,
     ROUNDED_BATCHES,
@@ -68,7 +68,7 @@ class Audit:
     """The result of auditing a run.
 
     Attributes:
-        steps: The run's total number of steps, or 0 if no group ever started. See `outlast.events.known_steps`.
+        steps: The run's total number of steps, or 0 if no group ever started. See `outlast.core.events.known_steps`.
         committed_steps: The number of distinct steps that were committed.
         finished: Whether all steps were committed.
         groups: The number of replica groups.
@@ -165,7 +165,7 @@ def audit(events: Iterable[Mapping[str, Any]]) -> Audit:
     """Check a run's invariants and measure the cost of its faults.
 
     Args:
-        events: The result of `outlast.events.read_events`, or any iterable that has each process's events in order.
+        events: The result of `read_events`, or any iterable that has each process's events in order.
             It is read once, and the events are not retained.
     """
     return audit_run(read_run(events))

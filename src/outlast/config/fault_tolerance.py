@@ -7,9 +7,9 @@ from outlast.config.field_metadata import if_changed, semi_sync, sparseloco, tra
 from outlast.config.ports import parse_ports, split_public_address
 
 METHODS = {
-    "diloco": "outlast.semisync.diloco:DiLoCo",
-    "local_sgd": "outlast.semisync.local_sgd:LocalSGD",
-    "sparseloco": "outlast.semisync.sparseloco:SparseLoCo",
+    "diloco": "outlast.core.semisync.diloco:DiLoCo",
+    "local_sgd": "outlast.core.semisync.local_sgd:LocalSGD",
+    "sparseloco": "outlast.core.semisync.sparseloco:SparseLoCo",
 }
 """Maps `fault_tolerance.semi_sync_method` to the class of the outer update; see docs/guides/semi-sync.md."""
 MAX_UNITS = 10_000

@@ -12,10 +12,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, cast
 
-from outlast.api.adapters import wandb_runs
 from outlast.errors import StorageError
-from outlast.run_dir.script_start import first_value
-from outlast.state.object_keys import unique_labels
+from outlast.programs.api.adapters import wandb_runs
+from outlast.programs.records.script_start import first_value
+from outlast.programs.state.object_keys import unique_labels
 from outlast.utils.patching import replaced
 
 RECORDS = "main_process"

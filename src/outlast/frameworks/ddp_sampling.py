@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from outlast.config.context.training_context import TrainingContext
-from outlast.data.open_source import stored_metadata
-from outlast.run_dir.run_identity import display_name
+from outlast.core.run_dir.run_identity import display_name
+from outlast.programs.data.open_source import stored_metadata
 from outlast.utils.messages.startup_notices import StartupNotice
 
 _ENTRY = "sampling"

@@ -1,4 +1,4 @@
-"""The decision whether an integration frees gradients during backward; see `outlast.gradients.exact.folding`.
+"""The decision whether an integration frees gradients during backward; see `outlast.core.gradients.exact.folding`.
 
 Nothing can detect code that reads a freed `p.grad`. So an integration frees them only while no user code
 runs between the start of a microbatch's backward pass and its accumulation.
@@ -9,9 +9,9 @@ from typing import Any
 
 from torch import nn
 
-from outlast.api.state import gradients
+from outlast.core.parallel.shards import is_sharded
 from outlast.errors import ConfigError
-from outlast.parallel.shards import is_sharded
+from outlast.programs.api.state import gradients
 
 OPTION = "accumulate_in_backward"
 

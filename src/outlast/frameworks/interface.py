@@ -9,26 +9,26 @@ from typing import Any, Self, cast
 
 from torch import Tensor, nn
 
-from outlast.api.checks.collectives import Connect
-from outlast.api.microbatches.microbatch_hook import MicrobatchHook
-from outlast.api.resume.round_verification import RoundVerifier
-from outlast.api.run import RUN_CLASS, run
-from outlast.api.state.leader_state import LeaderOwned
-from outlast.api.state.shared_weights import SharedWeights
-from outlast.api.step import Microbatch, Step
-from outlast.api.steps.leader_metrics import LeaderMetrics
-from outlast.api.training_run import Run
 from outlast.config.context.launch_context import launch_context
-from outlast.data.batch_source import BatchSource
-from outlast.data.step_batches import StepBatches
-from outlast.effects.buffers.recorder import BufferRecorder
+from outlast.core.parallel import Ranks
+from outlast.core.parallel.determinism import nondeterministic_operation
 from outlast.frameworks.evaluation.divider import EvaluationDivider
 from outlast.frameworks.folding import OPTION, FoldingPolicy
-from outlast.parallel import Ranks
-from outlast.parallel.determinism import nondeterministic_operation
-from outlast.state.front_end import INTEGRATION
-from outlast.state.release_behavior import ReleaseBehavior
-from outlast.state.tracking.tracker import StateTracker
+from outlast.programs.api.checks.collectives import Connect
+from outlast.programs.api.microbatches.microbatch_hook import MicrobatchHook
+from outlast.programs.api.resume.round_verification import RoundVerifier
+from outlast.programs.api.run import RUN_CLASS, run
+from outlast.programs.api.state.leader_state import LeaderOwned
+from outlast.programs.api.state.shared_weights import SharedWeights
+from outlast.programs.api.step import Microbatch, Step
+from outlast.programs.api.steps.leader_metrics import LeaderMetrics
+from outlast.programs.api.training_run import Run
+from outlast.programs.data.batch_source import BatchSource
+from outlast.programs.data.step_batches import StepBatches
+from outlast.programs.effects.buffers.recorder import BufferRecorder
+from outlast.programs.state.front_end import INTEGRATION
+from outlast.programs.state.release_behavior import ReleaseBehavior
+from outlast.programs.state.tracking.tracker import StateTracker
 
 
 class IntegrationRun(Run):
@@ -36,7 +36,7 @@ class IntegrationRun(Run):
 
     Create it with `open`, and enter it for as long as the framework trains. Each `next` on its iterator commits the
     open step and begins another. It may first load a checkpoint's or a peer's state, so take the loop's position from
-    the step's number. `outlast.state.front_end` lists what the run leaves to an integration.
+    the step's number. `outlast.programs.state.front_end` lists what the run leaves to an integration.
     """
 
     front_end = INTEGRATION

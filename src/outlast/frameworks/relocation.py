@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config.context.launch_context import launch_context
-from outlast.outputs.disk import files_in
+from outlast.launch.outputs.disk import files_in
 
 WORKING_DIR = "working directory"
 """The key under which a state has the result of `working_dir`. Releases up to 0.4.0 didn't store it."""

@@ -9,12 +9,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
-from outlast.api.resume.reopen import is_repeated_launch
 from outlast.config.context.training_context import TrainingContext
-from outlast.data.open_source import stored_metadata
-from outlast.outputs.finished import is_finished
-from outlast.run_dir.checkpoint_files import SCRIPT_END, newest_unverified_step
-from outlast.store.client.read_retries import read_if_usable
+from outlast.core.run_dir.checkpoint_files import SCRIPT_END, newest_unverified_step
+from outlast.core.store.client.read_retries import read_if_usable
+from outlast.launch.outputs.finished import is_finished
+from outlast.programs.api.resume.reopen import is_repeated_launch
+from outlast.programs.data.open_source import stored_metadata
 from outlast.utils.background import run_briefly
 from outlast.utils.files import bounded_json
 from outlast.utils.messages.log import logger

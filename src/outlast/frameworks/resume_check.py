@@ -8,17 +8,17 @@ from typing import Any
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from outlast.api.resume.adopted_entries import stored_fingerprint
-from outlast.api.resume.unseeded_resume import UnseededResume
 from outlast.config.context.launch_context import launch_context, training_location
 from outlast.config.settings import with_values
-from outlast.parallel.shards import is_sharded
-from outlast.run_dir import checkpoint_files
-from outlast.run_dir.harmless_changes import adopted, harmless_differences
-from outlast.run_dir.run_identity import INITIAL_STATE, differences, is_allowed, rehashed_like
-from outlast.state.fingerprint.custom_loop import HOST_ENTRIES, experiment_fingerprint
-from outlast.state.fingerprint.random_init import RandomInit
-from outlast.state.front_end import INTEGRATION
+from outlast.core.parallel.shards import is_sharded
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.run_identity import INITIAL_STATE, differences, is_allowed, rehashed_like
+from outlast.programs.api.resume.adopted_entries import stored_fingerprint
+from outlast.programs.api.resume.unseeded_resume import UnseededResume
+from outlast.programs.state.fingerprint.custom_loop import HOST_ENTRIES, experiment_fingerprint
+from outlast.programs.state.fingerprint.harmless_changes import adopted, harmless_differences
+from outlast.programs.state.fingerprint.random_init import RandomInit
+from outlast.programs.state.front_end import INTEGRATION
 
 
 class Experiment:

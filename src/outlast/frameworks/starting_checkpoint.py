@@ -8,13 +8,13 @@ import shutil
 import time
 from pathlib import Path
 
-from outlast.api.resume.adopted_entries import stored_fingerprint
+from outlast.core.store.checkpoint_store import CheckpointStore
+from outlast.core.store.client.read_retries import read_if_usable, read_with_retries
+from outlast.core.store.starting_checkpoint import LOCAL_DIR, STORED_DIR, StartingCheckpoint, version_of
+from outlast.core.store.startup_files import DIRECTORY, STARTING_POINT, read_startup_files
 from outlast.errors import ConfigError, StorageError
 from outlast.frameworks.starting_point import first_values
-from outlast.store.checkpoint_store import CheckpointStore
-from outlast.store.client.read_retries import read_if_usable, read_with_retries
-from outlast.store.starting_checkpoint import LOCAL_DIR, STORED_DIR, StartingCheckpoint, version_of
-from outlast.store.startup_files import DIRECTORY, STARTING_POINT, read_startup_files
+from outlast.programs.api.resume.adopted_entries import stored_fingerprint
 from outlast.utils.files.atomic_fs import install_dir, refresh, staging_dir
 from outlast.utils.files.file_lock import file_lock
 from outlast.utils.messages.log import logger

@@ -7,9 +7,9 @@ from transformers import PretrainedConfig, PreTrainedModel, Trainer, TrainerCont
 
 from outlast.frameworks.subclasses import is_tracked_attribute
 from outlast.hf.subclasses.trl import generates_completions
-from outlast.state.earlier_attributes import EarlierFormat
-from outlast.state.object_keys import unique_labels
-from outlast.state.tracking.tracker import StateTracker
+from outlast.programs.state.earlier_attributes import EarlierFormat
+from outlast.programs.state.object_keys import unique_labels
+from outlast.programs.state.tracking.tracker import StateTracker
 
 
 def _is_model_attribute(model: Any, name: str) -> bool:

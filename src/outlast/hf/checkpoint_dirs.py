@@ -11,11 +11,11 @@ from typing import Any
 from transformers import trainer_utils
 from transformers.trainer import TRAINER_STATE_NAME
 
+from outlast.core.parallel import Ranks
 from outlast.errors import UnsavedError, exit_for_error
 from outlast.hf.state import BestWeights, LogHistory
-from outlast.outputs import trainer_checkpoints
-from outlast.outputs.selection import INCOMPLETE_PREFIX
-from outlast.parallel import Ranks
+from outlast.launch.outputs import trainer_checkpoints
+from outlast.launch.outputs.selection import INCOMPLETE_PREFIX
 from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.log import logger
 from outlast.utils.patching import assigned

@@ -12,11 +12,11 @@ from typing import Any
 
 from transformers import Trainer
 
+from outlast.core.parallel import Ranks
 from outlast.frameworks.subclasses import is_user_class
 from outlast.hf.attributes import TrainerAttributes
 from outlast.hf.state import LogHistory, TrainerCounters
 from outlast.hf.subclasses.trl import TrlMetrics
-from outlast.parallel import Ranks
 
 FLAGS = ("should_log", "should_evaluate", "should_save")
 """The attributes of `TrainerControl` that hold the decisions."""

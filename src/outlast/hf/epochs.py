@@ -8,13 +8,13 @@ from typing import Any
 import xxhash
 from transformers import TrainerCallback
 
-from outlast.api.step import Step
 from outlast.config.context import remedies
+from outlast.core.gradients.numerics.rng import RngState, seed_all
 from outlast.errors import DataError
 from outlast.frameworks.interface import IntegrationRun
-from outlast.gradients.numerics.rng import RngState, seed_all
 from outlast.hf.attributes import TrainerAttributes
 from outlast.hf.batches.step_loader import Leftover, StepLoader, batch_digest
+from outlast.programs.api.step import Step
 
 
 class EpochPosition:

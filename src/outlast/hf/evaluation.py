@@ -12,12 +12,12 @@ from transformers import Trainer
 from transformers.trainer_pt_utils import find_batch_size
 from transformers.trainer_utils import has_length
 
-from outlast.data.prepared_loader import PreparedLoader
-from outlast.effects.record import Call, EffectRecord, Output, outputs_in
 from outlast.frameworks.evaluation.divider import ComputedBatch, EvaluationDivider, PendingBatch
 from outlast.frameworks.evaluation.workload import EvaluationWork
 from outlast.frameworks.interface import IntegrationRun
 from outlast.hf.subclasses.trl_items import add_evaluation_logs, recording_evaluation_logs
+from outlast.programs.data.prepared_loader import PreparedLoader
+from outlast.programs.effects.record import Call, EffectRecord, Output, outputs_in
 from outlast.utils.patching import assigned, replaced
 
 _WEIGHTS = "hash of the weights"

@@ -13,9 +13,9 @@ from transformers.trainer_utils import has_length
 
 from outlast.frameworks.subclasses import user_attributes
 from outlast.hf.batches.step_loader import StepLoader
-from outlast.state.fingerprint.dataset import digest_datasets
-from outlast.state.fingerprint.defaults import SettingsOf
-from outlast.state.fingerprint.entries import FingerprintEntries
+from outlast.programs.state.fingerprint.dataset import digest_datasets
+from outlast.programs.state.fingerprint.defaults import SettingsOf
+from outlast.programs.state.fingerprint.entries import FingerprintEntries
 
 ARGUMENTS = (
     *("per_device_train_batch_size", "dataloader_drop_last", "data_seed", "train_sampling_strategy", "group_by_length"),

@@ -3,9 +3,9 @@
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from outlast.api.step import Step
 from outlast.frameworks.interface import IntegrationRun
 from outlast.hf.checkpoint_dirs import CheckpointDirs
+from outlast.programs.api.step import Step
 
 
 class LeaderRole:

@@ -6,12 +6,12 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from outlast.config.context.launch_context import launch_context
-from outlast.effects.start_hook import undone_by
+from outlast.core.gradients.numerics.rng import RngState
 from outlast.frameworks.callback_setup import RECORDS, SetupHook
 from outlast.frameworks.interface import IntegrationRun
-from outlast.gradients.numerics.rng import RngState
-from outlast.state.tracking.objects import holds_resource
-from outlast.state.tracking.snapshot import Change
+from outlast.programs.effects.start_hook import undone_by
+from outlast.programs.state.tracking.objects import holds_resource
+from outlast.programs.state.tracking.snapshot import Change
 from outlast.utils.patching import replaced
 
 

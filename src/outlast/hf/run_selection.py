@@ -8,6 +8,8 @@ from typing import Any
 from outlast.config.context.launch_context import training_location
 from outlast.config.context.training_context import TrainingContext
 from outlast.config.sources.precedence import Candidate, Origin
+from outlast.core.parallel import Ranks
+from outlast.core.run_dir.run_identity import INITIAL_STATE
 from outlast.frameworks.interface import IntegrationRun
 from outlast.frameworks.reopening import may_reopen
 from outlast.frameworks.resume_check import Experiment, skip_finished_runs
@@ -15,8 +17,6 @@ from outlast.hf.batches.step_loader import StepLoader
 from outlast.hf.starting_point import StartingPoint
 from outlast.hf.step import gradient_access
 from outlast.hf.subclasses import trl
-from outlast.parallel import Ranks
-from outlast.run_dir.run_identity import INITIAL_STATE
 
 
 class RunSelector:

@@ -8,11 +8,8 @@ from typing import Any
 
 import torch
 
-from outlast.api.checks.rank_agreement import broadcast_weights
-from outlast.api.step import Step, StepChecked
 from outlast.config.context.training_context import TrainingContext
-from outlast.data.streams.counters import recording_counters
-from outlast.effects.start_hook import undone_by
+from outlast.core.parallel import Ranks
 from outlast.errors import ConfigError
 from outlast.frameworks.interface import IntegrationRun, is_extra
 from outlast.hf.batches.step_loader import StepLoader
@@ -30,7 +27,10 @@ from outlast.hf.step.microbatches import MicrobatchRunner
 from outlast.hf.step.substeps import SubstepHooks
 from outlast.hf.subclasses import trl
 from outlast.hf.training_state import TrainingState
-from outlast.parallel import Ranks
+from outlast.programs.api.checks.rank_agreement import broadcast_weights
+from outlast.programs.api.step import Step, StepChecked
+from outlast.programs.data.streams.counters import recording_counters
+from outlast.programs.effects.start_hook import undone_by
 from outlast.utils.patching import assigned, replaced
 from outlast.utils.processes.rank_env import RankEnv
 

@@ -4,12 +4,12 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config.context.training_context import TrainingContext
-from outlast.data.open_source import stored_metadata
+from outlast.core.store.startup_files import ABANDONED_STEPS, read_startup_files
 from outlast.errors import ConfigError
 from outlast.frameworks.reopening import read_ending
 from outlast.frameworks.starting_checkpoint import starting_checkpoint
 from outlast.frameworks.starting_point import first_values, run_dir_in
-from outlast.store.startup_files import ABANDONED_STEPS, read_startup_files
+from outlast.programs.data.open_source import stored_metadata
 
 
 def choose_run_dir(output_dir: str, requested: str | None, last: str | None, num_runs: int) -> Path:

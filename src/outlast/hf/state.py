@@ -11,13 +11,13 @@ from torch import Tensor, nn
 from transformers.trainer_callback import ExportableState, TrainerControl
 from transformers.trainer_utils import speed_metrics
 
-from outlast.effects.buffers.recorder import running_statistics
 from outlast.frameworks.relocation import WORKING_DIR, relocate, replace_dirs, working_dir
 from outlast.frameworks.subclasses import is_user_class
 from outlast.hf.step.totals import TrainerTotals
 from outlast.hf.subclasses.trl import TrlMetrics
-from outlast.state.object_keys import unique_labels
-from outlast.state.stateful_objects import SummarizedState
+from outlast.programs.effects.buffers.recorder import running_statistics
+from outlast.programs.state.object_keys import unique_labels
+from outlast.programs.state.stateful_objects import SummarizedState
 
 _BLOCK = 1000
 """Log entries per call of `json.dumps`, which holds the GIL and so keeps this process from answering its peers."""

@@ -20,8 +20,9 @@ from torch import nn
 from transformers import Trainer
 
 from outlast.config.context.launch_context import launch_context
+from outlast.core.events.phase_clock import timed_as
+from outlast.core.parallel.shards import reshard
 from outlast.errors import ConfigError, UserError, exit_for_error, exit_on_user_error
-from outlast.events.phase_clock import timed_as
 from outlast.frameworks.mixins import mix_in, remove_mixin
 from outlast.frameworks.rejection import reject_unsupported
 from outlast.frameworks.run_options import with_current_names
@@ -35,7 +36,6 @@ from outlast.hf.starting_point import StartingPoint, choose_run_dir
 from outlast.hf.step import fused_backward
 from outlast.hf.step.microbatches import Placeholder
 from outlast.hf.subclasses import embedding_trainers, trl
-from outlast.parallel.shards import reshard
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.processes.rank_env import RankEnv
 

@@ -8,6 +8,8 @@ from typing import Any
 import transformers.trainer
 
 from outlast.config.context.launch_context import launch_context
+from outlast.core.parallel import Ranks
+from outlast.core.parallel.shards import reshard
 from outlast.errors import ConfigError
 from outlast.hf import fingerprint
 from outlast.hf.attributes import TrainerAttributes
@@ -19,9 +21,7 @@ from outlast.hf.state import BestWeights, LogHistory, TrainerCounters
 from outlast.hf.step.totals import TrainerTotals
 from outlast.hf.subclasses import trl
 from outlast.hf.subclasses.trl_buffer import GenerationBuffer
-from outlast.parallel import Ranks
-from outlast.parallel.shards import reshard
-from outlast.state.fingerprint.entries import FingerprintEntries
+from outlast.programs.state.fingerprint.entries import FingerprintEntries
 from outlast.utils.patching import replaced
 
 

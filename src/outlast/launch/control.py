@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.run_lock import LockHolder, find_lock_holders
 from outlast.errors import EXIT_OK, ConfigError, UnavailableError
 from outlast.launch.command_line.options import MAX_GROUPS, read_join_options, read_kill_options, read_leave_options
 from outlast.launch.event_loop import EventLoop
@@ -16,8 +18,6 @@ from outlast.launch.replicas.host_ports import check_enough_ports
 from outlast.launch.replicas.replica_pool import ReplicaPool
 from outlast.launch.replicas.replica_process import ReplicaGroup
 from outlast.launch.run_directory import ControlSocket, control_sockets
-from outlast.run_dir import checkpoint_files
-from outlast.run_dir.run_lock import LockHolder, find_lock_holders
 from outlast.utils.messages.plain_text import single_line
 
 RESPONSE_TIMEOUT_S = 30.0

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any, cast
 
 from outlast.config.context.launch_context import training_location, training_suffix
-from outlast.events import EventLog, EventTail, kinds
-from outlast.events.checks import DamageReporter, EventChecker
-from outlast.events.typed_emit import UncheckedKind, typed_emit
+from outlast.core.events import EventLog, EventTail, kinds
+from outlast.core.events.checks import DamageReporter, EventChecker
+from outlast.core.events.typed_emit import UncheckedKind, typed_emit
 from outlast.launch.console.screen import Progress, Screen
 from outlast.launch.store.launch_log import LAUNCHER, POOL, LaunchLog
 from outlast.launch.store.store_reports import new_launch_name

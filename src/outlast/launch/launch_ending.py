@@ -7,8 +7,15 @@ from typing import Any
 
 from outlast.config.context.launch_context import training_location
 from outlast.config.context.placement import Local, RayCluster
+from outlast.core.lifecycle import effects
+from outlast.core.lifecycle.commit_id import NO_COMMIT
+from outlast.core.lifecycle.effects import drive
+from outlast.core.lifecycle.ending import EndedLaunch, EndMarker, LastTraining, LaunchResult, end_launch
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.store.checkpoint_store import CheckpointStore
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_HALTED, EXIT_OK, EXIT_STOPPED
 from outlast.launch.event_loop import EventLoop
+from outlast.launch.outputs.index import describe_lost
 from outlast.launch.replicas import restart_policy
 from outlast.launch.replicas.exit_notifier import ExitNotifier
 from outlast.launch.replicas.replica_pool import ReplicaPool
@@ -16,13 +23,6 @@ from outlast.launch.replicas.replica_process import ReplicaGroup
 from outlast.launch.run_directory import script_outcome
 from outlast.launch.stop_handler import ANSWER_TIMEOUT_S, StopHandler
 from outlast.launch.store.outputs import OutputCopier
-from outlast.lifecycle import effects
-from outlast.lifecycle.commit_id import NO_COMMIT
-from outlast.lifecycle.effects import drive
-from outlast.lifecycle.ending import EndedLaunch, EndMarker, LastTraining, LaunchResult, end_launch
-from outlast.outputs.index import describe_lost
-from outlast.run_dir import checkpoint_files
-from outlast.store.checkpoint_store import CheckpointStore
 from outlast.utils.background import run_briefly
 from outlast.utils.processes.signals import AFTER_GRACE_S
 

@@ -1,4 +1,4 @@
-"""The launcher's part in running a script that has loops of its own; see `outlast.loops`.
+"""The launcher's part in running a script that has loops of its own; see `outlast.programs.loops`.
 
 Such a script needs one group, with real ranks. Whether a script is of that kind shows only at its first optimizer step,
 so a run's first launch begins as any other does. A rank then writes a new `LoopPlan`, and the launcher starts again.
@@ -14,19 +14,19 @@ from outlast.config.context.loop_plan import LoopPlan
 from outlast.config.context.placement import Local
 from outlast.config.settings import with_values
 from outlast.config.sources.precedence import Origin
+from outlast.core.events import event_files
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.store import startup_files
+from outlast.core.store.checkpoint_store import CheckpointStore
+from outlast.core.store.client.read_retries import read_if_usable
+from outlast.core.store.client.remote_fs import RemoteFS
+from outlast.core.store.event_sync import stored_chunks
+from outlast.core.store.store_ownership import CLAIM
 from outlast.errors import ConfigError
-from outlast.events import event_files
 from outlast.launch.command_line.options import LaunchOptions
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.replicas.replica_pool import ReplicaPool
-from outlast.run_dir import checkpoint_files
-from outlast.run_dir.loop_files import LOOPS, read_loop_plan, undo_created_paths
-from outlast.store import startup_files
-from outlast.store.checkpoint_store import CheckpointStore
-from outlast.store.client.read_retries import read_if_usable
-from outlast.store.client.remote_fs import RemoteFS
-from outlast.store.event_sync import stored_chunks
-from outlast.store.store_ownership import CLAIM
+from outlast.programs.records.loop_files import LOOPS, read_loop_plan, undo_created_paths
 from outlast.utils.files.atomic_fs import write_atomic
 
 _PORT = "port its loop to outlast.run, as `outlast docs own-loop` shows"

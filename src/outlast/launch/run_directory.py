@@ -1,7 +1,7 @@
 """The launcher's files in the run directory.
 
 RUN/config.toml     the config, without the settings that differ between groups
-RUN/users/          the processes that use the directory: see `outlast.run_dir.run_lock`
+RUN/users/          the processes that use the directory: see `outlast.core.run_dir.run_lock`
 RUN/job.json        while a launcher runs: its token, lighthouse address and process id. Mode 0600
 RUN/launch.sock     while a launcher runs: the control socket for `outlast join`, `leave` and `kill`
 RUN/command.sha256  without --run-dir: a hash of the command; see `run_dir_choice`
@@ -22,10 +22,10 @@ from typing import Any
 
 from outlast.config import Settings, kept_toml
 from outlast.config.sources.parser import new_run_dir
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.checkpoint_files import CONFIG, SCRIPT_END
+from outlast.core.run_dir.run_lock import LockHolder, RunLock
 from outlast.errors import StorageError
-from outlast.run_dir import checkpoint_files
-from outlast.run_dir.checkpoint_files import CONFIG, SCRIPT_END
-from outlast.run_dir.run_lock import LockHolder, RunLock
 from outlast.utils.files import bounded_json
 from outlast.utils.files.atomic_fs import PRIVATE, refresh, sweep, write_atomic
 from outlast.utils.processes.rank_env import SchedulerTask

@@ -7,9 +7,9 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from outlast.core.lifecycle.ending import LaunchResult
 from outlast.launch.helpers.lighthouse_monitor import LighthouseMonitor
 from outlast.launch.replicas.replica_pool import ReplicaPool
-from outlast.lifecycle.ending import LaunchResult
 
 FINISH_TIMEOUT_S = 60.0
 """Time that the other groups have to exit after the first one has finished."""

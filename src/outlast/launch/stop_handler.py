@@ -7,16 +7,16 @@ import time
 from collections.abc import Callable
 from functools import partial
 
+from outlast.core.events.reason_codes import ReasonCode
+from outlast.core.lifecycle.ending import LaunchResult
+from outlast.core.store.stop_request import StopRequest
 from outlast.errors import EXIT_STOPPED
-from outlast.events.reason_codes import ReasonCode
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.multinode.shared_files import StoreFiles
 from outlast.launch.replicas.replica_pool import ReplicaPool
 from outlast.launch.shutdown import ShutdownController
 from outlast.launch.store.outputs import OutputCopier
 from outlast.launch.store.stop_watcher import StopWatcher
-from outlast.lifecycle.ending import LaunchResult
-from outlast.store.stop_request import StopRequest
 from outlast.utils.background import run_cancellable
 from outlast.utils.messages.formatting import format_age
 from outlast.utils.processes.signals import NOTICE_SIGNALS, KeyPressTracker

@@ -9,21 +9,21 @@ from typing import Any
 
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from outlast.effects.batch_watch import BatchScope, BatchWatcher
-from outlast.effects.record import Write, describe
 from outlast.frameworks.subclasses import assigned_in_module
 from outlast.lightning.hooks import inherits, is_builtin
 from outlast.lightning.internals import import_for, package_of
 from outlast.lightning.state import DeferredState
 from outlast.lightning.step.metric_calls import METRICS, is_metric_state
-from outlast.state.tracking.migration import TRANSFORMERS_HOOK_FLAG
-from outlast.state.tracking.objects import (
+from outlast.programs.effects.batch_watch import BatchScope, BatchWatcher
+from outlast.programs.effects.record import Write, describe
+from outlast.programs.state.tracking.migration import TRANSFORMERS_HOOK_FLAG
+from outlast.programs.state.tracking.objects import (
     MISSING,
     Scope,
     resolve,
 )
-from outlast.state.tracking.tracker import StateTracker
-from outlast.state.value_encoding import decode, encode
+from outlast.programs.state.tracking.tracker import StateTracker
+from outlast.programs.state.value_encoding import decode, encode
 from outlast.utils.user_sources import is_user_module
 
 _LOCAL_CALLBACKS = ("ProgressBar", "Checkpoint", "LearningRateMonitor", "ModelSummary", "ThroughputMonitor")

@@ -5,7 +5,6 @@ from collections.abc import Mapping
 from contextlib import ExitStack, nullcontext, suppress
 from typing import Any
 
-from outlast.api.step import StepChecked
 from outlast.config.context.training_context import TrainingContext
 from outlast.errors import ConfigError, exit_on_user_error
 from outlast.lightning.data.loader_sources import snapshot_unseeded_samplers
@@ -18,6 +17,7 @@ from outlast.lightning.ranks.rank_strategy import own_view
 from outlast.lightning.sanity_check import SanityCheck
 from outlast.lightning.session import Session
 from outlast.lightning.step.context import StateReplaced
+from outlast.programs.api.step import StepChecked
 
 
 class FitLoop(Mixin):

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from enum import IntEnum
 from typing import Any
 
+from outlast.core.gradients.numerics.rng import derive_seed, seed_all
 from outlast.frameworks.folding import is_defined_in
-from outlast.gradients.numerics.rng import derive_seed, seed_all
 
 BATCH_HOOKS = (
     *("on_train_batch_start", "on_train_batch_end"),

@@ -9,8 +9,9 @@ from pathlib import Path
 from types import CodeType
 from typing import Any
 
-from outlast.api.resume.adopted_entries import stored_fingerprint
 from outlast.config.context.training_context import TrainingContext
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.run_identity import LIGHTNING_LOOP, describe_differences
 from outlast.errors import ConfigError, exit_on_user_error
 from outlast.frameworks.ddp_sampling import DdpSampling
 from outlast.frameworks.resume_check import Experiment, skip_finished_runs
@@ -20,12 +21,11 @@ from outlast.lightning.attributes import stateful_callbacks
 from outlast.lightning.data.training_data import TrainingData
 from outlast.lightning.hooks import inherits, is_builtin
 from outlast.lightning.ranks.rank_strategy import has_rank_loop
-from outlast.run_dir import checkpoint_files
-from outlast.run_dir.run_identity import LIGHTNING_LOOP, describe_differences
-from outlast.state.fingerprint.dataset import digest_datasets
-from outlast.state.fingerprint.defaults import SettingsOf
-from outlast.state.fingerprint.entries import FingerprintEntries
-from outlast.state.fingerprint.hyperparameters import module_entries, settings_entries, short_hash
+from outlast.programs.api.resume.adopted_entries import stored_fingerprint
+from outlast.programs.state.fingerprint.dataset import digest_datasets
+from outlast.programs.state.fingerprint.defaults import SettingsOf
+from outlast.programs.state.fingerprint.entries import FingerprintEntries
+from outlast.programs.state.fingerprint.hyperparameters import module_entries, settings_entries, short_hash
 from outlast.utils.files import bounded_json
 from outlast.utils.files.atomic_fs import write_atomic
 from outlast.utils.messages.credentials import HIDDEN

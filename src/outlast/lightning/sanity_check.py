@@ -6,11 +6,11 @@ from typing import Any
 
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.training_context import TrainingContext
-from outlast.data.open_source import stored_metadata
-from outlast.events import last_commit
+from outlast.core.events import last_commit
 from outlast.lightning.attributes import program_roots
 from outlast.lightning.run_selection import attribute_entries
-from outlast.state.tracking.early_changes import EarlyChanges
+from outlast.programs.data.open_source import stored_metadata
+from outlast.programs.state.tracking.early_changes import EarlyChanges
 from outlast.utils.processes.rank_env import RankEnv
 
 

@@ -3,9 +3,9 @@
 from contextlib import ExitStack, nullcontext
 from typing import Any
 
-from outlast.api.state.shared_weights import SharedWeights
 from outlast.errors import ConfigError
 from outlast.lightning.data.batch_reader import BatchReader
+from outlast.programs.api.state.shared_weights import SharedWeights
 from outlast.utils.patching import replaced
 
 

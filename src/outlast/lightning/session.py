@@ -10,14 +10,11 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
-from outlast.api.step import Step
 from outlast.config.context.training_context import TrainingContext
-from outlast.data.streams.counters import Locations, recording_counters
-from outlast.effects.buffers.batch_buffers import BatchBuffers
-from outlast.effects.start_hook import undone_by
 from outlast.errors import ConfigError
 from outlast.frameworks.interface import IntegrationRun
 from outlast.frameworks.reopening import may_reopen
+from outlast.launch.outputs.trainer_checkpoints import is_missing
 from outlast.lightning.data.batch_locator import BatchLocator
 from outlast.lightning.data.batch_reader import BatchReader
 from outlast.lightning.data.training_data import TrainingData
@@ -34,7 +31,10 @@ from outlast.lightning.step.batch_effects import BatchEffects
 from outlast.lightning.step.context import FitContext, StateReplaced
 from outlast.lightning.step_cursor import StepCursor
 from outlast.lightning.validation_reports import ValidationReporter
-from outlast.outputs.trainer_checkpoints import is_missing
+from outlast.programs.api.step import Step
+from outlast.programs.data.streams.counters import Locations, recording_counters
+from outlast.programs.effects.buffers.batch_buffers import BatchBuffers
+from outlast.programs.effects.start_hook import undone_by
 from outlast.utils.messages.log import logger
 from outlast.utils.patching import replaced
 

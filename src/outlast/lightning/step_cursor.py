@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from typing import Any
 
-from outlast.api.step import Step
 from outlast.frameworks.interface import is_extra
 from outlast.lightning.limits import count_steps
+from outlast.programs.api.step import Step
 
 
 class StepCursor:

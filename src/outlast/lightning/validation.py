@@ -12,9 +12,6 @@ from typing import Any
 
 from lightning_utilities.core.rank_zero import rank_zero_only
 
-from outlast.effects.batch_watch import BatchWatcher
-from outlast.effects.obstacles import Obstacle, Unavailable
-from outlast.effects.record import EffectRecord
 from outlast.frameworks.evaluation.divider import ComputedBatch, PendingBatch
 from outlast.frameworks.evaluation.workload import EvaluationWork
 from outlast.frameworks.interface import IntegrationRun
@@ -22,7 +19,10 @@ from outlast.lightning.attributes import tracked_callbacks
 from outlast.lightning.hooks import is_passive
 from outlast.lightning.internals import import_for
 from outlast.lightning.step.batch_effects import BatchEffects
-from outlast.state.tracking.snapshot import Path
+from outlast.programs.effects.batch_watch import BatchWatcher
+from outlast.programs.effects.obstacles import Obstacle, Unavailable
+from outlast.programs.effects.record import EffectRecord
+from outlast.programs.state.tracking.snapshot import Path
 from outlast.utils.patching import replaced
 
 _BATCH_HOOKS = ("on_validation_batch_start", "on_validation_batch_end")

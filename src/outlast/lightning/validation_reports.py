@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from outlast.events.phase_clock import timed_as
+from outlast.core.events.phase_clock import timed_as
 from outlast.frameworks.interface import IntegrationRun
 from outlast.lightning.attributes import UserAttributes
 from outlast.lightning.logs.leader import LeaderRole

@@ -1,4 +1,4 @@
-"""The simulated all-reduce of a step's gradient, which follows the decisions of `gradients/exact/chunk_plan.py`.
+"""The simulated all-reduce of a step's gradient, which follows the decisions of `core/gradients/exact/chunk_plan.py`.
 
 An *opening* all-reduce of the step counters is followed by the chunks. If a group opened before its backward pass had
 ended, a *closing* all-reduce of the complete counters runs beside the last chunks. Here it precedes the last one, so
@@ -9,9 +9,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import reduce
 
-from outlast.gradients.exact.chunk_plan import ChunkPlan, plan_chunks, recompute_after_overlap
-from outlast.replication.protocol import effects
-from outlast.replication.protocol.effects import Failed
+from outlast.core.gradients.exact.chunk_plan import ChunkPlan, plan_chunks, recompute_after_overlap
+from outlast.core.replication.protocol import effects
+from outlast.core.replication.protocol.effects import Failed
 from outlast.sim.early_pieces import SimEarlyPieces
 from outlast.sim.group import SimGroup
 from outlast.sim.model import ADDS_TWICE, PartialSum, SimTerm, StepCounters, add_counters, add_terms

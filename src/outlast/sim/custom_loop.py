@@ -11,8 +11,8 @@ that much time pass.
 
 from dataclasses import replace
 
-from outlast.replication.protocol import effects
-from outlast.replication.protocol.effects import Failed
+from outlast.core.replication.protocol import effects
+from outlast.core.replication.protocol.effects import Failed
 from outlast.sim.model import CachedUpdate, mix
 from outlast.sim.process import SimCoroutine
 from outlast.sim.replica import SimReplica

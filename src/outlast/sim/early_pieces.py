@@ -1,10 +1,10 @@
-"""The simulated transfers of pieces that precede an all-reduce, as in `gradients/float/early_pieces.py`."""
+"""The simulated transfers of pieces that precede an all-reduce, as in `core/gradients/float/early_pieces.py`."""
 
 from collections import deque
 from collections.abc import Sequence
 
-from outlast.gradients.float.shares import Transfer
-from outlast.replication.protocol.effects import Failed
+from outlast.core.gradients.float.shares import Transfer
+from outlast.core.replication.protocol.effects import Failed
 from outlast.sim.group import SimGroup
 from outlast.sim.model import SimTerm
 from outlast.sim.process import SimCoroutine

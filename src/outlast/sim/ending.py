@@ -1,7 +1,7 @@
 """Simulation of the end of a run in virtual time, with a kill, a lost host, a stop or an outage at any effect.
 
-The groups and launchers run the generators of `outlast.lifecycle.ending`. This module plays their disks and the store,
-and checks the invariants that that module lists, except that the groups' digests always agree.
+The groups and launchers run the generators of `core/lifecycle/ending.py`. This module plays their disks and the
+store, and checks the invariants that that module lists, except that the groups' digests always agree.
 """
 
 import itertools
@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from outlast.core.lifecycle import effects, ending, takeover
+from outlast.core.lifecycle.commit_id import NO_COMMIT, CommitId
+from outlast.core.lifecycle.effects import JobState, JobStatus, Stage
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, EXIT_UNSAVED, UnsavedError
-from outlast.lifecycle import effects, ending, takeover
-from outlast.lifecycle.commit_id import NO_COMMIT, CommitId
-from outlast.lifecycle.effects import JobState, JobStatus, Stage
 from outlast.utils.processes.signals import AFTER_GRACE_S
 
 LAST_COMMIT = CommitId(step=10, round=4)

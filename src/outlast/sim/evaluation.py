@@ -5,8 +5,8 @@ import random
 from collections.abc import Sequence
 from dataclasses import replace
 
-from outlast.replication.protocol.evaluation import BlockResult, EvaluationWindows
-from outlast.replication.protocol.items import ItemClient
+from outlast.core.replication.protocol.evaluation import BlockResult, EvaluationWindows
+from outlast.core.replication.protocol.items import ItemClient
 from outlast.sim.items import Key, QueueReplica
 from outlast.sim.model import mix
 from outlast.sim.process import SimCoroutine

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from outlast.replication.protocol.effects import Failed
+from outlast.core.replication.protocol.effects import Failed
 from outlast.sim.model import SimAccumulator, gradient
 from outlast.sim.process import ProcessExit
 from outlast.sim.replica_io import ReplicaIO

@@ -1,9 +1,9 @@
-"""A simulated replica group whose steps begin with `step.map`. It models `replication/item_sharing.py`."""
+"""A simulated replica group whose steps begin with `step.map`. It models `core/replication/item_sharing.py`."""
 
 from collections.abc import Callable, Iterator
 
-from outlast.replication.protocol import effects
-from outlast.replication.protocol.items import ItemClient, ItemQueue, ItemReply, ItemRequest
+from outlast.core.replication.protocol import effects
+from outlast.core.replication.protocol.items import ItemClient, ItemQueue, ItemReply, ItemRequest
 from outlast.sim.custom_loop import CustomLoopReplica
 from outlast.sim.model import Snapshot, mix
 from outlast.sim.process import SimCoroutine

@@ -4,8 +4,8 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any
 
-from outlast.replication.lighthouse.quorum import QuorumRules, decide
-from outlast.replication.protocol.effects import Participant, QuorumResult
+from outlast.core.replication.lighthouse.quorum import QuorumRules, decide
+from outlast.core.replication.protocol.effects import Participant, QuorumResult
 
 
 @dataclass(frozen=True)

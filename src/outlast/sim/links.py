@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from outlast.replication.protocol.links.measurements import PayloadSizes
+from outlast.core.replication.protocol.links.measurements import PayloadSizes
 
 Flows = Mapping[tuple[int, int], float]
 """The groups that send and receive -> bytes, or the seconds after which those have arrived."""

@@ -7,7 +7,7 @@ checkpoint, unless a change of leader has lost it. Only checkpoints take it to a
 import random
 from dataclasses import replace
 
-from outlast.replication.protocol import effects
+from outlast.core.replication.protocol import effects
 from outlast.sim.model import Snapshot
 from outlast.sim.process import SimCoroutine
 from outlast.sim.replica import SimReplica

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
-from outlast.replication.protocol import effects
+from outlast.core.replication.protocol import effects
 from outlast.sim.early_pieces import SimEarlyPieces
 from outlast.sim.group import SimGroup
 from outlast.sim.model import ADDS_TWICE, Gradient, SimTerm, gradient, is_bad, mix, split

@@ -7,8 +7,8 @@ world delivered meanwhile, or `TIMEOUT`. A frozen process isn't resumed until it
 from collections.abc import Generator
 from typing import Any, Protocol
 
-from outlast.gradients.float.shares import Shares
-from outlast.replication.protocol import effects, state_machine
+from outlast.core.gradients.float.shares import Shares
+from outlast.core.replication.protocol import effects, state_machine
 from outlast.sim.lighthouse import NumberedQuorum
 from outlast.sim.model import CachedUpdate, Snapshot
 

@@ -7,14 +7,14 @@ import math
 from dataclasses import replace
 from typing import Any
 
+from outlast.core.replication.protocol import effects
+from outlast.core.replication.protocol.decisions import Finish
+from outlast.core.replication.protocol.division.piece_costs import SplitInfo
+from outlast.core.replication.protocol.effects import Failed
+from outlast.core.replication.protocol.member_info import ProtocolRules
+from outlast.core.replication.protocol.quorum import next_lineage
+from outlast.core.replication.protocol.replica import Replica
 from outlast.errors import StorageError, UserError
-from outlast.replication.protocol import effects
-from outlast.replication.protocol.decisions import Finish
-from outlast.replication.protocol.division.piece_costs import SplitInfo
-from outlast.replication.protocol.effects import Failed
-from outlast.replication.protocol.member_info import ProtocolRules
-from outlast.replication.protocol.quorum import next_lineage
-from outlast.replication.protocol.replica import Replica
 from outlast.sim.all_reduce import SimAllReduce
 from outlast.sim.group import SimGroup
 from outlast.sim.microbatches import MicrobatchRunner
@@ -80,7 +80,7 @@ class SimReplica(SimGroup):
             mixed_hardware=c.mixed_hardware,
         )
         window = dict(saved.history.window)
-        if saved.shares and not saved.step:  # as in `replication/connection.py`
+        if saved.shares and not saved.step:  # as in `core/replication/connection.py`
             window = {0: next_lineage(window[0], str(saved.shares.counts))}
         rules = rules.with_shares(self.shares, c.exact)
         self.protocol = c.protocol(rules, saved.step, window, work=self.work, custom_loop=self.custom_loop)

@@ -12,10 +12,10 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from outlast.replication.protocol import effects
-from outlast.replication.protocol.division.piece_ranges import pieces_in_order
-from outlast.replication.protocol.effects import Failed
-from outlast.replication.protocol.links.measurements import ExchangeTraffic, ProbeResult
+from outlast.core.replication.protocol import effects
+from outlast.core.replication.protocol.division.piece_ranges import pieces_in_order
+from outlast.core.replication.protocol.effects import Failed
+from outlast.core.replication.protocol.links.measurements import ExchangeTraffic, ProbeResult
 from outlast.sim.lighthouse import NumberedQuorum
 from outlast.sim.model import Snapshot
 from outlast.sim.process import SimCoroutine, SimProcess

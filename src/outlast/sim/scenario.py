@@ -5,10 +5,10 @@ import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from outlast.gradients.float.shares import Shares, divide
-from outlast.replication.protocol.leases import LeaseTable
-from outlast.replication.protocol.links.measurements import PayloadSizes
-from outlast.replication.protocol.state_machine import StepStateMachine
+from outlast.core.gradients.float.shares import Shares, divide
+from outlast.core.replication.protocol.leases import LeaseTable
+from outlast.core.replication.protocol.links.measurements import PayloadSizes
+from outlast.core.replication.protocol.state_machine import StepStateMachine
 from outlast.sim.links import BlockedPair, LinkChange, SimLinks
 
 FAULTS: Mapping[str, float] = {
@@ -30,7 +30,7 @@ TYPICAL_SIZE = 1000
 
 @dataclass(frozen=True)
 class SimTimeouts:
-    """The timeouts of a real run (`replication/quorum_client.py`), in simulated seconds."""
+    """The timeouts of a real run (`core/replication/quorum_client.py`), in simulated seconds."""
 
     heartbeat: float = 0.5
     beat: float = 0.1

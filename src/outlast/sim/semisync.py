@@ -1,4 +1,4 @@
-"""A simulated replica group in semi-synchronous training (DiLoCo or LocalSGD), which models `outlast.semisync`.
+"""A simulated replica group in semi-synchronous training (DiLoCo or LocalSGD), which models `outlast.core.semisync`.
 
 `SimReplica` (`replica.py`) runs the real protocol. This subclass performs its effects as a *round* does:
 
@@ -17,9 +17,9 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from outlast.replication.protocol import effects
-from outlast.replication.protocol.effects import Failed
-from outlast.replication.protocol.leases import LeaseTable
+from outlast.core.replication.protocol import effects
+from outlast.core.replication.protocol.effects import Failed
+from outlast.core.replication.protocol.leases import LeaseTable
 from outlast.sim.model import CachedUpdate, Snapshot, mix
 from outlast.sim.process import SimCoroutine
 from outlast.sim.replica import SimReplica

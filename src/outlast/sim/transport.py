@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Any
 
-from outlast.replication.protocol.effects import Failed
+from outlast.core.replication.protocol.effects import Failed
 from outlast.sim.process import SimProcess
 from outlast.sim.world import World
 

@@ -8,13 +8,13 @@ from typing import Any
 
 import torch
 
-from outlast.api.step import Step
-from outlast.data.batch_contents import hash_batch
-from outlast.data.batch_loading import pin_batch
-from outlast.data.streams.state_encoding import decode_state
+from outlast.core.events.phase_clock import timed_as
 from outlast.errors import ConfigError, DataError
-from outlast.events.phase_clock import timed_as
 from outlast.frameworks.interface import IntegrationRun
+from outlast.programs.api.step import Step
+from outlast.programs.data.batch_contents import hash_batch
+from outlast.programs.data.batch_loading import pin_batch
+from outlast.programs.data.streams.state_encoding import decode_state
 from outlast.titan import internals
 from outlast.titan.data_checkpoint import RestoreShard, load_origins, saving_position
 from outlast.titan.data_feeds import RoundFeed, StepFeed

@@ -4,9 +4,9 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from typing import Any
 
-from outlast.data.streams.position import StreamPosition
-from outlast.data.streams.state_encoding import decode_state, encode_state
 from outlast.errors import DataError
+from outlast.programs.data.streams.position import StreamPosition
+from outlast.programs.data.streams.state_encoding import decode_state, encode_state
 from outlast.titan import internals
 from outlast.titan.data_loaders import TrainerLoaders
 from outlast.titan.data_stream import LoaderPass, LoaderStream, unpack_state

@@ -4,13 +4,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from outlast.data.batch_loading import identity
-from outlast.data.streams.position import StreamPosition
-from outlast.data.streams.reader import StreamReader
-from outlast.data.streams.seekable import SavedPositions, SeekableStream
-from outlast.data.streams.sharded_source import ShardedSource
-from outlast.data.streams.source import StreamedSource
-from outlast.data.streams.worker import STATE_INTERVAL
+from outlast.programs.data.batch_loading import identity
+from outlast.programs.data.streams.position import StreamPosition
+from outlast.programs.data.streams.reader import StreamReader
+from outlast.programs.data.streams.seekable import SavedPositions, SeekableStream
+from outlast.programs.data.streams.sharded_source import ShardedSource
+from outlast.programs.data.streams.source import StreamedSource
+from outlast.programs.data.streams.worker import STATE_INTERVAL
 from outlast.titan.data_layout import RoundLayout
 
 MAX_OPEN_SHARDS = 4

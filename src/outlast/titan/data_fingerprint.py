@@ -11,7 +11,7 @@ from typing import Any
 
 import xxhash
 
-from outlast.state.fingerprint.dataset import MAX_COST, TOO_LARGE, DatasetDigest
+from outlast.programs.state.fingerprint.dataset import MAX_COST, TOO_LARGE, DatasetDigest
 
 MAX_BYTES = 1 << 26
 """How much of a dataset is read. Of a larger one, blocks at equal distances are."""

@@ -7,11 +7,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from outlast.data.batch_contents import hash_batch
-from outlast.data.streams.reader import StreamReader
-from outlast.data.streams.worker import STATE_INTERVAL
+from outlast.core.gradients.numerics.rng import derive_seed
 from outlast.errors import DataError
-from outlast.gradients.numerics.rng import derive_seed
+from outlast.programs.data.batch_contents import hash_batch
+from outlast.programs.data.streams.reader import StreamReader
+from outlast.programs.data.streams.worker import STATE_INTERVAL
 from outlast.titan import internals
 from outlast.titan.data_stream import LoaderReader, LoaderStream
 

@@ -14,8 +14,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from outlast.data.streams.reader import StreamReader
-from outlast.data.streams.worker import Stream
+from outlast.programs.data.streams.reader import StreamReader
+from outlast.programs.data.streams.worker import Stream
 from outlast.utils.processes.parent_death import die_with_parent
 from outlast.utils.processes.signals import block_stop_signals, shield_loader_workers
 

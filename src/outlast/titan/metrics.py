@@ -8,10 +8,10 @@ from typing import Any
 
 import torch.distributed as dist
 
-from outlast.store.tracker_ids import first_id
+from outlast.programs.trackers.tracker_ids import first_id
+from outlast.programs.trackers.wandb_client import REOPEN_INTERVAL_S
 from outlast.titan import internals, logger_internals
 from outlast.titan.starting_point import StartingPoint
-from outlast.trackers.wandb_client import REOPEN_INTERVAL_S
 from outlast.utils.default_env import default_env_vars
 from outlast.utils.messages.log import logger
 

@@ -8,9 +8,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from outlast.api.step import Microbatch, Step
+from outlast.core.parallel.shards import local
 from outlast.frameworks.interface import IntegrationRun
-from outlast.parallel.shards import local
+from outlast.programs.api.step import Microbatch, Step
 from outlast.titan import internals
 from outlast.titan.data import TrainingData
 from outlast.titan.router_statistics import RouterStatistics

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from outlast.parallel.shards import local
+from outlast.core.parallel.shards import local
 from outlast.titan import internals
 
 

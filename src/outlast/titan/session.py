@@ -13,17 +13,17 @@ from typing import Any
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
-from outlast.api.step import Step, StepChecked
 from outlast.config.context.launch_context import launch_context
 from outlast.config.sources.precedence import Candidate, Origin
 from outlast.config.timeouts import Timeouts
+from outlast.core.events.phase_clock import timed_as
+from outlast.core.parallel import Ranks
 from outlast.errors import ConfigError, UserError
-from outlast.events.phase_clock import timed_as
 from outlast.frameworks.folding import OPTION, is_defined_in
 from outlast.frameworks.interface import IntegrationRun
 from outlast.frameworks.subclasses import user_attributes
-from outlast.parallel import Ranks
-from outlast.state.fingerprint.entries import FingerprintEntries
+from outlast.programs.api.step import Step, StepChecked
+from outlast.programs.state.fingerprint.entries import FingerprintEntries
 from outlast.titan import internals, logger_internals
 from outlast.titan.data import TrainingData
 from outlast.titan.data_checkpoint import RestoreShard

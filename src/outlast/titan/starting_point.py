@@ -7,12 +7,12 @@ from typing import Any
 from torchtitan.tools import filesystem
 
 from outlast.config.context.training_context import TrainingContext
+from outlast.core.parallel import Ranks
+from outlast.core.store.starting_checkpoint import LOCAL_DIR
 from outlast.errors import ConfigError
 from outlast.frameworks.starting_checkpoint import starting_checkpoint
 from outlast.frameworks.starting_point import first_values
-from outlast.parallel import Ranks
-from outlast.store.starting_checkpoint import LOCAL_DIR
-from outlast.store.tracker_ids import new_id
+from outlast.programs.trackers.tracker_ids import new_id
 from outlast.titan import internals
 from outlast.utils.patching import replaced
 

@@ -16,12 +16,12 @@ from outlast.config import Settings, kept_toml
 from outlast.config.skipped_batches import SKIP_BATCHES, format_spans, parse_spans
 from outlast.config.sources.script_options import ScriptOptions
 from outlast.config.trainer_entry_points import BRANCH_CONFIG
+from outlast.core.events import VERSION, event_files, kinds, rollback_log, to_line
+from outlast.core.run_dir import checkpoint_files, rollback
+from outlast.core.run_dir.checkpoint_files import CONFIG
+from outlast.core.run_dir.new_run import check_new_run_dir
+from outlast.core.run_dir.run_identity import differences
 from outlast.errors import EXIT_OK, StorageError, UserError
-from outlast.events import VERSION, event_files, kinds, rollback_log, to_line
-from outlast.run_dir import checkpoint_files, rollback
-from outlast.run_dir.checkpoint_files import CONFIG
-from outlast.run_dir.new_run import check_new_run_dir
-from outlast.run_dir.run_identity import differences
 from outlast.tools.branch_events import Cut, copy_events
 from outlast.tools.branch_plan import BranchPlan, plan_branch
 from outlast.tools.replay.command import add_sandbox_arguments, save_checkpoint

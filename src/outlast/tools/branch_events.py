@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from outlast.core.events import VERSION, iter_events, to_line
+from outlast.core.events.suspect_steps import SuspectSteps
 from outlast.errors import EXIT_STOPPED
-from outlast.events import VERSION, iter_events, to_line
-from outlast.events.suspect_steps import SuspectSteps
 from outlast.utils.files.atomic_fs import sync
 
 Event = dict[str, Any]

@@ -9,9 +9,9 @@ from outlast.audit.records import Commit, Start
 from outlast.audit.run_model import RecordedRun, run_changes, split_at_changes
 from outlast.audit.suspects import find_suspect_steps
 from outlast.config.skipped_batches import SKIP_BATCHES, SkippedBatches, format_spans
+from outlast.core.events.suspect_steps import SuspectSteps
+from outlast.core.run_dir.run_identity import differences
 from outlast.errors import UserError
-from outlast.events.suspect_steps import SuspectSteps
-from outlast.run_dir.run_identity import differences
 
 
 @dataclass(frozen=True)

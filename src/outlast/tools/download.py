@@ -17,12 +17,12 @@ from pathlib import Path
 
 from outlast.config.context.launch_context import training_location
 from outlast.config.store_urls import check_store
+from outlast.core.events.leader_losses import describe_loss
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.store.checkpoint_store import CheckpointStore
+from outlast.core.store.client.remote_fs import explain_read_errors
 from outlast.errors import EXIT_FAILED, EXIT_OK, UserError, report_exit
-from outlast.events.leader_losses import describe_loss
-from outlast.outputs.index import INDEX, describe_lost
-from outlast.run_dir import checkpoint_files
-from outlast.store.checkpoint_store import CheckpointStore
-from outlast.store.client.remote_fs import explain_read_errors
+from outlast.launch.outputs.index import INDEX, describe_lost
 from outlast.tools.runs.store_listing import StoreListing
 from outlast.utils.background import run_briefly
 from outlast.utils.messages.cli_args import Parser
@@ -186,7 +186,7 @@ def _fetch_weights(store: CheckpointStore, steps: list[int], step: int, director
     import torch
     from safetensors.torch import save_file
 
-    from outlast.state.checkpoint.state_dict import SavedCheckpoint
+    from outlast.core.checkpoint.state_dict import SavedCheckpoint
 
     with tempfile.TemporaryDirectory(dir=directory) as run_dir:
         path = checkpoint_files.checkpoint_path(run_dir, step)

@@ -15,8 +15,8 @@ from outlast.audit.records import Branch, Commit, Round, Validation
 from outlast.audit.run_model import RecordedRun
 from outlast.audit.semisync_history import round_history
 from outlast.config import MAX_LEASED, is_folder
+from outlast.core.events import to_spans
 from outlast.errors import DataError, StorageError, UserError
-from outlast.events import to_spans
 from outlast.utils.libraries import require_library
 from outlast.utils.messages.cli_args import Parser
 from outlast.utils.messages.plain_text import single_line

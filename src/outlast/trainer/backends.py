@@ -14,9 +14,9 @@ from functools import partial
 from pathlib import Path
 
 from outlast.config.class_loader import load_class
-from outlast.trackers.leadership import leadership
-from outlast.trackers.tensorboard_files import order_event_files
-from outlast.trackers.wandb_client import (
+from outlast.core.engine.leadership import leadership
+from outlast.programs.trackers.tensorboard_files import order_event_files
+from outlast.programs.trackers.wandb_client import (
     REOPEN_INTERVAL_S,
     background_settings,
     keep_running,
@@ -91,7 +91,7 @@ class WandB(Backend):
     def __init__(self, run_dir: Path, config: Metrics, store: str = "") -> None:
         import wandb
 
-        from outlast.store.tracker_ids import first_id, new_id  # it loads the code for stores
+        from outlast.programs.trackers.tracker_ids import first_id, new_id  # it loads the code for stores
 
         protect_random_state()
         settings = background_settings(wandb.Settings(console="off", silent=True, disable_git=True))

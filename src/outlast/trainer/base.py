@@ -19,20 +19,20 @@ import torch
 from torch import Tensor, nn
 
 from outlast.config import DEFAULT_TRAINER
-from outlast.engine.core import Engine
-from outlast.engine.factory import make_strategy
+from outlast.core.engine.engine import Engine
+from outlast.core.engine.factory import make_strategy
+from outlast.core.events import EventLog
+from outlast.core.events.phase_clock import timed_as
+from outlast.core.gradients.exact.accumulator import ExactAccumulator, Exchange, Totals
+from outlast.core.gradients.exact.folding import DISABLED_MESSAGE
+from outlast.core.gradients.float.float_accumulator import FloatAccumulator, make_accumulator
+from outlast.core.gradients.norms import sum_of_squares
+from outlast.core.gradients.numerics.fixed_point_ranges import GradientRanges
+from outlast.core.gradients.numerics.rng import RngState, seed_torch
+from outlast.core.parallel import Ranks
+from outlast.core.parallel.devices import RunAheadLimiter, pick_device, to_device
+from outlast.core.parallel.shards import reshard
 from outlast.errors import UserError
-from outlast.events import EventLog
-from outlast.events.phase_clock import timed_as
-from outlast.gradients.exact.accumulator import ExactAccumulator, Exchange, Totals
-from outlast.gradients.exact.folding import DISABLED_MESSAGE
-from outlast.gradients.float.float_accumulator import FloatAccumulator, make_accumulator
-from outlast.gradients.norms import sum_of_squares
-from outlast.gradients.numerics.fixed_point_ranges import GradientRanges
-from outlast.gradients.numerics.rng import RngState, seed_torch
-from outlast.parallel import Ranks
-from outlast.parallel.devices import RunAheadLimiter, pick_device, to_device
-from outlast.parallel.shards import reshard
 from outlast.trainer.callbacks import Callbacks, Step
 from outlast.trainer.config import Config, default_lr
 from outlast.trainer.corpus.build import describe_epochs, open_data

@@ -15,7 +15,7 @@ from typing import TypeVar
 import torch
 
 from outlast.config.class_loader import load_class
-from outlast.gradients.numerics.rng import RngState
+from outlast.core.gradients.numerics.rng import RngState
 from outlast.utils.messages.log import STDERR, logger
 
 T = TypeVar("T")

@@ -11,11 +11,11 @@ from contextlib import ExitStack, contextmanager
 import torch
 from torch import Tensor
 
-from outlast.engine.core import Engine
-from outlast.events import seconds_since
-from outlast.events.phase_clock import timed_as
-from outlast.parallel.shards import reshard
-from outlast.run_dir import checkpoint_files
+from outlast.core.engine.engine import Engine
+from outlast.core.events import seconds_since
+from outlast.core.events.phase_clock import timed_as
+from outlast.core.parallel.shards import reshard
+from outlast.core.run_dir import checkpoint_files
 from outlast.trainer.callbacks import Evaluation, preserve_global_state
 from outlast.trainer.corpus.sampler import hash_samples
 from outlast.trainer.generation import continue_text

@@ -14,9 +14,9 @@ from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selective_checkpoint_contexts
 
-from outlast.parallel import Ranks
-from outlast.parallel.collectives import DirectReduceScatter
-from outlast.parallel.shards import blocks, fsdp_modules, use_sum_reduction
+from outlast.core.parallel import Ranks
+from outlast.core.parallel.collectives import DirectReduceScatter
+from outlast.core.parallel.shards import blocks, fsdp_modules, use_sum_reduction
 from outlast.trainer.config import Config, Parallelism
 
 

@@ -11,16 +11,16 @@ from typing import Any, Generic, TypeVar
 
 from torch import Tensor, nn
 
-from outlast.engine.core import Engine
-from outlast.engine.factory import make_coordinator
-from outlast.engine.local_coordinator import LocalCoordinator
-from outlast.engine.tasks import Task, TaskKind
-from outlast.events import EventLog
-from outlast.gradients.exact.accumulator import Exchange, Totals
-from outlast.gradients.numerics.microbatch_check import combine_hashes
-from outlast.parallel import Ranks
-from outlast.run_dir.checkpoint_files import CONFIG
-from outlast.state.checkpoint.manager import CheckpointManager, StateSnapshot
+from outlast.core.checkpoint.manager import CheckpointManager, StateSnapshot
+from outlast.core.engine.engine import Engine
+from outlast.core.engine.factory import make_coordinator
+from outlast.core.engine.local_coordinator import LocalCoordinator
+from outlast.core.engine.tasks import Task, TaskKind
+from outlast.core.events import EventLog
+from outlast.core.gradients.exact.accumulator import Exchange, Totals
+from outlast.core.gradients.numerics.microbatch_check import combine_hashes
+from outlast.core.parallel import Ranks
+from outlast.core.run_dir.checkpoint_files import CONFIG
 from outlast.trainer.config import Config
 from outlast.trainer.config.stored import refresh_config
 from outlast.trainer.step import trial_passes

@@ -13,11 +13,11 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from outlast.engine.local_coordinator import LocalCoordinator
-from outlast.events import EventLog, to_ranges
-from outlast.gradients.exact.accumulator import Exchange, Wait
-from outlast.semisync.strategy import SemiSync
-from outlast.state.checkpoint.state_dict import StoredState
+from outlast.core.checkpoint.state_dict import StoredState
+from outlast.core.engine.local_coordinator import LocalCoordinator
+from outlast.core.events import EventLog, to_ranges
+from outlast.core.gradients.exact.accumulator import Exchange, Wait
+from outlast.core.semisync.strategy import SemiSync
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config
 

@@ -135,7 +135,7 @@ class Program:
 
 
 def compile_script(text: bytes, path: str) -> CodeType:
-    """Compile a program's main file. `outlast.loops` replaces this function."""
+    """Compile a program's main file. `outlast.programs.loops` replaces this function."""
     return compile(text, path, "exec")
 
 

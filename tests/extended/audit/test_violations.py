@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from outlast.audit import audit, incident_table
-from outlast.events import from_ranges, to_ranges
+from outlast.core.events import from_ranges, to_ranges
 
 
 @settings(max_examples=100, deadline=None)

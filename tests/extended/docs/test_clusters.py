@@ -13,8 +13,8 @@ from cases import in_full
 from manual import page_text
 from runs import Shell, alive, end_all, eventually, reference, same_bits, settings
 
-from outlast.events import read_events
-from outlast.run_dir import checkpoint_files
+from outlast.core.events import read_events
+from outlast.core.run_dir import checkpoint_files
 
 (SCRIPT,) = re.findall(r"```bash\n(#!/bin/bash\n.*?)```", page_text("operations"), re.DOTALL)
 STEPS = 20

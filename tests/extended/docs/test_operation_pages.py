@@ -16,9 +16,9 @@ from cases import by_check, in_full
 from manual import page_text
 from runs import TIMEOUT_S, Shell, end_all, eventually, groups_of
 
-from outlast.events import read_events
+from outlast.core.events import read_events
+from outlast.core.run_dir import checkpoint_files
 from outlast.launch.helpers.lighthouse import free_port
-from outlast.run_dir import checkpoint_files
 from outlast.utils.host.sockets import wait_for_listener
 
 SCRIPT = """

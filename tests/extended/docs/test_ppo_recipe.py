@@ -8,7 +8,7 @@ from pathlib import Path
 from manual import code_block
 
 from outlast.audit import audit
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 STAND_IN = """
 import numpy as np

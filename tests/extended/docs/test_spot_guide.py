@@ -11,7 +11,7 @@ from metadata_server import AWS_NOTICE, MetadataServer
 from remote_stores import bucket, server  # noqa: F401 (fixtures)
 from runs import Shell, end_all, eventually, groups_of
 
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 STEPS, MICROBATCHES, TIMEOUT_S = 8, 16, 600.0
 PACE = """import os, time

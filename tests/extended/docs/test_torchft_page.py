@@ -12,7 +12,7 @@ import torch
 from forked import Forked, outlast
 from manual import code_block, command
 
-from outlast.events import read_events
+from outlast.core.events import read_events
 from outlast.launch.helpers.lighthouse import free_port
 
 pytest.importorskip("torchft")

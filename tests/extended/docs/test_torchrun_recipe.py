@@ -22,7 +22,7 @@ from runs import (
     settings,
 )
 
-from outlast.events import read_events
+from outlast.core.events import read_events
 from outlast.launch.helpers.lighthouse import free_port
 from outlast.utils.host.sockets import wait_for_listener
 from tests.system.docs.test_torchrun_recipe import GROUP, LIGHTHOUSE, rejection_message

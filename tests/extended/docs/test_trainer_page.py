@@ -6,7 +6,7 @@ import pytest
 from manual import code_block, command
 
 from outlast.audit import audit
-from outlast.events import read_events
+from outlast.core.events import read_events
 from tests.system.docs.test_trainer_page import SMALL_RUN_FLAGS, run, write_texts
 
 

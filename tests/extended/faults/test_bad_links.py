@@ -13,7 +13,7 @@ from paths import ROOT
 from runs import Event, eventually, groups_of
 
 from bench.common.rented_hosts import hostname
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 OUTLAST = [sys.executable, "-m", "outlast.cli"]
 PROGRAM = str(ROOT / "tests/programs/bad_links.py")

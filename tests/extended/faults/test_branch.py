@@ -5,8 +5,8 @@ from pathlib import Path
 
 from runs import Process, Train, TrainerLaunch, reference, same_bits
 
-from outlast.events import read_events
-from outlast.run_dir import checkpoint_files
+from outlast.core.events import read_events
+from outlast.core.run_dir import checkpoint_files
 
 
 def branch(run_dir: Path, new: Path, *flags: str) -> list[str]:

@@ -8,7 +8,7 @@ import pytest
 from cases import in_full
 from runs import eventually
 
-from outlast.events import from_ranges
+from outlast.core.events import from_ranges
 from tests.system.faults.test_bucket_rounds import BATCH, STEPS, finish, kill_and_restart, launch
 
 

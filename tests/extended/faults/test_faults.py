@@ -29,9 +29,9 @@ from runs import (
     wasted,
 )
 
-from outlast.events import last_commit, read_events
+from outlast.core.events import last_commit, read_events
+from outlast.core.run_dir.checkpoint_files import newest_step
 from outlast.launch.helpers.lighthouse import free_port
-from outlast.run_dir.checkpoint_files import newest_step
 
 # Lighthouse, donor, pause --------------------------------------------------------------------------
 

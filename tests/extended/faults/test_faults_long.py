@@ -40,8 +40,8 @@ from runs import (
 
 from outlast.audit import audit
 from outlast.config.timeouts import Timeouts
-from outlast.events import from_ranges, read_events
-from outlast.run_dir import checkpoint_files
+from outlast.core.events import from_ranges, read_events
+from outlast.core.run_dir import checkpoint_files
 from outlast.trainer.config import FaultTolerance
 
 pytestmark = pytest.mark.timeout(1200)

@@ -16,11 +16,11 @@ from torch import Tensor
 
 from outlast.audit import audit
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
-from outlast.events import read_events
-from outlast.gradients.numerics.codec import CODECS, Codec
-from outlast.semisync import average
-from outlast.semisync.diloco import DiLoCo
-from outlast.semisync.sparse_codec import TopKCodec
+from outlast.core.events import read_events
+from outlast.core.gradients.numerics.codec import CODECS, Codec
+from outlast.core.semisync import average
+from outlast.core.semisync.diloco import DiLoCo
+from outlast.core.semisync.sparse_codec import TopKCodec
 from outlast.trainer.config import Config
 from outlast.trainer.testing import ThreadExchange, ThreadWorld
 

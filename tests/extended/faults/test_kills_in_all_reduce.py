@@ -7,8 +7,8 @@ from cases import in_full
 from runs import UNITS, TrainerLaunch, float_reference, reference, same_bits
 
 from outlast.audit import audit, compare
+from outlast.core.events import read_events
 from outlast.errors import EXIT_OK
-from outlast.events import read_events
 from tests.system.faults.test_kills_in_all_reduce import alone, assert_work_is_kept, launch
 
 

@@ -24,8 +24,8 @@ from main_process_scripts import LOGS, STEPS, Scenario, draw_scenario
 from runs import TIMEOUT_S, Event, Shell, eventually
 from safetensors.torch import load_file
 
+from outlast.core.events import from_ranges, read_events
 from outlast.errors import EXIT_STOPPED
-from outlast.events import from_ranges, read_events
 
 SELECTED_SEEDS = sorted(from_ranges(os.environ.get("LEADER_SEEDS", "")))
 

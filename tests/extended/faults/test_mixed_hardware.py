@@ -12,7 +12,7 @@ from paths import PROGRAMS_DIR
 from runs import Shell, eventually, settings, user_env
 
 from outlast.audit import audit
-from outlast.events import from_ranges, read_events
+from outlast.core.events import from_ranges, read_events
 
 pytestmark = [
     pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="needs vector instructions"),

@@ -8,7 +8,7 @@ from cases import in_full
 from forked import outlast
 
 from outlast.audit import audit
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 SCRIPT = """
 import sys, torch, outlast

@@ -15,7 +15,7 @@ from cases import in_full
 from hosts import Machines, ip
 from runs import Shell, eventually, reference, same_bits, settings
 
-from outlast.events import EventTail
+from outlast.core.events import EventTail
 
 LIGHTHOUSE = 3
 """The index of the lighthouse's host, after those of the groups."""

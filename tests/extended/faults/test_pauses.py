@@ -9,7 +9,7 @@ from cases import in_full
 from hosts import ip
 from runs import Shell, TrainerLaunch, eventually, groups_of, reference, same_bits, settings
 
-from outlast.events import EventTail
+from outlast.core.events import EventTail
 from outlast.sim.faults import crash, cut
 from outlast.sim.replica import SimReplica
 from outlast.sim.replica_io import SimCoroutine

@@ -9,8 +9,8 @@ from cases import in_full
 from runs import STEPS, TrainerLaunch, float_reference, reference
 
 from outlast.audit import audit
-from outlast.events import last_commit
-from outlast.run_dir import checkpoint_files
+from outlast.core.events import last_commit
+from outlast.core.run_dir import checkpoint_files
 
 
 @pytest.mark.parametrize(

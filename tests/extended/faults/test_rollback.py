@@ -13,12 +13,12 @@ from runs import TrainerLaunch, eventually, reference
 from tiny_runs import digests_of, events_of, tiny_config, trained
 
 from outlast.audit import audit
+from outlast.core.checkpoint import state_dict
+from outlast.core.checkpoint.sync import store_sync
+from outlast.core.events import last_commit, read_events, rollback_log
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.store.checkpoint_store import CheckpointStore
 from outlast.errors import UserError
-from outlast.events import last_commit, read_events, rollback_log
-from outlast.run_dir import checkpoint_files
-from outlast.state.checkpoint import state_dict
-from outlast.state.checkpoint.sync import store_sync
-from outlast.store.checkpoint_store import CheckpointStore
 from outlast.trainer.launching.worker import run_rank
 from tests.system.faults.test_rollback import (
     UNUSED,

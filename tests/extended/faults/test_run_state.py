@@ -13,12 +13,12 @@ from remote_stores import address, bucket, server  # noqa: F401
 from tiny_runs import events_of, tiny_config, tiny_corpus, tiny_trainer, trained
 
 from outlast.config import kept_toml
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.store.checkpoint_store import CheckpointStore
+from outlast.core.store.client.remote_fs import RemoteFS
+from outlast.core.store.store_ownership import CLAIM, ForeignStoreError, StoreClaim
 from outlast.errors import UserError
 from outlast.launch.run_directory import RunDirectory
-from outlast.run_dir import checkpoint_files
-from outlast.store.checkpoint_store import CheckpointStore
-from outlast.store.client.remote_fs import RemoteFS
-from outlast.store.store_ownership import CLAIM, ForeignStoreError, StoreClaim
 from outlast.trainer.commands.sample import RunModel
 from outlast.trainer.config import Config
 from outlast.trainer.config.stored import check_stored_config

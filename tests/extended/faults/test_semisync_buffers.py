@@ -7,7 +7,7 @@ import torch
 from runs import Shell
 
 from outlast.audit import audit
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 SCRIPT = """import os, pathlib, signal, time, torch, outlast
 torch.manual_seed(0)

@@ -20,7 +20,7 @@ from safetensors.torch import load_file
 from semisync_programs import END_STEP, EPOCH_BATCHES, MICROBATCHES, RATES, STEPS, SYNC_STEPS, Bigram, tokens
 
 from outlast.audit import audit
-from outlast.events import read_events
+from outlast.core.events import read_events
 from outlast.trainer.config import FaultTolerance
 
 FRONT_ENDS = ("built-in", "loop", "transformers", "lightning")

@@ -7,9 +7,9 @@ import pytest
 from cases import in_full
 from runs import TIMEOUT_S, Process, Shell, eventually, reference, settings
 
-from outlast.events import is_progress_lost, last_commit, read_events
+from outlast.core.events import is_progress_lost, last_commit, read_events
+from outlast.core.run_dir import checkpoint_files
 from outlast.launch.helpers.lighthouse import free_port
-from outlast.run_dir import checkpoint_files
 from outlast.utils.host.sockets import wait_for_listener
 
 OUTLAST = "outlast lighthouse --http none --state none --heartbeat-timeout-ms 500 --min-replicas {min_replicas}"

@@ -13,9 +13,9 @@ from cases import in_full
 from runs import Process, Train, alive, eventually, script_command, settings
 from tiny_runs import tiny_config
 
-from outlast.events import EventTail
+from outlast.core.events import EventTail
+from outlast.core.run_dir import checkpoint_files
 from outlast.launch.helpers.lighthouse import free_port
-from outlast.run_dir import checkpoint_files
 from outlast.trainer.launching.worker import run_rank
 from outlast.utils.processes.signals import ONE_PRESS_S
 from tests.system.faults.test_signals import Signalled, assert_stops_at_once

@@ -16,13 +16,13 @@ from hypothesis import strategies as st
 from runs import Launch, Process, TrainerLaunch, eventually, reference, same_bits, settings
 
 from outlast.config.timeouts import Timeouts
-from outlast.launch.helpers.lighthouse import free_port
-from outlast.launch.replicas.restart_policy import MAX_FAILURES
-from outlast.parallel import Ranks
-from outlast.parallel.collectives import DirectAllGather
-from outlast.replication.lighthouse.hang_limits import (
+from outlast.core.parallel import Ranks
+from outlast.core.parallel.collectives import DirectAllGather
+from outlast.core.replication.lighthouse.hang_limits import (
     SETTING,
 )
+from outlast.launch.helpers.lighthouse import free_port
+from outlast.launch.replicas.restart_policy import MAX_FAILURES
 from outlast.trainer.config import FaultTolerance
 from outlast.utils.processes.rank_env import RankEnv
 from tests.system.faults.test_slow_microbatch import PEERS, Peer, killed_at

@@ -15,7 +15,7 @@ from soak.checks import find_problems, summarize
 from soak.pool import ARGUMENTS, OTHER_ARGUMENTS, Pool
 from soak.schedule import SEEDS, STEPS, Schedule, draw_schedule
 
-from outlast.events import from_ranges
+from outlast.core.events import from_ranges
 
 SELECTED_SEEDS = sorted(from_ranges(os.environ.get("SOAK_SEEDS", "")))
 

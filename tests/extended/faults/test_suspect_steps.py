@@ -13,9 +13,9 @@ from cases import by_check, in_full
 from runs import Event, Process, Train, TrainerLaunch, eventually, reference
 
 from outlast.audit import audit
-from outlast.events import last_commit, read_events
-from outlast.run_dir import checkpoint_files, rollback
-from outlast.store.checkpoint_store import CheckpointStore
+from outlast.core.events import last_commit, read_events
+from outlast.core.run_dir import checkpoint_files, rollback
+from outlast.core.store.checkpoint_store import CheckpointStore
 from outlast.tools.dashboard.status import run_status
 from tests.unit.tools.dashboard.test_dashboard import load_state
 

@@ -16,7 +16,7 @@ from hosts import Job, Network
 from runs import eventually
 
 from outlast.audit import audit
-from outlast.events import read_events
+from outlast.core.events import read_events
 from tests.system.faults.test_two_hosts import network as network
 
 

@@ -12,9 +12,9 @@ import pytest
 from hosts import Network
 from runs import Launch, Shell, eventually
 
-from outlast.replication.lighthouse import client as client_module
-from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError
-from outlast.replication.lighthouse.http2_frames import ACK, INITIAL_WINDOW, PING, SETTINGS, frame
+from outlast.core.replication.lighthouse import client as client_module
+from outlast.core.replication.lighthouse.client import LighthouseClient, LighthouseError
+from outlast.core.replication.lighthouse.http2_frames import ACK, INITIAL_WINDOW, PING, SETTINGS, frame
 
 
 @pytest.mark.timing
@@ -53,14 +53,14 @@ def _descendants(pid: int) -> list[int]:
 
 
 SENDS_ONE_HEARTBEAT = """
-from outlast.replication.lighthouse.client import LighthouseClient
+from outlast.core.replication.lighthouse.client import LighthouseClient
 client = LighthouseClient("http://10.0.0.1:29510")
 client.heartbeat("g1:slow", 5.0)
 for _ in client.attend("g1:slow", ""): pass
 """
 WATCHES = """
 import threading, time
-from outlast.replication.lighthouse.client import LighthouseClient
+from outlast.core.replication.lighthouse.client import LighthouseClient
 client = LighthouseClient("http://10.0.0.1:29510")
 def hear():
     for name, reason, *_ in client.attend("g0:watches", ""): print(name, "left:", reason, flush=True)

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 from cases import in_full
 
+from outlast.core.events import read_events
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.store.checkpoint_store import CheckpointStore
 from outlast.errors import EXIT_STOPPED
-from outlast.events import read_events
-from outlast.run_dir import checkpoint_files
-from outlast.store.checkpoint_store import CheckpointStore
 from tests.system.faults.test_work_at_risk import train, undisturbed, weights
 
 

@@ -7,7 +7,7 @@ from holds import Hold, hold_env
 from runs import Shell
 
 from outlast.audit import audit
-from outlast.events import read_events
+from outlast.core.events import read_events
 from tests.system.frameworks.test_new_framework import FRAMEWORK, train
 
 SCRIPT = """

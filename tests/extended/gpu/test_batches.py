@@ -7,10 +7,10 @@ import torch
 from simgpu.runner import Runner
 from torch.distributed.tensor import Shard, distribute_tensor
 
-from outlast.gradients import norms
-from outlast.gradients.numerics import tensor_hash
-from outlast.parallel import Ranks
-from outlast.state.checkpoint import state_dict
+from outlast.core.checkpoint import state_dict
+from outlast.core.gradients import norms
+from outlast.core.gradients.numerics import tensor_hash
+from outlast.core.parallel import Ranks
 from outlast.utils.processes.rank_env import RankEnv
 from tests.system.gpu.test_batches import assorted
 

@@ -9,8 +9,8 @@ from torch import nn
 
 import outlast
 from outlast.audit import audit
+from outlast.core.events import read_events
 from outlast.errors import EXIT_REFUSED
-from outlast.events import read_events
 from outlast.trainer import Trainer
 from tests.system.gpu.test_determinism import OPERATION, nondeterministic_loss, train, train_with
 

@@ -14,8 +14,8 @@ from pins import has_pinned_versions
 from simgpu.runner import Runner
 
 from outlast.audit import audit, compare
+from outlast.core.events import read_events
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
-from outlast.events import read_events
 
 SCRIPT, RELEASED = PROGRAMS_DIR / "paged_optimizer.py", DATA_DIR / "gpu_run"
 

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 from simgpu.runner import Runner
 
+from outlast.core.events import read_events
 from outlast.errors import EXIT_OK
-from outlast.events import read_events
-from tests.system.loops.test_launch import OPTIONS, write
+from tests.system.programs.loops.test_launch import OPTIONS, write
 
 MIXED_PRECISION = """
 from simgpu.library import counters

@@ -13,8 +13,8 @@ from simgpu import managed_memory
 from simgpu.runner import Result, Runner
 
 from outlast.audit import audit
+from outlast.core.events import read_events
 from outlast.errors import EXIT_OK, EXIT_STOPPED
-from outlast.events import read_events
 
 pytestmark = [
     pytest.mark.skipif(not importlib.util.find_spec("bitsandbytes"), reason="bitsandbytes is not installed"),

@@ -15,9 +15,9 @@ from torch import nn
 
 import outlast
 from outlast.audit import audit
+from outlast.core.events import read_events
+from outlast.core.gradients.numerics.rounding import OTHER_ROUNDING
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
-from outlast.events import read_events
-from outlast.gradients.numerics.rounding import OTHER_ROUNDING
 from outlast.trainer import Trainer
 
 

@@ -8,7 +8,7 @@ from runs import same_bits
 from simgpu.runner import Runner
 
 from outlast.audit import audit
-from outlast.events import read_events
+from outlast.core.events import read_events
 from tests.system.gpu.test_launch import TWO_GROUPS, launch
 
 SCRIPT = PROGRAMS_DIR / "gpu_slow_microbatches.py"

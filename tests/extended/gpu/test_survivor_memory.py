@@ -7,16 +7,16 @@ from cases import in_full
 from holds import Hold, hold_env
 from simgpu.runner import Runner
 
-from outlast.events import read_events
+from outlast.core.events import read_events
 from tests.system.gpu.test_launch import launch
 
 GRADIENT_BYTES = 64 * 128 * 128 * 4
 KILL_STEP = 5
 SCRIPT = """
 import holds, torch, outlast
-from outlast.gradients.exact import sum_buffer
-from outlast.gradients.float import term_exchange
-from outlast.gradients.numerics import flat_gradients
+from outlast.core.gradients.exact import sum_buffer
+from outlast.core.gradients.float import term_exchange
+from outlast.core.gradients.numerics import flat_gradients
 from parity.plants import after
 from struck import inject_fault
 

@@ -10,8 +10,8 @@ from runs import same_bits
 from simgpu.runner import Runner
 
 from outlast.audit import audit
+from outlast.core.events import read_events
 from outlast.errors import EXIT_OK
-from outlast.events import read_events
 
 PRELOAD = ["trl.trainer.sft_trainer"]
 """Imports most of what GRPO needs. GRPO's own module imports bitsandbytes, which initializes the GPU driver."""

@@ -18,11 +18,11 @@ from runs import same_bits
 from trl_programs import BUFFERED, build, is_installed, judge, variety, vision
 
 from outlast.audit import audit
+from outlast.core.checkpoint.serialization import flatten, unflatten
+from outlast.core.events import read_events
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
-from outlast.events import read_events
 from outlast.hf import survive
 from outlast.hf.subclasses.trl_images import decode_images, encode_images
-from outlast.state.checkpoint.serialization import flatten, unflatten
 from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
 from tests.system.hf.test_trl_online import assert_matches_plain, trained, weights
 from tests.system.hf.test_trl_online import equal_sampling as equal_sampling

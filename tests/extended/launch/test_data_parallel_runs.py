@@ -9,8 +9,8 @@ from holds import Hold, hold_env
 from replays import replay_json
 
 from outlast.audit import Audit, audit, compare
+from outlast.core.events import read_events
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED
-from outlast.events import read_events
 
 SCRIPT = """
 import sys, torch, outlast

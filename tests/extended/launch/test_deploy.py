@@ -23,8 +23,8 @@ from remote_stores import bucket, server  # noqa: F401 (fixtures)
 from runs import Process, Shell, end_all, eventually
 from s3_hosts import S3Hosts
 
+from outlast.core.events import read_events
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
-from outlast.events import read_events
 from tests.system.launch.test_deploy import DOCKERFILE, POD, TASK, TRAIN, build_context, copy_clone
 
 OVERSUBSCRIBED = {"OMP_WAIT_POLICY": "passive"}

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from runs import TIMEOUT_S, Event, Shell, alive, children, command_line, eventually
 
+from outlast.core.events import last_commit, read_events
 from outlast.errors import EXIT_STOPPED, EXIT_UNSAVED
-from outlast.events import last_commit, read_events
 from outlast.launch.helpers.lighthouse import free_port
 from outlast.utils.host.sockets import accepts_connections
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.timing
 
 SCRIPT = """
 import os, time, torch, outlast
-from outlast.replication.transfer import client
+from outlast.core.replication.transfer import client
 
 def pause(name):
     while os.path.exists(name):

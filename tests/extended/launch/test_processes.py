@@ -20,9 +20,9 @@ import pytest
 from cases import in_full
 from paths import SUPPORT
 
+from outlast.core.run_dir.checkpoint_files import checkpoint_path
 from outlast.errors import ConfigError
 from outlast.launch.control import join_command, kill_command, leave_command
-from outlast.run_dir.checkpoint_files import checkpoint_path
 from tests.system.launch.test_processes import TIMEOUT_S, Launch, alive, eventually
 from tests.system.launch.test_processes import launch as launch
 from tests.system.launch.test_processes import stand_in as stand_in

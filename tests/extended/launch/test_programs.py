@@ -12,9 +12,9 @@ from forked import Forked, outlast
 from launch_options import read_script_options
 from paths import SUPPORT
 
+from outlast.core.events import read_events
+from outlast.core.run_dir import checkpoint_files
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, ConfigError
-from outlast.events import read_events
-from outlast.run_dir import checkpoint_files
 from outlast.trainer.commands.launch import read_options
 from tests.system.launch.test_programs import TRAINING, launch, launch_script
 from tests.system.launch.test_programs import package as package

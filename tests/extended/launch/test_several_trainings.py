@@ -9,8 +9,8 @@ import torch
 from forked import FRAMEWORKS, TORCH, outlast
 
 from outlast.audit import audit
+from outlast.core.events import read_events
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
-from outlast.events import read_events
 
 LOOP = """
 import os, signal, sys, time, torch, outlast

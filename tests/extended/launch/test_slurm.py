@@ -14,9 +14,9 @@ import pytest
 from paths import ROOT
 from runs import eventually, reference, same_bits, script_command, script_reference, settings
 
-from outlast.events import last_commit, read_events
+from outlast.core.events import last_commit, read_events
+from outlast.core.run_dir import checkpoint_files
 from outlast.launch.helpers.lighthouse import free_port
-from outlast.run_dir import checkpoint_files
 from tests.extended.docs.test_clusters import SCRIPT
 
 STEPS = 400

@@ -15,7 +15,7 @@ from runs import Shell, eventually
 from s3_hosts import MOTO, SEAWEEDFS, STORE, S3Hosts
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 MODEL, STEPS, TIMEOUT_S = "distilbert/distilgpt2", 12, 300.0
 SCRIPT = f"""

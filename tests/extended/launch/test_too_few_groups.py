@@ -5,7 +5,7 @@ from pathlib import Path
 from endings import ended, start
 from paths import PROGRAMS_DIR
 
-from outlast.run_dir import checkpoint_files
+from outlast.core.run_dir import checkpoint_files
 
 REJECTION = """optimizer.zero_grad()
             if step == 6 and env("OUTLAST_GROUP") == "1":

@@ -10,8 +10,8 @@ from holds import Hold, hold_env
 from paths import PROGRAMS_DIR
 from shared_session import shared_directory
 
+from outlast.core.run_dir import checkpoint_files
 from outlast.errors import EXIT_OK, EXIT_REFUSED
-from outlast.run_dir import checkpoint_files
 
 SCRIPT = str(PROGRAMS_DIR / "lightning_trainer.py")
 MOMENTS = "1:5:unit 0:14:reduced 1:22:validation"

@@ -15,11 +15,11 @@ from lightning.pytorch.utilities import rank_zero_only
 from lightning_programs import PROGRAMS, Interrupts, Plain, Rows, fit, outcome
 from torch.utils.data import DataLoader
 
-from outlast.api.state import gradients
 from outlast.config.context.launch_context import LaunchContext
 from outlast.config.context.rank_plan import RankPlan
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.lightning import survive
+from outlast.programs.api.state import gradients
 from tests.system.lightning.test_parity import assert_same, launch, plain
 
 pytestmark = pytest.mark.filterwarnings("ignore")

@@ -11,8 +11,8 @@ from ddp_programs import train
 from forked import ForkServer
 
 from outlast.audit import audit
+from outlast.core.events import read_events
 from outlast.errors import EXIT_OK
-from outlast.events import read_events
 from tests.system.parity.test_ddp_parity import CHECKPOINTED, ON_RANKS, SCRIPT, Ddp, assert_equal, in_one_process
 from tests.system.parity.test_ddp_parity import ddp as ddp
 from tests.system.parity.test_ddp_parity import server as server

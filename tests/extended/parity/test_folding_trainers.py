@@ -8,8 +8,8 @@ from cases import by_check
 from forked import FRAMEWORKS, OUTLAST
 from paths import PROGRAMS_DIR
 
+from outlast.core.run_dir import checkpoint_files
 from outlast.errors import EXIT_OK
-from outlast.run_dir import checkpoint_files
 
 NAMES = ("transformers", "lightning")
 KILL = "1:3:overlap"

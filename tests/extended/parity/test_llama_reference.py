@@ -14,7 +14,7 @@ from runs import STEPS, UNITS, Train, corpus
 from torch import Tensor
 from transformers import LlamaConfig, LlamaForCausalLM
 
-from outlast.events import read_events
+from outlast.core.events import read_events
 from outlast.trainer import config
 from outlast.trainer.corpus import open_corpus
 from outlast.trainer.corpus.sampler import Samples, stack_samples

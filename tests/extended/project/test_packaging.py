@@ -17,7 +17,7 @@ from pins import PINS, parse_pins
 from runs import Shell, reference, same_bits, settings
 
 from outlast.audit import audit, compare
-from outlast.events import read_events
+from outlast.core.events import read_events
 from tests.unit.project.test_packaging import BASE, lower_bound
 
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")

@@ -16,7 +16,7 @@ from replays import files_of, rejection, replay_json
 from runs import user_env
 
 from outlast.audit import audit, compare
-from outlast.events import read_events
+from outlast.core.events import read_events
 from tests.system.replay.test_script_runs import SCRIPT, WORDS, run_python, train
 
 

@@ -22,8 +22,8 @@ from runs import Process, Train, TrainerLaunch, alive, children, corpus, eventua
 from tiny_runs import tiny_config, tiny_trainer, trained
 
 from outlast.audit import audit
-from outlast.events import from_ranges, read_events
-from outlast.state.checkpoint.state_dict import SavedCheckpoint
+from outlast.core.checkpoint.state_dict import SavedCheckpoint
+from outlast.core.events import from_ranges, read_events
 from outlast.tools.replay.segment_setup import ReplayOptions
 from outlast.tools.replay.session import Replay
 from outlast.trainer.corpus import prepare

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from cases import by_check, in_full
 
-from outlast.replication.protocol import effects
+from outlast.core.replication.protocol import effects
 from outlast.sim.custom_loop import CustomLoopReplica
 from outlast.sim.faults import crash, cut, inject_fault
 from outlast.sim.model import Snapshot
@@ -202,5 +202,5 @@ def test_an_intermittent_fault_is_rolled_back_or_reported(
 
 
 def test_an_intermittent_fault_is_handled_if_few_groups_send_details(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("outlast.replication.protocol.state_machine.MAX_DETAILED", 1)
+    monkeypatch.setattr("outlast.core.replication.protocol.state_machine.MAX_DETAILED", 1)
     assert first_violation(range(60), max_rollback_s=0.5, **INTERMITTENT) is None

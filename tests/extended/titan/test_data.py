@@ -12,7 +12,7 @@ from runs import same_bits
 from titan_jobs import write_assets
 
 from outlast.audit import audit
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 BASIC_CASES = ("plain_order", "torchft_order", "torchft_checkpoint", "fingerprint", "bad_input")
 MORE_CASES = (

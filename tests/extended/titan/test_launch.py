@@ -11,7 +11,7 @@ from cases import in_full
 from titan_jobs import TitanServer, interpreter, is_installed
 
 from outlast.audit import Audit, audit
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 Titan = Callable[[str], TitanServer]
 

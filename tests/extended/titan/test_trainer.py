@@ -11,8 +11,8 @@ from runs import same_bits
 from safetensors.torch import load_file
 
 from outlast.audit import audit
+from outlast.core.events import read_events
 from outlast.errors import EXIT_REFUSED
-from outlast.events import read_events
 from tests.system.titan.test_trainer import (
     LOSS,
     Servers,

@@ -9,9 +9,9 @@ from tiny_runs import tiny_config, trained
 
 from outlast.audit import Audit, audit, compare
 from outlast.config import with_run_dir
-from outlast.events import EventLog, read_events, rollback_log
-from outlast.events.suspect_steps import SuspectSteps
-from outlast.run_dir.rollback import stored_suspects
+from outlast.core.events import EventLog, read_events, rollback_log
+from outlast.core.events.suspect_steps import SuspectSteps
+from outlast.core.run_dir.rollback import stored_suspects
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config
 from outlast.trainer.corpus import prepare

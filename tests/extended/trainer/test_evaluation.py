@@ -10,7 +10,7 @@ from cases import in_full
 from runs import Train, TrainerLaunch, end_all
 from tiny_runs import digests_of, events_of, tiny_config, trained
 
-from outlast.events import from_ranges, read_events
+from outlast.core.events import from_ranges, read_events
 from outlast.trainer import Trainer
 from tests.unit.trainer.test_evaluation import VALIDATION, losses
 from tests.unit.trainer.test_evaluation import run as run

@@ -10,8 +10,8 @@ from forked import outlast
 from tiny_runs import digests_of, events_of, tiny_config, trained
 
 from outlast.audit import audit
-from outlast.events import read_events
-from outlast.run_dir import checkpoint_files
+from outlast.core.events import read_events
+from outlast.core.run_dir import checkpoint_files
 from outlast.trainer import Trainer
 from outlast.trainer.callbacks import Callback, Evaluation, Step
 from tests.system.trainer.test_extending import FLOW

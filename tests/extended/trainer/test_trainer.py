@@ -10,7 +10,7 @@ from cases import in_full
 from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer
 from torch import nn
 
-from outlast.parallel.shards import blocks
+from outlast.core.parallel.shards import blocks
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config
 from tests.unit.trainer.test_trainer import NonFinite, Shuffled, losses, run

@@ -13,7 +13,7 @@ from safetensors.torch import load
 from catalog.expectations import is_required
 from catalog.kinds import load_kind
 from catalog.verdict import Outcome, Status, Verdict, difference, judge, warnings_in
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 PROGRAM = str(PROGRAMS_DIR / "catalog_entry.py")
 TIMEOUT_S = 300.0

@@ -1,4 +1,4 @@
-"""Runs a script with its own loops in forks of this process, plainly or on `outlast.loops`, without a launcher."""
+"""Runs a script with its own loops in forks of this process, plainly or on `programs/loops/`, without a launcher."""
 
 import json
 import logging
@@ -20,11 +20,11 @@ from outlast.config.context.loop_plan import LoopSite
 from outlast.config.context.rank_plan import RankPlan
 from outlast.config.settings import Settings, with_values
 from outlast.config.sources.precedence import Origin
-from outlast.data.positions.loader_positions import LoaderPositions
 from outlast.launch.rank.unmodified.plain_loop import reject
-from outlast.loops.discovery import LoopFinder
-from outlast.loops.instrumentation import instrumenting
-from outlast.loops.runtime import LoopRuntime
+from outlast.programs.data.positions.loader_positions import LoaderPositions
+from outlast.programs.loops.discovery import LoopFinder
+from outlast.programs.loops.instrumentation import instrumenting
+from outlast.programs.loops.runtime import LoopRuntime
 from outlast.utils.messages.log import logger
 from outlast.utils.user_program import Program
 

@@ -21,9 +21,9 @@ from unittest import mock
 from hypothesis import HealthCheck, Phase, given, reject, seed, settings
 
 from outlast.config.context.launch_context import launch_context
+from outlast.core.gradients.float.pieces import CannotSplitError
+from outlast.core.gradients.float.share_accumulator import ShareAccumulator
 from outlast.errors import EXIT_STOPPED
-from outlast.gradients.float.pieces import CannotSplitError
-from outlast.gradients.float.share_accumulator import ShareAccumulator
 from parity.healing import InProcessHeal
 from parity.programs import LOOPS, Program, programs
 from parity.traces import FINAL, Checker, DivergedError, Recorder, assert_same, updates
@@ -51,7 +51,7 @@ def record(program: Program, folder: Path, recorder: Recorder | None = None) -> 
     recorder = recorder or Recorder()
     try:
         with (
-            mock.patch("outlast.lifecycle.ending.LAST_TRIES_S", ()),  # don't retry a checkpoint that fails
+            mock.patch("outlast.core.lifecycle.ending.LAST_TRIES_S", ()),  # don't retry a checkpoint that fails
             mock.patch.object(launch_context, "shares", (program.shares, 1)),  # as on that many groups
         ):
             frontend_of(program).train(program, recorder, folder)
@@ -132,7 +132,7 @@ def check(program: Program) -> None:
 
 def check_as_large(program: Program) -> None:
     """Assert parity and identity as for a large model, whose microbatches are recomputed when a range changes."""
-    with mock.patch("outlast.api.state.gradients.RETAINED_BYTES", 0):
+    with mock.patch("outlast.programs.api.state.gradients.RETAINED_BYTES", 0):
         check(program)
 
 

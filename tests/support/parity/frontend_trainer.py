@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
-from outlast.events import EventLog
+from outlast.core.events import EventLog
 from outlast.trainer import Trainer
 from outlast.trainer.config import load_config
 from outlast.utils.processes.signals import install_graceful_stop

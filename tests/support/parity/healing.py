@@ -14,10 +14,10 @@ from unittest import mock
 from listeners import address_of
 from lone_group import LoneGroup
 
-from outlast.replication.protocol import effects
-from outlast.replication.protocol.decisions import Heal, Replay
-from outlast.replication.protocol.replica import EffectGenerator, Replica
-from outlast.replication.protocol.state_machine import StepStateMachine
+from outlast.core.replication.protocol import effects
+from outlast.core.replication.protocol.decisions import Heal, Replay
+from outlast.core.replication.protocol.replica import EffectGenerator, Replica
+from outlast.core.replication.protocol.state_machine import StepStateMachine
 
 
 class SolitaryGroup(LoneGroup):
@@ -105,7 +105,7 @@ class InProcessHeal:
             return self.groups[-1]
 
         with ExitStack() as stack:
-            stack.enter_context(mock.patch("outlast.engine.factory.LocalCoordinator", build))
+            stack.enter_context(mock.patch("outlast.core.engine.factory.LocalCoordinator", build))
             if "outlast.lightning.session" in sys.modules:  # it exchanges the batches' effects only when launched
                 stack.enter_context(mock.patch("outlast.lightning.session._is_replicated", return_value=True))
             yield

@@ -9,7 +9,7 @@ import signal
 from pathlib import Path
 
 from outlast.config.context.launch_context import launch_context
-from outlast.replication.protocol.division import splitting
+from outlast.core.replication.protocol.division import splitting
 from parity.checks import frontend_of
 from parity.frontend_trainer import ProgramTrainer
 from parity.programs import Program

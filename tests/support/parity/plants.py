@@ -6,14 +6,14 @@ from typing import Any, NamedTuple
 
 import torch
 
-from outlast.api.state.gradients import GradientManager
-from outlast.api.step import Unit
-from outlast.effects.buffers.recorder import BufferRecorder
-from outlast.engine.core import Engine
-from outlast.gradients.float import term_exchange
-from outlast.gradients.float.term_reduction import TermReduction
-from outlast.gradients.float.terms import add_in_order
-from outlast.gradients.numerics.fixed_point_ranges import GradientRanges
+from outlast.core.engine.engine import Engine
+from outlast.core.gradients.float import term_exchange
+from outlast.core.gradients.float.term_reduction import TermReduction
+from outlast.core.gradients.float.terms import add_in_order
+from outlast.core.gradients.numerics.fixed_point_ranges import GradientRanges
+from outlast.programs.api.state.gradients import GradientManager
+from outlast.programs.api.step import Unit
+from outlast.programs.effects.buffers.recorder import BufferRecorder
 
 
 class Plant(NamedTuple):

@@ -9,7 +9,7 @@ from pathlib import Path
 import forked
 
 from outlast.audit import audit
-from outlast.events import read_events
+from outlast.core.events import read_events
 from parity.checks import check_parity
 from parity.frontend_trainer import flags
 from parity.programs import Program

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from outlast.events import last_commit
+from outlast.core.events import last_commit
 from simgpu import build, import_hook
 from simgpu.monitor import Monitor
 from simgpu.runner import Runner

@@ -19,7 +19,7 @@ from outlast.launch.replicas.fork_safety import is_gpu_driver_initialized
 from outlast.utils.default_env import default_env_vars
 from outlast.utils.processes.parent_death import die_with_parent
 
-PRELOAD = (*forked.PRELOAD, "outlast.api.run", "outlast.script")
+PRELOAD = (*forked.PRELOAD, "outlast.programs.api.run", "outlast.script")
 
 
 def import_file(name: str, path: str) -> None:

@@ -22,7 +22,7 @@ from paths import PROGRAMS_DIR
 from runs import Shell, alive, eventually
 from s3_hosts import MINIO, MOTO, SEAWEEDFS, STORE, S3Hosts
 
-from outlast.events import read_events
+from outlast.core.events import read_events
 from soak.schedule import STEPS, Fault, Point, Schedule, position
 from soak.store_proxy import PORT, StoreProxy, Write
 

@@ -18,8 +18,8 @@ from pins import has_pinned_versions
 from runs import settings
 from titan_jobs import TitanServer, is_installed
 
-from outlast.events import read_events
-from tests.unit.state.checkpoint.test_numerics_version import ANY_CPU
+from outlast.core.events import read_events
+from tests.unit.core.checkpoint.test_numerics_version import ANY_CPU
 
 GOLDEN = json.loads((DATA_DIR / "golden_runs.json").read_text())
 # The condition uses the pins instead of the recorded versions, so that changing a pin doesn't turn these tests off.

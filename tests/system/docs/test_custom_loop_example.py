@@ -10,7 +10,7 @@ from manual import page_text
 from paths import ROOT
 from readme import converted_loop
 
-from outlast.run_dir import checkpoint_files
+from outlast.core.run_dir import checkpoint_files
 
 PLAIN, SURVIVES = (ROOT / "examples" / "own_loop" / name for name in ("plain.py", "survives.py"))
 STEPS = "4"

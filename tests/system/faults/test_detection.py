@@ -19,11 +19,11 @@ from runs import BaseLaunch, Launch, eventually, groups_of
 from torch import Tensor
 
 from outlast.config.timeouts import Timeouts
-from outlast.gradients.exact.accumulator import Wait
-from outlast.replication.lighthouse.heartbeat import watchdog_action
-from outlast.replication.lighthouse.messages import LATE, STOPPED
-from outlast.replication.transport.cross_group import CrossGroupTransport, TransportError
-from outlast.replication.transport.process_groups import Nccl
+from outlast.core.gradients.exact.accumulator import Wait
+from outlast.core.replication.lighthouse.heartbeat import watchdog_action
+from outlast.core.replication.lighthouse.messages import LATE, STOPPED
+from outlast.core.replication.transport.cross_group import CrossGroupTransport, TransportError
+from outlast.core.replication.transport.process_groups import Nccl
 from outlast.trainer.config import FaultTolerance
 from outlast.utils.host.sockets import listen, serve_store
 
@@ -116,7 +116,7 @@ def test_a_death_while_nccl_connects_does_not_block_the_others(nccl: Any, monkey
 
 def test_a_death_during_an_nccl_collective_is_detected(nccl: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """NCCL alone would wait forever; the TCP connections reveal the death."""
-    monkeypatch.setattr("outlast.replication.transport.cross_group.Nccl", StuckNccl)
+    monkeypatch.setattr("outlast.core.replication.transport.cross_group.Nccl", StuckNccl)
     transport, connect, peer = nccl
     connect()
     wait = begin_swap(transport)

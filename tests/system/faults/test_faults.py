@@ -24,9 +24,9 @@ from runs import (
     tiny_disk,
 )
 
-from outlast.events import from_ranges
+from outlast.core.events import from_ranges
+from outlast.core.run_dir.checkpoint_files import newest_step
 from outlast.launch.console.lost_time import is_routine_retry
-from outlast.run_dir.checkpoint_files import newest_step
 
 STEPS = 20
 

@@ -13,8 +13,8 @@ from runs import name_of, same_bits
 from shared_session import shared_directory
 
 from outlast.audit import Audit, audit
+from outlast.core.events import from_ranges, read_events
 from outlast.errors import EXIT_OK
-from outlast.events import from_ranges, read_events
 
 SCRIPT = str(PROGRAMS_DIR / "dies_in_chunk.py")
 

@@ -7,7 +7,7 @@ import torch
 from cases import in_full
 from forked import FRAMEWORKS, TORCH, outlast
 
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 PRELUDE = """
 import json, os, signal, torch

@@ -2,8 +2,8 @@
 
 from runs import Process
 
-from outlast.events import read_events
-from outlast.replication.protocol.replica import PAUSE_S
+from outlast.core.events import read_events
+from outlast.core.replication.protocol.replica import PAUSE_S
 
 SCRIPT = f"""
 import os, time, torch, outlast

@@ -5,10 +5,10 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outlast.replication.protocol.decisions import Leave, Wait
-from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
-from outlast.replication.protocol.quorum import decide
-from outlast.replication.protocol.recheck import RecheckVerdict, compare_hashes
+from outlast.core.replication.protocol.decisions import Leave, Wait
+from outlast.core.replication.protocol.member_info import MemberInfo, ProtocolRules
+from outlast.core.replication.protocol.quorum import decide
+from outlast.core.replication.protocol.recheck import RecheckVerdict, compare_hashes
 
 names = st.lists(st.sampled_from("abcdef"), min_size=2, unique=True)
 

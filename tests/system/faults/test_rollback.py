@@ -10,16 +10,16 @@ from simgpu.device import DEVICE
 from tiny_runs import tiny_config, tiny_trainer, trained
 
 from outlast.audit import audit
+from outlast.core.checkpoint import state_dict
+from outlast.core.events import rollback_log
+from outlast.core.replication.protocol.decisions import Attempt, Decision, Finish, Leave, RollBack, Verify
+from outlast.core.replication.protocol.member_info import MemberInfo, ProtocolRules
+from outlast.core.replication.protocol.quorum import decide
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.store.checkpoint_store import CheckpointStore
 from outlast.errors import UserError
-from outlast.events import rollback_log
-from outlast.replication.protocol.decisions import Attempt, Decision, Finish, Leave, RollBack, Verify
-from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
-from outlast.replication.protocol.quorum import decide
-from outlast.run_dir import checkpoint_files
-from outlast.state.checkpoint import state_dict
-from outlast.store.checkpoint_store import CheckpointStore
 from outlast.trainer.config import Config
-from tests.unit.replication.protocol.test_protocol import NAMES, make_member
+from tests.unit.core.replication.protocol.test_protocol import NAMES, make_member
 
 UNTIED: dict[str, Any] = {"model__tie_embeddings": "no"}
 UNUSED, USED = "tok_embeddings.weight", "output.weight"

@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tiny_runs import tiny_config, tiny_trainer
 
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.run_identity import fork_between
+from outlast.core.store.client.remote_fs import RemoteFS
 from outlast.errors import UnsavedError
-from outlast.run_dir import checkpoint_files
-from outlast.run_dir.run_identity import fork_between
-from outlast.store.client.remote_fs import RemoteFS
 from outlast.trainer.config import Config
 from tests.system.faults.test_rollback import stop_at
 

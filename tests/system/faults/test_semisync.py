@@ -14,8 +14,8 @@ from cases import in_full
 from runs import TrainerLaunch
 
 from outlast.audit import audit
-from outlast.events import from_ranges
-from outlast.run_dir import checkpoint_files
+from outlast.core.events import from_ranges
+from outlast.core.run_dir import checkpoint_files
 
 STEPS = 36
 BATCH = 12

@@ -24,6 +24,10 @@ from runs import TIMEOUT_S, eventually
 from threaded_lighthouse import ThreadedLighthouse
 
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
+from outlast.core.network.addresses import Endpoint
+from outlast.core.replication.lighthouse.persistence import StateStore
+from outlast.core.run_dir import run_lock
+from outlast.core.run_dir.run_lock import LockHolder, RunLock, find_lock_holders
 from outlast.errors import ConfigError
 from outlast.launch.control import join_command, kill_command, leave_command
 from outlast.launch.helpers import ipc
@@ -31,10 +35,6 @@ from outlast.launch.multinode import discovery
 from outlast.launch.multinode.discovery import Discovery, LighthouseRecord
 from outlast.launch.multinode.shared_files import DirectoryFiles
 from outlast.launch.run_directory import RunDirectory
-from outlast.network.addresses import Endpoint
-from outlast.replication.lighthouse.persistence import StateStore
-from outlast.run_dir import run_lock
-from outlast.run_dir.run_lock import LockHolder, RunLock, find_lock_holders
 from outlast.utils.files import atomic_fs, file_heartbeat
 
 FORK = multiprocessing.get_context("fork")

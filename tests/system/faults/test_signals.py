@@ -17,7 +17,7 @@ from runs import Process, Train, eventually, settings
 from tiny_runs import tiny_config
 from torch import Tensor
 
-from outlast.run_dir import checkpoint_files
+from outlast.core.run_dir import checkpoint_files
 from outlast.trainer import Trainer
 from outlast.trainer.launching.worker import run_rank
 from outlast.utils.processes.signals import STOP_SIGNALS, KeyPressTracker, block_stop_signals, reset_stop_signals

@@ -10,14 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from outlast.config.timeouts import Timeouts
-from outlast.launch.replicas.restart_policy import MAX_FAILURES, Failure, FailureStreak, after_exit
-from outlast.replication.lighthouse.hang_limits import (
+from outlast.core.replication.lighthouse.hang_limits import (
     PeerProgress,
     hang_reason,
     longest_killed_s,
     record_kill,
     record_path,
 )
+from outlast.launch.replicas.restart_policy import MAX_FAILURES, Failure, FailureStreak, after_exit
 from outlast.trainer.config import FaultTolerance
 
 TIMEOUTS = Timeouts.from_config(FaultTolerance())

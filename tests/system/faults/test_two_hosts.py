@@ -15,8 +15,8 @@ from hosts import LIGHTHOUSE, Job, Network
 from manual import page_text
 from runs import eventually
 
+from outlast.core.run_dir import checkpoint_files
 from outlast.errors import ConfigError
-from outlast.run_dir import checkpoint_files
 from outlast.trainer.config import Config, FaultTolerance
 from outlast.trainer.launching.worker import configure_network
 from outlast.utils.processes.rank_env import RankEnv

@@ -7,9 +7,9 @@ import sys
 
 from runs import eventually
 
-from outlast.replication.lighthouse import messages
-from outlast.replication.lighthouse.job_state import STARVATION_FACTOR, JobState, PendingRequest
-from outlast.replication.lighthouse.quorum import QuorumRules
+from outlast.core.replication.lighthouse import messages
+from outlast.core.replication.lighthouse.job_state import STARVATION_FACTOR, JobState, PendingRequest
+from outlast.core.replication.lighthouse.quorum import QuorumRules
 from outlast.utils.processes.process_state import CpuWaitTimer, is_stopped, pid_namespace_id, state
 
 

@@ -7,8 +7,8 @@ import pytest
 import torch
 from manual import code_block
 
+from outlast.core.events import read_events
 from outlast.errors import EXIT_STOPPED
-from outlast.events import read_events
 
 FRAMEWORK = f'''
 import os

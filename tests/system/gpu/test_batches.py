@@ -10,11 +10,11 @@ from simgpu.library import counters
 from simgpu.runner import Runner
 from torch import Tensor
 
-from outlast.gradients import norms
-from outlast.gradients.numerics import flat_gradients, tensor_hash
-from outlast.parallel import Ranks
-from outlast.state.checkpoint import state_dict
-from outlast.state.constant_tensors import content_hashes
+from outlast.core.checkpoint import state_dict
+from outlast.core.gradients import norms
+from outlast.core.gradients.numerics import flat_gradients, tensor_hash
+from outlast.core.parallel import Ranks
+from outlast.programs.state.constant_tensors import content_hashes
 
 SHAPES = ((), (1,), (7,), (12,), (2, 4), (3, 4), (3, 4), (0, 2), (2, 3, 9), (50, 6), (50, 6), (50, 6))
 

@@ -16,8 +16,8 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 import outlast
+from outlast.core.gradients.numerics import tensor_hash
 from outlast.errors import EXIT_STOPPED
-from outlast.gradients.numerics import tensor_hash
 
 PROGRAMS = {}
 
@@ -313,7 +313,7 @@ def launch_kernels():
     """Call each Triton kernel with memory of the second GPU. Return the current GPU at each launch."""
     total, grad = torch.zeros(4, dtype=torch.int64, device="cuda:1"), torch.zeros(4, device="cuda:1")
     sys.modules["triton"] = sys.modules["triton.language"] = MagicMock(cdiv=lambda a, b: -(-a // b))
-    from outlast.gradients.numerics import triton_kernels as kernels
+    from outlast.core.gradients.numerics import triton_kernels as kernels
 
     current = []
     for name in ("_add", "_mean", "_mix"):

@@ -13,9 +13,9 @@ from torch import nn
 
 import outlast
 from outlast.audit import audit
+from outlast.core.events import read_events
+from outlast.core.parallel.devices import DeviceTimer
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
-from outlast.events import read_events
-from outlast.parallel.devices import DeviceTimer
 
 OPERATION = "nll_loss2d_forward_out_cuda_template has no deterministic kernel"
 

@@ -1,6 +1,6 @@
 """Hosts are compared only by the entries that several of them have."""
 
-from outlast.gradients.numerics.host_description import gpu_differences
+from outlast.core.gradients.numerics.host_description import gpu_differences
 
 
 def test_only_entries_that_several_hosts_have_are_compared() -> None:

@@ -11,13 +11,13 @@ from simgpu.runner import Runner
 from torch import nn
 
 from outlast.config import Settings
-from outlast.gradients.numerics import tensor_hash
-from outlast.parallel import Ranks
-from outlast.run_dir.run_identity import FROZEN, INITIAL_STATE, differences, rehashed_like
-from outlast.state.checkpoint import state_dict
-from outlast.state.constant_tensors import content_hashes
-from outlast.state.fingerprint.custom_loop import experiment_fingerprint
-from outlast.state.front_end import INTEGRATION
+from outlast.core.checkpoint import state_dict
+from outlast.core.gradients.numerics import tensor_hash
+from outlast.core.parallel import Ranks
+from outlast.core.run_dir.run_identity import FROZEN, INITIAL_STATE, differences, rehashed_like
+from outlast.programs.state.constant_tensors import content_hashes
+from outlast.programs.state.fingerprint.custom_loop import experiment_fingerprint
+from outlast.programs.state.front_end import INTEGRATION
 
 
 def compare_devices() -> None:

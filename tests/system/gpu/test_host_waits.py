@@ -10,9 +10,9 @@ from simgpu.library import counters
 from simgpu.runner import Runner
 
 import outlast
-from outlast.effects.program_watch import StateWatch
 from outlast.errors import EXIT_OK
-from outlast.state.tracking.snapshot import array_hash
+from outlast.programs.effects.program_watch import StateWatch
+from outlast.programs.state.tracking.snapshot import array_hash
 
 STEPS = 5
 

@@ -9,8 +9,8 @@ from runs import same_bits
 from simgpu.runner import Runner
 
 from outlast.audit import audit
+from outlast.core.events import read_events
 from outlast.errors import EXIT_OK
-from outlast.events import read_events
 
 LOOP = PROGRAMS_DIR / "gpu_loop.py"
 TWO_GROUPS = ("--groups=2", "--fault_tolerance.min_replica_size=2")

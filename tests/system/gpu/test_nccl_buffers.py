@@ -13,8 +13,8 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from outlast.config.fault_tolerance import FaultTolerance
 from outlast.config.timeouts import Timeouts
-from outlast.gradients.exact.accumulator import Wait
-from outlast.replication.transport.cross_group import CrossGroupTransport, TransportError
+from outlast.core.gradients.exact.accumulator import Wait
+from outlast.core.replication.transport.cross_group import CrossGroupTransport, TransportError
 
 TIMEOUT_S = 60.0
 

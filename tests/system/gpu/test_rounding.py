@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from outlast.gradients.numerics.microbatch_summary import observing_precision
+from outlast.core.gradients.numerics.microbatch_summary import observing_precision
 
 
 def epsilons_with_tf32():

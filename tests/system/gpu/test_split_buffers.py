@@ -9,10 +9,10 @@ from cases import in_release
 from simgpu.library import counters
 from simgpu.runner import Runner
 
-from outlast.gradients.exact import sum_buffer
-from outlast.gradients.float.share_accumulator import ShareAccumulator
-from outlast.gradients.float.shares import divide
-from outlast.gradients.numerics.number_formats import term_format
+from outlast.core.gradients.exact import sum_buffer
+from outlast.core.gradients.float.share_accumulator import ShareAccumulator
+from outlast.core.gradients.float.shares import divide
+from outlast.core.gradients.numerics.number_formats import term_format
 from tests.system.gpu.test_nccl_buffers import TIMEOUT_S, connected_transports
 
 MICROBATCHES, CHUNK_BYTES, NUM_CHUNKS = 32, 1 << 16, 3

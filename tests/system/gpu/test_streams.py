@@ -7,10 +7,10 @@ import torch
 from listeners import open_network
 from simgpu.runner import Runner
 
-from outlast.replication.transfer.server import PayloadServer
-from outlast.replication.transfer.snapshot_cache import SnapshotCache
-from outlast.replication.transport.process_groups import Nccl, PinnedCopies
-from outlast.state.checkpoint.host_buffer import HostBuffer
+from outlast.core.checkpoint.host_buffer import HostBuffer
+from outlast.core.replication.transfer.server import PayloadServer
+from outlast.core.replication.transfer.snapshot_cache import SnapshotCache
+from outlast.core.replication.transport.process_groups import Nccl, PinnedCopies
 
 
 def streams_taken() -> list[int]:

@@ -8,7 +8,7 @@ import pytest
 from cases import in_full, in_release
 from hf_trainer_jobs import HELD_STEPS, TrainerJobs
 
-from outlast.run_dir import checkpoint_files
+from outlast.core.run_dir import checkpoint_files
 
 MORE_CASES = (
     *("causal-ranks", "masked", "t5", "classified", "vision", "by_epochs", "reported", "pushed"),

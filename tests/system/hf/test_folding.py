@@ -14,8 +14,8 @@ from hf_programs import PROGRAMS, SHORT_EPOCHS, Trainer, bert, gpt2, make, on, p
 from hf_trainer import byte_level_tokenizer, choices, questions
 from transformers import GPT2Config, GPT2LMHeadModel
 
+from outlast.core.gradients.exact.folding import Folder
 from outlast.errors import EXIT_REFUSED
-from outlast.gradients.exact.folding import Folder
 from outlast.hf import survive
 
 Small = functools.partial(Wide, 200)

@@ -24,12 +24,12 @@ from cases import in_release
 
 from outlast.config import FaultToleranceSettings
 from outlast.config.context.rank_plan import RankPlan
-from outlast.events import read_events
+from outlast.core.events import read_events
+from outlast.core.replication.lighthouse.client import LighthouseClient, LighthouseError
 from outlast.launch.console.screen import Screen
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.helpers.lighthouse import free_port
 from outlast.launch.replicas.forkserver_client import ForkServerClient
-from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError
 from outlast.trainer.config import Config
 from outlast.utils.processes.process_handle import ProcessHandle
 
@@ -37,7 +37,7 @@ STAND_IN = """
 import os, signal, socket, subprocess, sys, time
 from pathlib import Path
 from outlast.config.settings import config_from_dict
-from outlast.events import EventLog, last_commit
+from outlast.core.events import EventLog, last_commit
 from outlast.trainer.config import Config
 
 def run_rank(plan):

@@ -10,8 +10,8 @@ import pytest
 from cases import in_release
 from forked import Forked, outlast
 
+from outlast.core.run_dir.checkpoint_files import done_marker
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
-from outlast.run_dir.checkpoint_files import done_marker
 from outlast.utils.user_program import Program, split_program
 
 TRAINING = """

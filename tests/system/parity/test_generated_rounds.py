@@ -14,7 +14,7 @@ from generated_rounds import GROUPS, Program, draw
 from plain_diloco import PlainDiLoCo
 
 from outlast.audit import audit
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 
 def assert_same_weights(file: Path, expected: dict[str, torch.Tensor], program: Program) -> None:

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")  # of the frameworks, about su
 @pytest.fixture(autouse=True)
 def cheap_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip recording the test suite's source files and flushing to disk, which take much of such short runs."""
-    monkeypatch.setattr("outlast.run_dir.program_record.imported_user_files", list)
+    monkeypatch.setattr("outlast.programs.records.program_record.imported_user_files", list)
     monkeypatch.setattr(os, "fsync", lambda _: None)
 
 

@@ -14,12 +14,12 @@ from paths import ROOT
 from readme import converted_loop
 
 from outlast.audit import audit
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 LIBRARIES = [Requirement(line).name for line in minimal_requirements()]
 UNUSED = re.compile(
-    r"outlast\.(trainer|semisync|hf|lightning|titan\.trainer|tools|audit|sim)\b"
-    r"|outlast\.replication\.(healing\.(bucket_recovery|round_log)|transport\.bucket|lighthouse\.server)"
+    r"outlast\.(trainer|core\.semisync|hf|lightning|titan\.trainer|tools|audit|sim)\b"
+    r"|outlast\.core\.replication\.(healing\.(bucket_recovery|round_log)|transport\.bucket|lighthouse\.server)"
 )
 """The modules that a synchronous custom loop with direct links has no use for."""
 SCRIPT = """
@@ -74,4 +74,4 @@ def test_the_readmes_loop_survives_a_kill_in_a_minimal_installation(tmp_path: Pa
 
     for group in (0, 1):
         modules = json.loads((tmp_path / f"modules-{group}.json").read_text())
-        assert "outlast.replication.coordinator" in modules and not [*filter(UNUSED.match, modules)]
+        assert "outlast.core.replication.coordinator" in modules and not [*filter(UNUSED.match, modules)]

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from cases import by_check, in_full
 
-from outlast.replication.protocol import effects, replica
-from outlast.replication.protocol.state_machine import Action
+from outlast.core.replication.protocol import effects, replica
+from outlast.core.replication.protocol.state_machine import Action
 from outlast.sim.runner import first_violation, simulate
 from outlast.sim.semisync import SemiSyncReplica
 from tests.unit.sim.test_simulator import BUGS, DEATHS, EVEN, NO_SHARES, WORLDS

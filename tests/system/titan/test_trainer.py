@@ -17,8 +17,8 @@ from tensorboard.backend.event_processing.event_file_loader import LegacyEventFi
 from titan_jobs import TitanServer
 
 from outlast.audit import audit
+from outlast.core.events import read_events
 from outlast.errors import EXIT_OK
-from outlast.events import read_events
 
 PROGRAM = PROGRAMS_DIR / "titan_program.py"
 LOSS = "loss_metrics/global_avg_loss"

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from rich.console import Console
 
 from outlast.audit import Difference, Incident, audit, audit_command, compare, incident_table
-from outlast.events import OPEN_ENDED_STEPS
+from outlast.core.events import OPEN_ENDED_STEPS
 from outlast.tools.docs import docs_command
 from outlast.trainer.commands.terminal_plot import loss_curve
 

@@ -6,7 +6,7 @@ import pytest
 from fake_run import FakeRun
 
 from outlast.audit import audit_command
-from outlast.events import EventLog
+from outlast.core.events import EventLog
 
 
 def test_a_run_without_steps_has_nothing_to_check(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -13,7 +13,7 @@ from outlast.audit.range_set import RangeSet, overlap, union
 from outlast.audit.records import Committed, read_record
 from outlast.audit.run_model import read_run
 from outlast.audit.timeline import Timeline
-from outlast.events import to_ranges
+from outlast.core.events import to_ranges
 
 
 def test_range_sets_behave_like_sets() -> None:

@@ -11,8 +11,8 @@ from fake_run import Event, FakeRun, pick, write_run
 
 from outlast.audit.event_source import open_run
 from outlast.audit.verdict import Audit, audit, audit_run, compare
-from outlast.events import SILENCE_S
-from outlast.store.event_sync import upload_events
+from outlast.core.events import SILENCE_S
+from outlast.core.store.event_sync import upload_events
 from outlast.tools.dashboard.command import StatusLine
 from outlast.tools.dashboard.event_reader import EventChunkReader
 from outlast.tools.dashboard.other_sites import download_new_events

@@ -14,9 +14,9 @@ from tiny_runs import tiny_config, trained
 
 from outlast.audit import audit, audit_command, compare
 from outlast.audit.run_model import read_run
-from outlast.events import EventLog, from_ranges, read_events, to_ranges
+from outlast.core.events import EventLog, from_ranges, read_events, to_ranges
+from outlast.core.store.event_sync import upload_events
 from outlast.launch.console.screen import Progress
-from outlast.store.event_sync import upload_events
 from outlast.tools.plot import plot_data
 from outlast.trainer import Trainer
 from outlast.trainer.callbacks import Callback, Step

@@ -9,9 +9,9 @@ from torch import nn
 
 from outlast.hf.attributes import TrainerAttributes
 from outlast.lightning.attributes import UserAttributes
-from outlast.state.earlier_attributes import earlier_formats
-from outlast.state.tracking.objects import Scope
-from outlast.state.tracking.snapshot import Snapshot
+from outlast.programs.state.earlier_attributes import earlier_formats
+from outlast.programs.state.tracking.objects import Scope
+from outlast.programs.state.tracking.snapshot import Snapshot
 
 
 def test_a_custom_loops():

@@ -35,8 +35,8 @@ def test_an_old_path_is_the_module_that_replaced_it():
     from outlast.loop.sums import Sums
     from outlast.ranks import Ranks, devices
 
-    from outlast import parallel
-    from outlast.gradients.exact import accumulator
+    from outlast.core import parallel
+    from outlast.core.gradients.exact import accumulator
 
     assert sums is accumulator and Sums is accumulator.GradientAccumulator
     assert Ranks is parallel.Ranks and devices is importlib.import_module("outlast.parallel.devices")
@@ -46,11 +46,11 @@ def test_an_old_path_is_the_module_that_replaced_it():
 
 
 def test_a_moved_package_keeps_the_modules_of_every_release():
-    from outlast.run_dir import checkpoint_files
+    from outlast.core.run_dir import checkpoint_files
 
     storage = importlib.import_module("outlast.storage")
     assert importlib.import_module("outlast.storage.checkpoint_files") is checkpoint_files
-    assert storage is sys.modules["outlast.store"] and storage.saves is checkpoint_files
+    assert storage is sys.modules["outlast.core.store"] and storage.saves is checkpoint_files
     with pytest.raises(ModuleNotFoundError, match=r"outlast\.storage\.misspelled"):
         importlib.import_module("outlast.storage.misspelled")
 
@@ -61,7 +61,7 @@ def test_every_moved_path_leads_to_a_module():
 
 def test_no_old_path_is_reused():
     current = {module.name for module in pkgutil.walk_packages(outlast.__path__, "outlast.")}
-    assert "outlast.engine.core" in current and not current & (ALIASES.keys() | MOVED.keys())
+    assert "outlast.core.engine.engine" in current and not current & (ALIASES.keys() | MOVED.keys())
 
 
 def test_the_trainer_has_exactly_the_reserved_names(tmp_path):

@@ -13,10 +13,10 @@ import numpy as np
 import pytest
 import torch
 
-from outlast.data.batch_contents import hash_batch
-from outlast.data.streams.state_encoding import decode_state, encode_state
-from outlast.gradients import side_values
-from outlast.state import value_encoding
+from outlast.core.gradients import side_values
+from outlast.programs.data.batch_contents import hash_batch
+from outlast.programs.data.streams.state_encoding import decode_state, encode_state
+from outlast.programs.state import value_encoding
 
 NUMPY_DTYPES = (torch.float64, torch.float32, torch.float16, torch.int64, torch.uint8, torch.bool, torch.complex64)
 SHAPES = ((), (0,), (1,), (2, 0), (1, 1), (2, 3), (3, 100))

@@ -10,9 +10,9 @@ from paths import ROOT
 from outlast.config.sources.parser import Sources
 from outlast.config.sources.precedence import decide
 from outlast.config.sources.setting_types import types_of
+from outlast.core.gradients.float.float_accumulator import make_accumulator
+from outlast.core.parallel.shards import local
 from outlast.errors import ConfigError
-from outlast.gradients.float.float_accumulator import make_accumulator
-from outlast.parallel.shards import local
 from outlast.trainer.config import Config, check_config, load_config
 from outlast.trainer.config.debug_batch import fit_debug_batch
 from outlast.trainer.config.parser import build_config

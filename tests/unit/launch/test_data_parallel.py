@@ -11,7 +11,7 @@ from outlast.config.sources.script_options import ScriptOptions
 from outlast.errors import ConfigError
 from outlast.launch.command_line.options import LaunchOptions
 from outlast.launch.script import launch_command
-from outlast.run_dir.script_start import fix_options
+from outlast.programs.records.script_start import fix_options
 from outlast.utils.batch_multiplier import batch_multiplier, batch_size_notices, data_parallel
 
 DILOCO = "--fault_tolerance.semi_sync_method=diloco"

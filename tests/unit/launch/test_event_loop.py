@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from outlast.events import EventLog, last_commit
+from outlast.core.events import EventLog, last_commit
 from outlast.launch.console.screen import Screen
 from outlast.launch.event_loop import EventLoop
 

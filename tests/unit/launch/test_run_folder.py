@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from outlast.core.events import EventLog
 from outlast.errors import UserError
-from outlast.events import EventLog
 from outlast.launch.run_directory import RunDirectory
 from outlast.trainer.config import load_config
 from outlast.trainer.config.stored import check_stored_config

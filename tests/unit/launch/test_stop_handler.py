@@ -7,12 +7,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from outlast.core.lifecycle.ending import LaunchResult
+from outlast.core.store.stop_request import StopRequest
 from outlast.errors import EXIT_OK
 from outlast.launch import stop_handler
 from outlast.launch.shutdown import ShutdownController
 from outlast.launch.stop_handler import StopHandler
-from outlast.lifecycle.ending import LaunchResult
-from outlast.store.stop_request import StopRequest
 from outlast.utils.processes.stop_token import EXTRA_GRACE_S
 
 STOP_S = 30.0

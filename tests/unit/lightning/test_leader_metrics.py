@@ -9,10 +9,10 @@ import pytest
 import torch
 from lightning.pytorch.callbacks import EarlyStopping
 
-from outlast.api.steps.leader_metrics import LeaderMetrics
 from outlast.errors import StorageError, UserError
 from outlast.hf.main_metrics import MainMetrics
 from outlast.lightning.logs.leader import LeaderRole
+from outlast.programs.api.steps.leader_metrics import LeaderMetrics
 
 
 def run_without_leader(is_replay: bool = False) -> Any:

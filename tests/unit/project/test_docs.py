@@ -10,8 +10,8 @@ from paths import ROOT
 
 from outlast import errors
 from outlast.cli import COMMANDS, main
-from outlast.events import EventLog
-from outlast.replication.protocol.member_info import PROTOCOL_VERSION
+from outlast.core.events import EventLog
+from outlast.core.replication.protocol.member_info import PROTOCOL_VERSION
 from outlast.utils.processes.signals import STOP_SIGNALS
 
 

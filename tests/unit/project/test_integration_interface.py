@@ -8,14 +8,14 @@ import outlast
 
 SOURCE = Path(outlast.__file__).parent
 INTERFACE = SOURCE / "frameworks/interface.py"
-CORE = ("api", "frameworks", "engine", "state/tracking")
+CORE = ("programs/api", "frameworks", "core/engine", "programs/state/tracking")
 """The packages whose objects an integration can reach from a run."""
 HIDDEN = (
-    "outlast.engine",
-    "outlast.replication",
-    "outlast.semisync",
-    "outlast.api.state.workload",
-    "outlast.api.steps.step_",
+    "outlast.core.engine",
+    "outlast.core.replication",
+    "outlast.core.semisync",
+    "outlast.programs.api.state.workload",
+    "outlast.programs.api.steps.step_",
 )
 FOREIGN = {"_results", "_version"}
 """The private names of frameworks and of torch that the core uses too, for something else."""
@@ -64,7 +64,7 @@ def private_members() -> set[str]:
 
 def test_every_kind_of_access_is_found() -> None:
     lines = ["self._run._engine.log", "alias = step; alias._loop", "getattr(run, '_ranks')", "microbatch._scale"]
-    lines += ["from outlast.engine.core import Engine", "from outlast.api.run import _process_config"]
+    lines += ["from outlast.core.engine.engine import Engine", "from outlast.programs.api.run import _process_config"]
     assert len([*violations("\n".join([*lines, "self._loop"]), private_members())]) == len(lines)
 
 

@@ -145,7 +145,7 @@ async def f():
 
 def test_only_the_effects_package_and_the_tracker_take_snapshots() -> None:
     """Other code uses a watch, so that whatever runs out of turn is undone by the same rules."""
-    owners = ("outlast.effects", "outlast.state.tracking", "outlast.state.unsaved_tensors")
+    owners = ("outlast.programs.effects", "outlast.programs.state.tracking", "outlast.programs.state.unsaved_tensors")
     found = []
     for module, file in module_files().items():
         if module.startswith(owners):
@@ -211,7 +211,12 @@ def code_lines(file: Path) -> Iterator[tuple[int, str]]:
 
 def test_model_and_data_code_does_not_depend_on_fault_tolerance() -> None:
     words = re.compile("torchft|fault_tolerance|(?<!num_)replica", re.IGNORECASE)  # num_replicas is torch's
-    others = ("gradients/exact/accumulator", "gradients/interface", "gradients/norms", "state/checkpoint/state_dict")
+    others = (
+        "core/gradients/exact/accumulator",
+        "gradients/interface",
+        "gradients/norms",
+        "core/checkpoint/state_dict",
+    )
     others += ("trainer/base", "trainer/metrics", "trainer/optimizers/optimizer", "trainer/optimizers/muon")
     packages = [SOURCE / name for name in ("trainer/models", "trainer/corpus", "data")]
     files = [file for file in sources() if any(map(file.is_relative_to, packages))]

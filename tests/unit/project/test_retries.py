@@ -9,7 +9,7 @@ from runs import same_bits
 from tiny_runs import tiny_config, trained
 
 from outlast.audit import audit
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 
 def test_a_real_mismatch_is_recognized(tmp_path: Path) -> None:

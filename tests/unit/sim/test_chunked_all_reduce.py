@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from cases import by_check
 
-from outlast.gradients.exact.chunk_plan import ChunkPlan
-from outlast.replication.protocol.effects import Failed
-from outlast.replication.protocol.state_machine import StepStateMachine
+from outlast.core.gradients.exact.chunk_plan import ChunkPlan
+from outlast.core.replication.protocol.effects import Failed
+from outlast.core.replication.protocol.state_machine import StepStateMachine
 from outlast.sim import all_reduce
 from outlast.sim.all_reduce import SimAllReduce
 from outlast.sim.faults import crash

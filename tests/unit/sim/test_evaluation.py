@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from cases import by_check
 
-from outlast.replication.protocol import evaluation
-from outlast.replication.protocol.evaluation import BlockResult, EvaluationWindows
+from outlast.core.replication.protocol import evaluation
+from outlast.core.replication.protocol.evaluation import BlockResult, EvaluationWindows
 from outlast.sim.evaluation import EvaluatingReplica
 from outlast.sim.items import Key
 from outlast.sim.runner import first_violation, simulate

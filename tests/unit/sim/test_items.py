@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from cases import in_release
 
-from outlast.replication.protocol import effects
-from outlast.replication.protocol.state_machine import Action, StepStateMachine
+from outlast.core.replication.protocol import effects
+from outlast.core.replication.protocol.state_machine import Action, StepStateMachine
 from outlast.sim.all_reduce import SimAllReduce
 from outlast.sim.faults import crash, inject_fault
 from outlast.sim.items import ItemReplica

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from cases import by_check
 
-from outlast.replication.protocol import planning
-from outlast.replication.protocol.links.measurements import PayloadSizes
+from outlast.core.replication.protocol import planning
+from outlast.core.replication.protocol.links.measurements import PayloadSizes
 from outlast.sim.faults import crash
 from outlast.sim.links import BlockedPair, LinkChange, SimLinks
 from outlast.sim.replica import LinkedReplica

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from cases import by_check
 
-from outlast.replication.protocol import replica
+from outlast.core.replication.protocol import replica
 from outlast.sim.custom_loop import CustomLoopReplica
 from outlast.sim.replica import SimReplica
 from outlast.sim.runner import simulate

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 from cases import by_check
 
-from outlast.replication.protocol import quorum
+from outlast.core.replication.protocol import quorum
 from outlast.sim.main_process import MainProcessReplica
 from outlast.sim.runner import Result, simulate
 

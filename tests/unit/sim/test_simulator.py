@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 from cases import by_check, in_release
 
-from outlast.replication.lighthouse.quorum import QuorumRules, decide
-from outlast.replication.protocol import divergence, planning, state_machine
-from outlast.replication.protocol.division import splitting
-from outlast.replication.protocol.division.assignment import assign_microbatches
-from outlast.replication.protocol.effects import Failed, FetchState, Participant, QuorumResult
-from outlast.replication.protocol.leases import LeaseTable as WorkLedger
-from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
-from outlast.replication.protocol.state_machine import Action, StepStateMachine
+from outlast.core.replication.lighthouse.quorum import QuorumRules, decide
+from outlast.core.replication.protocol import divergence, planning, state_machine
+from outlast.core.replication.protocol.division import splitting
+from outlast.core.replication.protocol.division.assignment import assign_microbatches
+from outlast.core.replication.protocol.effects import Failed, FetchState, Participant, QuorumResult
+from outlast.core.replication.protocol.leases import LeaseTable as WorkLedger
+from outlast.core.replication.protocol.member_info import MemberInfo, ProtocolRules
+from outlast.core.replication.protocol.state_machine import Action, StepStateMachine
 from outlast.sim import all_reduce, model
 from outlast.sim.faults import crash, cut, freeze, inject_fault
 from outlast.sim.lighthouse import SimLighthouse, Waiter

@@ -2,8 +2,8 @@
 
 import pytest
 
-from outlast.data.streams.seekable import is_kept
-from outlast.replication.protocol.leases import LeaseTable
+from outlast.core.replication.protocol.leases import LeaseTable
+from outlast.programs.data.streams.seekable import is_kept
 from outlast.titan.data_fingerprint import BLOCK_BYTES, hash_files
 from outlast.titan.data_layout import ReadingShare, RoundLayout
 

@@ -17,8 +17,8 @@ from outlast.audit import Audit, audit
 from outlast.audit.run_model import read_run
 from outlast.cli import main
 from outlast.config import Alerts, kept_toml, with_run_dir
+from outlast.core.events import EventLog, last_commit, read_events, to_line
 from outlast.errors import ConfigError
-from outlast.events import EventLog, last_commit, read_events, to_line
 from outlast.tools.dashboard.event_reader import EventChunkReader
 from outlast.tools.dashboard.run_model import RunState
 from outlast.tools.dashboard.status import run_status

@@ -9,8 +9,8 @@ from unittest.mock import MagicMock
 import pytest
 from tiny_runs import events_of, tiny_config, tiny_trainer, trained
 
+from outlast.core.store.run_id import read_run_id, share_run_id
 from outlast.errors import ConfigError
-from outlast.store.run_id import read_run_id, share_run_id
 from outlast.trainer.backends import Backend, Backends
 from outlast.trainer.config import Metrics, check_config
 from outlast.trainer.corpus import prepare

@@ -15,9 +15,9 @@ from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 from torch import Tensor
 
 from outlast.config import with_run_dir
+from outlast.core.checkpoint import state_dict
+from outlast.core.events import EventLog
 from outlast.errors import UserError
-from outlast.events import EventLog
-from outlast.state.checkpoint import state_dict
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config, load_config
 from outlast.trainer.corpus import open_corpus

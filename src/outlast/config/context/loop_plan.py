@@ -1,6 +1,6 @@
 """What a launcher and its ranks know about the training loops of a script that doesn't call outlast. Imports no torch.
 
-See `outlast.loops` for the mechanism. These values are stored with the run, so their fields are a format.
+See `outlast.programs.loops` for the mechanism. These values are stored with the run, so their fields are a format.
 """
 
 from collections.abc import Mapping

@@ -4,11 +4,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from outlast.data.batch_loading import BatchRequest
-from outlast.effects.obstacles import Obstacle
+from outlast.core.gradients.numerics.rng import RngState, derive_seed, seed_all
 from outlast.frameworks.evaluation.reader import PlannedReader
-from outlast.gradients.numerics.rng import RngState, derive_seed, seed_all
-from outlast.state.tracking.ownership import summarize
+from outlast.programs.data.batch_loading import BatchRequest
+from outlast.programs.effects.obstacles import Obstacle
+from outlast.programs.state.tracking.ownership import summarize
 
 
 class SequentialData(Obstacle):

@@ -3,7 +3,7 @@
 Every process still runs the entire loop, so callbacks, metrics and early stopping agree everywhere. A batch has the
 same seed wherever it is computed, and so the metrics don't depend on the groups. No process waits for another to begin
 an evaluation, so one that only the leader starts, or makes with other weights, needs no special care.
-`outlast.replication.protocol.evaluation` defines the terms.
+`outlast.core.replication.protocol.evaluation` defines the terms.
 """
 
 import traceback
@@ -17,24 +17,24 @@ from typing import Any
 import torch
 from torch import nn
 
-from outlast.api.state.workload import CustomLoop
-from outlast.api.steps.step_sequence import StepSequence
-from outlast.data.batch_contents import hash_batch
-from outlast.effects.record import Effect, Write
-from outlast.engine.interfaces import Workers
+from outlast.core.checkpoint.state_dict import group_digest
+from outlast.core.engine.interfaces import Workers
+from outlast.core.parallel import Ranks
+from outlast.core.parallel.shards import is_sharded, reshard
+from outlast.core.replication.protocol.evaluation import BlockResult, EvaluationWindows
 from outlast.frameworks.evaluation.batches import EvaluationBatches
 from outlast.frameworks.evaluation.lists import ResultLists
 from outlast.frameworks.evaluation.reader import PlannedReader, draw_order, is_indexed
 from outlast.frameworks.evaluation.results import decode_batch
 from outlast.frameworks.evaluation.window import UNDIVIDED_MARKER, Window
 from outlast.frameworks.evaluation.workload import EvaluationWork
-from outlast.parallel import Ranks
-from outlast.parallel.shards import is_sharded, reshard
-from outlast.replication.protocol.evaluation import BlockResult, EvaluationWindows
-from outlast.state.checkpoint.state_dict import group_digest
-from outlast.state.tensor_inventory import buffers
-from outlast.state.tracking.ownership import summarize
-from outlast.state.tracking.snapshot import is_readable
+from outlast.programs.api.state.workload import CustomLoop
+from outlast.programs.api.steps.step_sequence import StepSequence
+from outlast.programs.data.batch_contents import hash_batch
+from outlast.programs.effects.record import Effect, Write
+from outlast.programs.state.tensor_inventory import buffers
+from outlast.programs.state.tracking.ownership import summarize
+from outlast.programs.state.tracking.snapshot import is_readable
 
 
 @dataclass(frozen=True)

@@ -4,11 +4,11 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from functools import cached_property
 
-from outlast.effects.lists import is_plain_list, standing_in
-from outlast.effects.record import EffectRecord, Write
-from outlast.effects.watch import Reference, Watch
-from outlast.state.tracking.ownership import summarize
-from outlast.state.tracking.snapshot import Entry
+from outlast.programs.effects.lists import is_plain_list, standing_in
+from outlast.programs.effects.record import EffectRecord, Write
+from outlast.programs.effects.watch import Reference, Watch
+from outlast.programs.state.tracking.ownership import summarize
+from outlast.programs.state.tracking.snapshot import Entry
 
 
 class ResultLists:

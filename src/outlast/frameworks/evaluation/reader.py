@@ -10,11 +10,11 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
 
-from outlast.data.batch_loading import CPU, BatchRequest, isolated_rng, load_batch, pin_batch
-from outlast.data.custom_iteration import overrides
-from outlast.data.prepared_loader import worker_options
-from outlast.data.private_generators import PrivateGenerators
-from outlast.data.read_check import ReadCheck
+from outlast.programs.data.batch_loading import CPU, BatchRequest, isolated_rng, load_batch, pin_batch
+from outlast.programs.data.custom_iteration import overrides
+from outlast.programs.data.prepared_loader import worker_options
+from outlast.programs.data.private_generators import PrivateGenerators
+from outlast.programs.data.read_check import ReadCheck
 from outlast.utils.processes.signals import shield_loader_workers
 
 
@@ -70,7 +70,10 @@ class PlannedReader:
             return next(self._iterator)
 
     def _begin(self, plan: list[BatchRequest]) -> None:
-        from outlast.data.loader_workers import process_options, start_workers  # only a loader with workers needs them
+        from outlast.programs.data.loader_workers import (  # only a loader with workers needs them
+            process_options,
+            start_workers,
+        )
 
         self._pending = deque(plan)
         self._plan[:] = plan

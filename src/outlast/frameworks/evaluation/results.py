@@ -2,9 +2,9 @@
 
 import json
 
-from outlast.effects.record import Effect, EffectRecord, decode_effects
-from outlast.gradients import side_values
-from outlast.replication.protocol.evaluation import BlockResult
+from outlast.core.gradients import side_values
+from outlast.core.replication.protocol.evaluation import BlockResult
+from outlast.programs.effects.record import Effect, EffectRecord, decode_effects
 
 MAX_RECORD_BYTES = 64 << 20
 

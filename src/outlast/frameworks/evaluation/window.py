@@ -5,22 +5,22 @@ from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 
-from outlast.api.state.workload import CustomLoop
-from outlast.effects.obstacles import Obstacle, interruptible
-from outlast.effects.output_guard import OutputGuard
-from outlast.effects.program_watch import StateWatch
-from outlast.effects.record import EffectRecord
-from outlast.effects.watch import can_undo
-from outlast.engine.interfaces import Workers
+from outlast.core.engine.interfaces import Workers
+from outlast.core.parallel import Ranks
+from outlast.core.replication.protocol.evaluation import WINDOW_BYTES, BlockResult, find_excessive_cost
 from outlast.errors import StorageError
 from outlast.frameworks.evaluation.batches import EvaluationBatches, SequentialData
 from outlast.frameworks.evaluation.lists import ResultLists
 from outlast.frameworks.evaluation.results import MAX_RECORD_BYTES, decode_block, encode_batch, encode_block
 from outlast.frameworks.evaluation.workload import EvaluationWork
-from outlast.parallel import Ranks
-from outlast.replication.protocol.evaluation import WINDOW_BYTES, BlockResult, find_excessive_cost
-from outlast.state.tracking.ownership import summarize
-from outlast.state.tracking.snapshot import Change
+from outlast.programs.api.state.workload import CustomLoop
+from outlast.programs.effects.obstacles import Obstacle, interruptible
+from outlast.programs.effects.output_guard import OutputGuard
+from outlast.programs.effects.program_watch import StateWatch
+from outlast.programs.effects.record import EffectRecord
+from outlast.programs.effects.watch import can_undo
+from outlast.programs.state.tracking.ownership import summarize
+from outlast.programs.state.tracking.snapshot import Change
 
 UNDIVIDED_MARKER = "undivided_evaluation"
 """The file in the run directory which says that a batch has made a change that couldn't be undone."""
@@ -29,7 +29,7 @@ MAX_BYTES_PER_S = 250e6
 
 
 class Window:
-    """One worker's part in a window of an evaluation; see `outlast.replication.protocol.evaluation`.
+    """One worker's part in a window of an evaluation; see `outlast.core.replication.protocol.evaluation`.
 
     Args:
         loop: The run's workload.

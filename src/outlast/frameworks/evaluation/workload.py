@@ -6,7 +6,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from outlast.effects.record import EffectRecord
+from outlast.programs.effects.record import EffectRecord
 
 
 @dataclass(frozen=True)

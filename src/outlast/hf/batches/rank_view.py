@@ -7,8 +7,8 @@ from typing import Any
 
 from transformers.trainer_utils import has_length
 
-from outlast.api.checks.collectives import warn_of_difference
 from outlast.hf.subclasses.trl import generates_completions
+from outlast.programs.api.checks.collectives import warn_of_difference
 from outlast.utils.patching import assigned
 
 

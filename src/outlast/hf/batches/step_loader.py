@@ -9,14 +9,14 @@ from torch.utils.data import DataLoader
 from transformers import __version__
 from transformers.trainer_utils import has_length
 
-from outlast.api.step import Step
-from outlast.data.open_source import open_source
-from outlast.data.prepared_loader import PreparedLoader
-from outlast.data.step_batches import StepBatches
 from outlast.errors import DataError
 from outlast.frameworks.epochs import EpochLayout
 from outlast.frameworks.subclasses import is_from
-from outlast.state.fingerprint.entries import FingerprintEntries
+from outlast.programs.api.step import Step
+from outlast.programs.data.open_source import open_source
+from outlast.programs.data.prepared_loader import PreparedLoader
+from outlast.programs.data.step_batches import StepBatches
+from outlast.programs.state.fingerprint.entries import FingerprintEntries
 
 UNSIZED_EPOCH_STEPS = 2**32
 """The nominal steps in an epoch of a loader without a length. Every such epoch is cut short when its data ends."""

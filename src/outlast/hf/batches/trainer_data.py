@@ -7,11 +7,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from outlast.api.checks.collectives import checking_world_size_in_updates
 from outlast.config.context.training_context import TrainingContext
-from outlast.data.custom_iteration import overrides
-from outlast.data.open_source import stored_metadata, was_read_by_index
-from outlast.data.prepared_loader import PreparedLoader
+from outlast.core.parallel import Ranks
 from outlast.errors import ConfigError, exit_on_user_error
 from outlast.frameworks.ddp_sampling import DdpSampling
 from outlast.frameworks.interface import IntegrationRun
@@ -21,8 +18,11 @@ from outlast.hf.batches.step_loader import StepLoader
 from outlast.hf.step import fused_backward
 from outlast.hf.subclasses import trl
 from outlast.hf.subclasses.trl_buffer import indexed_loader, scale_generation_batch
-from outlast.parallel import Ranks
-from outlast.state.release_behavior import ReleaseBehavior
+from outlast.programs.api.checks.collectives import checking_world_size_in_updates
+from outlast.programs.data.custom_iteration import overrides
+from outlast.programs.data.open_source import stored_metadata, was_read_by_index
+from outlast.programs.data.prepared_loader import PreparedLoader
+from outlast.programs.state.release_behavior import ReleaseBehavior
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.messages.startup_notices import StartupNotice
 from outlast.utils.patching import assigned

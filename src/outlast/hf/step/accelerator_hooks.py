@@ -7,11 +7,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.api.step import clip_by_rows
+from outlast.core.parallel.shards import full_tensor
 from outlast.frameworks.interface import IntegrationRun
 from outlast.hf.batches.step_loader import StepLoader
 from outlast.hf.step.microbatch_computer import MicrobatchComputer
-from outlast.parallel.shards import full_tensor
+from outlast.programs.api.step import clip_by_rows
 from outlast.utils.patching import replaced
 
 

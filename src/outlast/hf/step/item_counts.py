@@ -7,9 +7,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.data.batch_contents import hash_batch
-from outlast.effects.program_watch import ProgramWatch
-from outlast.state.tracking.tracker import StateTracker
+from outlast.programs.data.batch_contents import hash_batch
+from outlast.programs.effects.program_watch import ProgramWatch
+from outlast.programs.state.tracking.tracker import StateTracker
 
 _MAX_EXACT = 2**24
 """transformers may return a count in float32, which rounds larger ones."""

@@ -9,7 +9,6 @@ from typing import Any
 
 from torch import Tensor
 
-from outlast.api.state.gradients import NOMINAL_TARGETS
 from outlast.config.context.launch_context import launch_context
 from outlast.frameworks.interface import IntegrationRun
 from outlast.frameworks.mixins import original_class
@@ -17,6 +16,7 @@ from outlast.hf.batches.step_loader import StepLoader
 from outlast.hf.sharding import accelerate_states
 from outlast.hf.step import mean_loss
 from outlast.hf.step.microbatch_reader import MicrobatchReader
+from outlast.programs.api.state.gradients import NOMINAL_TARGETS
 from outlast.utils.patching import assigned
 
 

@@ -7,14 +7,13 @@ from typing import Any
 import numpy as np
 from accelerate.utils import DistributedType
 
-from outlast.api.step import Microbatch
 from outlast.config.context.launch_context import launch_context
+from outlast.core.gradients import side_values
+from outlast.core.gradients.gradient_hooks import unobserved_grad
 from outlast.errors import UserError
 from outlast.frameworks.interface import IntegrationRun
 from outlast.frameworks.mixins import original_class, without_mixin
 from outlast.frameworks.subclasses import is_user_class
-from outlast.gradients import side_values
-from outlast.gradients.gradient_hooks import unobserved_grad
 from outlast.hf.batches.rank_view import RankView
 from outlast.hf.batches.step_loader import StepLoader
 from outlast.hf.sharding import accelerate_states
@@ -23,6 +22,7 @@ from outlast.hf.step.microbatch_reader import MicrobatchReader
 from outlast.hf.step.totals import count_tokens
 from outlast.hf.subclasses.trl import TrlMetrics, generates_completions
 from outlast.hf.subclasses.trl_buffer import GenerationBuffer
+from outlast.programs.api.step import Microbatch
 from outlast.utils.patching import assigned, replaced
 
 

@@ -3,13 +3,13 @@
 from typing import Any
 
 from outlast.config.context.launch_context import launch_context
-from outlast.data.batch_contents import hash_batch
-from outlast.data.batch_loading import CPU
-from outlast.data.step_batches import StepBatches
 from outlast.frameworks.interface import IntegrationRun
 from outlast.frameworks.mixins import original_class, without_mixin
 from outlast.hf.batches.step_loader import StepLoader
 from outlast.hf.step.item_counts import ItemCounter
+from outlast.programs.data.batch_contents import hash_batch
+from outlast.programs.data.batch_loading import CPU
+from outlast.programs.data.step_batches import StepBatches
 
 
 class MicrobatchReader:

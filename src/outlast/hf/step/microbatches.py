@@ -6,16 +6,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.api.step import Microbatch, Step
 from outlast.config.context.launch_context import launch_context
+from outlast.core.gradients.numerics.rng import RngState
 from outlast.frameworks.interface import IntegrationRun
-from outlast.gradients.numerics.rng import RngState
 from outlast.hf.batches.rank_view import RankView
 from outlast.hf.batches.step_loader import StepLoader
 from outlast.hf.step.microbatch_computer import MicrobatchComputer
 from outlast.hf.step.totals import TrainerTotals
 from outlast.hf.subclasses.trl import is_reproducible
 from outlast.hf.subclasses.trl_buffer import GenerationBuffer
+from outlast.programs.api.step import Microbatch, Step
 
 
 class Placeholder(dict[str, Tensor]):

@@ -9,10 +9,10 @@ from typing import Any
 
 import torch
 
-from outlast.api.step import Step
 from outlast.config.context.launch_context import launch_context
 from outlast.hf.step import mean_loss
 from outlast.hf.subclasses.trl import TrlMetrics
+from outlast.programs.api.step import Step
 
 
 class TrainerTotals:

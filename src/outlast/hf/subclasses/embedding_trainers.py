@@ -7,9 +7,9 @@ import torch.distributed as dist
 from torch import nn
 
 from outlast.config.context.launch_context import launch_context
+from outlast.core.parallel import Ranks
 from outlast.errors import ConfigError
 from outlast.frameworks.subclasses import is_from
-from outlast.parallel import Ranks
 from outlast.utils.messages.log import logger
 from outlast.utils.messages.startup_notices import StartupNotice
 from outlast.utils.processes.rank_env import RankEnv

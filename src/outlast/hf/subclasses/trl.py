@@ -10,10 +10,10 @@ from typing import Any
 import torch
 
 from outlast.config.context.launch_context import launch_context
+from outlast.core.run_dir.run_identity import PADDING
 from outlast.errors import ConfigError
 from outlast.frameworks.rejection import reject_unsupported
 from outlast.frameworks.subclasses import is_from, user_attributes
-from outlast.run_dir.run_identity import PADDING
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.messages.log import logger
 from outlast.utils.messages.startup_notices import StartupNotice

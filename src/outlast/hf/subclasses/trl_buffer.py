@@ -5,16 +5,16 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from outlast.api.step import Step
 from outlast.config.context.launch_context import launch_context
-from outlast.data.batch_contents import copy_batch, hash_batch
-from outlast.data.prepared_loader import PreparedLoader
 from outlast.errors import UserError
 from outlast.frameworks.rejection import reject_unsupported
 from outlast.hf.batches.step_loader import StepLoader
 from outlast.hf.subclasses import trl
 from outlast.hf.subclasses.trl_images import decode_images, encode_images
 from outlast.hf.subclasses.trl_items import TABLES, GenerationItems
+from outlast.programs.api.step import Step
+from outlast.programs.data.batch_contents import copy_batch, hash_batch
+from outlast.programs.data.prepared_loader import PreparedLoader
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.messages.log import logger
 from outlast.utils.patching import assigned, replaced

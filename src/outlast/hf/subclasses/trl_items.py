@@ -14,11 +14,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.api.step import Step
-from outlast.data.batch_contents import copy_batch
 from outlast.frameworks.mixins import original_class
 from outlast.frameworks.subclasses import is_from, is_user_class, user_attributes
 from outlast.hf.subclasses import trl
+from outlast.programs.api.step import Step
+from outlast.programs.data.batch_contents import copy_batch
 from outlast.utils.patching import assigned, replaced
 
 _BY_ROW = ("rollout_func", "_calculate_rewards", "_get_per_token_logps_and_entropies", "_compute_rollout_logps")

@@ -13,10 +13,8 @@ from outlast.config.sources.precedence import Candidate, Decision, Origin, decid
 from outlast.config.sources.setting_types import types_of
 from outlast.config.store_urls import absolute_location, check_store, is_same_location
 from outlast.config.toml_writer import toml_value
-from outlast.errors import ConfigError
-from outlast.events import last_commit
-from outlast.launch.command_line.front_end import LauncherFrontEnd
-from outlast.store.shared_settings import (
+from outlast.core.events import last_commit
+from outlast.core.store.shared_settings import (
     NAME,
     SCRIPT,
     SharedSettings,
@@ -24,6 +22,8 @@ from outlast.store.shared_settings import (
     settings_to_share,
     write_settings,
 )
+from outlast.errors import ConfigError
+from outlast.launch.command_line.front_end import LauncherFrontEnd
 from outlast.utils.host.sockets import is_loopback
 from outlast.utils.messages.log import logger
 

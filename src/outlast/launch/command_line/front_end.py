@@ -8,7 +8,7 @@ from outlast.config import Settings
 from outlast.config.sources.parser import Sources
 from outlast.config.sources.precedence import Candidate, Decision
 from outlast.config.sources.setting_types import Types
-from outlast.store.shared_settings import SharedSettings
+from outlast.core.store.shared_settings import SharedSettings
 
 
 class LauncherFrontEnd(ABC):

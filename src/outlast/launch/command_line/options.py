@@ -23,6 +23,8 @@ from outlast.config.sources.conflicts import log_conflicts
 from outlast.config.sources.parser import Sources
 from outlast.config.sources.precedence import Decision, Origin
 from outlast.config.sources.script_options import ScriptOptions
+from outlast.core.network.keys import JobKey
+from outlast.core.store.shared_settings import SCRIPT
 from outlast.errors import ConfigError
 from outlast.launch import chaos_schedule as chaos
 from outlast.launch.command_line.front_end import LauncherFrontEnd
@@ -36,8 +38,6 @@ from outlast.launch.multinode.roster_file import RosterFile
 from outlast.launch.multinode.shared_files import DirectoryFiles
 from outlast.launch.preemption_notice import NoticeSource
 from outlast.launch.ray.settings import RaySettings, parse_settings
-from outlast.network.keys import JobKey
-from outlast.store.shared_settings import SCRIPT
 from outlast.utils.host.cpu_cores import usable_cores
 from outlast.utils.host.gpus import count_gpus, gpu_shortage_error, has_driver
 from outlast.utils.messages.cli_args import Parser

@@ -7,12 +7,12 @@ from collections.abc import Collection
 from pathlib import Path
 
 from outlast.config.sources.parser import new_run_dir
-from outlast.events import rollback_log
+from outlast.core.events import rollback_log
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.store.checkpoint_store import CheckpointStore
+from outlast.core.store.run_id import read_run_id, stored_run_id
 from outlast.launch.command_line.options import LaunchOptions
 from outlast.launch.run_directory import make_run_dir
-from outlast.run_dir import checkpoint_files
-from outlast.store.checkpoint_store import CheckpointStore
-from outlast.store.run_id import read_run_id, stored_run_id
 from outlast.utils.background import run_briefly
 from outlast.utils.files.atomic_fs import write_atomic
 from outlast.utils.messages.log import logger

@@ -6,10 +6,10 @@ from pathlib import Path
 from outlast.config.sources.parser import Sources
 from outlast.config.sources.precedence import Candidate, Decision, Origin, decide
 from outlast.config.sources.setting_types import types_of
+from outlast.core.run_dir.checkpoint_files import CONFIG, trained_config_file
 from outlast.launch.command_line.bucket import bucket_candidates, default_run_dir
 from outlast.launch.command_line.front_end import LauncherFrontEnd
 from outlast.launch.command_line.launch_config import LaunchConfig
-from outlast.run_dir.checkpoint_files import CONFIG, trained_config_file
 from outlast.utils.host.sockets import is_local_host
 
 _LOCATION = types_of(LaunchConfig) | {"job.run_dir": str, "checkpoint.store": str}

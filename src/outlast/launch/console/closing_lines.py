@@ -4,15 +4,15 @@ import shlex
 from collections.abc import Iterator
 
 from outlast.config.context.launch_context import training_location
+from outlast.core.events.skipped_updates import are_most_skipped, describe_skipped
+from outlast.core.lifecycle.ending import LaunchResult
+from outlast.core.run_dir.checkpoint_files import done_marker
+from outlast.core.store.stop_request import StopRequest, lift_command
 from outlast.errors import EXIT_FAILED, EXIT_HALTED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED, EXIT_UNSAVED
-from outlast.events.skipped_updates import are_most_skipped, describe_skipped
 from outlast.launch.console.lost_time import format_lost_time
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.launch_ending import LaunchEnding
 from outlast.launch.replicas.replica_pool import ReplicaPool
-from outlast.lifecycle.ending import LaunchResult
-from outlast.run_dir.checkpoint_files import done_marker
-from outlast.store.stop_request import StopRequest, lift_command
 from outlast.utils.messages.formatting import format_duration, pluralize
 
 

@@ -2,9 +2,9 @@
 
 from collections.abc import Collection, Iterator
 
-from outlast.events import kinds
-from outlast.events.checks import group_number
-from outlast.events.left_out import is_about_writer
+from outlast.core.events import kinds
+from outlast.core.events.checks import group_number
+from outlast.core.events.left_out import is_about_writer
 from outlast.utils.messages.formatting import pluralize
 
 _DEPARTURES = {"stopped": "has left", "left_out": "is left out because of its link"}

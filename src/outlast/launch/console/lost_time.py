@@ -12,12 +12,12 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
+from outlast.core.events import kinds
+from outlast.core.events.checks import group_number
+from outlast.core.events.launch_ends import CLEAN_EXITS
+from outlast.core.events.left_out import LeftOutGroups
+from outlast.core.events.reason_codes import ReasonCode, reason_code
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
-from outlast.events import kinds
-from outlast.events.checks import group_number
-from outlast.events.launch_ends import CLEAN_EXITS
-from outlast.events.left_out import LeftOutGroups
-from outlast.events.reason_codes import ReasonCode, reason_code
 from outlast.utils.messages.formatting import format_duration
 
 MIN_LOST_S = 0.1

@@ -4,9 +4,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from outlast.events import kinds
-from outlast.events.left_out import is_about_writer
-from outlast.events.phase_clock import Phase
+from outlast.core.events import kinds
+from outlast.core.events.left_out import is_about_writer
+from outlast.core.events.phase_clock import Phase
 
 _LABELS: dict[Phase, str] = {
     "computing": "computing",

@@ -4,10 +4,10 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from outlast.events import kinds, known_steps
-from outlast.events.leader_losses import LeaderLosses
-from outlast.events.skipped_updates import SkippedUpdates
-from outlast.events.suspect_steps import SuspectTracker
+from outlast.core.events import kinds, known_steps
+from outlast.core.events.leader_losses import LeaderLosses
+from outlast.core.events.skipped_updates import SkippedUpdates
+from outlast.core.events.suspect_steps import SuspectTracker
 from outlast.launch.console.lost_time import Interruptions, StepCommit
 from outlast.launch.console.phase_times import PhaseTimes
 from outlast.launch.console.throughput import StepShape

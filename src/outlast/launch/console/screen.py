@@ -14,10 +14,12 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
+from outlast.core.events import kinds
+from outlast.core.events.checks import group_number
+from outlast.core.events.left_out import is_about_writer
+from outlast.core.lifecycle.commit_id import NO_COMMIT, CommitId
+from outlast.core.store.store_outage import StoreOutage
 from outlast.errors import EXIT_OK
-from outlast.events import kinds
-from outlast.events.checks import group_number
-from outlast.events.left_out import is_about_writer
 from outlast.launch.console.host_changes import HostChanges
 from outlast.launch.console.lost_time import StepCommit, is_routine_retry
 from outlast.launch.console.run_summary import RunSummary, TimeAccount
@@ -28,8 +30,6 @@ from outlast.launch.console.throughput import (
     format_hosts,
     format_rate,
 )
-from outlast.lifecycle.commit_id import NO_COMMIT, CommitId
-from outlast.store.store_outage import StoreOutage
 from outlast.utils.messages.formatting import format_duration
 from outlast.utils.messages.plain_text import single_line
 

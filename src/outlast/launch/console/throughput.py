@@ -6,7 +6,7 @@ from itertools import pairwise
 from statistics import median_low
 from typing import Any, TypeVar
 
-from outlast.events import SCRIPT_TRAINER, kinds
+from outlast.core.events import SCRIPT_TRAINER, kinds
 from outlast.utils.messages.formatting import join_some
 
 MAX_NAMED_HOSTS = 3

@@ -12,9 +12,9 @@ from pathlib import Path
 
 from outlast.config import FaultToleranceSettings, host_and_port, host_port
 from outlast.config.timeouts import Timeouts
+from outlast.core.replication.lighthouse.gateway_client import GatewayAddress
 from outlast.errors import ConfigError, UnavailableError
 from outlast.launch.helpers.helper_process import start_helper
-from outlast.replication.lighthouse.gateway_client import GatewayAddress
 from outlast.utils.host.sockets import accepts_connections, listen
 from outlast.utils.processes.process_handle import ProcessHandle
 
@@ -71,7 +71,7 @@ def choose_address(configured: str, external: str = "") -> LighthouseAddress:
         is_managed = False
     secure = configured.startswith("https://")
     if is_managed and (secure or not _is_free(host, port)):
-        from outlast.replication.lighthouse.client import (  # imports gRPC, which is slow
+        from outlast.core.replication.lighthouse.client import (  # imports gRPC, which is slow
             LighthouseClient,
             LighthouseError,
         )

@@ -23,11 +23,11 @@ def main(args: list[str]) -> int:
     die_with_parent(int(parent))
     # These are slow, so they come after `die_with_parent`.
     from outlast.config import job_token
-    from outlast.network.addresses import Endpoint
-    from outlast.network.keys import JobKey
-    from outlast.replication.lighthouse.command import lighthouse_command
-    from outlast.replication.lighthouse.gateway import Gateway
-    from outlast.replication.lighthouse.gateway_client import GatewayAddress
+    from outlast.core.network.addresses import Endpoint
+    from outlast.core.network.keys import JobKey
+    from outlast.core.replication.lighthouse.command import lighthouse_command
+    from outlast.core.replication.lighthouse.gateway import Gateway
+    from outlast.core.replication.lighthouse.gateway_client import GatewayAddress
 
     gateway = None
     if endpoint:

@@ -9,13 +9,13 @@ from dataclasses import replace
 
 from outlast.config import host_port
 from outlast.config.ports import split_public_address
+from outlast.core.replication.lighthouse.gateway_client import GatewayAddress, GatewayClient
 from outlast.launch.command_line.options import LaunchOptions
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.multinode.discovery import Discovery
 from outlast.launch.multinode.host_address import has_chosen_host
 from outlast.launch.replicas.host_ports import HostPorts
 from outlast.launch.replicas.replica_pool import ReplicaPool
-from outlast.replication.lighthouse.gateway_client import GatewayAddress, GatewayClient
 from outlast.utils.host.sockets import candidate_addresses, interfaces, is_local_host
 
 DOUBTS_BEFORE_WARNING = 2

@@ -27,6 +27,10 @@ from itertools import count
 
 from outlast.config import host_port
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
+from outlast.core.network.addresses import Endpoint
+from outlast.core.network.connections import Dialer
+from outlast.core.network.keys import JobKey
+from outlast.core.replication.lighthouse.gateway_client import GatewayAddress, GatewayClient, Health
 from outlast.errors import ConfigError, StorageError, UserError
 from outlast.launch.multinode.election import (
     UNRESPONSIVE_S,
@@ -39,10 +43,6 @@ from outlast.launch.multinode.election import (
 from outlast.launch.multinode.probe_listener import ProbeListener
 from outlast.launch.multinode.reachability import SAME_ADDRESS_REMEDY
 from outlast.launch.multinode.shared_files import SharedFiles
-from outlast.network.addresses import Endpoint
-from outlast.network.connections import Dialer
-from outlast.network.keys import JobKey
-from outlast.replication.lighthouse.gateway_client import GatewayAddress, GatewayClient, Health
 from outlast.utils.files import bounded_json
 from outlast.utils.files.atomic_fs import unique_suffix
 from outlast.utils.host.sockets import address_towards, candidate_addresses, family_of

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from outlast.config import host_port
-from outlast.network.addresses import Endpoint
+from outlast.core.network.addresses import Endpoint
 from outlast.utils.files.owner_death import OwnerTimeout, Silence, is_dead
 
 UNRESPONSIVE_S = 3.0

@@ -6,11 +6,11 @@ from outlast.config import FaultToleranceSettings
 from outlast.config.ports import format_ports
 from outlast.config.sources.precedence import Origin
 from outlast.config.validation import check_timeouts
+from outlast.core.network.providers import FIRST_LABEL, ProviderPorts, read_provider_ports
 from outlast.errors import ConfigError
 from outlast.launch.command_line.options import LaunchOptions
 from outlast.launch.helpers.lighthouse import ephemeral_ports
 from outlast.launch.replicas.host_ports import free_ports, port_needs
-from outlast.network.providers import FIRST_LABEL, ProviderPorts, read_provider_ports
 from outlast.utils.host.sockets import address_of, address_towards, is_global
 from outlast.utils.messages.formatting import pluralize
 from outlast.utils.messages.log import logger

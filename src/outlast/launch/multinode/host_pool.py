@@ -7,6 +7,8 @@ import socket
 import time
 from functools import partial
 
+from outlast.core.network.keys import JobKey
+from outlast.core.run_dir import checkpoint_files
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, StorageError
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.multinode import roster as transitions
@@ -17,8 +19,6 @@ from outlast.launch.multinode.shared_files import SharedFiles
 from outlast.launch.replicas import restart_policy
 from outlast.launch.replicas.replica_pool import JobSpec, ReplicaPool
 from outlast.launch.replicas.replica_process import ReplicaGroup
-from outlast.network.keys import JobKey
-from outlast.run_dir import checkpoint_files
 from outlast.utils.host.sockets import address_of, listen
 from outlast.utils.processes.rank_env import RENDEZVOUS_ID, torchrun_variables
 

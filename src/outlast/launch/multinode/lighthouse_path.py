@@ -10,6 +10,8 @@ import threading
 import time
 from contextlib import suppress
 
+from outlast.core.network.addresses import Endpoint
+from outlast.core.replication.lighthouse.gateway_client import GatewayAddress, GatewayClient
 from outlast.errors import UserError
 from outlast.launch.multinode.address_change import AddressMonitor
 from outlast.launch.multinode.discovery import Discovery
@@ -17,8 +19,6 @@ from outlast.launch.multinode.election import CUT_OFF_S, Complaint, LighthouseRe
 from outlast.launch.multinode.probe_listener import probe_address
 from outlast.launch.multinode.reachability import describe_unreachable
 from outlast.launch.replicas.host_ports import HostPorts
-from outlast.network.addresses import Endpoint
-from outlast.replication.lighthouse.gateway_client import GatewayAddress, GatewayClient
 from outlast.utils.background import DaemonThreadPool
 
 INTERVAL_S = 2.0

@@ -15,13 +15,13 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 
+from outlast.core.network.addresses import Endpoint
+from outlast.core.network.connections import PROBE, Dialer
+from outlast.core.network.keys import JobKey
+from outlast.core.network.listener import Listener
 from outlast.errors import UserError
 from outlast.launch.multinode.roster import Host
 from outlast.launch.multinode.shared_files import SharedFiles
-from outlast.network.addresses import Endpoint
-from outlast.network.connections import PROBE, Dialer
-from outlast.network.keys import JobKey
-from outlast.network.listener import Listener
 from outlast.utils.files import file_heartbeat
 from outlast.utils.files.owner_death import OwnerTimeout, Silence, is_dead
 from outlast.utils.host.sockets import listen

@@ -23,15 +23,15 @@ from typing import Any, NamedTuple
 
 from outlast.config.context.placement import SharedStore
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
+from outlast.core.lifecycle.effects import JobState, JobStatus
+from outlast.core.lifecycle.ending import LaunchResult
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.store.run_id import stored_run_id
+from outlast.core.store.store_outage import POOL_OUTAGE_S
 from outlast.errors import EXIT_OK, EXIT_REFUSED, StorageError, UnsavedError, UserError
 from outlast.launch.multinode.shared_files import StoreFiles
-from outlast.lifecycle.effects import JobState, JobStatus
-from outlast.lifecycle.ending import LaunchResult
-from outlast.outputs.journal import Journal
-from outlast.outputs.records import Overtaken
-from outlast.run_dir import checkpoint_files
-from outlast.store.run_id import stored_run_id
-from outlast.store.store_outage import POOL_OUTAGE_S
+from outlast.launch.outputs.journal import Journal
+from outlast.launch.outputs.records import Overtaken
 from outlast.utils.background import run_briefly
 
 WATCH_INTERVAL_S = 10.0

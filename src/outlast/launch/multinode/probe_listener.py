@@ -3,11 +3,11 @@
 import threading
 from collections.abc import Callable
 
-from outlast.network.addresses import Endpoint
-from outlast.network.connections import Dialer
-from outlast.network.listener import Listener
-from outlast.replication.lighthouse.gateway_checks import GatewayChecks
-from outlast.replication.lighthouse.gateway_client import CALL_BACK, HEALTH, GatewayAddress
+from outlast.core.network.addresses import Endpoint
+from outlast.core.network.connections import Dialer
+from outlast.core.network.listener import Listener
+from outlast.core.replication.lighthouse.gateway_checks import GatewayChecks
+from outlast.core.replication.lighthouse.gateway_client import CALL_BACK, HEALTH, GatewayAddress
 from outlast.utils.host.sockets import listen
 
 

@@ -5,11 +5,11 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 
 from outlast.config.ports import format_ports
+from outlast.core.network.addresses import Endpoint
+from outlast.core.network.listener import Listener
+from outlast.core.replication.lighthouse.gateway_client import GatewayClient
 from outlast.errors import ConfigError, UnavailableError
 from outlast.launch.replicas.host_ports import HostPorts
-from outlast.network.addresses import Endpoint
-from outlast.network.listener import Listener
-from outlast.replication.lighthouse.gateway_client import GatewayClient
 from outlast.utils.background import DaemonThreadPool
 from outlast.utils.host.sockets import listen
 

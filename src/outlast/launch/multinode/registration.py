@@ -51,7 +51,7 @@ def register(url: str, run_dir: Path, timeout_s: float) -> Registration:
         ConfigError: The lighthouse rejects this launcher, or doesn't support registration.
         UnavailableError: No lighthouse responded in time.
     """
-    from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
+    from outlast.core.replication.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
 
     name = secrets.token_hex(8)
     previous_first = -1

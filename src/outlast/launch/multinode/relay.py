@@ -9,9 +9,9 @@ import contextlib
 import socket
 import threading
 
-from outlast.network.connections import shut_down
-from outlast.network.forwarding import forward
-from outlast.replication.lighthouse.gateway_client import GatewayClient, has_small_segments
+from outlast.core.network.connections import shut_down
+from outlast.core.network.forwarding import forward
+from outlast.core.replication.lighthouse.gateway_client import GatewayClient, has_small_segments
 from outlast.utils.background import DaemonThreadPool
 from outlast.utils.host.sockets import LOOPBACK
 from outlast.utils.messages.log import logger

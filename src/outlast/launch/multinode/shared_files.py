@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from outlast.config import job_token
+from outlast.core.run_dir.run_lock import GONE_S
+from outlast.core.store import signed_json
+from outlast.core.store.client.remote_fs import RemoteFS, describe_error, is_permanent
+from outlast.core.store.run_id import read_run_id, share_run_id
 from outlast.errors import ConfigError
-from outlast.run_dir.run_lock import GONE_S
-from outlast.store import signed_json
-from outlast.store.client.remote_fs import RemoteFS, describe_error, is_permanent
-from outlast.store.run_id import read_run_id, share_run_id
 from outlast.utils.background import run_with_timeout
 from outlast.utils.files import file_heartbeat
 from outlast.utils.files.atomic_fs import PRIVATE, refresh, write_atomic

@@ -4,9 +4,9 @@ import time
 
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.multinode.store_lease import StoreLease
+from outlast.launch.outputs.records import Overtaken
 from outlast.launch.replicas.replica_pool import ReplicaPool
 from outlast.launch.store.outputs import OutputCopier
-from outlast.outputs.records import Overtaken
 
 
 class Standby:

@@ -19,7 +19,7 @@ from dataclasses import asdict, dataclass, replace
 
 from outlast.config.context.placement import Local, Placement, RayCluster, SharedDirectory, SharedStore
 from outlast.config.store_urls import is_hub_bucket
-from outlast.store.client.remote_fs import RemoteFS
+from outlast.core.store.client.remote_fs import RemoteFS
 from outlast.utils.background import run_briefly, run_with_timeout
 from outlast.utils.files import bounded_json
 from outlast.utils.files.owner_death import OwnerTimeout, Silence, is_dead

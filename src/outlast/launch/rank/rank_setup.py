@@ -9,8 +9,8 @@ import torch.distributed as dist
 from outlast.config import FaultToleranceSettings, host_and_port, lighthouse_address
 from outlast.config.settings import S
 from outlast.config.timeouts import Timeouts
+from outlast.core.network.addresses import RANK_INTERFACE
 from outlast.errors import ConfigError
-from outlast.network.addresses import RANK_INTERFACE
 from outlast.utils.host.gpus import pin_nccl_algorithm
 from outlast.utils.host.sockets import (
     address_of,
@@ -30,7 +30,7 @@ def new_incarnation_id() -> str:
 
 def start_heartbeat(settings: FaultToleranceSettings, rank_env: RankEnv) -> None:
     """Start the process that sends this group's heartbeats, independently of the training process."""
-    from outlast.replication.lighthouse.heartbeat import Heartbeat  # gRPC is slow to import
+    from outlast.core.replication.lighthouse.heartbeat import Heartbeat  # gRPC is slow to import
 
     Heartbeat.current = Heartbeat(
         lighthouse_address(settings), Timeouts.from_config(settings), is_sender=rank_env.rank == 0

@@ -26,6 +26,10 @@ import torch
 from outlast.config import Settings
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.rank_plan import RankPlan
+from outlast.core.parallel import first_line
+from outlast.core.parallel.determinism import nondeterminism_message
+from outlast.core.parallel.devices import pick_device, restrict_visible_gpu
+from outlast.core.run_dir import checkpoint_files
 from outlast.errors import (
     EXIT_FAILED,
     EXIT_FAILED_AFTER_TRAINING,
@@ -45,10 +49,6 @@ from outlast.launch.rank.rank_setup import (
 from outlast.launch.rank.unmodified.after_training import AfterTraining
 from outlast.launch.rank.unmodified.supervision import has_started, prepare_script
 from outlast.launch.rank.unmodified.torchft_scripts import describe_missing_variable
-from outlast.parallel import first_line
-from outlast.parallel.determinism import nondeterminism_message
-from outlast.parallel.devices import pick_device, restrict_visible_gpu
-from outlast.run_dir import checkpoint_files
 from outlast.utils.host.memory import retain_freed_memory
 from outlast.utils.host.sockets import LOOPBACK, listen, serve_store
 from outlast.utils.import_hooks import when_imported
@@ -133,7 +133,7 @@ def _select_gpus(rank_env: RankEnv, config: Settings, num_gpus: int) -> None:
     elif config.training.device != "cpu":  # NCCL needs all GPUs visible; "cuda" means this rank's GPU
         device = pick_device("auto", rank_env.local_rank, count=num_gpus)
         if device.type == "cuda" and num_gpus > 1:
-            from outlast.parallel.torch_versions import bind_current_gpu_by_default
+            from outlast.core.parallel.torch_versions import bind_current_gpu_by_default
 
             bind_current_gpu_by_default()
 

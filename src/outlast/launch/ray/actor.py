@@ -19,17 +19,17 @@ from ray._private.state import state as cluster_state
 
 from outlast.config import with_run_dir
 from outlast.config.context.rank_plan import RankPlan
+from outlast.core.events import event_files, iter_line_blocks
+from outlast.core.network.connections import Dialer
+from outlast.core.network.keys import JobKey
+from outlast.core.replication.lighthouse.gateway_client import GatewayAddress, GatewayClient
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_STOPPED
-from outlast.events import event_files, iter_line_blocks
 from outlast.launch.multinode.relay import Relay
+from outlast.launch.outputs.journal import Journal
 from outlast.launch.preemption_notice import poll_for_notice
 from outlast.launch.replicas.forkserver_client import ForkServerClient
 from outlast.launch.replicas.replica_process import ProcessOutput
 from outlast.launch.store.outputs import OutputCopier
-from outlast.network.connections import Dialer
-from outlast.network.keys import JobKey
-from outlast.outputs.journal import Journal
-from outlast.replication.lighthouse.gateway_client import GatewayAddress, GatewayClient
 from outlast.utils.files.atomic_fs import refresh
 from outlast.utils.host.sockets import LOOPBACK, address_of, address_towards, listen
 from outlast.utils.messages.credentials import remember_arguments

@@ -10,14 +10,14 @@ import ray
 
 from outlast.config import host_and_port, is_folder
 from outlast.config.store_urls import absolute_location
+from outlast.core.network.addresses import Endpoint
+from outlast.core.replication.lighthouse.gateway_client import GatewayAddress
 from outlast.errors import ConfigError, StorageError
 from outlast.launch.command_line.options import LaunchOptions
 from outlast.launch.helpers.lighthouse import LighthouseAddress, free_port
 from outlast.launch.ray.actor import ActorSpec
 from outlast.launch.ray.settings import portable_variables
 from outlast.launch.replicas.forkserver_client import ForkServerClient
-from outlast.network.addresses import Endpoint
-from outlast.replication.lighthouse.gateway_client import GatewayAddress
 from outlast.utils.files.atomic_fs import write_atomic
 from outlast.utils.host.sockets import address_of, wait_for_listener
 from outlast.utils.processes.signals import exit_on_stop_signal

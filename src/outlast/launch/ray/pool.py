@@ -12,6 +12,7 @@ from typing import Any
 import ray
 from ray.exceptions import RayActorError, RayError
 
+from outlast.core.replication.lighthouse.gateway_client import GatewayAddress
 from outlast.errors import EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING, EXIT_REFUSED, EXIT_STOPPED, ConfigError
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.ray.actor import GroupActor, Message
@@ -19,7 +20,6 @@ from outlast.launch.ray.driver import actor_spec
 from outlast.launch.replicas.replica_pool import JobSpec, ReplicaPool
 from outlast.launch.replicas.replica_process import MAX_CAUSE_CHARS, ReplicaGroup
 from outlast.launch.replicas.restart_policy import FailureStreak, LaunchResult, RestartDecision
-from outlast.replication.lighthouse.gateway_client import GatewayAddress
 from outlast.utils.messages.credentials import excerpt
 from outlast.utils.processes.process_handle import ProcessHandle
 

@@ -52,13 +52,13 @@ class ExitNotifier:
 
     def has_peer(self, members: list[str], timeout_s: float) -> bool:
         """Return whether the lighthouse knows a live group with the newest state, now that `members` have exited."""
-        from outlast.replication.lighthouse.client import LighthouseClient
+        from outlast.core.replication.lighthouse.client import LighthouseClient
 
         leave = LighthouseClient(self._address, self._token).leave
         return bool(run_briefly(lambda: [leave(name, "exited", True, timeout_s) for name in members][-1], timeout_s))
 
     def _run(self) -> None:
-        from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
+        from outlast.core.replication.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
 
         client = LighthouseClient(self._address, self._token)
 

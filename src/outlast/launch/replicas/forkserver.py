@@ -41,12 +41,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
+from outlast.core.network.keys import JobKey
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED, UserError, error_line
 from outlast.launch.helpers import ipc
 from outlast.launch.helpers.helper_process import module_command
 from outlast.launch.replicas.fork_safety import is_gpu_driver_initialized
 from outlast.launch.replicas.secret_announcements import announce_secrets, announce_variables
-from outlast.network.keys import JobKey
 from outlast.utils.default_env import default_env_vars
 from outlast.utils.messages.credentials import redact_output
 from outlast.utils.messages.log import logger

@@ -15,7 +15,7 @@ RANK_MAIN = "outlast.launch.rank.main:main"
 """The entry point of the ranks."""
 PRELOAD = (
     "outlast.launch.rank.main",
-    "outlast.replication.coordinator",
+    "outlast.core.replication.coordinator",
     # torch imports this at the first step, with sympy and 900 modules in total: 1.1 s per restart.
     "torch._dynamo",
     "torch.utils.tensorboard",

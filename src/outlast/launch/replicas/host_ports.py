@@ -15,10 +15,10 @@ from dataclasses import replace
 from itertools import islice
 
 from outlast.config import FaultToleranceSettings
+from outlast.core.network.addresses import LIGHTHOUSE_PORT, Endpoint, endpoint_of
 from outlast.errors import ConfigError
 from outlast.launch.command_line.options import LaunchOptions
 from outlast.launch.helpers.lighthouse import free_port
-from outlast.network.addresses import LIGHTHOUSE_PORT, Endpoint, endpoint_of
 from outlast.utils.host.sockets import family_of, listen
 from outlast.utils.messages.formatting import pluralize
 

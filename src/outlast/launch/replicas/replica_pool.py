@@ -17,8 +17,9 @@ from functools import partial
 
 from outlast.config.context.loop_plan import LoopPlan
 from outlast.config.context.rank_plan import RankPlan
+from outlast.core.events import kinds
+from outlast.core.replication.lighthouse.hang_limits import KILLED_BY_WATCHDOG, longest_killed_s
 from outlast.errors import EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING, EXIT_REFUSED
-from outlast.events import kinds
 from outlast.launch.command_line.options import LaunchOptions, group_config, threads_per_rank
 from outlast.launch.console.traceback_dedup import ExceptionInfo
 from outlast.launch.event_loop import EventLoop
@@ -29,7 +30,6 @@ from outlast.launch.replicas.replica_process import ProcessOutput, RankProcess, 
 from outlast.launch.replicas.restart_count import RestartCount
 from outlast.launch.replicas.restart_policy import LaunchResult, Outcome, RestartDecision
 from outlast.launch.run_directory import RunDirectory
-from outlast.replication.lighthouse.hang_limits import KILLED_BY_WATCHDOG, longest_killed_s
 from outlast.utils.background import DaemonThreadPool
 from outlast.utils.host.sockets import LOOPBACK, listen
 from outlast.utils.messages.startup_notices import NoticeDeduplicator

@@ -11,10 +11,10 @@ from collections.abc import Collection
 from pathlib import Path
 
 from outlast.config.context.launch_context import training_location
-from outlast.lifecycle.commit_id import NO_COMMIT, CommitId
-from outlast.run_dir import checkpoint_files
-from outlast.store.checkpoint_store import CheckpointStore
-from outlast.store.client.remote_fs import RemoteFS
+from outlast.core.lifecycle.commit_id import NO_COMMIT, CommitId
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.store.checkpoint_store import CheckpointStore
+from outlast.core.store.client.remote_fs import RemoteFS
 from outlast.utils.background import run_briefly
 
 DIRECTORY = "restarts"

@@ -6,9 +6,9 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from typing import Literal
 
+from outlast.core.lifecycle.ending import LaunchResult
 from outlast.errors import EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED, EXIT_UNSAVED
 from outlast.launch.console.traceback_dedup import ExceptionInfo
-from outlast.lifecycle.ending import LaunchResult
 
 MAX_FAILURES = 6
 """A process is no longer restarted after this many consecutive failures at the same point."""

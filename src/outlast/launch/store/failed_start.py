@@ -7,14 +7,14 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from outlast.events import EventLog
-from outlast.events.launch_ends import CLEAN_EXITS
-from outlast.events.reason_codes import ReasonCode
+from outlast.core.events import EventLog
+from outlast.core.events.launch_ends import CLEAN_EXITS
+from outlast.core.events.reason_codes import ReasonCode
+from outlast.core.store.event_sync import upload_events
 from outlast.launch.command_line.options import LaunchOptions
 from outlast.launch.helpers.alerts import send_past_alerts
 from outlast.launch.store import launch_log
 from outlast.launch.store.store_reports import LAST_UPLOAD_S, describe_failure, describe_launcher, new_launch_name
-from outlast.store.event_sync import upload_events
 from outlast.utils.background import run_briefly
 from outlast.utils.messages.credentials import redact_output, remember_process
 

@@ -3,7 +3,7 @@
     RUN/logs/launch.ID.log              one line for each line of output: `TIME HOST PROCESS TEXT`
     STORE/logs/launch.ID.00000000.log   the chunk of that file that starts at this byte offset
 
-Chunks are cut as those of an event log are; see `outlast.store.event_sync`.
+Chunks are cut as those of an event log are; see `outlast.core.store.event_sync`.
 """
 
 import contextlib
@@ -15,8 +15,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from outlast.store.client.remote_fs import RemoteFS
-from outlast.store.event_sync import chunk_ranges
+from outlast.core.store.client.remote_fs import RemoteFS
+from outlast.core.store.event_sync import chunk_ranges
 from outlast.utils.messages.credentials import redact_output, remember_process
 
 DIRECTORY = "logs"

@@ -11,31 +11,31 @@ from functools import partial
 from pathlib import Path
 from typing import get_args
 
-from outlast.events import rollback_log
+from outlast.core.events import rollback_log
+from outlast.core.lifecycle import effects
+from outlast.core.lifecycle.effects import drive
+from outlast.core.lifecycle.ending import store_outputs
+from outlast.core.store.checkpoint_store import CheckpointStore
+from outlast.core.store.client.remote_fs import RemoteFS, describe_error
+from outlast.core.store.client.retries import backoff, retry
+from outlast.core.store.run_id import check_run_id
 from outlast.launch.multinode.pool_end import EndWatcher
-from outlast.lifecycle import effects
-from outlast.lifecycle.effects import drive
-from outlast.lifecycle.ending import store_outputs
-from outlast.outputs import copy_requests
-from outlast.outputs.copy_requests import CopyRequest, Purpose
-from outlast.outputs.discovery import discover, note_final_versions
-from outlast.outputs.disk import describe_file, scan, traceless_paths, version_of
-from outlast.outputs.finished import differs_from_results, finishing_launches, is_edited
-from outlast.outputs.finished import is_finished as is_store_finished
-from outlast.outputs.hooks import lost_outputs
-from outlast.outputs.index import OutputIndex, by_reason
-from outlast.outputs.journal import HEARTBEAT_S, Journal
-from outlast.outputs.log_transfer import MAX_CHUNK_BYTES, copy_logs, join_chunks
-from outlast.outputs.names import FINISHED, path_of, upwards
-from outlast.outputs.prefetch import discard_prefetched, prefetch
-from outlast.outputs.records import OutputVersion, Overtaken, Sources, Transfer
-from outlast.outputs.restore import FileRestorer
-from outlast.outputs.selection import UNEXPECTED, Selection, is_in_lost_model
-from outlast.outputs.transfer import FileUploader, is_sent
-from outlast.store.checkpoint_store import CheckpointStore
-from outlast.store.client.remote_fs import RemoteFS, describe_error
-from outlast.store.client.retries import backoff, retry
-from outlast.store.run_id import check_run_id
+from outlast.launch.outputs import copy_requests
+from outlast.launch.outputs.copy_requests import CopyRequest, Purpose
+from outlast.launch.outputs.discovery import discover, note_final_versions
+from outlast.launch.outputs.disk import describe_file, scan, traceless_paths, version_of
+from outlast.launch.outputs.finished import differs_from_results, finishing_launches, is_edited
+from outlast.launch.outputs.finished import is_finished as is_store_finished
+from outlast.launch.outputs.hooks import lost_outputs
+from outlast.launch.outputs.index import OutputIndex, by_reason
+from outlast.launch.outputs.journal import HEARTBEAT_S, Journal
+from outlast.launch.outputs.log_transfer import MAX_CHUNK_BYTES, copy_logs, join_chunks
+from outlast.launch.outputs.names import FINISHED, path_of, upwards
+from outlast.launch.outputs.prefetch import discard_prefetched, prefetch
+from outlast.launch.outputs.records import OutputVersion, Overtaken, Sources, Transfer
+from outlast.launch.outputs.restore import FileRestorer
+from outlast.launch.outputs.selection import UNEXPECTED, Selection, is_in_lost_model
+from outlast.launch.outputs.transfer import FileUploader, is_sent
 from outlast.utils.background import run_briefly, run_cancellable
 from outlast.utils.files.file_lock import file_lock
 from outlast.utils.messages.formatting import join_some, pluralize

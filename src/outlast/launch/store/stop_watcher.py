@@ -5,9 +5,9 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+from outlast.core.store import stop_request
+from outlast.core.store.stop_request import StopRequest, read_stop_request
 from outlast.errors import HaltedError
-from outlast.store import stop_request
-from outlast.store.stop_request import StopRequest, read_stop_request
 from outlast.utils.background import run_briefly
 
 INTERVAL_S = 10.0

@@ -14,14 +14,14 @@ from itertools import count, takewhile
 from pathlib import Path
 
 from outlast.config.store_urls import is_hub_bucket
+from outlast.core.events import HEARTBEAT_S, EventLog, event_files, kinds
+from outlast.core.store.client.remote_fs import RemoteFS
+from outlast.core.store.event_sync import source_of, stored_chunks, upload_events, upload_latest_training
+from outlast.core.store.run_id import check_run_id, read_run_id
+from outlast.core.store.store_ownership import ForeignStoreError
 from outlast.errors import EXIT_FAILED, UserError
-from outlast.events import HEARTBEAT_S, EventLog, event_files, kinds
 from outlast.launch.store import launch_log
 from outlast.launch.store.launch_log import LaunchLog
-from outlast.store.client.remote_fs import RemoteFS
-from outlast.store.event_sync import source_of, stored_chunks, upload_events, upload_latest_training
-from outlast.store.run_id import check_run_id, read_run_id
-from outlast.store.store_ownership import ForeignStoreError
 from outlast.utils.background import run_briefly
 from outlast.utils.messages.credentials import redact_output
 from outlast.utils.processes.process_state import started_at

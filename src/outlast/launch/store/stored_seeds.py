@@ -2,10 +2,10 @@
 
 from pathlib import Path
 
-from outlast.outputs.finished import is_finished
-from outlast.run_dir.script_start import first_value
-from outlast.store.client.read_retries import read_if_usable
-from outlast.store.startup_files import HASH_SEED, OPTIONS, RANDOM_INIT, read_startup_files
+from outlast.core.store.client.read_retries import read_if_usable
+from outlast.core.store.startup_files import HASH_SEED, OPTIONS, RANDOM_INIT, read_startup_files
+from outlast.launch.outputs.finished import is_finished
+from outlast.programs.records.script_start import first_value
 from outlast.utils.files import bounded_json
 
 

@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from math import ceil, inf
 from typing import Any
 
-from outlast.data.step_batches import StepBatches
 from outlast.lightning.data.training_data import TrainingData
 from outlast.lightning.state import DeferredState
+from outlast.programs.data.step_batches import StepBatches
 
 _KEY = "read"
 

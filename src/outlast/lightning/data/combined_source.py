@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from outlast.data.batch_source import BatchSource, ExpectedReads
 from outlast.errors import DataError
+from outlast.programs.data.batch_source import BatchSource, ExpectedReads
 
 MODES = ("min_size", "max_size", "max_size_cycle")
 PASS_STRIDE = 2**24

@@ -13,20 +13,20 @@ import xxhash
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from outlast.config.context.launch_context import launch_context
-from outlast.data.batch_loading import isolated_rng
-from outlast.data.batch_source import BatchSource, ExpectedReads
-from outlast.data.open_source import open_source, was_read_by_index
-from outlast.data.private_generators import PrivateGenerators
-from outlast.data.sample_orders import has_exact_length
-from outlast.data.sampler_snapshot import SamplerSnapshot
+from outlast.core.gradients.numerics.rng import seed_all
 from outlast.errors import ConfigError
 from outlast.frameworks.starting_point import run_dir_in
-from outlast.gradients.numerics.rng import seed_all
 from outlast.lightning.data.combined_source import MODES, PASS_STRIDE, CombinedSource
 from outlast.lightning.hooks import inherits
 from outlast.lightning.ranks.ddp_ranks import deal_to_turns, with_distributed_sampler
 from outlast.lightning.ranks.rank_strategy import has_rank_loop
-from outlast.state.tracking.objects import Wrapper
+from outlast.programs.data.batch_loading import isolated_rng
+from outlast.programs.data.batch_source import BatchSource, ExpectedReads
+from outlast.programs.data.open_source import open_source, was_read_by_index
+from outlast.programs.data.private_generators import PrivateGenerators
+from outlast.programs.data.sample_orders import has_exact_length
+from outlast.programs.data.sampler_snapshot import SamplerSnapshot
+from outlast.programs.state.tracking.objects import Wrapper
 from outlast.utils.patching import replaced
 
 

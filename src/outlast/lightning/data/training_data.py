@@ -7,14 +7,14 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from outlast.data.batch_contents import tensors_in
-from outlast.data.batch_source import BatchSource
-from outlast.data.open_source import as_loader
 from outlast.errors import ConfigError
 from outlast.frameworks.ddp_sampling import DdpSampling
 from outlast.lightning.data.loader_sources import open_loaders
 from outlast.lightning.ranks.multiplied_batches import device_multiplier
 from outlast.lightning.ranks.rank_strategy import call_in_own_view, has_rank_loop, num_loop_ranks
+from outlast.programs.data.batch_contents import tensors_in
+from outlast.programs.data.batch_source import BatchSource
+from outlast.programs.data.open_source import as_loader
 
 
 class TrainingData:

@@ -10,8 +10,8 @@ from typing import Any
 from outlast.config.context.launch_context import launch_context
 from outlast.frameworks.folding import is_defined_in
 from outlast.frameworks.relocation import relocate, replace_dirs, working_dir
+from outlast.launch.outputs import trainer_checkpoints
 from outlast.lightning.hooks import inherits
-from outlast.outputs import trainer_checkpoints
 from outlast.utils.messages.log import logger
 from outlast.utils.patching import replaced
 

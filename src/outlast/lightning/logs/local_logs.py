@@ -12,8 +12,8 @@ from outlast.config.context.launch_context import launch_context
 from outlast.errors import exit_on_user_error
 from outlast.frameworks.callback_setup import RECORDS
 from outlast.lightning.hooks import inherits
-from outlast.run_dir.script_start import first_value
-from outlast.state.fingerprint.hyperparameters import short_hash
+from outlast.programs.records.script_start import first_value
+from outlast.programs.state.fingerprint.hyperparameters import short_hash
 from outlast.utils.files.own_writes import own_writes
 from outlast.utils.patching import replaced
 

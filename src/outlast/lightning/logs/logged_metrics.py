@@ -8,7 +8,7 @@ import torch
 from outlast.lightning.internals import import_for
 from outlast.lightning.state import DeferredState
 from outlast.lightning.step.batch_effects import BUILTIN_REDUCTIONS
-from outlast.state.value_encoding import decode, encode
+from outlast.programs.state.value_encoding import decode, encode
 
 _OPTIONS = ("fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "enable_graph", "add_dataloader_idx")
 _FIELDS = ("value", "cumulated_batch_size", "_forward_cache", "_update_count", "has_reset")

@@ -9,11 +9,11 @@ from collections import Counter
 from functools import cache
 from typing import Any
 
-from outlast.effects.watch import watch_objects
 from outlast.lightning.internals import import_for
-from outlast.state.tracking.objects import Kind, is_table
-from outlast.state.tracking.snapshot import Entry
-from outlast.state.tracking.tracker import PER_STEP, StateTracker
+from outlast.programs.effects.watch import watch_objects
+from outlast.programs.state.tracking.objects import Kind, is_table
+from outlast.programs.state.tracking.snapshot import Entry
+from outlast.programs.state.tracking.tracker import PER_STEP, StateTracker
 
 _PACKAGES = ("lightning", "pytorch_lightning", "lightning_fabric")
 _WARNING = (

@@ -21,9 +21,9 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from outlast.effects.compilation import run_eagerly
 from outlast.lightning.hooks import inherits
 from outlast.lightning.internals import import_for
+from outlast.programs.effects.compilation import run_eagerly
 from outlast.utils.messages.log import logger
 from outlast.utils.messages.startup_notices import StartupNotice
 from outlast.utils.patching import replaced

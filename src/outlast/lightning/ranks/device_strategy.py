@@ -19,15 +19,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from outlast.api.checks.collectives import COLLECTIVES
-from outlast.api.checks.rank_agreement import broadcast_weights
+from outlast.core.parallel import Ranks
 from outlast.errors import ConfigError, UserError, exit_on_user_error
 from outlast.frameworks.mixins import mix_in
 from outlast.lightning.data.loader_sources import unsharded
 from outlast.lightning.internals import Mixin
 from outlast.lightning.logs.leader import StrategyMixin
-from outlast.parallel import Ranks
-from outlast.state.value_encoding import UnsupportedValue, decode, encode
+from outlast.programs.api.checks.collectives import COLLECTIVES
+from outlast.programs.api.checks.rank_agreement import broadcast_weights
+from outlast.programs.state.value_encoding import UnsupportedValue, decode, encode
 from outlast.utils.patching import replaced
 from outlast.utils.processes.rank_env import RankEnv
 

@@ -5,13 +5,13 @@ from typing import Any
 
 from torch import Tensor
 
-from outlast.api.checks.collectives import warn_of_difference
-from outlast.data.batch_contents import hash_batch
-from outlast.effects.batch_watch import BatchWatcher
-from outlast.effects.compilation import run_eagerly
-from outlast.effects.record import Write, describe
 from outlast.lightning.ranks.ddp_ranks import is_synced
-from outlast.state.tracking.objects import resolve
+from outlast.programs.api.checks.collectives import warn_of_difference
+from outlast.programs.data.batch_contents import hash_batch
+from outlast.programs.effects.batch_watch import BatchWatcher
+from outlast.programs.effects.compilation import run_eagerly
+from outlast.programs.effects.record import Write, describe
+from outlast.programs.state.tracking.objects import resolve
 
 _PER_RANK_HOOKS = (
     *("on_train_batch_start", "training_step", "on_train_batch_end"),

@@ -16,9 +16,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from outlast.api.checks.collectives import COLLECTIVES, find_imported, program_caller
 from outlast.errors import UserError
 from outlast.lightning.ranks.rank_strategy import RankStrategy, is_sum
+from outlast.programs.api.checks.collectives import COLLECTIVES, find_imported, program_caller
 from outlast.utils.patching import replaced
 
 _DIFFERENTIABLE_MODULES = ("torch.distributed.nn", "torch.distributed.nn.functional")

@@ -15,13 +15,7 @@ from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.overrides import TorchFunctionMode
 
-from outlast.api.checks.collectives import warn_of_difference
-from outlast.data.batch_contents import copy_batch, hash_batch, tensors_in
-from outlast.effects.record import Call, Write
-from outlast.effects.training_watch import tensor_dicts
-from outlast.effects.watch import can_undo, watch_members
-from outlast.effects.weights import StagedWeights, Weights
-from outlast.gradients.numerics.rng import RngState
+from outlast.core.gradients.numerics.rng import RngState
 from outlast.lightning.data.training_data import batch_signature
 from outlast.lightning.hooks import is_passive
 from outlast.lightning.internals import import_for
@@ -32,7 +26,13 @@ from outlast.lightning.state import callback_models
 from outlast.lightning.step.batch_effects import Recording
 from outlast.lightning.step.context import FitContext
 from outlast.lightning.step.metric_calls import MetricRecorder
-from outlast.state.tracking.objects import Kind
+from outlast.programs.api.checks.collectives import warn_of_difference
+from outlast.programs.data.batch_contents import copy_batch, hash_batch, tensors_in
+from outlast.programs.effects.record import Call, Write
+from outlast.programs.effects.training_watch import tensor_dicts
+from outlast.programs.effects.watch import can_undo, watch_members
+from outlast.programs.effects.weights import StagedWeights, Weights
+from outlast.programs.state.tracking.objects import Kind
 from outlast.utils.patching import replaced
 
 _START = "on_train_batch_start"

@@ -6,14 +6,12 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
-from outlast.api.checks.collectives import warn_of_difference
 from outlast.config.context.training_context import TrainingContext
-from outlast.effects.training_watch import watch_flags
-from outlast.effects.watch import ONCE, Watch, combine, watch_objects
+from outlast.core.gradients.numerics.rng import RngState
+from outlast.core.run_dir.run_identity import LIGHTNING_LOOP
 from outlast.errors import ConfigError, exit_for_error
 from outlast.frameworks.ddp_sampling import DdpSampling
 from outlast.frameworks.mixins import mix_in, remove_mixin
-from outlast.gradients.numerics.rng import RngState
 from outlast.lightning.attributes import limit_to_program, program_roots
 from outlast.lightning.data.loader_sources import count_shards, has_readable_shards, resharded, unsharded
 from outlast.lightning.hooks import inherits
@@ -21,9 +19,11 @@ from outlast.lightning.internals import import_for
 from outlast.lightning.ranks.ddp_ranks import with_distributed_sampler
 from outlast.lightning.ranks.rank_collectives import emulating_collectives
 from outlast.lightning.ranks.rank_strategy import RANK, WORLD_SIZE, RankStrategy, call_in_own_view
-from outlast.run_dir.run_identity import LIGHTNING_LOOP
-from outlast.state.tracking.objects import Scope
-from outlast.state.tracking.ownership import summarize
+from outlast.programs.api.checks.collectives import warn_of_difference
+from outlast.programs.effects.training_watch import watch_flags
+from outlast.programs.effects.watch import ONCE, Watch, combine, watch_objects
+from outlast.programs.state.tracking.objects import Scope
+from outlast.programs.state.tracking.ownership import summarize
 from outlast.utils.batch_multiplier import data_parallel
 from outlast.utils.messages.startup_notices import StartupNotice
 from outlast.utils.patching import replaced

@@ -21,8 +21,8 @@ import torch
 from lightning_utilities.core.rank_zero import rank_zero_only
 from torch import Tensor
 
-from outlast.api.checks.collectives import program_caller, warn_of_difference
 from outlast.lightning.internals import Mixin
+from outlast.programs.api.checks.collectives import program_caller, warn_of_difference
 from outlast.utils.patching import replaced
 
 WORLD_SIZE = "world_size"

@@ -9,12 +9,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.effects.compilation import run_eagerly
-from outlast.effects.record import Call, Effect
 from outlast.lightning.ranks.ddp_ranks import is_synced, reduce_logged
 from outlast.lightning.step.batch_effects import Recording
-from outlast.state.tracking.objects import resolve
-from outlast.state.tracking.snapshot import Path
+from outlast.programs.effects.compilation import run_eagerly
+from outlast.programs.effects.record import Call, Effect
+from outlast.programs.state.tracking.objects import resolve
+from outlast.programs.state.tracking.snapshot import Path
 from outlast.utils.patching import replaced
 
 

@@ -11,17 +11,17 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.effects.batch_watch import BatchWatch, BatchWatcher
-from outlast.effects.compilation import run_eagerly
-from outlast.effects.obstacles import Obstacle
-from outlast.effects.record import CALL_RESULT, Call, Effect, EffectRecord, Output, Write, describe
-from outlast.effects.training_watch import FLAGS
 from outlast.lightning.internals import import_for
 from outlast.lightning.step.callback_reads import noting_callback_reads
 from outlast.lightning.step.metric_calls import MetricRecorder, is_same_result, replay_call, watch_metrics
-from outlast.state.tracking.objects import resolve
-from outlast.state.tracking.snapshot import Path
-from outlast.state.value_encoding import UnsupportedValue, encode
+from outlast.programs.effects.batch_watch import BatchWatch, BatchWatcher
+from outlast.programs.effects.compilation import run_eagerly
+from outlast.programs.effects.obstacles import Obstacle
+from outlast.programs.effects.record import CALL_RESULT, Call, Effect, EffectRecord, Output, Write, describe
+from outlast.programs.effects.training_watch import FLAGS
+from outlast.programs.state.tracking.objects import resolve
+from outlast.programs.state.tracking.snapshot import Path
+from outlast.programs.state.value_encoding import UnsupportedValue, encode
 from outlast.utils.patching import assigned, replaced
 
 MAX_BYTES = 2**24

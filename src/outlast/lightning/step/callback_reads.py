@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from outlast.frameworks.mixins import mix_in, original_class, remove_mixin
-from outlast.state.tracking.objects import attributes
+from outlast.programs.state.tracking.objects import attributes
 
 
 class _NotingReads:

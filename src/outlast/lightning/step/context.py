@@ -5,9 +5,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from outlast.api.step import Step
-from outlast.effects.batch_watch import BatchWatch, BatchWatcher
-from outlast.effects.buffers.batch_buffers import BatchBuffers
 from outlast.frameworks.interface import IntegrationRun
 from outlast.lightning.data.batch_reader import BatchReader
 from outlast.lightning.data.training_data import TrainingData
@@ -16,6 +13,9 @@ from outlast.lightning.shared_clock import SharedClock
 from outlast.lightning.step.batch_effects import BatchEffects
 from outlast.lightning.step.batch_sharing import BatchSharingPolicy
 from outlast.lightning.step.plan import StepPlan
+from outlast.programs.api.step import Step
+from outlast.programs.effects.batch_watch import BatchWatch, BatchWatcher
+from outlast.programs.effects.buffers.batch_buffers import BatchBuffers
 
 
 class StateReplaced(Exception):

@@ -5,14 +5,14 @@ from functools import partial
 from typing import Any
 
 from outlast.config.context import remedies
-from outlast.effects.batch_watch import BatchWatch
-from outlast.effects.training_watch import FLAGS
-from outlast.effects.weights import Weights
-from outlast.gradients.gradient_hooks import unobserved_grad
+from outlast.core.gradients.gradient_hooks import unobserved_grad
 from outlast.lightning.data.training_data import UnreadBatch
 from outlast.lightning.hooks import has_hook
 from outlast.lightning.step.batch_effects import find_dependency
 from outlast.lightning.step.context import FitContext, Span
+from outlast.programs.effects.batch_watch import BatchWatch
+from outlast.programs.effects.training_watch import FLAGS
+from outlast.programs.effects.weights import Weights
 from outlast.utils.messages.log import logger
 
 

@@ -8,14 +8,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 
-from outlast.api.step import Microbatch
-from outlast.effects.weights import ParameterGuard, StagedWeights
 from outlast.lightning.data.training_data import UnreadBatch
 from outlast.lightning.step.context import StateReplaced, StepState
 from outlast.lightning.step.gradients import Gradients, all_parameters, assign_gradients, take_gradients_of
 from outlast.lightning.step.microbatches import serve
 from outlast.lightning.step.out_of_turn import OutOfTurnRunner
 from outlast.lightning.step.rank_effects import RankEffects
+from outlast.programs.api.step import Microbatch
+from outlast.programs.effects.weights import ParameterGuard, StagedWeights
 from outlast.utils.patching import replaced
 
 

@@ -5,9 +5,6 @@ from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
-from outlast.api.step import Step
-from outlast.data.batch_contents import copy_batch
-from outlast.effects.weights import StagedWeights
 from outlast.lightning.data.training_data import UnreadBatch
 from outlast.lightning.hooks import Phase, has_hook
 from outlast.lightning.step.context import FitContext, Span, StepState
@@ -21,6 +18,9 @@ from outlast.lightning.step.rank_effects import RankEffects, RankLoop
 from outlast.lightning.step.replay import BatchReplayer
 from outlast.lightning.step.single_process import LocalMicrobatches
 from outlast.lightning.step.weight_writes import noting_weight_writes
+from outlast.programs.api.step import Step
+from outlast.programs.data.batch_contents import copy_batch
+from outlast.programs.effects.weights import StagedWeights
 
 
 class StepExecutor:

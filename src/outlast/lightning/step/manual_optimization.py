@@ -7,9 +7,9 @@ from typing import Any
 
 from torch import Tensor
 
-from outlast.api.step import Step
 from outlast.lightning.state import DeferredState
 from outlast.lightning.step.context import FitContext, StateReplaced
+from outlast.programs.api.step import Step
 from outlast.utils.patching import replaced
 
 NOTICE = (

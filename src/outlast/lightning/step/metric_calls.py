@@ -13,14 +13,14 @@ import torch
 from torch import Tensor, nn
 from torchmetrics import Metric, MetricCollection
 
-from outlast.data.batch_contents import hash_batch, tensors_in
-from outlast.effects.compilation import run_eagerly
-from outlast.effects.obstacles import interrupt
-from outlast.effects.record import CALL_RESULT, Call, EffectRecord, Output, describe
-from outlast.effects.watch import Watch, watch_copies
-from outlast.gradients.numerics.rng import generator_states, global_generators
-from outlast.state.tracking.objects import Scope
-from outlast.state.tracking.snapshot import Path
+from outlast.core.gradients.numerics.rng import generator_states, global_generators
+from outlast.programs.data.batch_contents import hash_batch, tensors_in
+from outlast.programs.effects.compilation import run_eagerly
+from outlast.programs.effects.obstacles import interrupt
+from outlast.programs.effects.record import CALL_RESULT, Call, EffectRecord, Output, describe
+from outlast.programs.effects.watch import Watch, watch_copies
+from outlast.programs.state.tracking.objects import Scope
+from outlast.programs.state.tracking.snapshot import Path
 from outlast.utils.patching import replaced
 
 METRICS = (Metric, MetricCollection)

@@ -5,10 +5,10 @@ from typing import Any
 
 from torch import Tensor
 
-from outlast.api.step import Microbatch
 from outlast.lightning.data.training_data import UnreadBatch
 from outlast.lightning.step.context import StepState
 from outlast.lightning.step.out_of_turn import OutOfTurnRunner, Recordings
+from outlast.programs.api.step import Microbatch
 from outlast.utils.patching import replaced
 
 

@@ -10,13 +10,13 @@ from typing import Any
 
 from torch import Tensor
 
-from outlast.effects.record import Effect
 from outlast.errors import UserError
 from outlast.lightning.ranks.rank_gradients import RankGradients
 from outlast.lightning.step.context import StepState
 from outlast.lightning.step.gradients import Gradients, add_gradients, all_parameters, take_gradients
 from outlast.lightning.step.out_of_turn import OutOfTurnRunner, without_after_backward
 from outlast.lightning.step.rank_effects import RankEffects, RankLoop
+from outlast.programs.effects.record import Effect
 from outlast.utils.patching import replaced
 
 

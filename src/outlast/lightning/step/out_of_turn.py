@@ -9,9 +9,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.data.batch_contents import copy_batch
-from outlast.effects.batch_watch import BatchWatch
-from outlast.effects.record import Output, Write
 from outlast.lightning.data.training_data import UnreadBatch
 from outlast.lightning.hooks import Phase, has_hook
 from outlast.lightning.ranks.rank_hooks import RankBatch
@@ -20,6 +17,9 @@ from outlast.lightning.step.batch_effects import STEP_OUTPUT, Recording
 from outlast.lightning.step.context import StepState
 from outlast.lightning.step.plan import Action
 from outlast.lightning.step.weight_writes import WRITTEN_WEIGHTS, recording_weight_writes
+from outlast.programs.data.batch_contents import copy_batch
+from outlast.programs.effects.batch_watch import BatchWatch
+from outlast.programs.effects.record import Output, Write
 from outlast.utils.patching import replaced
 
 Recordings = Mapping[str, Recording]

@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 from lightning_utilities.core.apply_func import apply_to_collection
 from torch import Tensor
 
-from outlast.effects.record import Effect, EffectRecord, Output, Write, decode_effects, describe, outputs_in
 from outlast.lightning.ranks.rank_attributes import RankAttributes
 from outlast.lightning.ranks.rank_hooks import RankHooks
 from outlast.lightning.ranks.synced_effects import SyncedEffects, synced_calls
 from outlast.lightning.step.batch_effects import MAX_BYTES, STEP_OUTPUT
 from outlast.lightning.step.context import StepState
 from outlast.lightning.step.out_of_turn import Recordings, loss_repr
+from outlast.programs.effects.record import Effect, EffectRecord, Output, Write, decode_effects, describe, outputs_in
 
 _COLLECTIVE = "collective"
 _NOTICE = "notice"

@@ -11,15 +11,15 @@ from typing import Any
 from torch import Tensor
 
 from outlast.config.context import remedies
-from outlast.data.batch_contents import hash_batch
-from outlast.effects.obstacles import Obstacle
-from outlast.effects.record import decode_effects, outputs_in
 from outlast.errors import UserError
 from outlast.lightning.step.batch_effects import STEP_OUTPUT
 from outlast.lightning.step.context import StepState
 from outlast.lightning.step.gradients import take_gradients
 from outlast.lightning.step.out_of_turn import OutOfTurnRunner, loss_repr
 from outlast.lightning.step.weight_writes import WRITTEN_WEIGHTS, note_written_weights
+from outlast.programs.data.batch_contents import hash_batch
+from outlast.programs.effects.obstacles import Obstacle
+from outlast.programs.effects.record import decode_effects, outputs_in
 from outlast.utils.patching import replaced
 
 Attempt = Callable[[], AbstractContextManager[Any]]

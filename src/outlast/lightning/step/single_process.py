@@ -4,13 +4,13 @@ from collections.abc import Callable
 from itertools import chain
 from typing import Any
 
-from outlast.api.step import Microbatch
 from outlast.lightning.data.training_data import UnreadBatch
 from outlast.lightning.step.context import StepState
 from outlast.lightning.step.gradients import assign_gradients, take_gradients
 from outlast.lightning.step.microbatches import count_loss, folded, serve
 from outlast.lightning.step.out_of_turn import OutOfTurnRunner
 from outlast.lightning.step.weight_writes import note_written_weights, recording_weight_writes
+from outlast.programs.api.step import Microbatch
 from outlast.utils.patching import replaced
 
 

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from outlast.effects.weights import StagedWeights, Weights
+from outlast.programs.effects.weights import StagedWeights, Weights
 
 
 class WeightStager:

@@ -9,11 +9,11 @@ from itertools import chain
 
 from torch import Tensor
 
-from outlast.effects.weights import recording_writes, sampled_contents, writable_parameters
 from outlast.lightning.ranks.rank_strategy import has_rank_loop
 from outlast.lightning.step.batch_sharing import TRIAL_STEPS
 from outlast.lightning.step.context import StepState
 from outlast.lightning.step.gradients import optimized_parameters
+from outlast.programs.effects.weights import recording_writes, sampled_contents, writable_parameters
 
 WRITTEN_WEIGHTS = "a weight that training_step writes"
 WATCHED_STEPS = 16

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any, cast
 
 from outlast.config.context.launch_context import training_location
-from outlast.events import EventTail, event_files, kinds
-from outlast.events.checks import DamageReporter, EventChecker
+from outlast.core.events import EventTail, event_files, kinds
+from outlast.core.events.checks import DamageReporter, EventChecker
 from outlast.tools.alerts.deduplication import AlertMarkers
 from outlast.tools.alerts.delivery import Outbox
 from outlast.tools.alerts.rules import Alert, AlertRules

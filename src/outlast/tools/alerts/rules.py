@@ -5,12 +5,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from outlast.config.context.launch_context import training_location
+from outlast.core.events import describe_exclusion, describe_outage, kinds, known_steps
+from outlast.core.events.left_out import is_about_writer
+from outlast.core.events.skipped_updates import SkippedUpdates, are_most_skipped, describe_skipped
+from outlast.core.events.suspect_steps import SuspectTracker
+from outlast.core.store.store_outage import SETTLE_S, StoreOutage, is_store_failure
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_HALTED, EXIT_OK, EXIT_STOPPED
-from outlast.events import describe_exclusion, describe_outage, kinds, known_steps
-from outlast.events.left_out import is_about_writer
-from outlast.events.skipped_updates import SkippedUpdates, are_most_skipped, describe_skipped
-from outlast.events.suspect_steps import SuspectTracker
-from outlast.store.store_outage import SETTLE_S, StoreOutage, is_store_failure
 from outlast.utils.messages.formatting import format_duration
 
 MAX_NONFINITE_STEPS = 5

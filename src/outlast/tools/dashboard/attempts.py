@@ -2,8 +2,8 @@
 
 import math
 
+from outlast.core.events.launch_ends import Attempt, LaunchEnd
 from outlast.errors import EXIT_OK
-from outlast.events.launch_ends import Attempt, LaunchEnd
 from outlast.tools.dashboard.launchers import Launchers
 from outlast.tools.dashboard.timeline import GroupTimeline, IncarnationSpan
 

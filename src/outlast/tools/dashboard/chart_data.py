@@ -11,7 +11,7 @@ import numpy as np
 
 from outlast.audit.incident_causes import Disruption
 from outlast.audit.records import Committed
-from outlast.events.launch_ends import CLEAN_EXITS
+from outlast.core.events.launch_ends import CLEAN_EXITS
 from outlast.tools.dashboard import timeline
 from outlast.tools.dashboard.incidents import NEAR_S, SETTLED_S, TimedIncident, incidents_between
 from outlast.tools.dashboard.run_model import DisruptionKey, RunFollower, RunState

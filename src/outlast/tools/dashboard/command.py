@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config.store_urls import absolute_location, check_store, is_folder
+from outlast.core.checkpoint.sync.download import cached_run_dir
+from outlast.core.events import event_files
+from outlast.core.store.event_sync import source_of
 from outlast.errors import EXIT_OK, ConfigError, DataError
-from outlast.events import event_files
 from outlast.launch.console.lost_time import format_lost_time
 from outlast.launch.console.screen import Screen
 from outlast.launch.console.throughput import format_groups, format_hosts, format_rate
 from outlast.launch.helpers.dashboard import DEFAULT_ADDRESS, listen_at
-from outlast.state.checkpoint.sync.download import cached_run_dir
-from outlast.store.event_sync import source_of
 from outlast.tools.dashboard.other_sites import remove_stale_copies
 from outlast.tools.dashboard.run_model import POLL_INTERVAL_S, RunFollower
 from outlast.tools.dashboard.status import describe_at_risk, run_status

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from outlast.events import kinds
+from outlast.core.events import kinds
 
 VALIDATION_LOSS = "validation loss"
 """The name under which the loss of a `validation` event is shown."""

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from outlast.config.context.launch_context import training_location
-from outlast.events import MAX_TIME, event_files, iter_line_blocks
+from outlast.core.events import MAX_TIME, event_files, iter_line_blocks
 from outlast.tools.dashboard import other_sites
 
 

@@ -24,8 +24,8 @@ from outlast.audit.incident_causes import Disruption, find_disruptions
 from outlast.audit.incidents import Incident, find_incidents
 from outlast.audit.run_model import read_run
 from outlast.audit.semisync_history import round_history
-from outlast.events import iter_lines, parse_events
-from outlast.events.checks import EventChecker
+from outlast.core.events import iter_lines, parse_events
+from outlast.core.events.checks import EventChecker
 from outlast.tools.dashboard.event_reader import all_event_files, peek_kind, peek_time
 
 SETTLED_S = 30.0

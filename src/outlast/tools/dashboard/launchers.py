@@ -3,8 +3,8 @@
 import math
 from dataclasses import dataclass
 
-from outlast.events import SILENCE_S, kinds
-from outlast.events.launch_ends import LaunchEnd
+from outlast.core.events import SILENCE_S, kinds
+from outlast.core.events.launch_ends import LaunchEnd
 
 
 @dataclass

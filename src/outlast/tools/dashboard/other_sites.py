@@ -10,9 +10,9 @@ from pathlib import Path
 
 from outlast.config.context.launch_context import training_location
 from outlast.config.store_urls import check_store
-from outlast.events import event_files, newest_event
-from outlast.store.client.remote_fs import RemoteFS, describe_error, explain_read_errors
-from outlast.store.event_sync import source_of, stored_chunks
+from outlast.core.events import event_files, newest_event
+from outlast.core.store.client.remote_fs import RemoteFS, describe_error, explain_read_errors
+from outlast.core.store.event_sync import source_of, stored_chunks
 
 DIRECTORY = "other_sites"
 INTERVAL_S = 5.0

@@ -12,9 +12,8 @@ from typing import Any, cast
 from outlast.audit.incident_causes import Disruption
 from outlast.audit.labels import Labels
 from outlast.config.context.launch_context import training_location
-from outlast.errors import EXIT_STOPPED
-from outlast.events import SCRIPT_TRAINER, is_silent, kinds, parse_events
-from outlast.events.checks import (
+from outlast.core.events import SCRIPT_TRAINER, is_silent, kinds, parse_events
+from outlast.core.events.checks import (
     EventChecker,
     count_microbatches,
     describe_damage,
@@ -23,12 +22,13 @@ from outlast.events.checks import (
     read_field,
     string,
 )
-from outlast.events.launch_ends import Attempt, LaunchEnd, deciding_end
+from outlast.core.events.launch_ends import Attempt, LaunchEnd, deciding_end
+from outlast.core.store.checkpoint_store import CheckpointStore
+from outlast.core.store.stop_request import StopRequest, read_stop_request
+from outlast.core.store.store_outage import is_store_failure
+from outlast.errors import EXIT_STOPPED
 from outlast.launch.console.run_summary import RunSummary
-from outlast.outputs.finished import read_finished_step
-from outlast.store.checkpoint_store import CheckpointStore
-from outlast.store.stop_request import StopRequest, read_stop_request
-from outlast.store.store_outage import is_store_failure
+from outlast.launch.outputs.finished import read_finished_step
 from outlast.tools.dashboard import other_sites
 from outlast.tools.dashboard.attempts import list_attempts, unlaunched_groups
 from outlast.tools.dashboard.evaluations import Evaluations

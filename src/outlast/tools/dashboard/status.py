@@ -9,13 +9,13 @@ from typing import Any
 import numpy as np
 
 from outlast.config.context.launch_context import training_location
-from outlast.events import HEARTBEAT_S, SILENCE_S, describe_outage, kinds
-from outlast.events.launch_ends import is_finished, last_failure
-from outlast.events.skipped_updates import describe_skipped
+from outlast.core.events import HEARTBEAT_S, SILENCE_S, describe_outage, kinds
+from outlast.core.events.launch_ends import is_finished, last_failure
+from outlast.core.events.skipped_updates import describe_skipped
+from outlast.core.store.store_outage import SILENT_S
 from outlast.launch.console.run_summary import TimeAccount
 from outlast.launch.console.screen import round_status
 from outlast.launch.console.throughput import ETA_COMMITS, estimate_remaining_s
-from outlast.store.store_outage import SILENT_S
 from outlast.tools.dashboard.run_model import Event, RunState
 from outlast.tools.dashboard.step_series import Column
 from outlast.tools.dashboard.timeline import STATES, GroupTimeline

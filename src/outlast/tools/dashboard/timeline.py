@@ -8,7 +8,7 @@ from itertools import groupby, pairwise
 
 import numpy as np
 
-from outlast.events.launch_ends import LaunchEnd
+from outlast.core.events.launch_ends import LaunchEnd
 from outlast.tools.dashboard.step_series import Column
 
 STATES = ("", "training", "slow", "healing", "paused", "gone", "spare")

@@ -7,7 +7,7 @@ from functools import partial
 import torch
 
 from outlast.config.settings import TrainingSettings
-from outlast.parallel.devices import set_numerics, set_thread_device
+from outlast.core.parallel.devices import set_numerics, set_thread_device
 from outlast.tools.healthcheck.cpu_topology import core_kinds
 from outlast.tools.healthcheck.results import MULTI_CORE, CheckResult, Component, WorkerFailure
 from outlast.tools.healthcheck.worker_processes import run_in_forks

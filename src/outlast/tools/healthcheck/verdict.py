@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from itertools import groupby
 
-from outlast.events import to_ranges
+from outlast.core.events import to_ranges
 from outlast.tools.healthcheck.results import MULTI_CORE, CheckResult, Component, WorkerFailure
 
 

@@ -86,7 +86,7 @@ def _run_child(job: Callable[[], object], connection: Connection, parent: int) -
         try:
             connection.send(job())
         except Exception as e:
-            from outlast.parallel import first_line  # imports torch, which the job has already loaded
+            from outlast.core.parallel import first_line  # imports torch, which the job has already loaded
 
             connection.send(WorkerFailure(f"{type(e).__name__}: {first_line(e)}"))
     finally:

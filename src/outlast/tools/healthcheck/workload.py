@@ -9,8 +9,8 @@ import torch
 import xxhash
 from torch import Tensor
 
-from outlast.gradients.numerics.probe import numerics_probe
-from outlast.gradients.numerics.tensor_hash import digest_input
+from outlast.core.gradients.numerics.probe import numerics_probe
+from outlast.core.gradients.numerics.tensor_hash import digest_input
 from outlast.tools.healthcheck.results import MemoryResult
 
 BLOCK = 1 << 24

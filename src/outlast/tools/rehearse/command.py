@@ -12,10 +12,10 @@ from typing import Any
 
 from outlast.config import DEFAULT_TRAINER
 from outlast.config.sources.parser import Sources
+from outlast.core.events import read_events
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, ConfigError, UserError
-from outlast.events import read_events
 from outlast.launch.command_line import torchrun_flags
-from outlast.run_dir.loop_files import read_loop_plan
+from outlast.programs.records.loop_files import read_loop_plan
 from outlast.tools.rehearse.launcher import launch
 from outlast.tools.rehearse.original import compare_steps, read_records
 from outlast.tools.rehearse.report import epoch_ends, format_report, own_loops_json, to_json

@@ -10,15 +10,15 @@ from typing import Any
 
 import torch
 
-from outlast.api.state.loop_state import CustomLoopState
-from outlast.engine.core import Engine
+from outlast.core.checkpoint.state_dict import fast_digest
+from outlast.core.engine.engine import Engine
+from outlast.core.replication.coordinator import ReplicatedCoordinator
+from outlast.core.replication.protocol import effects
 from outlast.errors import EXIT_STOPPED
-from outlast.replication.coordinator import ReplicatedCoordinator
-from outlast.replication.protocol import effects
-from outlast.state.checkpoint.state_dict import fast_digest
-from outlast.state.fingerprint.initial_state import leaves
-from outlast.state.stateful_objects import display_name
-from outlast.state.tracking.snapshot import Change
+from outlast.programs.api.state.loop_state import CustomLoopState
+from outlast.programs.state.fingerprint.initial_state import leaves
+from outlast.programs.state.stateful_objects import display_name
+from outlast.programs.state.tracking.snapshot import Change
 from outlast.tools.rehearse.epochs import EpochShortener
 from outlast.tools.rehearse.observations import Observer
 from outlast.tools.rehearse.request import STATE, VICTIM, RehearsalRequest

@@ -4,8 +4,8 @@ import math
 from types import ModuleType
 from typing import Any
 
-from outlast.data.indexed_source import IndexedSource
-from outlast.engine.run_context import RunContext
+from outlast.core.engine.run_context import RunContext
+from outlast.programs.data.indexed_source import IndexedSource
 from outlast.tools.rehearse.request import RehearsalRequest
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.import_hooks import when_imported

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config.context.launch_context import launch_context
+from outlast.core.events import EventTail
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
-from outlast.events import EventTail
 from outlast.launch.helpers.helper_process import module_command
 from outlast.launch.script import launch_command
 from outlast.tools.rehearse.observations import Observer

@@ -9,7 +9,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from outlast.events import EventLog
+from outlast.core.events import EventLog
 from outlast.tools.rehearse.request import CLOCK, MESSAGE
 from outlast.utils.messages.log import logger
 from outlast.utils.messages.startup_notices import StartupNotice

@@ -1,4 +1,4 @@
-"""Rehearses a script that has its own loops, and compares it bit for bit with the plain script; see `outlast.loops`.
+"""Rehearses a script that has its own loops, and compares it bit for bit with the plain script; see `programs/loops/`.
 
 Such a script has no peers, and so no coordinator that could inject the faults. A hook on its optimizers does.
 """
@@ -21,13 +21,13 @@ from outlast.config import Settings
 from outlast.config.context.loop_plan import LoopPlan
 from outlast.config.settings import with_values
 from outlast.config.sources.precedence import Origin
+from outlast.core.checkpoint.state_dict import fast_digest
+from outlast.core.events import EventLog
+from outlast.core.parallel import Ranks
+from outlast.core.parallel.devices import use_script_device
 from outlast.errors import EXIT_STOPPED
-from outlast.events import EventLog
 from outlast.launch.rank.main import read_plan
-from outlast.loops.training import ScriptTraining
-from outlast.parallel import Ranks
-from outlast.parallel.devices import use_script_device
-from outlast.state.checkpoint.state_dict import fast_digest
+from outlast.programs.loops.training import ScriptTraining
 from outlast.tools.rehearse.request import STATE, VICTIM, RehearsalRequest
 from outlast.tools.replay.session import MIN_STALL_S
 from outlast.utils.processes.rank_env import RankEnv

@@ -22,15 +22,15 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler
 
-from outlast.api import step
-from outlast.api.state.workload import CustomLoop
-from outlast.data.batch_contents import hash_batch
-from outlast.data.batch_loading import isolated_rng
-from outlast.data.loader_workers import READER_THREAD_NAME
-from outlast.data.sample_orders import SampleOrders
+from outlast.core.gradients.numerics.rng import RngState, generator_states, global_generators, seed_all
+from outlast.core.parallel.shards import local
 from outlast.errors import EXIT_STOPPED
-from outlast.gradients.numerics.rng import RngState, generator_states, global_generators, seed_all
-from outlast.parallel.shards import local
+from outlast.programs.api import step
+from outlast.programs.api.state.workload import CustomLoop
+from outlast.programs.data.batch_contents import hash_batch
+from outlast.programs.data.batch_loading import isolated_rng
+from outlast.programs.data.loader_workers import READER_THREAD_NAME
+from outlast.programs.data.sample_orders import SampleOrders
 from outlast.tools.rehearse.request import RehearsalRequest
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.processes.rank_env import RankEnv

@@ -10,8 +10,8 @@ from typing import Any
 from rich.filesize import decimal
 
 from outlast.audit import audit
-from outlast.events import known_steps
-from outlast.state.tracking.ownership import summarize
+from outlast.core.events import known_steps
+from outlast.programs.state.tracking.ownership import summarize
 from outlast.tools.rehearse.request import CLOCK, MESSAGE, STATE, VICTIM
 from outlast.tools.rehearse.verdict import Events, Verdict, differing_variables, find_faults, select
 from outlast.utils.messages.formatting import pluralize

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from outlast.events.typed_emit import UncheckedKind
+from outlast.core.events.typed_emit import UncheckedKind
 
 REQUEST = "OUTLAST_REHEARSAL"
 """Environment variable with the request, as JSON."""

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from outlast.audit.records import Commit, read_record
-from outlast.run_dir.run_identity import describe_differences
+from outlast.core.run_dir.run_identity import describe_differences
 from outlast.tools.replay.comparison import (
     Difference,
     changed_settings,

@@ -11,10 +11,10 @@ from pathlib import Path
 from types import FrameType
 from typing import NoReturn
 
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.checkpoint_files import CONFIG
+from outlast.core.run_dir.new_run import check_new_run_dir
 from outlast.errors import EXIT_CORRUPTION, EXIT_OK, ConfigError, StorageError, UserError
-from outlast.run_dir import checkpoint_files
-from outlast.run_dir.checkpoint_files import CONFIG
-from outlast.run_dir.new_run import check_new_run_dir
 from outlast.tools.replay import report
 from outlast.tools.replay.outcome import Outcome
 from outlast.tools.replay.segment_setup import ReplayOptions

@@ -6,7 +6,7 @@ from typing import Any
 
 from outlast.audit.numerics_versions import Versions, values_agree
 from outlast.audit.records import Commit
-from outlast.run_dir.run_identity import NUMERICS_KEY, differences
+from outlast.core.run_dir.run_identity import NUMERICS_KEY, differences
 from outlast.tools.replay.record import CommitDetails
 
 _LOSS_HASH_DIGITS = 4

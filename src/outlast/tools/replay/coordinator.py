@@ -14,20 +14,20 @@ from typing import NoReturn
 
 import torch
 
-from outlast.api.resume.resume_verification import DATA
 from outlast.config import Settings
 from outlast.config.settings import S
-from outlast.engine.core import Engine
-from outlast.engine.local_coordinator import LocalCoordinator
-from outlast.engine.rescaling import accumulate_locally
-from outlast.engine.step_plan import StepPlan
-from outlast.engine.tasks import Task
+from outlast.core.checkpoint.writer import write_checkpoint_files
+from outlast.core.engine.engine import Engine
+from outlast.core.engine.local_coordinator import LocalCoordinator
+from outlast.core.engine.rescaling import accumulate_locally
+from outlast.core.engine.step_plan import StepPlan
+from outlast.core.engine.tasks import Task
+from outlast.core.gradients.interface import mean_gradient_hash
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.run_identity import CODE, CODEC
 from outlast.errors import EXIT_OK, UserError
-from outlast.gradients.interface import mean_gradient_hash
-from outlast.run_dir import checkpoint_files
-from outlast.run_dir.run_identity import CODE, CODEC
-from outlast.state.checkpoint.writer import write_checkpoint_files
-from outlast.state.tracking.ownership import summarize
+from outlast.programs.api.resume.resume_verification import DATA
+from outlast.programs.state.tracking.ownership import summarize
 from outlast.tools.replay.inspection import StepInspector
 from outlast.tools.replay.request import DONE, READY, ReplayRequest
 

@@ -11,15 +11,15 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from outlast.api.adapters.loss_scaling import LossScaling
-from outlast.api.state.workload import CustomLoop
-from outlast.api.step import OWN_MEAN
-from outlast.engine.core import Engine
-from outlast.engine.tasks import Task, TaskKind
-from outlast.gradients import side_values
-from outlast.gradients.exact.accumulator import Totals
-from outlast.gradients.exchange.microbatch_stats import TOKENS
-from outlast.gradients.norms import norm_by_rows, sum_of_squares
+from outlast.core.engine.engine import Engine
+from outlast.core.engine.tasks import Task, TaskKind
+from outlast.core.gradients import side_values
+from outlast.core.gradients.exact.accumulator import Totals
+from outlast.core.gradients.exchange.microbatch_stats import TOKENS
+from outlast.core.gradients.norms import norm_by_rows, sum_of_squares
+from outlast.programs.api.adapters.loss_scaling import LossScaling
+from outlast.programs.api.state.workload import CustomLoop
+from outlast.programs.api.step import OWN_MEAN
 from outlast.tools.replay.module_trace import ModuleTrace
 from outlast.tools.replay.samples import Decoder, Sample, describe_inputs, find_decoder
 from outlast.utils.patching import assigned

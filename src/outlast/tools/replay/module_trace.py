@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
 
-from outlast.parallel.shards import local
+from outlast.core.parallel.shards import local
 
 
 class ModuleTrace:

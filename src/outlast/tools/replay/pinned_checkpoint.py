@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from outlast.run_dir import checkpoint_files
+from outlast.core.run_dir import checkpoint_files
 
 
 class PinnedCheckpoint:

@@ -8,8 +8,8 @@ from collections.abc import Generator, Mapping
 from contextlib import ExitStack
 from typing import Any
 
+from outlast.core.events import EventTail
 from outlast.errors import UserError
-from outlast.events import EventTail
 from outlast.tools.replay.request import DONE, ReplayRequest
 from outlast.utils.messages.formatting import format_duration
 from outlast.utils.processes.rank_env import RENDEZVOUS_ID, STORE, STORE_FD, UNDER_TORCHRUN

@@ -29,7 +29,7 @@ from outlast.config.trainer_entry_points import REPLAY_RANK
 from outlast.launch.rank.script_rank import run_program
 from outlast.launch.rank.unmodified.after_training import AfterTraining
 from outlast.launch.rank.unmodified.supervision import prepare_script
-from outlast.state.fingerprint.random_init import first_seed
+from outlast.programs.state.fingerprint.random_init import first_seed
 from outlast.tools.replay.coordinator import INCARNATION, ReplayCoordinator, on_this_host, recorded_fault_tolerance
 from outlast.tools.replay.inspection import ScriptInspector
 from outlast.tools.replay.mirror import Mirror

@@ -9,7 +9,7 @@ from outlast.audit.event_source import open_run
 from outlast.audit.records import Checkpoint, Commit, Round, Start, Wrong
 from outlast.audit.run_model import RecordedRun, split_at_changes
 from outlast.errors import UserError
-from outlast.run_dir.program_record import ProgramRecord, launched_program, read_program
+from outlast.programs.records.program_record import ProgramRecord, launched_program, read_program
 
 _KINDS = ("start", "commit", "digest", "change", "undo", "checkpoint", "wrong", "nondeterminism", "shares")
 

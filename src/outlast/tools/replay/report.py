@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from outlast.events import to_ranges
+from outlast.core.events import to_ranges
 from outlast.tools.replay.comparison import Difference
 from outlast.tools.replay.outcome import Contributor, Outcome
 from outlast.utils.messages.formatting import format_duration, pluralize, to_jsonable

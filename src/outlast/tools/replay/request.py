@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from outlast.events.typed_emit import UncheckedKind
+from outlast.core.events.typed_emit import UncheckedKind
 
 READY = UncheckedKind("replay_ready")
 """Kind of the event that the front end is set up, with its own fingerprint."""

@@ -9,11 +9,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from outlast.config import DEFAULT_TRAINER
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.checkpoint_files import CONFIG
+from outlast.core.run_dir.rollback import host_metadata
+from outlast.core.run_dir.run_identity import differences
 from outlast.errors import ConfigError, UserError
-from outlast.run_dir import checkpoint_files
-from outlast.run_dir.checkpoint_files import CONFIG
-from outlast.run_dir.rollback import host_metadata
-from outlast.run_dir.run_identity import differences
 from outlast.tools.replay.mirror_tree import MirrorTree
 from outlast.tools.replay.pinned_checkpoint import PinnedCheckpoint
 from outlast.tools.replay.record import Segment

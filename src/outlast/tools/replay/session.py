@@ -14,9 +14,9 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from outlast.audit.records import Commit
 from outlast.config import is_folder
+from outlast.core.run_dir import checkpoint_files
 from outlast.errors import ConfigError, UserError
-from outlast.run_dir import checkpoint_files
-from outlast.run_dir.script_start import stored_hash_seed
+from outlast.programs.records.script_start import stored_hash_seed
 from outlast.tools.replay.checker import SegmentChecker, contributors
 from outlast.tools.replay.mirror_tree import MirrorTree
 from outlast.tools.replay.outcome import Outcome

@@ -10,9 +10,9 @@ from pathlib import Path, PurePosixPath
 from typing import TypeVar
 
 from outlast.config.store_urls import absolute_location, check_store, is_folder
+from outlast.core.store.client.remote_fs import RemoteFS, explain_read_errors
+from outlast.core.store.event_sync import source_of
 from outlast.errors import DataError
-from outlast.store.client.remote_fs import RemoteFS, explain_read_errors
-from outlast.store.event_sync import source_of
 from outlast.utils.messages.cli_args import Parser
 from outlast.utils.messages.plain_text import single_line
 

@@ -10,12 +10,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
 
+from outlast.core.store.client.read_retries import read_with_retries
+from outlast.core.store.client.remote_fs import RemoteFS, explain_read_errors
+from outlast.core.store.event_sync import PART
 from outlast.errors import EXIT_OK, DataError
 from outlast.launch.store import launch_log
 from outlast.launch.store.launch_log import LAUNCHER, POOL, LogLine, parse_lines
-from outlast.store.client.read_retries import read_with_retries
-from outlast.store.client.remote_fs import RemoteFS, explain_read_errors
-from outlast.store.event_sync import PART
 from outlast.tools.dashboard.status import RUNNING_STATES
 from outlast.tools.runs.location import RunLocation, add_json_option, find_run, in_parallel, make_parser
 from outlast.tools.runs.reader import read_status

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config.store_urls import is_folder
-from outlast.state.checkpoint.sync.download import cached_run_dir
-from outlast.store import stop_request
-from outlast.store.client.remote_fs import explain_read_errors
-from outlast.store.event_sync import chunk_ranges, source_of
+from outlast.core.checkpoint.sync.download import cached_run_dir
+from outlast.core.store import stop_request
+from outlast.core.store.client.remote_fs import explain_read_errors
+from outlast.core.store.event_sync import chunk_ranges, source_of
 from outlast.tools.dashboard.incidents import MEMBER
 from outlast.tools.dashboard.run_model import HOSTS_MARKER, SKIPPED_MARKER, RunState
 from outlast.tools.dashboard.status import run_status

@@ -11,11 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from outlast.config.store_urls import is_folder
-from outlast.errors import EXIT_FAILED, EXIT_OK, StorageError, UserError
-from outlast.events import HEARTBEAT_S, SILENCE_S
-from outlast.outputs.index import OutputIndex
-from outlast.run_dir import checkpoint_files
-from outlast.run_dir.own_files import (
+from outlast.core.events import HEARTBEAT_S, SILENCE_S
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.own_files import (
     CHECKPOINT_PARTS,
     Part,
     checkpoint_of,
@@ -23,9 +21,11 @@ from outlast.run_dir.own_files import (
     parts_of_run_dir,
     parts_of_store,
 )
-from outlast.run_dir.run_lock import find_lock_holders
-from outlast.store.checkpoint_store import CheckpointStore, valid_checkpoints
-from outlast.store.client.remote_fs import describe_error, explain_read_errors
+from outlast.core.run_dir.run_lock import find_lock_holders
+from outlast.core.store.checkpoint_store import CheckpointStore, valid_checkpoints
+from outlast.core.store.client.remote_fs import describe_error, explain_read_errors
+from outlast.errors import EXIT_FAILED, EXIT_OK, StorageError, UserError
+from outlast.launch.outputs.index import OutputIndex
 from outlast.tools.dashboard.run_model import RunState
 from outlast.tools.dashboard.status import RUNNING_STATES
 from outlast.tools.runs.location import RunLocation, find_run, in_parallel, make_parser

@@ -5,11 +5,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from outlast.config.store_urls import check_store
+from outlast.core.store.client.remote_fs import describe_error, explain_read_errors
+from outlast.core.store.run_id import read_run_id, stored_run_id
+from outlast.core.store.stop_request import lift_command, lift_stop, read_stop_request, request_stop
 from outlast.errors import EXIT_HALTED, EXIT_OK, StorageError, UserError
 from outlast.launch.store.stop_watcher import INTERVAL_S
-from outlast.store.client.remote_fs import describe_error, explain_read_errors
-from outlast.store.run_id import read_run_id, stored_run_id
-from outlast.store.stop_request import lift_command, lift_stop, read_stop_request, request_stop
 from outlast.tools.dashboard.status import RUNNING_STATES
 from outlast.tools.runs.location import find_run, make_parser
 from outlast.tools.runs.reader import read_status

@@ -6,16 +6,16 @@ from functools import cached_property
 from pathlib import Path
 
 from outlast.config.store_urls import absolute_location
-from outlast.events.launch_ends import is_finished
-from outlast.events.leader_losses import LOST_WITH_LEADER
-from outlast.events.rollback_log import Rollback
-from outlast.outputs.finished import finished_step
-from outlast.outputs.index import OutputIndex, pending_rollbacks
-from outlast.outputs.log_chunks import Chunk, fetch_outputs, stored_outputs
-from outlast.outputs.names import APPENDED
-from outlast.outputs.verification import OutputVerifier
-from outlast.store.checkpoint_store import CheckpointStore, valid_checkpoints
-from outlast.store.client.remote_fs import RemoteFS, explain_read_errors
+from outlast.core.events.launch_ends import is_finished
+from outlast.core.events.leader_losses import LOST_WITH_LEADER
+from outlast.core.events.rollback_log import Rollback
+from outlast.core.store.checkpoint_store import CheckpointStore, valid_checkpoints
+from outlast.core.store.client.remote_fs import RemoteFS, explain_read_errors
+from outlast.launch.outputs.finished import finished_step
+from outlast.launch.outputs.index import OutputIndex, pending_rollbacks
+from outlast.launch.outputs.log_chunks import Chunk, fetch_outputs, stored_outputs
+from outlast.launch.outputs.names import APPENDED
+from outlast.launch.outputs.verification import OutputVerifier
 from outlast.tools.dashboard.status import RUNNING_STATES
 from outlast.tools.runs.location import RunLocation
 from outlast.tools.runs.reader import read_status

@@ -18,8 +18,8 @@ from rich.console import Console
 
 from outlast.audit import Audit, audit, compare, incident_table
 from outlast.config.sources.parser import new_run_dir
+from outlast.core.events import read_events
 from outlast.errors import EXIT_FAILED, EXIT_OK, ConfigError
-from outlast.events import read_events
 from outlast.trainer.commands.terminal_plot import loss_curve
 from outlast.utils.host.cpu_cores import usable_cores
 from outlast.utils.libraries import require_library

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from outlast.config import DEFAULT_TRAINER
 from outlast.config.sources.flags import UnknownArgumentError
 from outlast.config.sources.parser import Sources
+from outlast.core.run_dir import checkpoint_files, rollback
 from outlast.errors import EXIT_OK, ConfigError
 from outlast.launch.command_line.help_text import HELP_FLAGS, exit_if_help
 from outlast.launch.command_line.options import LaunchOptions, build_options, check_gpus
@@ -21,7 +22,6 @@ from outlast.launch.run_directory import RunDirectory
 from outlast.launch.store.failed_start import reporting_failed_start
 from outlast.launch.store.stop_watcher import check_not_stopped
 from outlast.launch.supervisor import Supervisor
-from outlast.run_dir import checkpoint_files, rollback
 from outlast.trainer.config import Config
 from outlast.trainer.config.stored import check_stored_config
 from outlast.trainer.hf_hub import with_downloads

@@ -7,12 +7,12 @@ from pathlib import Path
 import torch
 
 from outlast.config import is_folder
+from outlast.core.checkpoint import state_dict
+from outlast.core.checkpoint.sync.download import SCRIPT_RUN_MESSAGE, download_checkpoint
+from outlast.core.events import SCRIPT_TRAINER, event_files, newest_event
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.checkpoint_files import CONFIG, trained_config_file
 from outlast.errors import ConfigError, UserError
-from outlast.events import SCRIPT_TRAINER, event_files, newest_event
-from outlast.run_dir import checkpoint_files
-from outlast.run_dir.checkpoint_files import CONFIG, trained_config_file
-from outlast.state.checkpoint import state_dict
-from outlast.state.checkpoint.sync.download import SCRIPT_RUN_MESSAGE, download_checkpoint
 from outlast.trainer.callbacks import preserve_global_state
 from outlast.trainer.config import Config
 from outlast.trainer.config.stored import with_moved_inputs

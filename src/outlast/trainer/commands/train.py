@@ -13,9 +13,9 @@ from outlast.config.sources.conflicts import log_conflicts
 from outlast.config.sources.parser import Sources, exit_if_settings_help, new_run_dir, text_candidates
 from outlast.config.sources.precedence import Origin, decide
 from outlast.config.sources.setting_types import types_of
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.run_lock import RunLock, lock_holder_for
 from outlast.errors import EXIT_STOPPED, EXIT_UNSAVED
-from outlast.run_dir import checkpoint_files
-from outlast.run_dir.run_lock import RunLock, lock_holder_for
 from outlast.trainer.backends import load_backends
 from outlast.trainer.config import Config, check_config
 from outlast.trainer.config.debug_batch import fit_debug_batch

@@ -12,10 +12,10 @@ from typing import Any, TypeVar
 from outlast.config import kept_toml
 from outlast.config.sources import bounded_toml
 from outlast.config.sources.parser import asked_trainer
-from outlast.events import last_commit
-from outlast.run_dir import checkpoint_files
-from outlast.run_dir.checkpoint_files import CONFIG
-from outlast.run_dir.run_identity import UNSAID
+from outlast.core.events import last_commit
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.checkpoint_files import CONFIG
+from outlast.core.run_dir.run_identity import UNSAID
 from outlast.trainer.config import Config, load_config, trajectory_fields
 from outlast.utils.files.atomic_fs import write_atomic
 

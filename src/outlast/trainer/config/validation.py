@@ -19,8 +19,8 @@ from outlast.config.validation import (
     check_bounds,
     check_settings,
 )
+from outlast.core.run_dir.run_identity import is_fixed
 from outlast.errors import ConfigError, UserError
-from outlast.run_dir.run_identity import is_fixed
 from outlast.trainer.config.default_lr import starts_from_weights
 from outlast.trainer.config.sections import Config, LoRA, Model, trajectory_fields
 from outlast.utils.libraries import require_library

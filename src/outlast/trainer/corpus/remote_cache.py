@@ -7,9 +7,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from outlast.config import is_folder
+from outlast.core.store.client.remote_fs import RemoteFS, describe_error
+from outlast.core.store.local_cache import cache_dir
 from outlast.errors import DataError, StorageError
-from outlast.store.client.remote_fs import RemoteFS, describe_error
-from outlast.store.local_cache import cache_dir
 from outlast.trainer.corpus import token_store
 from outlast.trainer.corpus.token_store import Manifest
 from outlast.trainer.corpus.token_writer import log_note

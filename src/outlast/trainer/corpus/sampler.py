@@ -10,8 +10,8 @@ from functools import partial
 import numpy as np
 import xxhash
 
+from outlast.core.events import HASH_BITS
 from outlast.errors import DataError
-from outlast.events import HASH_BITS
 from outlast.trainer.corpus.sequences import Sequences
 
 MAX_SORTED_SEQUENCES = 1 << 16

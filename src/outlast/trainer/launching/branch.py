@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config.settings import with_values
+from outlast.core.events import event_files, newest_event
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.checkpoint_files import CONFIG, trained_config_file
+from outlast.core.run_dir.run_identity import UNSAID
 from outlast.errors import UserError
-from outlast.events import event_files, newest_event
-from outlast.run_dir import checkpoint_files
-from outlast.run_dir.checkpoint_files import CONFIG, trained_config_file
-from outlast.run_dir.run_identity import UNSAID
 from outlast.tools.branch_plan import BranchPlan
 from outlast.trainer.config import Config, FaultTolerance
 from outlast.trainer.config.stored import with_moved_inputs

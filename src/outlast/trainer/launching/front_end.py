@@ -8,10 +8,10 @@ from outlast.config import DEFAULT_TRAINER, is_folder
 from outlast.config.sources.parser import Sources
 from outlast.config.sources.precedence import Candidate, Decision
 from outlast.config.sources.setting_types import Types, types_of
+from outlast.core.store.shared_settings import SharedSettings, shared_defaults
 from outlast.errors import ConfigError
 from outlast.launch.command_line.front_end import LauncherFrontEnd
 from outlast.launch.helpers.inspector import Inspector
-from outlast.store.shared_settings import SharedSettings, shared_defaults
 from outlast.trainer.code_hash import code_hash
 from outlast.trainer.config import Config, check_config, check_section
 from outlast.trainer.config.custom_sections import describe_config_class, rebuild_config_class

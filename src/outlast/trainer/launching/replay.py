@@ -13,8 +13,8 @@ from outlast.config import kept_toml
 from outlast.config.context.launch_context import launch_context
 from outlast.config.settings import with_values
 from outlast.config.sources.parser import asked_trainer
-from outlast.engine.core import Engine
-from outlast.run_dir.run_identity import UNSAID
+from outlast.core.engine.engine import Engine
+from outlast.core.run_dir.run_identity import UNSAID
 from outlast.tools.replay.coordinator import INCARNATION, ReplayCoordinator, on_this_host
 from outlast.tools.replay.inspection import StepInspector, eager
 from outlast.tools.replay.request import ReplayRequest

@@ -11,6 +11,11 @@ import torch
 
 from outlast.config import with_run_dir
 from outlast.config.timeouts import Timeouts
+from outlast.core.events import EventLog, NullEventLog
+from outlast.core.parallel import Ranks, first_line
+from outlast.core.parallel.determinism import nondeterminism_message
+from outlast.core.parallel.devices import pick_device, set_numerics
+from outlast.core.run_dir import checkpoint_files, rollback
 from outlast.errors import (
     EXIT_FAILED,
     EXIT_OK,
@@ -21,13 +26,8 @@ from outlast.errors import (
     UserError,
     report_exit,
 )
-from outlast.events import EventLog, NullEventLog
 from outlast.launch.rank.rank_setup import configure_network, is_collective_error, start_heartbeat, uses_nccl
 from outlast.launch.rank.rank_setup import new_incarnation_id as new_incarnation_id
-from outlast.parallel import Ranks, first_line
-from outlast.parallel.determinism import nondeterminism_message
-from outlast.parallel.devices import pick_device, set_numerics
-from outlast.run_dir import checkpoint_files, rollback
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config
 from outlast.trainer.launching.loader import load_trainer

@@ -15,7 +15,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, distribute_tensor
 
-from outlast.parallel.shards import from_local_like, local_row_range
+from outlast.core.parallel.shards import from_local_like, local_row_range
 from outlast.trainer.models.block_attention import Block, attend_in_blocks, query_blocks
 from outlast.trainer.models.chunked_loss import chunked_cross_entropy
 

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from outlast.parallel.shards import local
+from outlast.core.parallel.shards import local
 
 
 class MuonAdamW(torch.optim.AdamW):

@@ -6,8 +6,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from outlast.core.parallel.shards import blocks
 from outlast.errors import ConfigError
-from outlast.parallel.shards import blocks
 from outlast.trainer.config import Config, LRScheduler, Optimizer
 from outlast.trainer.optimizers.muon import MuonAdamW
 

@@ -19,18 +19,18 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
+from outlast.core.checkpoint.serialization import References, flatten, unflatten
+from outlast.core.checkpoint.state_dict import StoredState, named_state
+from outlast.core.checkpoint.tensor_specs import Allocator, Spec, describe
+from outlast.core.gradients.numerics.rng import seed_torch
+from outlast.core.gradients.numerics.tensor_hash import dtype_named
+from outlast.core.parallel import Ranks
 from outlast.errors import ConfigError, DataError, UserError
-from outlast.gradients.numerics.rng import seed_torch
-from outlast.gradients.numerics.tensor_hash import dtype_named
-from outlast.parallel import Ranks
-from outlast.state.checkpoint.serialization import References, flatten, unflatten
-from outlast.state.checkpoint.state_dict import StoredState, named_state
-from outlast.state.checkpoint.tensor_specs import Allocator, Spec, describe
-from outlast.state.constant_tensors import content_hashes
-from outlast.state.export_restore import load_object
-from outlast.state.fingerprint.initial_state import leaves
-from outlast.state.optimizer_state import set_groups
-from outlast.state.state_diff import differences
+from outlast.programs.state.constant_tensors import content_hashes
+from outlast.programs.state.export_restore import load_object
+from outlast.programs.state.fingerprint.initial_state import leaves
+from outlast.programs.state.optimizer_state import set_groups
+from outlast.programs.state.state_diff import differences
 
 _PARAMETER_STATE = re.compile(r"optimizer\.state\.(\d+)\.(.+)", re.DOTALL)
 

@@ -3,9 +3,9 @@
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
-from outlast.gradients.gradient_hooks import GradientSummary
-from outlast.gradients.numerics.microbatch_check import combine_hashes, tensor_hash
-from outlast.gradients.watcher import Expected
+from outlast.core.gradients.gradient_hooks import GradientSummary
+from outlast.core.gradients.numerics.microbatch_check import combine_hashes, tensor_hash
+from outlast.core.gradients.watcher import Expected
 from outlast.trainer.step.trainer_type import AnyTrainer
 
 GRADIENT_READERS = ("gradients_of", "hash_of_gradients", "make_sums", "settle")

@@ -6,10 +6,10 @@ from typing import Any
 
 from torch import nn
 
-from outlast.effects.buffers.recorder import BufferRecorder
-from outlast.engine.run_context import RunContext
-from outlast.gradients import side_values
-from outlast.state.tensor_inventory import ModuleTree, buffers, submodules
+from outlast.core.engine.run_context import RunContext
+from outlast.core.gradients import side_values
+from outlast.programs.effects.buffers.recorder import BufferRecorder
+from outlast.programs.state.tensor_inventory import ModuleTree, buffers, submodules
 
 _KEY = "outlast.buffers"
 

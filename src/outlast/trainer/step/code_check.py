@@ -14,13 +14,13 @@ import xxhash
 from torch import Tensor
 
 from outlast.config.skipped_batches import SKIP_BATCHES
+from outlast.core.gradients.gradient_hooks import GradientSummary
+from outlast.core.gradients.norms import sum_of_squares
+from outlast.core.gradients.numerics.flat_gradients import flat_dtype, flatten_gradient
+from outlast.core.gradients.numerics.host_description import describe_processor
+from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.run_identity import CODE
 from outlast.errors import UserError
-from outlast.gradients.gradient_hooks import GradientSummary
-from outlast.gradients.norms import sum_of_squares
-from outlast.gradients.numerics.flat_gradients import flat_dtype, flatten_gradient
-from outlast.gradients.numerics.host_description import describe_processor
-from outlast.run_dir import checkpoint_files
-from outlast.run_dir.run_identity import CODE
 from outlast.trainer.code_hash import code_hash
 from outlast.trainer.step.trainer_type import AnyTrainer
 from outlast.trainer.step.trial_passes import discarded

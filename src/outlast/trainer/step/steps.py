@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
-from outlast.engine.step_plan import MicrobatchResult
-from outlast.engine.tasks import TaskKind
-from outlast.events import seconds_since
-from outlast.parallel.devices import RunAheadLimiter
+from outlast.core.engine.step_plan import MicrobatchResult
+from outlast.core.engine.tasks import TaskKind
+from outlast.core.events import seconds_since
+from outlast.core.parallel.devices import RunAheadLimiter
 from outlast.trainer.corpus.sampler import hash_samples
 from outlast.trainer.released_api import TrainerEngine, task_of, unit_of
 from outlast.trainer.step.trainer_type import AnyTrainer

@@ -7,12 +7,12 @@ import torch
 import xxhash
 from torch import nn
 
-from outlast.engine.core import Engine
-from outlast.gradients.numerics.microbatch_check import buffer_change_error
-from outlast.gradients.numerics.tensor_hash import digest_input
-from outlast.parallel.determinism import nondeterministic_operation
-from outlast.parallel.shards import local
-from outlast.state.checkpoint.state_dict import digest
+from outlast.core.checkpoint.state_dict import digest
+from outlast.core.engine.engine import Engine
+from outlast.core.gradients.numerics.microbatch_check import buffer_change_error
+from outlast.core.gradients.numerics.tensor_hash import digest_input
+from outlast.core.parallel.determinism import nondeterministic_operation
+from outlast.core.parallel.shards import local
 from outlast.trainer.callbacks import preserve_global_state
 from outlast.trainer.step.trainer_type import AnyTrainer
 

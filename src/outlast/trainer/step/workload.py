@@ -9,14 +9,14 @@ import torch
 from torch import Tensor
 
 from outlast.config.skipped_batches import SkippedBatches
-from outlast.engine.core import Engine
-from outlast.engine.workload import Workload, WorkSpec
+from outlast.core.checkpoint.manager import StateSnapshot
+from outlast.core.checkpoint.numerics_version import NUMERICS
+from outlast.core.checkpoint.state_dict import StoredState, group_digest
+from outlast.core.engine.engine import Engine
+from outlast.core.engine.workload import Workload, WorkSpec
+from outlast.core.gradients.interface import Accumulator, Totals
 from outlast.errors import ConfigError
-from outlast.gradients.interface import Accumulator, Totals
-from outlast.state.checkpoint.manager import StateSnapshot
-from outlast.state.checkpoint.numerics_version import NUMERICS
-from outlast.state.checkpoint.state_dict import StoredState, group_digest
-from outlast.state.migration import with_outer_state
+from outlast.programs.state.migration import with_outer_state
 from outlast.trainer.config import Config, trajectory_fields
 from outlast.trainer.config.stored import refresh_config
 from outlast.trainer.optimizers.optimizer import init_optimizer_state

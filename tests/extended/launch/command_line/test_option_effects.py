@@ -18,11 +18,11 @@ from runs import Process, Shell, eventually, groups_of
 
 from outlast.config.settings import Settings
 from outlast.config.sources.parser import Sources
+from outlast.core.events import read_events
+from outlast.core.run_dir import checkpoint_files
 from outlast.errors import EXIT_OK
-from outlast.events import read_events
 from outlast.launch.command_line.help_text import exit_if_help
 from outlast.launch.helpers.lighthouse import free_port
-from outlast.run_dir import checkpoint_files
 from tests.system.launch.command_line.test_option_effects import ELSEWHERE, FT, IN_PROCESS, option_of
 
 # --- Real launches ---------------------------------------------------------------------------------

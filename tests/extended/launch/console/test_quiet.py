@@ -10,7 +10,7 @@ import pytest
 from paths import SUPPORT
 from runs import corpus
 
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 LOOP = """
 import filelock, torch, outlast

@@ -10,7 +10,7 @@ from forked import outlast
 from hosts import Network, ip
 from runs import Shell, eventually
 
-from outlast.events import read_events
+from outlast.core.events import read_events
 
 SCRIPT = """
 import os, time, torch, torch.distributed.fsdp, outlast

@@ -14,8 +14,8 @@ from runs import Event, Shell, end_all, eventually, reference, same_bits, settin
 
 from outlast.audit import audit
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
+from outlast.core.events import read_events
 from outlast.errors import ConfigError
-from outlast.events import read_events
 from outlast.launch.control import join_command, kill_command
 
 STEPS = 24

@@ -14,7 +14,7 @@ from runs import Process, corpus, end_all, eventually, groups_of, settings
 
 from bench.common import emulated_wan, netns
 from outlast.audit import audit_command
-from outlast.events import read_events
+from outlast.core.events import read_events
 from outlast.launch.helpers.lighthouse import free_port
 from outlast.tools.dashboard.run_model import RunFollower
 

@@ -14,7 +14,7 @@ from paths import ROOT
 from runs import Event, Shell, eventually, groups_of
 from s3_hosts import S3Hosts
 
-from outlast.events import read_events
+from outlast.core.events import read_events
 from tests.extended.docs.test_spot_guide import ADAPTER, MICROBATCHES, STEPS, TIMEOUT_S, save_model, succeeds
 from tests.extended.launch.multinode.test_addresses import SCRIPT, wait_for_line
 

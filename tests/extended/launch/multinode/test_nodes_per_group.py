@@ -14,8 +14,8 @@ from paths import PROGRAMS_DIR
 from runs import Shell
 
 from outlast.audit import audit
-from outlast.events import read_events
-from outlast.run_dir import checkpoint_files
+from outlast.core.events import read_events
+from outlast.core.run_dir import checkpoint_files
 from tests.system.launch.multinode.test_nodes_per_group import STEPS, Hosts
 from tests.system.launch.multinode.test_nodes_per_group import hosts as hosts
 

@@ -10,7 +10,7 @@ import psutil
 import pytest
 from runs import Shell, eventually
 
-from outlast.events import event_files, read_events
+from outlast.core.events import event_files, read_events
 
 pytestmark = pytest.mark.timing
 

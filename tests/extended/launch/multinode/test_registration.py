@@ -9,7 +9,7 @@ from runs import Shell, TrainerLaunch, reference, settings
 
 from outlast.audit import audit
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
-from outlast.events import read_events
+from outlast.core.events import read_events
 from outlast.launch.helpers.lighthouse import free_port
 from tests.system.launch.multinode.test_registration import STEPS, Hosts, kill
 

@@ -13,9 +13,9 @@ from hosts import Cluster
 from runs import Shell, children, eventually
 from s3_hosts import STORE, S3Hosts
 
-from outlast.events import read_events
+from outlast.core.events import read_events
+from outlast.core.run_dir import checkpoint_files
 from outlast.launch.multinode.election import UNRESPONSIVE_S
-from outlast.run_dir import checkpoint_files
 from tests.system.launch.multinode.test_store_discovery import SCRIPT
 
 OUTAGE_S = 30

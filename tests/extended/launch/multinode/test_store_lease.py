@@ -9,7 +9,7 @@ from endings import command, ended, start
 from holds import StepLimit
 from runs import Shell, eventually
 
-from outlast.store.checkpoint_store import CheckpointStore
+from outlast.core.store.checkpoint_store import CheckpointStore
 
 ALONE = "--data-parallel 1"
 POOL = f"{ALONE} --with-others --fault_tolerance.interface=lo"

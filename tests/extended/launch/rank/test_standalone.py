@@ -11,7 +11,7 @@ from lightning.pytorch.demos.boring_classes import BoringModel
 
 import outlast.hf
 import outlast.lightning
-from outlast.run_dir.checkpoint_files import checkpoint_steps
+from outlast.core.run_dir.checkpoint_files import checkpoint_steps
 from tests.unit.launch.rank.test_standalone import own_process_state as own_process_state
 from tests.unit.launch.rank.test_standalone import start
 

@@ -25,8 +25,8 @@ from runs import TIMEOUT_S, eventually, reference, same_bits, settings
 from s3_hosts import STORE, S3Hosts
 
 from outlast.audit import audit
+from outlast.core.events import read_events
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED, EXIT_UNSAVED
-from outlast.events import read_events
 from tests.system.launch.ray.test_ray import MANIFEST
 
 pytestmark = [

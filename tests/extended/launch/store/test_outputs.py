@@ -140,7 +140,7 @@ def test_a_lightning_scripts_only_model_is_its_last_checkpoint(tmp_path: Path) -
 
 HANDED_OVER = """
 import json, os, pathlib, sys, time, torch, outlast
-from outlast.outputs.index import OutputIndex
+from outlast.launch.outputs.index import OutputIndex
 
 host, store = pathlib.Path.cwd().name, pathlib.Path("../store")
 torch.manual_seed(0)

@@ -21,8 +21,8 @@ from paths import PROGRAMS_DIR
 from runs import Shell, eventually
 from safetensors.torch import load_file
 
-from outlast.outputs.index import OutputIndex
-from outlast.outputs.selection import Reason
+from outlast.launch.outputs.index import OutputIndex
+from outlast.launch.outputs.selection import Reason
 
 STEPS = 12
 

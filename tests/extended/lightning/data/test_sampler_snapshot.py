@@ -8,7 +8,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from outlast.lightning import survive
-from tests.unit.data.test_sampler_snapshot import Reordering, shuffle
+from tests.unit.programs.data.test_sampler_snapshot import Reordering, shuffle
 
 
 class Regression(L.LightningModule):

@@ -27,12 +27,12 @@ from torch._dynamo import convert_frame
 from torch.distributed import all_gather, get_rank
 from torch.utils.data import DataLoader, Subset, WeightedRandomSampler
 
-from outlast.api.checks import collectives
-from outlast.api.resume.adopted_entries import stored_fingerprint
+from outlast.core.gradients.numerics.mismatch_message import describe_difference
 from outlast.errors import EXIT_OK, EXIT_STOPPED
-from outlast.gradients.numerics.mismatch_message import describe_difference
 from outlast.lightning import survive
 from outlast.lightning.trainer import detach
+from outlast.programs.api.checks import collectives
+from outlast.programs.api.resume.adopted_entries import stored_fingerprint
 from outlast.utils.batch_multiplier import BATCH_MULTIPLIER, DATA_PARALLEL
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -54,7 +54,7 @@ def differences(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     """Train as on two ranks, and return the warnings about differences from DDP."""
     monkeypatch.setenv(DATA_PARALLEL, "2")
     monkeypatch.delenv("PL_GLOBAL_SEED", raising=False)
-    monkeypatch.setattr("outlast.api.checks.collectives._warned", warned := set[str]())
+    monkeypatch.setattr("outlast.programs.api.checks.collectives._warned", warned := set[str]())
     return warned
 
 

@@ -11,8 +11,8 @@ import torch
 from forked import Forked
 from tiny_runs import tiny_config, tiny_corpus, tiny_trainer, trained
 
+from outlast.core.gradients.numerics.probe import numerics_probe
 from outlast.errors import UserError
-from outlast.gradients.numerics.probe import numerics_probe
 from outlast.trainer.commands.sample import sample_command
 from outlast.trainer.corpus import prepare
 from outlast.trainer.generation import generate
@@ -22,7 +22,8 @@ from tests.unit.trainer.models.test_llama import one_thread as one_thread
 
 def test_gradients_are_bitwise_identical_across_processes_and_thread_counts(tmp_path: Path):
     """Exact accumulation relies on a microbatch having the same gradient wherever it is computed."""
-    code = "import torch; from outlast.gradients.numerics.probe import numerics_probe as p; torch.set_num_threads(1)\n"
+    code = "import torch; from outlast.core.gradients.numerics.probe import numerics_probe as p\n"
+    code += "torch.set_num_threads(1)\n"
     code += "print(p(torch.device('cpu'), False), p(torch.device('cpu'), True))\n"
     (tmp_path / "probe.py").write_text(code)
     assert Forked([str(tmp_path / "probe.py")], tmp_path / "out", None, os.environ).wait(300.0) == 0

@@ -13,9 +13,9 @@ from tiny_runs import trained
 from transformers import AutoModelForCausalLM
 
 from outlast.audit import audit
+from outlast.core.events import read_events
+from outlast.core.run_dir import checkpoint_files
 from outlast.errors import UserError
-from outlast.events import read_events
-from outlast.run_dir import checkpoint_files
 from outlast.trainer.commands.export import export
 from outlast.trainer.commands.sample import RunModel
 from outlast.trainer.config import Config, load_config

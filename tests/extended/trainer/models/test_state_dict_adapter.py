@@ -11,8 +11,8 @@ from runs import Train, TrainerLaunch, end_all, settings
 from tiny_runs import tiny_config, tiny_corpus, tiny_trainer, trained
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from outlast.core.events import read_events
 from outlast.errors import UserError
-from outlast.events import read_events
 from outlast.trainer.commands.export import export
 from outlast.trainer.commands.sample import RunModel
 from outlast.trainer.config import Config, Model, load_config

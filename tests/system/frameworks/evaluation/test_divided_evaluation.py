@@ -14,7 +14,7 @@ from paths import PROGRAMS_DIR
 from transformers import Trainer, TrainingArguments
 
 from outlast.hf import survive
-from outlast.state.release_behavior import ReleaseBehavior
+from outlast.programs.state.release_behavior import ReleaseBehavior
 
 
 def launch(

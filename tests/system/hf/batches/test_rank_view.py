@@ -12,10 +12,10 @@ from hf_programs import Trainer, make, on, terminate
 from torch.utils.data import DataLoader
 from transformers import TrainerCallback
 
-from outlast.api.checks import collectives
 from outlast.hf import survive
 from outlast.hf.batches.trainer_data import TrainerData
-from outlast.state.release_behavior import ReleaseBehavior
+from outlast.programs.api.checks import collectives
+from outlast.programs.state.release_behavior import ReleaseBehavior
 from outlast.utils.batch_multiplier import DATA_PARALLEL
 from tests.system.hf.test_parity import assert_weights
 

@@ -28,10 +28,10 @@ from outlast.config.context.rank_plan import RankPlan
 from outlast.config.settings import Settings, with_values
 from outlast.config.sources.script_settings import load_script_settings
 from outlast.config.validation import check_settings
+from outlast.core.checkpoint import writer
+from outlast.core.events import read_events
+from outlast.core.run_dir import checkpoint_files
 from outlast.errors import EXIT_OK, EXIT_STOPPED
-from outlast.events import read_events
-from outlast.run_dir import checkpoint_files
-from outlast.state.checkpoint import writer
 
 FT = "--fault_tolerance."
 STEPS = 8
@@ -257,7 +257,7 @@ ELSEWHERE = {
     "frameworks/evaluation/test_divided_evaluation.py": {
         f"{FT}divide_evaluation": "test_turning_division_off_changes_no_metric"
     },
-    "api/test_rechecks.py": {f"{FT}max_rollback_s": "test_the_rollback_budget_applies_to_scripts"},
+    "programs/api/test_rechecks.py": {f"{FT}max_rollback_s": "test_the_rollback_budget_applies_to_scripts"},
     "gpu/test_custom_loops.py": {"--gpus-per-rank": "test_a_model_that_spans_gpus_is_launched_and_healed"},
     "gpu/test_launch.py": {f"{FT}process_group": "test_a_kill_changes_no_bit"},
     "gpu/test_script_settings.py": dict.fromkeys(

@@ -15,7 +15,7 @@ from holds import Hold, StepLimit, hold_env
 from hosts import Cluster
 from runs import Event, Shell, eventually, reference, same_bits, settings
 
-from outlast.events import EventTail
+from outlast.core.events import EventTail
 from outlast.tools.dashboard.run_model import RunState
 
 STEPS = 16

@@ -11,7 +11,7 @@ from runs import Process, TrainerLaunch, eventually, reference
 from outlast.audit import audit, compare
 from outlast.audit.event_source import open_run
 from outlast.audit.verdict import audit_run
-from outlast.events import read_events
+from outlast.core.events import read_events
 from outlast.launch.helpers.lighthouse import free_port
 
 STEPS = 12

@@ -14,10 +14,10 @@ from remote_stores import bucket, server  # noqa: F401 (fixtures)
 from runs import eventually
 from threaded_lighthouse import ThreadedLighthouse
 
+from outlast.core.store.client.remote_fs import RemoteFS
 from outlast.errors import ConfigError
 from outlast.launch.multinode.discovery import Discovery
 from outlast.launch.multinode.shared_files import StoreFiles
-from outlast.store.client.remote_fs import RemoteFS
 
 SCRIPT = """
 import os, pathlib, time, torch, torch.distributed.fsdp, outlast

@@ -12,13 +12,13 @@ from werkzeug.test import Client
 
 from outlast.audit import audit
 from outlast.config.context.launch_context import training_suffix
-from outlast.events import OPEN_ENDED_STEPS, EventLog
+from outlast.core.events import OPEN_ENDED_STEPS, EventLog
+from outlast.core.store import event_sync
+from outlast.core.store.checkpoint_store import CheckpointStore
+from outlast.core.store.event_sync import upload_events
 from outlast.launch.console.screen import Progress
 from outlast.launch.store.launch_log import LaunchLog
 from outlast.launch.store.store_reports import StoreReporter
-from outlast.store import event_sync
-from outlast.store.checkpoint_store import CheckpointStore
-from outlast.store.event_sync import upload_events
 from outlast.tools.dashboard.chart_data import RunView, StepRange
 from outlast.tools.dashboard.command import StatusLine
 from outlast.tools.dashboard.other_sites import download_new_events

@@ -2,10 +2,10 @@
 
 import pytest
 
+from outlast.core.parallel import rendezvous
+from outlast.core.parallel.rendezvous import join_rendezvous
 from outlast.errors import StorageError
 from outlast.launch.helpers.lighthouse import free_port
-from outlast.parallel import rendezvous
-from outlast.parallel.rendezvous import join_rendezvous
 from tests.unit.utils.processes.test_rank_env import clean_env as clean_env
 
 

@@ -9,11 +9,11 @@ from launch_options import read_script_options
 from settings_matrix import ARGUMENTS, COMMANDS, GOLDEN, SCRIPT, TRAIN, TRAINER, observe
 
 import outlast
-from outlast.api.run_settings import run_settings
 from outlast.config.context.launch_context import LaunchContext
 from outlast.config.context.rank_plan import RankPlan
 from outlast.config.sources.precedence import Candidate, Origin
 from outlast.config.sources.script_options import SURVIVE_ARGUMENTS
+from outlast.programs.api.run_settings import run_settings
 
 RELEASED = json.loads(GOLDEN.read_text())
 

@@ -11,7 +11,7 @@ from outlast.config import Settings, kept_toml
 from outlast.config.settings import leaf_fields, leaf_values, with_values
 from outlast.config.sources.parser import Sources
 from outlast.config.sources.script_settings import IGNORED_SETTINGS, ignored_settings_warning, load_script_settings
-from outlast.run_dir.run_identity import UNSAID
+from outlast.core.run_dir.run_identity import UNSAID
 from outlast.trainer.config import Config, Training
 
 PLACEHOLDERS = {"training.steps": 60, "training.seq_len": 2**20, "training.global_batch_size": 7, "training.seed": 3}

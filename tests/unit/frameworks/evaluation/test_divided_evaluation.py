@@ -4,11 +4,11 @@ import pytest
 
 from outlast.config.fault_tolerance import FaultToleranceSettings
 from outlast.config.timeouts import Timeouts
-from outlast.replication import item_sharing
-from outlast.replication.item_sharing import ItemSharing, Key
-from outlast.replication.protocol import evaluation
-from outlast.replication.protocol.evaluation import BlockResult, EvaluationWindows, find_excessive_cost
-from outlast.replication.protocol.items import ItemQueue, ItemRequest
+from outlast.core.replication import item_sharing
+from outlast.core.replication.item_sharing import ItemSharing, Key
+from outlast.core.replication.protocol import evaluation
+from outlast.core.replication.protocol.evaluation import BlockResult, EvaluationWindows, find_excessive_cost
+from outlast.core.replication.protocol.items import ItemQueue, ItemRequest
 
 
 @pytest.mark.parametrize(("num_batches", "num_workers"), [(80, 4), (7, 4), (2, 8), (1001, 3)])

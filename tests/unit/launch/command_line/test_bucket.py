@@ -7,10 +7,10 @@ import pytest
 from launch_options import read_script_options
 
 from outlast.config import kept_toml, to_toml
+from outlast.core.store.signed_json import sign
 from outlast.errors import ConfigError
 from outlast.launch.command_line.bucket import share_settings
 from outlast.launch.command_line.options import LaunchOptions
-from outlast.store.signed_json import sign
 from outlast.trainer.commands.launch import read_options
 from outlast.trainer.config import Config, trajectory_fields
 

@@ -10,8 +10,8 @@ from fake_run import write_run
 from torch.utils.data import DataLoader
 
 import outlast
-from outlast.events import phase_clock, read_events
-from outlast.events.phase_clock import discard_exchange_time, timed_as, timed_steps
+from outlast.core.events import phase_clock, read_events
+from outlast.core.events.phase_clock import discard_exchange_time, timed_as, timed_steps
 from outlast.launch.console.phase_times import PhaseTimes
 from outlast.launch.console.screen import Progress
 from outlast.tools.dashboard.status import run_status

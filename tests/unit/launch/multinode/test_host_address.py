@@ -7,6 +7,8 @@ import pytest
 
 from outlast.config import FaultToleranceSettings
 from outlast.config.sources.parser import Sources
+from outlast.core.network import addresses
+from outlast.core.network.addresses import RANK_INTERFACE, endpoint_of, open_rank_port
 from outlast.errors import ConfigError
 from outlast.launch.command_line.options import LaunchOptions
 from outlast.launch.command_line.setting_sources import with_stored_run
@@ -16,8 +18,6 @@ from outlast.launch.multinode.host_address import network_warnings, with_default
 from outlast.launch.rank import rank_setup
 from outlast.launch.replicas.host_ports import HostPorts
 from outlast.launch.script import read_options
-from outlast.network import addresses
-from outlast.network.addresses import RANK_INTERFACE, endpoint_of, open_rank_port
 from outlast.utils.host.sockets import LOOPBACK
 from outlast.utils.processes.rank_env import RankEnv
 

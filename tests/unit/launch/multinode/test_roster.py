@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from outlast.core.network.keys import JobKey
 from outlast.errors import StorageError
 from outlast.launch.multinode import roster as transitions
 from outlast.launch.multinode.liveness import MIN_LOST_S, Liveness, LivenessMonitor, answers
@@ -19,7 +20,6 @@ from outlast.launch.multinode.roster import PEER_FAILED, Group, Host, HostExit, 
 from outlast.launch.multinode.roster_file import KEPT_VERSIONS, RosterFile
 from outlast.launch.multinode.shared_files import DirectoryFiles
 from outlast.launch.replicas.restart_policy import MAX_FAILURES, FailureStreak, LaunchResult
-from outlast.network.keys import JobKey
 from outlast.utils.files.owner_death import Silence
 
 PAIRS = Layout(nodes=2, ranks=4, groups=2)

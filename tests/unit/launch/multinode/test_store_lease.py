@@ -8,8 +8,8 @@ import pytest
 from cases import by_check
 
 from outlast.config.context.placement import Local, SharedDirectory, SharedStore, StandaloneLighthouse
+from outlast.core.store.client.remote_fs import RemoteFS
 from outlast.launch.multinode.store_lease import EXPIRY_READS, StoreLease, pool_name
-from outlast.store.client.remote_fs import RemoteFS
 
 
 @pytest.fixture

@@ -4,11 +4,11 @@ import argparse
 
 import pytest
 
-from outlast.api.run_settings import run_settings
 from outlast.config.context.launch_context import LaunchContext
 from outlast.config.context.rank_plan import RankPlan
 from outlast.config.sources.precedence import Origin
 from outlast.launch.rank.misplaced_options import watching_arguments
+from outlast.programs.api.run_settings import run_settings
 from outlast.utils.user_program import Program
 
 ARGS = ("--lr", "1", "--checkpoint.store=s3://bucket/mine", "--groups", "2", "--data-parallel=2")

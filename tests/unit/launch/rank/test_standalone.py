@@ -8,10 +8,10 @@ from unittest import mock
 import pytest
 
 from outlast.config.context.launch_context import LaunchContext, launch_context
+from outlast.core.run_dir.checkpoint_files import checkpoint_steps
 from outlast.launch.rank.standalone import follow_plan
-from outlast.run_dir.checkpoint_files import checkpoint_steps
 from outlast.script import _read_plan
-from tests.unit.api.test_arguments import train
+from tests.unit.programs.api.test_arguments import train
 
 
 @pytest.fixture(autouse=True)

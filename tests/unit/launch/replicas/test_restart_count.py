@@ -4,11 +4,11 @@ from pathlib import Path
 
 from remote_stores import write_checkpoint
 
+from outlast.core.run_dir.checkpoint_files import checkpoint_path
+from outlast.core.store.checkpoint_store import CheckpointStore
+from outlast.core.store.store_ownership import is_abandoned
 from outlast.launch.replicas.restart_count import RestartCount
 from outlast.launch.replicas.restart_policy import MAX_RESTARTS, check_restarts
-from outlast.run_dir.checkpoint_files import checkpoint_path
-from outlast.store.checkpoint_store import CheckpointStore
-from outlast.store.store_ownership import is_abandoned
 
 
 def fail(count: RestartCount, store: str) -> tuple[int, int]:

@@ -2,10 +2,10 @@
 
 import pytest
 
+from outlast.core.lifecycle.commit_id import CommitId
+from outlast.core.lifecycle.ending import check_unsaved_steps
 from outlast.launch.replicas import restart_policy
 from outlast.launch.replicas.restart_policy import Failure, FailureStreak
-from outlast.lifecycle.commit_id import CommitId
-from outlast.lifecycle.ending import check_unsaved_steps
 
 
 @pytest.mark.parametrize(("code", "outcome"), [(0, "finished"), (2, "refused"), (143, "stopped")])

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from outlast.config.sources.parser import Sources
+from outlast.core.store.stop_request import request_stop
 from outlast.errors import HaltedError
 from outlast.launch.script import read_options
 from outlast.launch.store.failed_start import reporting_failed_start
-from outlast.store.stop_request import request_stop
 from outlast.trainer.commands.launch import launch_command
 
 

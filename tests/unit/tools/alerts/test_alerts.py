@@ -13,8 +13,8 @@ from runs import end_all
 
 from outlast.config import kept_toml
 from outlast.config.context.launch_context import training_location
+from outlast.core.store.store_outage import SETTLE_S, SILENT_S
 from outlast.errors import ConfigError
-from outlast.store.store_outage import SETTLE_S, SILENT_S
 from outlast.tools.alerts import payloads
 from outlast.tools.alerts.deduplication import AlertMarkers
 from outlast.tools.alerts.delivery import Outbox, send

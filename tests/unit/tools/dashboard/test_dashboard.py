@@ -12,8 +12,8 @@ from fake_run import FakeRounds, FakeRun, pick, with_trainer, write_run
 from werkzeug.test import Client
 
 from outlast.audit import audit
+from outlast.core.events import read_events, to_line
 from outlast.errors import ConfigError
-from outlast.events import read_events, to_line
 from outlast.launch.helpers.dashboard import DEFAULT_ADDRESS, listen_at, parse_address
 from outlast.tools.dashboard.chart_data import StepRange, build_charts
 from outlast.tools.dashboard.event_reader import EventChunkReader

@@ -12,13 +12,13 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from outlast.audit import audit, audit_command
 from outlast.cli import main
+from outlast.core.events import HEARTBEAT_S, read_events, to_line
+from outlast.core.store import event_sync
+from outlast.core.store.client import command_waits
+from outlast.core.store.client.remote_fs import RemoteFS
+from outlast.core.store.event_sync import upload_events
 from outlast.errors import EXIT_HALTED, EXIT_REFUSED
-from outlast.events import HEARTBEAT_S, read_events, to_line
 from outlast.launch.store.launch_log import LAUNCHER, LaunchLog
-from outlast.store import event_sync
-from outlast.store.client import command_waits
-from outlast.store.client.remote_fs import RemoteFS
-from outlast.store.event_sync import upload_events
 from outlast.tools.dashboard.status import run_status
 from outlast.tools.runs import logs
 from outlast.tools.runs.location import RunLocation

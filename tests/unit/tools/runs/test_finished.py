@@ -10,10 +10,10 @@ from remote_stores import write_checkpoint
 
 from outlast.audit import audit_command
 from outlast.cli import main
+from outlast.core.events import to_line
+from outlast.core.run_dir.checkpoint_files import checkpoint_path
+from outlast.core.store.checkpoint_store import CheckpointStore
 from outlast.errors import EXIT_FAILED, EXIT_HALTED, EXIT_REFUSED
-from outlast.events import to_line
-from outlast.run_dir.checkpoint_files import checkpoint_path
-from outlast.store.checkpoint_store import CheckpointStore
 from outlast.tools.dashboard.run_model import RunState
 from outlast.tools.runs.report import EXIT_RUN_FAILED, EXIT_UNFINISHED
 from tests.unit.tools.runs.test_commands import Capture, add_launch, launched, status, stored

@@ -14,14 +14,14 @@ from paths import DATA_DIR
 from remote_stores import write_checkpoint
 
 from outlast.cli import main
+from outlast.core.events import SCRIPT_TRAINER
+from outlast.core.run_dir import own_files
+from outlast.core.run_dir.checkpoint_files import checkpoint_path, complete_steps
+from outlast.core.run_dir.run_lock import LockHolder
+from outlast.core.store.checkpoint_store import CheckpointStore
+from outlast.core.store.client.remote_fs import RemoteFS
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED
-from outlast.events import SCRIPT_TRAINER
-from outlast.outputs.index import hash_output
-from outlast.run_dir import own_files
-from outlast.run_dir.checkpoint_files import checkpoint_path, complete_steps
-from outlast.run_dir.run_lock import LockHolder
-from outlast.store.checkpoint_store import CheckpointStore
-from outlast.store.client.remote_fs import RemoteFS
+from outlast.launch.outputs.index import hash_output
 from outlast.tools.runs import remove
 from tests.unit.tools.runs.test_commands import Capture, add_launch, launched, stored
 

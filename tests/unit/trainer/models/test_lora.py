@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from outlast.core.run_dir import checkpoint_files
 from outlast.errors import UserError
-from outlast.run_dir import checkpoint_files
 from outlast.trainer.config import Config, LoRA, Model, default_lr, load_config, trajectory_fields
 from outlast.trainer.models import make_model, num_parameters
 from outlast.trainer.models.hf import Transformers

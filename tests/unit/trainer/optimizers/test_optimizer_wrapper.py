@@ -11,8 +11,8 @@ from tiny_runs import tiny_config, tiny_trainer, trained
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from outlast.core.checkpoint.state_dict import StoredState, digest, named_state
 from outlast.errors import UserError
-from outlast.state.checkpoint.state_dict import StoredState, digest, named_state
 from outlast.trainer import Trainer
 from outlast.trainer.testing import InProcessGroups
 

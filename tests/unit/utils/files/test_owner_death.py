@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from outlast.core.run_dir.run_lock import GONE_S
 from outlast.launch.multinode import shared_files
 from outlast.launch.multinode.shared_files import StoreFiles
-from outlast.run_dir.run_lock import GONE_S
 from outlast.utils.files import file_heartbeat
 from outlast.utils.files.owner_death import OwnerTimeout, Silence, is_alive_by_lock, is_dead
 

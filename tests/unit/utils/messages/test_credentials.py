@@ -11,14 +11,14 @@ import pytest
 
 from outlast.config import Alerts
 from outlast.config.store_urls import check_store
+from outlast.core.events import to_line
+from outlast.core.parallel import first_line
+from outlast.core.store.client.remote_fs import describe_error
 from outlast.errors import ConfigError
-from outlast.events import to_line
 from outlast.launch.console.output_lines import LineSplitter
 from outlast.launch.helpers.alerts import resolve_destinations
 from outlast.launch.replicas.replica_process import ProcessOutput
-from outlast.parallel import first_line
-from outlast.store.client.remote_fs import describe_error
-from outlast.store.script_arguments import changed_arguments
+from outlast.programs.records.script_arguments import changed_arguments
 from outlast.utils.messages import credentials
 from outlast.utils.messages.log import logger
 

@@ -1,6 +1,6 @@
 """Performs the effects of `ending.claim_rest_of_script` in a rank, and acts on the role that the group gets.
 
-RUN/after_training/users/        the lock of the group that runs that part: see `outlast.run_dir.run_lock`
+RUN/after_training/users/        the lock of the group that runs that part: see `outlast.core.run_dir.run_lock`
 RUN/after_training/done.json     the step and time at which a group last ended the script, or began a next training
 """
 
@@ -14,7 +14,11 @@ from typing import TYPE_CHECKING, Any
 
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.placement import Local, SharedStore
-from outlast.engine.run_context import RunContext
+from outlast.core.engine.run_context import RunContext
+from outlast.core.lifecycle import effects, takeover
+from outlast.core.lifecycle.effects import JobState, JobStatus
+from outlast.core.lifecycle.ending import Continuation, FinishedGroup, Role, claim_rest_of_script
+from outlast.core.run_dir.checkpoint_files import SCRIPT_END
 from outlast.errors import (
     EXIT_FAILED,
     EXIT_OK,
@@ -28,16 +32,12 @@ from outlast.errors import (
     report_exit,
 )
 from outlast.launch.run_directory import script_outcome
-from outlast.lifecycle import effects, takeover
-from outlast.lifecycle.effects import JobState, JobStatus
-from outlast.lifecycle.ending import Continuation, FinishedGroup, Role, claim_rest_of_script
-from outlast.run_dir.checkpoint_files import SCRIPT_END
 from outlast.utils.files.atomic_fs import write_atomic
 from outlast.utils.processes.shutdown import flush_files
 
 if TYPE_CHECKING:
+    from outlast.core.run_dir.run_lock import RunLock
     from outlast.launch.multinode.pool_end import StoreClaims
-    from outlast.run_dir.run_lock import RunLock
 
 
 class DirectoryClaim:
@@ -63,7 +63,7 @@ class DirectoryClaim:
 
     def inspect(self) -> JobStatus:
         """Return the status of the claim."""
-        from outlast.run_dir.run_lock import find_lock_holders  # a custom loop rarely gets here
+        from outlast.core.run_dir.run_lock import find_lock_holders  # a custom loop rarely gets here
 
         is_taken = not self.is_held and bool(find_lock_holders(self._marker.parent))
         # Second, because a group records its outcome before it releases the lock.
@@ -76,7 +76,7 @@ class DirectoryClaim:
 
     def claim(self) -> None:
         """Try to take the lock."""
-        from outlast.run_dir.run_lock import LockHolder, RunLock
+        from outlast.core.run_dir.run_lock import LockHolder, RunLock
 
         try:
             self._marker.parent.mkdir(exist_ok=True)
@@ -219,7 +219,7 @@ class AfterTraining:
 
         continuation = effects.drive(claim_rest_of_script(group), perform)
         if continuation.role is Role.LEAD and launch_context.plan.outputs:
-            from outlast.outputs.hooks import on_taking_the_end  # only a run with a store loads its code
+            from outlast.launch.outputs.hooks import on_taking_the_end  # only a run with a store loads its code
 
             has_other_hosts = not isinstance(launch_context.plan.placement, Local)
             on_taking_the_end(f"g{group.number}.0", context.step, has_other_hosts)

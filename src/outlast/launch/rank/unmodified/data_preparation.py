@@ -21,8 +21,8 @@ import xxhash
 
 from outlast.config.context.launch_context import launch_context
 from outlast.config.timeouts import Timeouts
-from outlast.data.batch_contents import hash_batch
-from outlast.gradients.numerics.rng import generator_states, global_generators
+from outlast.core.gradients.numerics.rng import generator_states, global_generators
+from outlast.programs.data.batch_contents import hash_batch
 from outlast.utils.files.file_lock import file_lock
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.messages.log import logger

@@ -12,7 +12,7 @@ from outlast.config.sources.torchtitan_args import is_running_torchtitan_train
 _PACKAGES = ("outlast", "outlast.hf", "outlast.lightning", "outlast.titan")
 _HELPERS = {"shards", "get_data_parallel_size"}
 """The attributes for which a script may import `outlast` without calling `run` or `survive` itself."""
-_ENTRY_POINTS = {("outlast.api.run", "run"), *((f"{package}.trainer", "survive") for package in _PACKAGES[1:])}
+_ENTRY_POINTS = {("outlast.programs.api.run", "run"), *((f"{package}.trainer", "survive") for package in _PACKAGES[1:])}
 
 
 def imports_outlast() -> bool:

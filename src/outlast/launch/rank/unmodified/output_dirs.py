@@ -18,9 +18,9 @@ from typing import Any
 import xxhash
 
 from outlast.config.context.launch_context import launch_context, training_suffix
+from outlast.launch.outputs.names import RESTARTS
 from outlast.launch.rank.unmodified.detection import imports_outlast
-from outlast.outputs.names import RESTARTS
-from outlast.run_dir.script_start import first_value
+from outlast.programs.records.script_start import first_value
 from outlast.utils.background import run_briefly
 from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.log import logger
@@ -80,7 +80,7 @@ class OutputDirs:
         key = self._key(_CWD, [], sys.argv[1:])  # the script may be elsewhere on another host
         names = {call: path.replace(f"{self._cwd}/", f"{_CWD}/", 1) for call, path in own.items()}
         if (outputs := launch_context.plan.outputs) and not (self._records / key).exists():
-            from outlast.store.startup_files import first_startup_file  # only a run with a store loads its code
+            from outlast.core.store.startup_files import first_startup_file  # only a run with a store loads its code
 
             data = json.dumps(names).encode()
             names = json.loads(
@@ -104,8 +104,8 @@ class OutputDirs:
 
     def _names_of_first_host(self, store: str, attributes: list[str], own: list[str]) -> list[str]:
         """Return the record of the run's first host, or `own` if this is the first or can't use those directories."""
+        from outlast.core.store.startup_files import first_startup_file
         from outlast.frameworks.relocation import replace_dirs  # only a run with a store loads its code
-        from outlast.store.startup_files import first_startup_file
 
         path = f"start/{self._key(_CWD, attributes)}/values.json"
         data = json.dumps(replace_dirs(own, {str(self._cwd): _CWD})).encode()

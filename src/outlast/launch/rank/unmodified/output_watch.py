@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config.context.launch_context import launch_context
-from outlast.outputs.disk import describe_file
-from outlast.outputs.hooks import note_sources, on_process_start
-from outlast.outputs.journal import Journal, note
-from outlast.outputs.names import SHARED_MEMORY, parent_of, root_of
-from outlast.outputs.records import Checkpoint, Delete, Directory, Finding, Write, WriteKind
-from outlast.run_dir.own_files import is_own_path
+from outlast.core.run_dir.own_files import is_own_path
+from outlast.launch.outputs.disk import describe_file
+from outlast.launch.outputs.hooks import note_sources, on_process_start
+from outlast.launch.outputs.journal import Journal, note
+from outlast.launch.outputs.names import SHARED_MEMORY, parent_of, root_of
+from outlast.launch.outputs.records import Checkpoint, Delete, Directory, Finding, Write, WriteKind
 from outlast.utils.files.download_caches import reported_caches
 from outlast.utils.files.own_writes import is_own_write, own_writes
 from outlast.utils.import_hooks import when_imported

@@ -1,6 +1,6 @@
 """Decides in a rank whether a script trains in loops of its own, and asks the launcher to start it again if so.
 
-`outlast.loops` describes what happens then. The launcher's side is `launch/loop_watcher.py`.
+`outlast.programs.loops` describes what happens then. The launcher's side is `launch/loop_watcher.py`.
 """
 
 import os
@@ -17,21 +17,21 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.loop_plan import LoopPlan
+from outlast.core.parallel import first_line
 from outlast.errors import EXIT_FAILED, UserError, report_exit
 from outlast.launch.rank.unmodified.detection import imports_outlast
 from outlast.launch.rank.unmodified.plain_loop import TRAINER_MODULES, reject
 from outlast.launch.rank.unmodified.rank_lookups import RankLookups, names_torchrun_variable
-from outlast.loops import source
-from outlast.loops.discovery import FoundLoop, LoopFinder
-from outlast.loops.instrumentation import instrumenting
-from outlast.parallel import first_line
-from outlast.run_dir.loop_files import note_path, write_loop_plan
+from outlast.programs.loops import source
+from outlast.programs.loops.discovery import FoundLoop, LoopFinder
+from outlast.programs.loops.instrumentation import instrumenting
+from outlast.programs.records.loop_files import note_path, write_loop_plan
 from outlast.utils.files.own_writes import is_own_write, own_writes
 from outlast.utils.messages.log import logger
 from outlast.utils.messages.startup_notices import StartupNotice
 
 if TYPE_CHECKING:
-    from outlast.loops.runtime import LoopRuntime
+    from outlast.programs.loops.runtime import LoopRuntime
 
 MAX_WARM_UP_STEPS = 100
 """After this many steps in a loop that the launch can't resume, no trainer is expected any more."""
@@ -66,8 +66,8 @@ class OwnLoops:
         self._patches.enter_context(self._finder.installed())
         register_optimizer_step_pre_hook(self._on_step)
         if self._plan.nests:
-            from outlast.data.positions.loader_positions import LoaderPositions
-            from outlast.loops.runtime import LoopRuntime  # other programs load neither
+            from outlast.programs.data.positions.loader_positions import LoaderPositions
+            from outlast.programs.loops.runtime import LoopRuntime  # other programs load neither
 
             self._patches.enter_context((loaders := LoaderPositions()).installed())
             self._runtime = LoopRuntime(self._plan.nests, loaders, before_training)

@@ -6,8 +6,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from outlast.api.adapters.wandb_runs import share_runs
-from outlast.api.checks.collectives import watch_collectives
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.loop_plan import LoopPlan
 from outlast.config.context.rank_plan import RankPlan
@@ -23,8 +21,10 @@ from outlast.launch.rank.unmodified.plain_loop import supervise_training
 from outlast.launch.rank.unmodified.rank_lookups import hide_torchrun_variables
 from outlast.launch.rank.unmodified.torchft_scripts import reject_managers
 from outlast.launch.rank.unmodified.trainer_hooks import TrainerHooks
-from outlast.trackers.mlflow_callback import defer_during_outages
-from outlast.trackers.tensorboard_files import order_event_files
+from outlast.programs.api.adapters.wandb_runs import share_runs
+from outlast.programs.api.checks.collectives import watch_collectives
+from outlast.programs.trackers.mlflow_callback import defer_during_outages
+from outlast.programs.trackers.tensorboard_files import order_event_files
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.messages.log import logger
 from outlast.utils.processes.rank_env import UNDER_TORCHRUN, RankEnv
@@ -92,6 +92,6 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
 
 def has_started(run_dir: Path) -> bool:
     """Return whether any process has begun to train in a run directory."""
-    from outlast.api.resume.adopted_entries import stored_fingerprint  # it imports the engine
+    from outlast.programs.api.resume.adopted_entries import stored_fingerprint  # it imports the engine
 
     return bool(stored_fingerprint(run_dir))

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 import outlast
-from outlast.api.resume.unseeded_resume import UnseededResume
+from outlast.programs.api.resume.unseeded_resume import UnseededResume
 from outlast.utils.script_seeds import ScriptSeeds
 from tests.unit.launch.rank.unmodified.test_random_init import FIRST, SECOND
 

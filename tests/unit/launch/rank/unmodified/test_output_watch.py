@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from outlast.launch.outputs.journal import Journal
 from outlast.launch.rank.unmodified.output_watch import _cache_of, _has_model, _wrap
-from outlast.outputs.journal import Journal
 
 
 def test_a_cache_is_what_a_library_reports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

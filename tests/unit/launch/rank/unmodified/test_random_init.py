@@ -6,10 +6,10 @@ import pytest
 import torch
 from torch import nn
 
-from outlast.gradients.numerics.mismatch_message import describe_difference
+from outlast.core.gradients.numerics.mismatch_message import describe_difference
+from outlast.core.run_dir.run_identity import INITIAL_STATE
 from outlast.launch.rank.unmodified.default_seed import use_default_seed
-from outlast.run_dir.run_identity import INITIAL_STATE
-from outlast.state.fingerprint.random_init import RandomInit
+from outlast.programs.state.fingerprint.random_init import RandomInit
 
 FIRST, SECOND = 2**60 + 1, 2**60 + 2
 """Seeds like those with which PyTorch starts."""

@@ -8,7 +8,7 @@ from launch_options import read_script_options
 from outlast.config.sources.script_options import ScriptOptions
 from outlast.errors import ConfigError
 from outlast.launch.script import launch_command
-from outlast.run_dir.script_start import fix_hash_seed, fix_options, stored_hash_seed
+from outlast.programs.records.script_start import fix_hash_seed, fix_options, stored_hash_seed
 
 
 def test_options_are_taken_from_among_the_settings() -> None:

@@ -1,0 +1,71 @@
+"""The store's copies of the small files in a run directory that decide how a script starts. Imports no torch.
+
+    STORE/startup/PATH    a copy of RUN/PATH
+
+A host uploads them once the store has accepted its run. A run directory that hasn't trained yet takes them from there.
+"""
+
+from collections.abc import Collection
+from pathlib import Path
+
+from outlast.core.store.checkpoint_store import CheckpointStore
+from outlast.core.store.client.remote_fs import RemoteFS
+from outlast.core.store.store_ownership import StoreClaim
+from outlast.programs.records.loop_files import LOOPS
+
+DIRECTORY = "startup"
+OPTIONS = "start/values.json"
+HASH_SEED = "hash_seed/values.json"
+RANDOM_INIT = "random_init.safetensors"
+STARTING_POINT = "starting_point/record.json"
+ABANDONED_STEPS = "trainer/abandoned-*"
+_MAX_BYTES = 64 << 20
+
+
+class StartupUploader:
+    """Uploads a run directory's files as they appear."""
+
+    def __init__(self, run_dir: Path, store: str) -> None:
+        self._run_dir = run_dir
+        self._remote = RemoteFS(store)
+        self._uploaded = set[Path]()
+
+    def upload(self, *, replaces: bool) -> None:
+        """Upload the files that this process hasn't yet. The driver's errors propagate.
+
+        Args:
+            replaces: Whether the stored files may be those of an earlier launch that has trained nothing.
+        """
+        patterns = [STARTING_POINT, ABANDONED_STEPS]
+        if (self._run_dir / OPTIONS).exists():  # only a script's launcher reads these
+            patterns += [OPTIONS, HASH_SEED, RANDOM_INIT, LOOPS]
+        write = self._remote.publish if replaces else self._remote.create
+        for file in (file for pattern in patterns for file in self._run_dir.glob(pattern)):
+            if file not in self._uploaded and file.stat().st_size <= _MAX_BYTES:
+                write(f"{DIRECTORY}/{file.relative_to(self._run_dir)}", file.read_bytes())
+                self._uploaded.add(file)
+
+
+def first_startup_file(store: str, path: str, own: bytes) -> bytes:
+    """Return what the first host has stored under a path, storing `own` if none has. The driver's errors propagate."""
+    remote = RemoteFS(store)
+    name = f"{DIRECTORY}/{path}"
+    return own if remote.create(name, own) else remote.read(name, _MAX_BYTES)
+
+
+def publish(store: str, run_dir: Path, path: str) -> None:
+    """Replace the store's copy of a file. The driver's errors propagate."""
+    RemoteFS(store).publish(f"{DIRECTORY}/{path}", (run_dir / path).read_bytes())
+
+
+def read_startup_files(store: str, run_dir: Path, patterns: Collection[str]) -> dict[str, bytes]:
+    """Return the stored files that match some of this module's patterns, by their paths in a run directory.
+
+    A launch that has ended before its first step leaves none that count. The driver's errors propagate.
+    """
+    remote = RemoteFS(store)
+    paths = [Path(name).relative_to(DIRECTORY) for name in remote.files(DIRECTORY)]
+    paths = [path for path in paths if any(Path("/", path).match(f"/{pattern}") for pattern in patterns)]
+    if not paths or not (CheckpointStore(store).steps() or StoreClaim(store, run_dir).is_held()):
+        return {}
+    return {str(path): remote.read(DIRECTORY / path, _MAX_BYTES) for path in paths}

@@ -1,0 +1,317 @@
+"""What a rank does about the outputs at points of the run. Each call does nothing unless its launcher copies them."""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from functools import cache, partial
+
+from outlast.config import Settings
+from outlast.config.context.launch_context import launch_context
+from outlast.config.context.placement import Local
+from outlast.config.context.rank_plan import OutputLocation
+from outlast.core.events import rollback_log
+from outlast.core.store.client.remote_fs import describe_error
+from outlast.core.store.client.retries import backoff, retry
+from outlast.launch.outputs.copy_requests import mark_step_end, request_copy
+from outlast.launch.outputs.disk import version_of
+from outlast.launch.outputs.index import OutputIndex, describe_lost, withdraw
+from outlast.launch.outputs.journal import CLOCK_TICK_NS, Journal, note, note_last_prepared, set_point
+from outlast.launch.outputs.names import path_of
+from outlast.launch.outputs.records import (
+    Capture,
+    Finding,
+    Leader,
+    Preparation,
+    Sources,
+    Start,
+    Step,
+    Takeover,
+    Trained,
+)
+from outlast.launch.outputs.restore import FileRestorer, restore_logs
+from outlast.launch.outputs.saved_models import SavedModels
+from outlast.launch.outputs.selection import LocalFile
+from outlast.launch.outputs.takeover import take_over
+from outlast.launch.outputs.transfer import FileUploader
+from outlast.programs.records.script_arguments import describe_arguments, warn_of_other_arguments
+from outlast.programs.records.script_sources import relative_source_hashes
+from outlast.utils.background import run_briefly, run_cancellable, run_with_timeout
+from outlast.utils.files.file_lock import file_lock
+from outlast.utils.messages.formatting import join_some
+from outlast.utils.messages.log import logger
+from outlast.utils.processes.shutdown import flush_files
+
+CHECKPOINT_WAIT_S = 10.0
+"""How long a checkpoint's upload waits for the files that were written before it."""
+URGENT_WAIT_S = 3.0
+"""The same for the last checkpoint, which may have little time."""
+SILENCE_S = 10.0
+"""How long a leaving leader waits for a first answer of the store."""
+RESTORE_TURN_S = 600.0
+"""How long a group leaves the download of outputs to another one of its host. After that, both download."""
+RESTORE_RETRY_DELAYS_S = tuple(backoff(patience_s=5))
+INDEX_TIMEOUT_S = 10.0
+"""How long a new leader, and so all groups, wait for each attempt to read the index."""
+FRESH_INDEX_S = 0.1
+"""After a longer wait for a lock, it reads the index again, because its predecessor may still be uploading."""
+FOLLOWER_NOTE_S = 10.0
+"""The interval at which a host that writes no checkpoints notes the step, so that a rollback can discard its files."""
+
+_committed_step = 0
+_committed_ns = 0
+_process_started_ns: int | None = None
+_step_noted_at = time.monotonic()
+_sources: Sources | None = None
+
+
+def on_process_start() -> None:
+    """Note that this rank is about to run the program."""
+    global _process_started_ns
+    _process_started_ns = time.time_ns()
+    note(Preparation(_process_started_ns, launch_context.group))
+
+
+def note_start(config: Settings, rank: int, step: int) -> None:
+    """Record that training begins. Every rank calls this, because a group's hosts have separate journals."""
+    global _sources, _committed_ns
+    _committed_ns = time.time_ns()
+    set_point((launch_context.training, step))
+    if journal := Journal.of_this_rank():
+        start = Start(
+            time.time_ns(),
+            launch_context.training,
+            uploads_all=config.checkpoint.upload_trainer_checkpoints == "all",
+            max_restore_gb=config.checkpoint.max_restore_gb,
+            group=launch_context.group,
+            rank=rank,
+            step=step,
+            has_other_hosts=not isinstance(launch_context.plan.placement, Local),
+        )
+        note_last_prepared(journal)
+        journal.note(start, *(Finding(path, "prepared", version_of(path)) for path in journal.read().preparing))
+        if not _sources and (program := launch_context.plan.program):
+            allow_change = launch_context.config.checkpoint.allow_change
+            _sources = Sources({}, describe_arguments(program.args), allow_change, rank=f"g{start.group}.{rank}")
+        note_sources()
+
+
+def note_sources() -> None:
+    """Record the code of a rank that has begun to train. A file keeps its first hash, as a later edit doesn't run."""
+    global _sources
+    if _sources:
+        _sources = replace(_sources, hashes={**relative_source_hashes(), **_sources.hashes})
+        note(_sources)
+
+
+def on_start(config: Settings, step: int, is_cancelled: Callable[[], bool]) -> None:
+    """Bring this host's files to the step at which a group has been accepted, and compare the script's arguments."""
+    if journal := Journal.of_this_rank():
+        history = journal.read()
+        rollbacks = rollback_log.read_all(journal.run_dir)
+        known = history.steps[-1].rollbacks if history.steps else ()
+        if {rollback.machine for rollback in rollbacks} - {*known}:
+            # All groups have restarted since the rollback, so what this one has written before training is valid.
+            note_step(step, _process_started_ns)
+        elif step:
+            note_step(step)
+        if withdrawn := run_briefly(lambda: withdraw(journal.store, rollbacks), 120.0):
+            logger.info(f"the rollback has withdrawn the later outputs from the store: {join_some(withdrawn)}")
+        _download_or_warn(partial(_restore_outputs, journal, step, is_cancelled), is_cancelled)
+    if config.checkpoint.store and (program := launch_context.plan.program):
+        warn_of_other_arguments(config.checkpoint.store, program.args, step, bool(config.checkpoint.allow_change))
+
+
+def _restore_outputs(journal: Journal, step: int, is_cancelled: Callable[[], bool]) -> None:
+    """Download what the program has written on other hosts before a step, and the logs."""
+    max_bytes = journal.read().max_restore_bytes
+    # The uploads report an outage.
+    if step and launch_context.plan.program and (index := run_briefly(lambda: OutputIndex.read(journal.store))):
+        with file_lock(journal.lock_file("restore"), RESTORE_TURN_S):
+            restorer = FileRestorer(journal, index, step, is_cancelled)
+            max_bytes -= restorer.restore(max_bytes)
+        _warn_of_unrestored(journal, restorer, step)
+    restore_logs(journal, is_cancelled, max_bytes)
+
+
+def on_becoming_leader(step: int, is_cancelled: Callable[[], bool] = bool) -> None:
+    """Give this host the files that the program had after a step, before its code runs here as the main process."""
+    has_other_hosts = not isinstance(launch_context.plan.placement, Local)
+    journal = Journal.of_this_rank()
+    if not (journal and launch_context.plan.program and (step or has_other_hosts)):
+        return
+    point = journal.read().last_start.training, step
+    set_point(point)
+
+    def read_index() -> OutputIndex:
+        return run_with_timeout(lambda: OutputIndex.read(journal.store), INDEX_TIMEOUT_S)
+
+    def fetch() -> None:
+        # In an outage, the launcher's download may hold the lock for minutes, so the store must answer first.
+        index = read_index()
+        read_at = time.monotonic()
+        with file_lock(journal.lock_file("restore"), RESTORE_TURN_S):
+            if time.monotonic() > read_at + FRESH_INDEX_S:
+                index = read_index()
+            restorer = take_over(journal, index, point, has_other_hosts, is_cancelled)
+        if restorer:
+            _warn_of_unrestored(journal, restorer, step)
+
+    if has_other_hosts:
+        note_step(step)
+    if step and has_other_hosts:
+        if not _download_or_warn(fetch, is_cancelled):
+            journal.note(Takeover(time.time()))
+    else:
+        with suppress(Exception):  # only a deleted file can be missing, and the uploads report an outage
+            fetch()
+
+
+def _download_or_warn(download: Callable[[], None], is_cancelled: Callable[[], bool]) -> bool:
+    """Make several attempts at a download, and return whether one has succeeded."""
+
+    def give_up_if_cancelled(error: Exception, delay_s: float) -> None:
+        if is_cancelled():
+            raise error
+
+    try:
+        attempts = partial(retry, download, RESTORE_RETRY_DELAYS_S, give_up_if_cancelled)
+        run_cancellable(attempts, lambda: InterruptedError() if is_cancelled() else None)
+    except Exception as e:  # each driver has its own types
+        if not is_cancelled():
+            logger.warning(f"warning: the files that the script wrote earlier can't be downloaded: {describe_error(e)}")
+        return False
+    return True
+
+
+def _warn_of_unrestored(journal: Journal, restorer: FileRestorer, step: int) -> None:
+    if restorer.conflicts:
+        _warn_once(
+            f"warning: this disk has another version of {join_some(restorer.conflicts)} than the run has stored, "
+            "perhaps another run's: if the script reads that, move it away and repeat the command"
+        )
+    if restorer.damaged:
+        _warn_once(
+            f"warning: the store's copy of {join_some(restorer.damaged)} is damaged, so this host doesn't get it: if "
+            "the script needs that, repeat the step that wrote it with an earlier --checkpoint.load_step"
+        )
+    if lost := lost_outputs(journal, restorer.index, step):
+        _warn_once(describe_lost(lost))
+
+
+@cache
+def _warn_once(message: str) -> None:
+    logger.warning(message)
+
+
+def lost_outputs(journal: Journal, index: OutputIndex, step: float) -> list[str]:
+    """Return the outputs from before a step that neither the store nor this host has in their newest version."""
+    lost = list[str]()
+    for name in index.missing(rollback_log.read_all(journal.run_dir), step):
+        if version_of(path_of(journal, name)) != index.awaited[name].file_version:
+            lost.append(name)
+    return lost
+
+
+def on_commit(rank_name: str, is_leader: bool, step: int) -> None:
+    """Tell the launcher whether this host's outputs take precedence over those of other hosts."""
+    global _step_noted_at, _committed_step, _committed_ns
+    if step != _committed_step:
+        _committed_ns = time.time_ns()
+    has_healed, _committed_step = step > _committed_step + 1 and not launch_context.is_semi_sync, step
+    set_point((launch_context.training, step))
+    if is_leader and (journal := Journal.of_this_rank()):
+        mark_step_end(journal)
+    if (note(Leader(rank_name, is_leader)) or has_healed) and is_leader:
+        note_step(step)
+    elif not is_leader and time.monotonic() > _step_noted_at + FOLLOWER_NOTE_S:
+        _step_noted_at = time.monotonic()
+        if (journal := Journal.of_this_rank()) and not journal.read().leads:
+            note_step(step)
+
+
+def unstored_models() -> list[str]:
+    """Return the names of the model and tensor files that this host has saved, and that the store lacks as they are.
+
+    A trainer's checkpoints count only if they are results that no other host could rebuild. Unless something has
+    changed, this takes microseconds. The first call after a save starts the upload.
+    """
+    return sorted(_unstored_files())
+
+
+def _unstored_files() -> dict[str, LocalFile]:
+    location = launch_context.plan.outputs
+    return _saved_models(location).unstored() if location else {}
+
+
+@cache
+def _saved_models(location: OutputLocation) -> SavedModels:
+    return SavedModels(Journal(**vars(location)))
+
+
+def store_for_next_leader(timeout_s: float) -> bool:
+    """Have all of this host's outputs and logs uploaded, and return whether the store had them in time.
+
+    Rank 0 of a leader calls this between two steps, before it steps down. Without a store, the result is true.
+    """
+    if not (journal := Journal.of_this_rank()):
+        return True
+    flush_files()
+    mark_step_end(journal)
+    deadline = time.monotonic() + timeout_s
+    read_index = partial(retry, partial(OutputIndex.read, journal.store), RESTORE_RETRY_DELAYS_S)
+    if timeout_s > SILENCE_S and run_briefly(read_index, SILENCE_S) is None:
+        return False  # the peers wait meanwhile, so an outage mustn't use up a long grace period
+    return request_copy(journal, "handover", max(0.0, deadline - time.monotonic()))
+
+
+def is_complete_checkpoint(step: int) -> bool | None:
+    """Return whether the store has the model and tensor files that were saved before one of its checkpoints.
+
+    Without a store, the result is true. It is None if the store doesn't answer.
+    """
+    if not (journal := Journal.of_this_rank()):
+        return True
+    index = run_briefly(lambda: OutputIndex.read(journal.store))
+    return None if index is None else index.is_complete(launch_context.training, step)
+
+
+def on_capture(step: int) -> None:
+    """Record that the leader takes a checkpoint, which the files that were written until now belong to."""
+    note_step(step, has_led=True)
+    if unstored := {name: file.version.mtime_ns for name, file in _unstored_files().items()}:
+        note(Capture(launch_context.training, step, unstored))
+
+
+def on_taking_the_end(rank_name: str, step: int, has_other_hosts: bool) -> None:
+    """Prepare this host for leading the rest of the script, which may read what earlier leaders have written."""
+    note(Trained(_committed_ns - CLOCK_TICK_NS))
+    on_becoming_leader(step)
+    if has_other_hosts and (journal := Journal.of_this_rank()) and not journal.read().leads:
+        on_commit(rank_name, True, step)
+
+
+def note_step(step: int, time_ns: int | None = None, has_led: bool = False) -> None:
+    """Record that the files which are written from now on, or from `time_ns` on, come after a step.
+
+    `has_led` says that this host has led the steps since the previous record.
+    """
+    if journal := Journal.of_this_rank():
+        rollbacks = [each.machine for each in rollback_log.read_all(journal.run_dir)]
+        journal.note(Step(time_ns or time.time_ns(), step, rollbacks, has_led))
+
+
+@contextmanager
+def checkpoint_upload(step: int, is_urgent: bool) -> Iterator[None]:
+    """Context manager for a checkpoint's upload, which follows the earlier outputs unless those take too long.
+
+    The launcher copies them, lists the remaining ones in the store, and uploads those afterwards. If it doesn't answer,
+    this process writes that list. The driver's errors propagate only if that fails too.
+    """
+    with ExitStack() as stack:
+        if journal := Journal.of_this_rank():
+            stack.enter_context(file_lock(journal.lock_file("checkpoint"), 0.0))
+            if not request_copy(journal, "checkpoint", URGENT_WAIT_S if is_urgent else CHECKPOINT_WAIT_S, is_urgent):
+                FileUploader(journal, logger.info).update_index()
+        yield
+    note(Capture(launch_context.training, step, is_stored=True))

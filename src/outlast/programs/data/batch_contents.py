@@ -1,0 +1,97 @@
+"""Copies and hashes of batches, which may be any nesting of containers, objects, tensors and arrays."""
+
+import copy
+import dataclasses
+import types
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import torch
+import xxhash
+from torch import Tensor
+
+from outlast.core.gradients.numerics.tensor_hash import tensor_bytes
+
+_SCALARS = (bool, int, float, complex, str, bytes, type(None))
+_CODE = (type, types.ModuleType, types.FunctionType, types.MethodType)
+_MAX_COUNTED_LEAVES = 1000
+
+
+def tensors_in(batch: Any) -> list[Tensor]:
+    """Return all tensors of a batch."""
+    return [leaf for leaf in _leaves(batch, set()) if isinstance(leaf, Tensor)]
+
+
+def count_elements(batch: Any) -> int:
+    """Return the number of elements in a batch's tensors and arrays. Of a very large structure, only a part counts."""
+    leaves = islice(_leaves(batch, set()), _MAX_COUNTED_LEAVES)
+    arrays = (leaf for leaf in leaves if isinstance(leaf, Tensor | np.ndarray))
+    return sum(array.numel() if isinstance(array, Tensor) else array.size for array in arrays)
+
+
+def copy_batch(batch: Any) -> Any:
+    """Return a copy of a batch that the script may change in place, or the batch itself if it can't be copied."""
+    # deepcopy alone would copy the entire storage of a tensor that is a slice of the dataset.
+    memo = {id(t): t.detach().clone().requires_grad_(t.requires_grad) for t in tensors_in(batch)}
+    try:
+        return copy.deepcopy(batch, memo)
+    except (TypeError, RuntimeError):
+        return batch
+
+
+def hash_batch(batch: Any) -> int:
+    """Return a 63-bit hash of a batch's values that is the same in every process."""
+    h = xxhash.xxh3_64()
+    for leaf in _leaves(batch, set()):
+        if isinstance(leaf, Tensor):
+            h.update(f"{leaf.dtype}".encode())
+            for part in leaf.unbind() if leaf.is_nested else [leaf]:
+                h.update(f"{tuple(part.shape)}".encode())
+                h.update(_tensor_bytes(part))
+        elif isinstance(leaf, np.ndarray | np.generic):
+            h.update(f"{leaf.dtype}{leaf.shape}".encode() + leaf.tobytes())
+        else:
+            h.update(leaf if isinstance(leaf, bytes) else ascii(leaf).encode())
+    return h.intdigest() >> 1
+
+
+def _tensor_bytes(t: Tensor) -> memoryview:
+    if t.layout != torch.strided:
+        t = t.to_sparse_coo().coalesce().values()
+    is_plain = t.is_cpu and not (t.requires_grad or t.is_conj() or t.is_neg())  # which saves four operator calls
+    return tensor_bytes(t if is_plain else t.detach().cpu().resolve_conj().resolve_neg())
+
+
+def _leaves(value: Any, parents: set[int]) -> Iterator[Any]:
+    """Yield the tensors, arrays and plain values in a batch, in an order that is the same in every process."""
+    if isinstance(value, (Tensor, np.generic, *_SCALARS)) or (
+        isinstance(value, np.ndarray) and not value.dtype.hasobject
+    ):
+        yield value
+    elif isinstance(value, list | tuple) and set(map(type, value)).issubset(_SCALARS):
+        yield list(value)  # token ids, without a call for each
+    elif id(value) not in parents and not isinstance(value, _CODE):
+        parents.add(id(value))
+        for part in _parts(value):
+            yield from _leaves(part, parents)
+        parents.remove(id(value))
+
+
+def _parts(value: Any) -> list[Any]:
+    if isinstance(value, Mapping):  # the order of keys may come from a set, and so differ between processes
+        return [part for key in sorted(value, key=str) for part in (key, value[key])]
+    if isinstance(value, list | tuple):
+        return [len(value), *value]
+    if isinstance(value, set | frozenset):
+        return sorted(map(hash_batch, value))
+    if isinstance(value, np.ndarray):
+        return value.ravel().tolist()
+    if callable(getattr(type(value), "tobytes", None)):  # a PIL image, an array.array
+        return [value.tobytes()]
+    if callable(getattr(type(value), "to_pylist", None)):  # an Arrow table
+        return value.to_pylist()
+    if dataclasses.is_dataclass(value):
+        return [getattr(value, field.name, None) for field in dataclasses.fields(value)]
+    return [getattr(value, "__dict__", None)]

@@ -1,0 +1,196 @@
+"""The loops and generators through which a script reads its loaders.
+
+Their own state, such as a counter or a batch that they have read ahead, can't be saved. A restarted process runs them
+again, and their n-th pass is then the one that the earlier process has recorded as their n-th.
+"""
+
+import gc
+import inspect
+import types
+import weakref
+from collections import deque
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from outlast.programs.data.positions.loader_pass import LoaderPass
+from outlast.programs.data.streams.hidden_state import children_of, reachable
+from outlast.utils.user_sources import is_user_module
+
+MARKER = "<outlast reader>"
+"""The key of a generator's `Reader` among its frame's variables. A frame has no weak references, and a strong one would
+keep the workers of an abandoned pass alive."""
+_MAX_READ_AHEAD = 64
+_SPARE_READS = 2
+_MAX_LOADERS = 16
+"""How far a reader looks back for an earlier pass over the same loader."""
+
+
+@dataclass(eq=False)
+class Reader:
+    """A loop's header, or a generator around a loader."""
+
+    passes: list[LoaderPass] = field(default_factory=list)
+    """The passes from which it has read, in the order of their first reads."""
+    starts: list[int] = field(default_factory=list)
+    """The position of each pass before the first of those reads."""
+    num_reads: int = 0
+    """The number of its reads, including those that ended a pass."""
+    read_ahead: int = 1
+    """The most reads that it has made for one of a loop's items. It can't hold more batches than that."""
+    entered: dict["Reader", int] = field(default_factory=dict)
+    """For a loop, `num_reads` of each generator before the loop first read through it."""
+    sizes: set[int] = field(default_factory=set)
+    """For a loop, the different numbers of reads for one item, apart from the first item and the ends of passes."""
+    path: str = ""
+    """For a generator, the variables and attributes that lead to it from the stack, and its function's name."""
+    variables: dict[str, Any] = field(default_factory=dict)
+    """For a stored generator, the result of `summarize_variables`."""
+    stored: "Reader | None" = None
+    """The earlier process's reader, while this one is replayed."""
+
+    def __post_init__(self) -> None:
+        self.known = set(self.passes)
+        self.generator: Callable[[], Any] = lambda: None
+        """A weak reference to the generator, once it has been found."""
+        self.is_read_by_body = False
+        """Whether the generator has been advanced outside a loop's header."""
+        self._latest_sizes = set[int]()
+        self._item = self._num_item_reads = 0
+
+    @property
+    def num_recent(self) -> int:
+        """How many of the latest reads a replay repeats."""
+        return self.read_ahead + _SPARE_READS
+
+    def begin_replay(self, stored: "Reader") -> None:
+        """Take over what an earlier process has observed of the reader."""
+        self.stored = stored
+        self.read_ahead = stored.read_ahead
+        self.sizes = stored.sizes
+
+    def count_read(self, record: LoaderPass, position: int, item: int | None) -> None:
+        """Count a read from a pass, for a loop's item with a given serial number."""
+        if record not in self.known:
+            self.known.add(record)
+            self.passes.append(record)
+            self.starts.append(position)
+            if not self.stored:
+                self.forget_old_passes()
+        self.num_reads += 1
+        if item is not None:
+            self._num_item_reads = self._num_item_reads + 1 if item == self._item else 1
+            self._item = item
+            self.read_ahead = min(max(self.read_ahead, self._num_item_reads), _MAX_READ_AHEAD)
+
+    def count_item(self, num_reads: int, is_typical: bool) -> None:
+        """Note the number of reads for one of a loop's items. The last items may come out of a wrapper's queue."""
+        if num_reads:
+            self.sizes |= self._latest_sizes
+            self._latest_sizes.clear()
+        if is_typical and not self.passes[-1].has_ended:
+            (self.sizes if num_reads else self._latest_sizes).add(num_reads)
+
+    def forget_old_passes(self) -> None:
+        """Forget each finished pass that is followed by more batches of its loader than the reader can hold."""
+        later = dict[str, int]()
+        for record in reversed(self.passes[-_MAX_LOADERS:]):
+            is_needed = record.is_read_again or len(self.sizes) > 1 or record.is_kept()
+            if record.has_ended and later.get(record.description, 0) >= self.read_ahead and not is_needed:
+                record.forget()
+            later[record.description] = later.get(record.description, 0) + record.count
+
+    def spans_steps(self) -> bool:
+        """Return whether a loop's body has lately read through this generator for several of the loop's items."""
+        return any(record.spans_steps for record in self.passes[-_MAX_LOADERS:])
+
+    def name(self, generator: Any, path: str) -> None:
+        """Note the generator that this reader stands for, and where it was found."""
+        self.generator = weakref.ref(generator)
+        self.path = path
+
+    def is_like(self, stored: "Reader") -> bool:
+        """Return whether a replay has reproduced a stored reader, as far as that can be seen."""
+        return self.num_reads == stored.num_reads and self._variables() == stored.variables
+
+    def _variables(self) -> dict[str, Any]:
+        frame = getattr(self.generator(), "gi_frame", None)
+        return summarize_variables(frame) if frame else {}
+
+    def state_dict(self, numbers: dict[Any, int]) -> dict[str, Any]:
+        """Return the reader as plain values, given a number for each pass and each generator."""
+        return {
+            "passes": [numbers[record] for record in self.passes],
+            "entered": {numbers[reader]: count for reader, count in self.entered.items() if reader in numbers},
+            **{name: getattr(self, name) for name in ("starts", "num_reads", "read_ahead", "sizes", "path")},
+            "variables": self._variables(),
+        }
+
+    @classmethod
+    def from_state_dict(cls, state: dict[str, Any], objects: list[Any]) -> "Reader":
+        """Rebuild a reader from its `state_dict`, given the passes and generators in the order of their numbers."""
+        passes = [objects[number] for number in state["passes"]]
+        entered = {objects[number]: count for number, count in state["entered"].items()}
+        return cls(**(state | {"passes": passes, "entered": entered}))
+
+
+def outermost_generator(frame: types.FrameType | None) -> types.FrameType | None:
+    """Return the last of the generators' frames that follow one another on the stack, starting with a given one."""
+    found = None
+    while frame and frame.f_code.co_flags & inspect.CO_GENERATOR:
+        found = frame
+        frame = frame.f_back
+    return found
+
+
+def summarize_variables(frame: types.FrameType) -> dict[str, Any]:
+    """Return the counters and buffer sizes of a user's generator, which show whether a replay has reproduced it."""
+    summary = dict[str, Any]()
+    for name, value in frame.f_locals.items() if is_user_module(frame.f_globals.get("__name__")) else ():
+        if type(value) is int:
+            summary[name] = value
+        elif isinstance(value, list | deque):
+            summary[name] = len(value)
+        elif isinstance(value, Tensor):
+            summary[name] = (value.numel(), value.storage_offset() if value.layout == torch.strided else 0)
+    return summary
+
+
+def suspended_generators() -> dict[str, Any]:
+    """Return the generators that the variables on the stack lead to, by path. A path ends with the function's name."""
+    variables = dict[str, Any]()
+    frame = inspect.currentframe()
+    while frame := frame and frame.f_back:
+        if not frame.f_globals.get("__name__", "").startswith("outlast."):
+            scopes = ((frame.f_code.co_name, frame.f_locals), (frame.f_globals.get("__name__"), frame.f_globals))
+            variables = {
+                f"{scope}.{name}": value for scope, names in scopes for name, value in names.items()
+            } | variables
+
+    def children(owner: Any) -> list[tuple[Any, Any]]:
+        if owner is variables:
+            return [*variables.items()]
+        if isinstance(owner, type | types.ModuleType | types.FunctionType | types.GeneratorType):
+            return []
+        if str(type(owner).__module__).startswith("outlast."):
+            return []
+        if type(owner).__dictoffset__ and not isinstance(owner, dict):
+            return [*vars(owner).items()]
+        return [*enumerate(gc.get_referents(owner))] if isinstance(owner, Iterator) else children_of(owner)
+
+    return {
+        f"{path.removeprefix('0.')} ({value.__qualname__})": value
+        for path, value in reachable(variables, children=children)
+        if isinstance(value, types.GeneratorType) and value.gi_frame and not value.gi_running
+    }
+
+
+def find_generator(path: str, known_paths: Collection[str]) -> Any | None:
+    """Return the generator at a path, or else the only one of the same function that is at none of the known paths."""
+    generators = suspended_generators()
+    others = [each for other_path, each in generators.items() if other_path not in known_paths]
+    similar = [each for each in others if path.endswith(f" ({each.__qualname__})")]
+    return generators.get(path, similar[0] if len(similar) == 1 else None)

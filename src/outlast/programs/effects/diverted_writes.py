@@ -1,0 +1,260 @@
+"""Keeps code that runs only as a check from changing the program's files, by giving it temporary copies.
+
+Restoring the files afterwards wouldn't do: the process may be killed first, the launcher uploads them meanwhile, and
+other groups write the same ones. Only the calling thread is covered, and of native code only the savers named below.
+"""
+
+import builtins
+import functools
+import inspect
+import io
+import os
+import shutil
+import sys
+import tempfile
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import IO, Any
+
+import safetensors.torch
+import torch
+
+from outlast.config.context.launch_context import launch_context
+from outlast.core.run_dir.own_files import is_own_path
+from outlast.errors import UserError
+from outlast.utils.files.own_writes import is_own_write, own_writes
+from outlast.utils.patching import assigned, replaced
+
+_CACHING_MODULES = (
+    *("importlib.", "_frozen_importlib", "tempfile."),
+    *("torch._", "torch.hub.", "torch.utils.cpp_extension.", "triton.", "huggingface_hub.", "datasets."),
+)
+"""The files that these write aren't the program's results, and a compiler or other native code reads them."""
+_INTERMEDIARIES = ("outlast.", "fsspec.", "filelock.")
+"""Like the standard library, these write on behalf of their caller."""
+_NATIVE_SAVERS = (
+    (torch.serialization, "_open_zipfile_writer", 0, "name_or_buffer"),
+    (torch.jit.RecursiveScriptModule, "save", 1, "f"),  # pyright: ignore[reportPrivateImportUsage]
+    (safetensors.torch, "serialize_file", 1, "filename"),
+)
+"""The owner and the name of each function, and the position and the name of the argument that is the file."""
+_WRITE_FLAGS = os.O_WRONLY | os.O_RDWR
+_CHANGED_ARGUMENTS = {"open": 1, "os.truncate": 1, "os.remove": 1, "os.rename": 2}
+"""Audit events -> how many of their first arguments name a file that is changed."""
+
+_active: list["_Diversion"] = []
+
+
+@contextmanager
+def diverting_writes(run_dir: Path) -> Iterator[None]:
+    """Context manager in which this thread writes, renames and removes only temporary copies of files.
+
+    It reads what it has written. New directories are real, and a file that it has removed still seems to exist.
+    outlast's own files in the run directory are real too.
+
+    Raises:
+        UserError: The code was about to change a file through a function that can't be diverted.
+    """
+    _install_audit_hook()
+    with ExitStack() as stack:
+        with own_writes():
+            root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="outlast-")))
+        diversion = _Diversion(root, run_dir)
+        stack.callback(diversion.redirect_open_files)
+        stack.enter_context(assigned(launch_context, "diverted_thread", threading.get_ident()))
+        _active.append(diversion)
+        stack.callback(_active.remove, diversion)
+        for owner, name, substitute in diversion.substitutes():
+            stack.enter_context(replaced(owner, name, diversion.wrap(getattr(owner, name), substitute)))
+        for owner, name, position, keyword in _NATIVE_SAVERS:
+            stack.enter_context(replaced(owner, name, diversion.wrap_saver(getattr(owner, name), position, keyword)))
+        yield
+
+
+@functools.cache
+def _install_audit_hook() -> None:
+    """Reject the changes that bypass the wrappers, as after `from os import remove`."""
+
+    def on_event(event: str, args: tuple[Any, ...]) -> None:
+        if not _active or event not in _CHANGED_ARGUMENTS or (event == "open" and not args[2] & _WRITE_FLAGS):
+            return
+        if _active[-1].diverts(args[0]):
+            for path in map(_file_path, args[: _CHANGED_ARGUMENTS[event]]):
+                if path and os.path.isfile(path):  # noqa: PTH113  (`Path` raises for some names)
+                    raise UserError(
+                        f"the script was about to change {path} while step 1 was recomputed as a check: expected it to "
+                        "write files only `if run.is_leader`, or pass check_data=False"
+                    )
+
+    sys.addaudithook(on_event)
+
+
+class _Diversion:
+    """The temporary copies below a directory, and the functions that use them. Each takes the original one first."""
+
+    def __init__(self, root: Path, run_dir: Path) -> None:
+        self._root = root
+        self._run_dir = str(_file_path(run_dir))
+        self._thread = os.getpid(), threading.get_ident()
+        self._is_busy = False
+        self._removed_dirs = set[Path]()
+        self._files = weakref.WeakSet[IO[Any]]()
+        self._descriptors = dict[int, tuple[Path, bool]]()
+        """Each one that was opened for writing -> the real file, and whether it is updated in place."""
+
+    @property
+    def is_in_effect(self) -> bool:
+        """Whether the present call is one of the checked code, rather than of another thread or of this class."""
+        return self in _active and not self._is_busy and self._thread == (os.getpid(), threading.get_ident())
+
+    def diverts(self, name: Any) -> bool:
+        """Return whether the present call, whose first argument is given, is the checked code's and not outlast's."""
+        if not self.is_in_effect or is_own_write() or is_own_path(str(_file_path(name)), self._run_dir):
+            return False
+        return _is_called_by_program()
+
+    def substitutes(self) -> Iterator[tuple[Any, str, Callable[..., Any]]]:
+        """Yield the owner and the name of each of Python's functions for files, with the method that stands in."""
+        yield from ((module, "open", self._open) for module in (builtins, io))
+        yield os, "open", self._open_descriptor
+        yield os, "mkdir", self._make_directory
+        yield from ((os, name, self._read) for name in ("stat", "lstat", "listxattr") if hasattr(os, name))
+        yield from ((os, name, self._modify) for name in ("truncate", "chmod", "utime"))
+        yield from ((os, name, self._move) for name in ("rename", "replace"))
+        yield from ((os, name, self._remove) for name in ("remove", "unlink", "rmdir"))
+        yield from ((os, name, self._link) for name in ("link", "symlink"))
+
+    def wrap(self, original: Callable[..., Any], substitute: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a function that calls `substitute` for the checked code, and `original` for any other."""
+
+        @functools.wraps(original)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            if not self.diverts(args[0] if args else None):
+                return original(*args, **kwargs)
+            with replaced(self, "_is_busy", True):
+                return substitute(original, *args, **kwargs)
+
+        return call
+
+    def wrap_saver(self, original: Callable[..., Any], position: int, keyword: str) -> Callable[..., Any]:
+        """Like `wrap`, for a function that hands a file's name to native code, whoever calls it."""
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            if not self.is_in_effect:
+                return original(*args, **kwargs)
+            with replaced(self, "_is_busy", True):
+                if keyword in kwargs:
+                    return original(*args, **kwargs | {keyword: self._writable(kwargs[keyword])})
+                return original(*args[:position], self._writable(args[position]), *args[position + 1 :], **kwargs)
+
+        return call
+
+    def redirect_open_files(self) -> None:
+        """Make the files that stay open, such as a log that is opened at its first use, continue the real ones."""
+        for file in [*self._files]:
+            with suppress(OSError, ValueError):  # as if it is closed
+                file.flush()
+        for descriptor, (path, is_in_place) in self._descriptors.items():
+            with suppress(OSError):  # it is closed, or the copy is gone
+                if os.path.samestat(os.fstat(descriptor), Path(self._readable(path)).stat()):
+                    flags = os.O_RDWR | os.O_CREAT | (0 if is_in_place else os.O_APPEND)
+                    real = os.open(path, flags, os.fstat(descriptor).st_mode)
+                    os.lseek(real, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
+                    os.dup2(real, descriptor, inheritable=False)
+                    os.close(real)
+
+    def _copy_of(self, name: Any) -> Path | None:
+        path = _file_path(name)
+        return path and (path if path.is_relative_to(self._root) else self._root / path.relative_to("/"))
+
+    def _readable(self, name: Any) -> Any:
+        copy = self._copy_of(name)
+        return str(copy) if copy and copy.is_file() else name
+
+    def _writable(self, name: Any, keeps_contents: bool = False) -> Any:
+        if not (copy := self._copy_of(name)):
+            return name
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        if keeps_contents and not copy.exists() and Path(os.fsdecode(name)).is_file():
+            shutil.copyfile(name, copy)
+        return str(copy)
+
+    def _open(self, original: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        if kwargs.get("opener"):  # it decides which file that is
+            with replaced(self, "_is_busy", False):
+                self._files.add(opened := original(file, mode, *args, **kwargs))
+                return opened
+        if not set(mode) & set("wax+"):
+            return original(self._readable(file), mode, *args, **kwargs)
+        opened = original(self._writable(file, keeps_contents="w" not in mode), mode, *args, **kwargs)
+        self._files.add(opened)
+        if path := _file_path(file):
+            self._descriptors[opened.fileno()] = path, "r" in mode
+        return opened
+
+    def _open_descriptor(self, original: Callable[..., int], path: Any, flags: int, *args: Any, **kwargs: Any) -> int:
+        if kwargs.get("dir_fd") is not None or not (real := _file_path(path)):
+            return original(path, flags, *args, **kwargs)
+        if not flags & _WRITE_FLAGS:
+            return original(self._readable(path), flags, *args, **kwargs)
+        descriptor = original(self._writable(path, keeps_contents=True), flags, *args, **kwargs)
+        self._descriptors[descriptor] = real, not flags & (os.O_APPEND | os.O_TRUNC)
+        return descriptor
+
+    def _read(self, original: Callable[..., Any], path: Any = None, **kwargs: Any) -> Any:
+        return original(self._readable(path) if kwargs.get("dir_fd") is None else path, **kwargs)
+
+    def _modify(self, original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
+        copy = self._copy_of(path)
+        if not copy or copy.is_file():
+            original(copy or path, *args, **kwargs)
+
+    def _move(self, _: Callable[..., None], src: Any, dst: Any, **__: Any) -> None:
+        if (copy := self._copy_of(src)) and copy.exists():
+            with suppress(OSError):  # the destination may be a directory that only seems to have been removed
+                copy.replace(self._writable(dst))
+        self._remove(_, src)
+
+    def _remove(self, _: Callable[..., None], path: Any, *, dir_fd: int | None = None) -> None:
+        if dir_fd is not None or not (copy := self._copy_of(path)):
+            return
+        if copy.is_file():
+            copy.unlink()
+        else:
+            self._removed_dirs.add(copy)
+
+    def _link(self, *_: Any, **__: Any) -> None:
+        """Make no link, because a real one could lead to a file of the check."""
+
+    def _make_directory(self, original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
+        try:
+            original(path, *args, **kwargs)
+        except FileExistsError:
+            if not ((copy := self._copy_of(path)) and any(map(copy.is_relative_to, self._removed_dirs))):
+                raise
+
+
+def _file_path(name: Any) -> Path | None:
+    """Return the absolute path of a file, or None for a descriptor, an open file or a device."""
+    if not isinstance(name, str | bytes | os.PathLike):
+        return None
+    path = Path(os.path.abspath(os.fsdecode(name)))  # noqa: PTH100  (`resolve` would call the wrappers)
+    is_device = any(map(path.is_relative_to, ("/dev", "/proc", "/sys"))) and not path.is_relative_to("/dev/shm")
+    return None if is_device else path
+
+
+def _is_called_by_program() -> bool:
+    """Return whether the standard library is running on behalf of code whose files may be results."""
+    frame = inspect.currentframe()
+    while frame:
+        module = f"{frame.f_globals.get('__name__')}."
+        if not module.startswith(_INTERMEDIARIES):
+            if module.startswith(_CACHING_MODULES):
+                return False
+            if module.partition(".")[0] not in sys.stdlib_module_names:
+                return True
+        frame = frame.f_back
+    return True

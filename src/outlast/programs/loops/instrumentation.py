@@ -1,0 +1,60 @@
+"""Rewrites a script's training loops when their modules are loaded, as pytest does with `assert`. Imports no torch."""
+
+import ast
+import builtins
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from importlib.machinery import SourceFileLoader
+from types import CodeType
+from typing import NoReturn
+
+from outlast.config.context.loop_plan import LoopSite, Nest
+from outlast.programs.loops import source
+from outlast.utils import user_program
+from outlast.utils.patching import replaced
+
+
+def sites_of(nests: Sequence[Nest]) -> list[LoopSite]:
+    """Return each loop of some nests once. Its index is the number by which the rewritten code calls it."""
+    return [*dict.fromkeys(site for nest in nests for site in nest)]
+
+
+@contextmanager
+def instrumenting(nests: Sequence[Nest], runtime: object, reject: Callable[[str], NoReturn]) -> Iterator[None]:
+    """Context manager in which the loops of some nests are compiled with calls to a runtime.
+
+    Python has no hook that changes only a module's code and leaves its loader alone, so `get_code` is patched. The
+    result never reaches `__pycache__`.
+
+    Args:
+        nests: The loops.
+        runtime: The object whose `enter` they call.
+        reject: Ends the process with a message. An exception wouldn't do, because a program may catch it on import.
+    """
+    sites = sites_of(nests)
+    modules = {site.module for site in sites}
+    outermost = {sites.index(nest[0]) for nest in nests}
+    get_code = SourceFileLoader.get_code
+
+    def compile_module(name: str, text: bytes, path: str) -> CodeType:
+        tree = ast.parse(text, path)
+        loops = source.loops_in(tree, name)
+        for site in (site for site in sites if site.module == name and site not in loops):
+            reject(
+                f"the run's position is in the loop {site}, which {path} no longer has: restore that loop's first "
+                "line and its function's name, or start a new run in another directory or store"
+            )
+        numbers = {loops[site]: number for number, site in enumerate(sites) if site in loops}
+        return compile(source.rewrite(tree, numbers, outermost), path, "exec", dont_inherit=True)
+
+    def get_rewritten_code(loader: SourceFileLoader, name: str) -> CodeType | None:
+        if name not in modules:
+            return get_code(loader, name)
+        return compile_module(name, loader.get_data(loader.path), loader.path)
+
+    with (
+        replaced(builtins, source.RUNTIME, runtime),
+        replaced(SourceFileLoader, "get_code", get_rewritten_code),
+        replaced(user_program, "compile_script", lambda text, path: compile_module("__main__", text, path)),
+    ):
+        yield

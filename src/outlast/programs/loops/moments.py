@@ -1,0 +1,96 @@
+"""Records and restores the moments of `cursor.py`, and decides which passes are worth their cost.
+
+Recording a moment makes the tracker examine the whole script, which may take longer than a short pass, such as that of
+a GAN whose innermost loop trains the critic five times. So a short pass gets moments only if a checkpoint is expected
+during it. Any other checkpoint, such as that of a stop, waits for the next pass.
+"""
+
+import time
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from outlast.core.checkpoint.schedule import passes_multiple
+from outlast.core.gradients.numerics.rng import generator_states, global_generators, load_generator_states
+from outlast.programs.state.tracking.tracker import StateTracker
+
+SHORT_PASS_S = 2.0
+"""A loop with a longer pass always gets moments, because a stop couldn't wait for its next."""
+MAX_UNRECORDED_STEPS = 100
+"""The most steps between two passes with moments, in which checkpoints by time can be written."""
+_BEFORE_TRAINING = 0
+"""The number of the first moment, at which every process has the same values anyway."""
+
+
+@dataclass
+class PassLengths:
+    """The longest pass of an outer loop that this process has seen."""
+
+    began_at: float
+    began_at_step: int
+    seconds: float = 0.0
+    steps: int | None = None
+
+    def begin_pass(self, now: float, step: int) -> None:
+        """Note that a pass has ended, and another begins."""
+        self.seconds = max(self.seconds, now - self.began_at)
+        self.steps = max(self.steps or 0, step - self.began_at_step)
+        self.began_at = now
+        self.began_at_step = step
+
+    def may_hold_checkpoint(self, interval: int) -> bool:
+        """Return whether the present pass may be long, or may reach a checkpoint at a multiple of some steps."""
+        if not self.steps or self.seconds > SHORT_PASS_S:
+            return True
+        step = self.began_at_step
+        return any(passes_multiple(step, step + self.steps, each) for each in (interval, MAX_UNRECORDED_STEPS))
+
+
+class Moments:
+    """The script's values and RNGs at the moments that lead to its position.
+
+    Args:
+        tracker: Records the values, and stores them in checkpoints.
+        rngs: The RNG states of a loaded checkpoint's moments.
+
+    Attributes:
+        rngs: The RNG states at each moment.
+    """
+
+    def __init__(self, tracker: StateTracker, rngs: Mapping[int, Mapping[str, Any]]) -> None:
+        self._tracker = tracker
+        self.rngs = dict(rngs)
+        self._lengths = dict[int, PassLengths]()
+
+    def are_worthwhile(self, depth: int, step: int, interval: int) -> bool:
+        """Note that an outer loop begins a pass after some steps, and return whether that should get moments."""
+        if depth in self._lengths:
+            self._lengths[depth].begin_pass(time.monotonic(), step)
+        else:
+            self._lengths[depth] = PassLengths(time.monotonic(), step)
+        return self._lengths[depth].may_hold_checkpoint(interval)
+
+    def record(self, kept: Collection[int]) -> int:
+        """Record a moment, and return its number. Forget all earlier ones but some."""
+        number = max(self.rngs, default=_BEFORE_TRAINING - 1) + 1
+        self.rngs = {each: self.rngs[each] for each in kept} | {number: read_rngs()}
+        if number != _BEFORE_TRAINING:
+            self._tracker.begin_epoch(number, kept)
+            self._tracker.program.frames.release_values()
+        return number
+
+    def restore(self, number: int) -> None:
+        """Give the script the values and RNGs of a loaded moment."""
+        if number != _BEFORE_TRAINING:
+            self._tracker.restore(number)
+        write_rngs(self.rngs[number])
+
+
+def read_rngs() -> dict[str, Any]:
+    """Return the states of the global RNGs."""
+    return generator_states(global_generators())
+
+
+def write_rngs(states: Mapping[str, Any]) -> None:
+    """Load the result of `read_rngs`."""
+    load_generator_states(global_generators(), states)

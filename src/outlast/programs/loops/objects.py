@@ -1,0 +1,86 @@
+"""Finds the models, optimizers, schedulers and loss scalers that a script's variables lead to.
+
+They are saved like the arguments of `outlast.run`. The tracker saves whatever else training changes.
+"""
+
+import re
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from outlast.programs.state.optimizer_state import optimizers_in
+from outlast.programs.state.tracking.objects import Kind, Scope, attributes
+from outlast.programs.state.tracking.program import reachable_entries
+
+
+class _SearchScope(Scope):
+    """Also looks into the objects of libraries that the tracker leaves alone, such as Accelerate's wrappers."""
+
+    def kind_in_library(self, value: Any) -> Kind:
+        kind = super().kind_in_library(value)
+        return Kind.OBJECT if kind is Kind.OPAQUE and attributes(value) else kind
+
+
+def find_objects(packages: Collection[str]) -> tuple[nn.Module, list[Any]]:
+    """Return one module that holds the script's models by the names of their variables, and its other objects.
+
+    Args:
+        packages: The installed packages whose frames count as the script's.
+    """
+    scope = _SearchScope(packages=packages)
+    entries = reachable_entries(scope)
+
+    def instances(kind: type) -> dict[str, Any]:
+        return {entry.name: entry.value for entry in entries if issubclass(type(entry.value), kind)}
+
+    # A wrapper's own state is left to the tracker, because its `state_dict()` may omit that or need other ranks.
+    optimizers = [each for each in instances(Optimizer).values() if not _wraps_optimizer(each)]
+    others = [*optimizers, *instances(LRScheduler).values(), *instances(GradScaler).values()]
+    return _container(instances(nn.Module)), others
+
+
+def _wraps_optimizer(optimizer: Optimizer) -> bool:
+    return any(inner is not optimizer for inner in optimizers_in(optimizer, set()))
+
+
+def _container(modules: Mapping[str, nn.Module]) -> nn.Module:
+    """Return a module whose children are those of some modules that have tensors, and aren't part of another."""
+    parts = {id(part) for module in modules.values() for child in module.children() for part in child.modules()}
+    container = nn.Module()
+    for name, module in modules.items():
+        if id(module) not in parts and any(True for _ in (*module.parameters(), *module.buffers())):
+            key = re.sub(r"\W+", "_", name.rpartition("().")[2]).strip("_")
+            while hasattr(container, key):
+                key += "_"
+            container.add_module(key, module)
+    return container
+
+
+class Gradients:
+    """The gradients that parameters have between two steps, because a script may carry them into the next.
+
+    Attributes:
+        parameters: Returns all parameters, by name.
+    """
+
+    _outlast_label = "Gradients"
+    compared = False
+
+    def __init__(self) -> None:
+        self.parameters: Callable[[], Mapping[str, Tensor]] = dict
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the gradients by the names of their parameters."""
+        return {name: p.grad for name, p in self.parameters().items() if p.grad is not None}
+
+    def load_state_dict(self, gradients: Mapping[str, Tensor]) -> None:
+        """Assign the gradients. One that exists is overwritten, because it may be a view of a flat buffer."""
+        for name, p in self.parameters().items():
+            if name in gradients and p.grad is not None and not p.grad.is_sparse:
+                p.grad.detach().copy_(gradients[name])
+            else:
+                p.grad = gradients.get(name)

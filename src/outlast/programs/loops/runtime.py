@@ -1,0 +1,258 @@
+"""What a rewritten loop calls; `source._wrap` shows where. It begins and ends trainings, and moves their cursors."""
+
+import itertools
+import os
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import wraps
+from types import TracebackType
+from typing import Any, Concatenate, Literal, ParamSpec, Self, TypeVar
+
+from outlast.config.context.launch_context import launch_context
+from outlast.config.context.loop_plan import Nest
+from outlast.core.lifecycle.outcome import Ended
+from outlast.errors import UserError, exit_for_error
+from outlast.programs.data.positions.loader_positions import LoaderPositions
+from outlast.programs.loops.instrumentation import sites_of
+from outlast.programs.loops.training import ScriptTraining
+from outlast.utils.user_sources import is_user_module
+
+Ending = Literal["exhausted", "break", "return", "exit"]
+"""How a script can leave its outermost loop, other than by an error. A finished run leaves it in the same way."""
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class LoopRuntime:
+    """Gives each execution of a rewritten loop its handle.
+
+    Args:
+        nests: The loops that train.
+        loaders: The positions of the script's loaders.
+        before_training: Called just before a training begins.
+
+    Attributes:
+        training: The training whose outermost loop is open, if any.
+        interruption: The first stop or error that outlast has raised in that training. The script may have caught it.
+    """
+
+    def __init__(
+        self, nests: Sequence[Nest], loaders: LoaderPositions, before_training: Callable[[], None] = lambda: None
+    ) -> None:
+        self._nests = nests
+        self._sites = sites_of(nests)
+        self._loaders = loaders
+        self._before_training = before_training
+        self._pid = os.getpid()
+        self._nest: Nest = ()
+        self._thread = 0
+        self.training: ScriptTraining | None = None
+        self.interruption: BaseException | None = None
+
+    def enter(self, number: int) -> "PlainLoop":
+        """Return the handle of a loop that is about to evaluate its header."""
+        site = self._sites[number]
+        if os.getpid() != self._pid:
+            return PlainLoop()
+        if self.training:
+            depth = len(self.training.cursor.positions)
+            is_next = threading.get_ident() == self._thread and self._nest[depth : depth + 1] == (site,)
+            is_innermost = depth + 1 == len(self._nest)
+            return TrainingLoop(self, self.training, is_innermost) if is_next else PlainLoop()
+        nest = next((nest for nest in self._nests if nest[0] == site), None)
+        if nest is None or (launch_context.has_begun and not launch_context.is_between_trainings):
+            return PlainLoop()
+        return OutermostLoop(self, self._begin_training(nest), is_innermost=len(nest) == 1)
+
+    @contextmanager
+    def interrupting(self) -> Iterator[None]:
+        """Context manager for a call from the script, which raises an earlier interruption again."""
+        if self.interruption:
+            raise self.interruption
+        try:
+            yield
+        except (UserError, Ended) as e:
+            self.interruption = e
+            raise
+
+    def end_training(self, error: BaseException | None) -> None:
+        """Close the training. If it has ended with a `UserError`, report that and raise `SystemExit`."""
+        training, self.training = self.training, None
+        if training:
+            training.close(error)
+        if isinstance(error, UserError):
+            raise exit_for_error(error) from None
+
+    def _begin_training(self, nest: Nest) -> ScriptTraining:
+        if launch_context.is_between_trainings and launch_context.script_end:
+            launch_context.script_end.begin_next()
+        self._nest = nest
+        self._thread = threading.get_ident()
+        packages = {site.module.partition(".")[0] for site in nest if not is_user_module(site.module)}
+        try:
+            self._before_training()
+            launch_context.has_begun = launch_context.is_unmodified = True
+            self.training = training = ScriptTraining(nest, packages, self._loaders)
+            training.start()
+        except BaseException as e:
+            self.end_training(e)
+            raise
+        return training
+
+
+class PlainLoop:
+    """The handle of a loop that runs as if it hadn't been rewritten, such as one that only evaluates.
+
+    Attributes:
+        has_ended: Whether an earlier process has run the loop to its end, so that it is skipped.
+        is_exhausted: Whether it has run out of items or failed its test, so that its `else` clause runs.
+    """
+
+    has_ended = False
+    is_exhausted = False
+
+    def __enter__(self) -> "PlainLoop":
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
+        pass
+
+    def iterate(self, iterable: Iterable[Any]) -> Iterable[Any]:
+        """Return what a `for` loop iterates over, given the value of its header."""
+        return iterable
+
+    def is_repeating_pass(self) -> bool:
+        """Return whether a `while` loop enters its body without its test, which that pass has passed before."""
+        return False
+
+    def begin_pass(self) -> None:
+        """Note that the loop begins its body."""
+
+    def exhaust(self) -> None:
+        """Note that the loop has ended without `break`."""
+        self.is_exhausted = True
+
+    def returning(self, value: Any = None) -> Any:
+        """Note that the loop's function returns a value, and return that."""
+        return value
+
+
+def _interrupting(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+    @wraps(method)
+    def call(loop: Any, *args: P.args, **kwargs: P.kwargs) -> T:
+        with loop.runtime.interrupting():
+            return method(loop, *args, **kwargs)
+
+    return call
+
+
+class TrainingLoop(PlainLoop):
+    """The handle of a loop that is the next of the training's nest."""
+
+    def __init__(self, runtime: LoopRuntime, training: ScriptTraining, is_innermost: bool) -> None:
+        self.runtime = runtime
+        self._training = training
+        self._cursor = training.cursor
+        self._is_innermost = is_innermost
+        self._is_open = False
+        self._items: Iterator[Any] | None = None
+
+    @_interrupting
+    def __enter__(self) -> PlainLoop:
+        self._is_open = self._cursor.enter()
+        return self if self._is_open else PlainLoop()
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
+        if not self._is_open:
+            return
+        try:
+            if self._cursor.is_returning and (error is None or _is_clean_exit(error)):
+                with self.runtime.interrupting():
+                    raise self._cursor.lost_way()
+        finally:
+            self._items = None
+            self._cursor.leave()
+
+    @_interrupting
+    def iterate(self, iterable: Iterable[Any]) -> Self:
+        """Return what a `for` loop iterates over. A resumed one gets only its remaining items."""
+        self._items = self._training.items_of(iterable)
+        return self
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        assert self._items is not None
+        self._request()
+        item = next(self._items)
+        self._cursor.note_item(item)
+        if self._is_innermost:
+            self._training.observer.note_item(item)
+        return item
+
+    def is_repeating_pass(self) -> bool:
+        if self._items is None:
+            self.iterate(itertools.repeat(None))
+        next(self)
+        return self._cursor.is_returning
+
+    @_interrupting
+    def begin_pass(self) -> None:
+        self._cursor.begin_pass()
+
+    @_interrupting
+    def _request(self) -> None:
+        self._cursor.request()
+
+
+class OutermostLoop(TrainingLoop):
+    """The handle of the loop with which a training begins and ends."""
+
+    @property
+    def has_returned(self) -> bool:
+        """Whether the earlier process that has ended the loop did so with `return`."""
+        return self._training.ending == "return"
+
+    @property
+    def result(self) -> Any:
+        """The value that it has returned."""
+        return self._training.returned.get("value")
+
+    def __enter__(self) -> PlainLoop:
+        self._ending: Ending = "break"
+        self.has_ended = bool(self._training.ending)
+        self.is_exhausted = self._training.ending == "exhausted"
+        return self if self.has_ended else super().__enter__()
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
+        """Finish the run, unless an exception has ended the loop."""
+        raised = error
+        try:
+            super().__exit__(kind, error, trace)
+            if error is None or _is_clean_exit(error):
+                with self.runtime.interrupting():
+                    self._training.finish("exit" if error else self._ending)
+                error = None
+        except (UserError, Ended, KeyboardInterrupt) as e:
+            error = e
+        self.runtime.end_training(error)
+        if error is not None and error is not raised:
+            raise error
+        if self._training.ending == "exit" and raised is None:
+            raise SystemExit
+
+    def exhaust(self) -> None:
+        super().exhaust()
+        self._ending = "exhausted"
+
+    def returning(self, value: Any = None) -> Any:
+        self._ending = "return"
+        self._training.returned["value"] = value
+        return value
+
+
+def _is_clean_exit(error: BaseException) -> bool:
+    return type(error) is SystemExit and not error.code

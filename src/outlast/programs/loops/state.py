@@ -1,0 +1,217 @@
+"""The training state of a script with its own loops, as the engine sees it.
+
+It has three parts: the objects that `objects.py` has found, the values of the tracker, and a `Position`. Each rank
+saves its own. A resume reads the last two at once, but loads the objects only when the loops have reached their
+positions, because the code on the way there may change them.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from functools import cached_property
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from outlast.config.context import remedies
+from outlast.config.context.loop_plan import Nest
+from outlast.core.checkpoint.manager import StateSnapshot
+from outlast.core.checkpoint.numerics_version import SCRIPT_NUMERICS
+from outlast.core.checkpoint.serialization import flatten, unflatten
+from outlast.core.checkpoint.state_dict import StoredState
+from outlast.core.checkpoint.tensor_specs import Allocator, describe
+from outlast.core.engine.engine import Engine
+from outlast.core.run_dir.run_identity import FROZEN, NUMERICS_KEY, ScriptVersion, display_name, is_allowed
+from outlast.errors import UserError
+from outlast.programs.loops.cursor import LoopPosition
+from outlast.programs.loops.data_parallel import DataParallelState
+from outlast.programs.loops.objects import Gradients, find_objects
+from outlast.programs.loops.own_resume import ScriptStart
+from outlast.programs.state.export_restore import export_state, restore_state
+from outlast.programs.state.fingerprint.hyperparameters import short_hash
+from outlast.programs.state.object_keys import unique_labels
+from outlast.programs.state.stateful_objects import StatefulObjects
+from outlast.programs.state.structure_changes import STRUCTURE, StructureChanges
+from outlast.programs.state.tracking.stored import KEY as TRACKED
+from outlast.programs.state.tracking.tracker import StateTracker
+
+_POSITION = "position"
+"""The entry of a checkpoint's `plain` metadata, and the prefix of its tensors."""
+
+
+@dataclass(frozen=True)
+class Position:
+    """Where a script is, apart from its variables. Checkpoints store these fields.
+
+    Attributes:
+        checkpoint_id: Identifies the checkpoint to `verification.py`.
+        first_start: How the script first reached its loop.
+        loops: The positions of the open loops, outermost first.
+        ending: How the outermost loop was left, if it was; see `runtime.Ending`.
+        rngs: The states of the global RNGs.
+        rngs_at_moments: The same at each moment that leads to the position.
+        loaders: The state of `LoaderPositions`.
+    """
+
+    checkpoint_id: str
+    first_start: ScriptStart
+    loops: Sequence[LoopPosition]
+    ending: str
+    rngs: Mapping[str, Any]
+    rngs_at_moments: Mapping[int, Mapping[str, Any]]
+    loaders: dict[str, Tensor]
+
+    def export(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return tensors and metadata for `read`."""
+        tensors = dict[str, Tensor]()
+        values = flatten(asdict(self), _POSITION, tensors)
+        return tensors, {"values": values, "tensors": describe(tensors, {})}
+
+    @classmethod
+    def read(cls, stored: StoredState) -> "Position":
+        """Read this rank's position from a checkpoint. All ranks call this together."""
+        metadata = stored.facts["plain"][_POSITION]
+        allocator = Allocator(())
+        tensors = {spec["name"]: allocator.allocate(spec, torch.device("cpu")) for spec in metadata["tensors"]}
+        stored.read_into(tensors)
+        tensors |= {alias: tensors[spec["name"]] for spec in metadata["tensors"] for alias in spec.get("aliases", ())}
+        values = unflatten(metadata["values"], tensors)
+        loops = [LoopPosition(**each) for each in values["loops"]]
+        return cls(**values | {"loops": loops, "first_start": ScriptStart(**values["first_start"])})
+
+
+def script_objects(packages: Collection[str], allow_change: Collection[str]) -> StatefulObjects:
+    """Return the stateful objects of the script that is on the stack, followed by those that outlast adds."""
+    model, others = find_objects(packages)
+    gradients = Gradients()
+    structure = StructureChanges([model, *others], STRUCTURE in allow_change)
+    objects = StatefulObjects(model, [*others, DataParallelState(model), gradients, structure], were_found=True)
+    gradients.parameters = objects.parameters
+    return objects
+
+
+class ScriptState:
+    """Exposes a script's state to the engine, for saving, loading and hashing. See `TrainState`.
+
+    Args:
+        engine: The training's engine.
+        objects: The result of `script_objects`.
+        nest: The loops.
+        get_position: Returns the position for a checkpoint.
+
+    Attributes:
+        loaded: The position of the checkpoint that the engine has loaded, if any.
+    """
+
+    def __init__(
+        self, engine: Engine, objects: StatefulObjects, nest: Nest, get_position: Callable[[], Position]
+    ) -> None:
+        self._engine = engine
+        self._nest = nest
+        self._get_position = get_position
+        self.objects = objects
+        objects.ranks = engine.ranks
+        objects.initial_device = engine.ranks.device
+        objects.extra.may_differ = is_allowed(FROZEN, engine.config.checkpoint.allow_change)
+        self.tracker = StateTracker(objects, self.tensors, engine.log)
+        self.loaded: Position | None = None
+        self._stored: StoredState | None = None
+        self._is_restorable = True
+        self._tensors = objects.capture().shared
+
+    def refresh(self) -> None:
+        """Look at the objects again, because the tracker refers to their tensors by name. Warn of new layers."""
+        captured = self.objects.capture()
+        self._tensors = captured.shared  # without the gradients, which this would keep alive
+        if self._is_restorable and (change := self.objects.unrestorable_change(captured)):
+            self._is_restorable = False
+            self._engine.log(
+                f"warning: {change} during training, which a restarted process can't repeat, so the run can't be "
+                f"resumed after step {self._engine.step}: build all modules before the training loop"
+            )
+
+    def load_objects(self) -> None:
+        """Load the checkpoint that the engine has chosen into the objects. All ranks call this together."""
+        assert self._stored is not None
+        with self.tracker.program.loading():
+            restore_state(self.objects, self._stored)
+        self._stored = None
+        self.refresh()
+
+    # TrainState ------------------------------------------------------------------------------------
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Return the tensors that training changes, as of the last call to `refresh`."""
+        return self._tensors
+
+    replicated_tensors = tensors
+
+    def export(self, *, for_checkpoint: bool = False) -> StateSnapshot:
+        """Return this rank's tensors and metadata."""
+        self.refresh()
+        tensors, metadata = export_state(self.objects, self.objects.capture())
+        tracked, metadata["plain"][TRACKED] = self.tracker.state().export()
+        self.tracker.report_saved()
+        position, metadata["plain"][_POSITION] = self._get_position().export()
+        layout = metadata["layout"]
+        omitted = {*layout["parameters"]} - {*layout["registered"], *layout["constants"]}
+        layout["omitted"] = {name: h for name, h in self.objects.constants.hashes.items() if name in omitted}
+        self.tracker.program.frames.release_values()
+        return tensors | tracked | position, metadata
+
+    def load(self, stored: StoredState) -> None:
+        """Read a checkpoint's position and tracked values, and keep the rest for `load_objects`.
+
+        Raises:
+            UserError: A weight that isn't stored has other values than it had.
+        """
+        hashes = self.objects.constants.hashes
+        changed = [name for name, h in stored.facts["layout"]["omitted"].items() if hashes.get(name) != h]
+        name = self._engine.ranks.error(changed[0].removeprefix("model.") if changed else "")
+        if name and not self.objects.extra.may_differ:
+            raise UserError(
+                f"{name} isn't stored, because training hadn't changed it, but it has other values now: load the "
+                f"weights with which the run began, or pass {remedies.allow_change([display_name(FROZEN)])}"
+            )
+        self.loaded = Position.read(stored)
+        self.tracker.load(stored)
+        self._stored = stored
+
+    def metadata(self) -> dict[str, Any]:
+        """Return what the readers of all checkpoints expect, and the commit's round; see `ScriptTraining.finish`."""
+        engine = self._engine
+        return {"losses": [], "ends": engine.step == engine.total_steps, "round": engine.sync.round}
+
+    def replay_metadata(self) -> dict[str, Any]:
+        """Return nothing, because there are no peers."""
+        return {}
+
+    def load_metadata(self, metadata: Mapping[str, Any]) -> None:
+        """End the run if the checkpoint is its last."""
+        if metadata["ends"]:
+            self._engine.end_run()
+
+    def fingerprint(self) -> dict[str, Any]:
+        """Return what a resume must match. The initial state isn't part of that; see `own_resume.py`."""
+        return dict(self._fingerprint)
+
+    def digest(self) -> str:
+        """Return a hash of the weights, the optimizers and the schedulers of all ranks."""
+        return self.objects.digest(self.objects.capture())
+
+    @cached_property
+    def _fingerprint(self) -> dict[str, Any]:
+        optimizers = self.objects.optimizers
+        labels = unique_labels([type(each).__name__ for each in optimizers])
+        entries: dict[str, Any] = {
+            "steps": self._engine.total_steps,
+            "units": 1,
+            "accumulation": "exact",  # to the audit, this means that a repeated step must have the same loss
+            "ranks": self._engine.ranks.size,
+            "loops": ", ".join(map(str, self._nest)),
+            "optimizers": ", ".join(labels),
+            "parameters": f"#{short_hash(f'{name} {[*p.shape]}' for name, p in self.objects.parameters().items())}",
+        }
+        for label, optimizer in zip(labels, optimizers, strict=True):
+            entries |= {f"{label}.{key}": repr(v) for key, v in optimizer.defaults.items() if type(v) in (int, float)}
+        return self._engine.ranks.first(entries) | {NUMERICS_KEY: ScriptVersion(SCRIPT_NUMERICS)}

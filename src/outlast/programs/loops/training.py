@@ -1,0 +1,315 @@
+"""One training of a script with its own loops: its start or resume, its steps and its end."""
+
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch.amp.grad_scaler import GradScaler
+from torch.utils.weak import WeakIdKeyDictionary
+
+from outlast.config.context import remedies
+from outlast.config.context.launch_context import launch_context
+from outlast.config.context.loop_plan import Nest
+from outlast.config.settings import with_values
+from outlast.core.checkpoint.state_dict import fast_digest
+from outlast.core.events import OPEN_ENDED_STEPS
+from outlast.core.lifecycle.outcome import Ended
+from outlast.core.parallel.determinism import watch_warnings
+from outlast.core.parallel.devices import use_script_device
+from outlast.errors import EXIT_STOPPED
+from outlast.programs.api.adapters.wandb_runs import follow_leader
+from outlast.programs.api.run_settings import run_settings
+from outlast.programs.data.positions.loader_positions import LoaderPositions
+from outlast.programs.effects.diverted_writes import diverting_writes
+from outlast.programs.loops import own_resume
+from outlast.programs.loops.cursor import Cursor
+from outlast.programs.loops.data_parallel import connect_ranks
+from outlast.programs.loops.moments import Moments, read_rngs, write_rngs
+from outlast.programs.loops.own_resume import ScriptStart
+from outlast.programs.loops.session import Session
+from outlast.programs.loops.state import Position, ScriptState, script_objects
+from outlast.programs.loops.step_observer import StepObserver
+from outlast.programs.loops.step_reports import StepReporter
+from outlast.programs.loops.verification import StepVerifier
+from outlast.programs.state.fingerprint.hyperparameters import short_hash
+from outlast.programs.state.optimizer_state import optimizers_in
+from outlast.programs.state.structure_changes import StructureChanges
+from outlast.programs.state.tracking.side_effects import SideEffects
+from outlast.utils.messages.credentials import redact_arguments
+from outlast.utils.patching import assigned
+
+
+class ScriptTraining:
+    """Checkpoints and resumes the script that is about to enter a nest's outermost loop. It is a `CursorListener`.
+
+    All ranks construct it, end their steps and finish it together.
+
+    Args:
+        nest: The loops.
+        packages: The installed packages that have some of them, and so count as part of the script.
+        loaders: The positions of the script's loaders.
+
+    Attributes:
+        cursor: The positions of the loops, once `start` has returned.
+        ending: How the outermost loop was left, in this process or in an earlier one, or "".
+        returned: Holds the "value" that a `return` in that loop has given. The tracker saves it.
+    """
+
+    cursor: Cursor
+
+    def __init__(self, nest: Nest, packages: Collection[str], loaders: LoaderPositions) -> None:
+        self._nest = nest
+        self._loaders = loaders
+        self._rngs_at_entry = read_rngs()
+        self.ending = ""
+        self.returned = dict[str, Any]()
+        self._header_ids = dict[int, int]()
+        """By depth, the id of what each loop's header has last given, if a restarted process makes that anew."""
+        self._used_headers = WeakIdKeyDictionary()
+        self._until_next_loop = ExitStack()
+        self._is_stopping = False
+
+        settings = run_settings(launch_context, run_dir=str(launch_context.run_dir))
+        config = with_values(settings.config, {"training.steps": OPEN_ENDED_STEPS, "training.accumulation": "exact"})
+        self._objects = objects = script_objects(packages, config.checkpoint.allow_change)
+        self._structure = next(each for each in objects.others if isinstance(each, StructureChanges))
+        weights = [*objects.trained_parameters().values(), *objects.parameters().values()]
+        device = weights[0].device if weights else torch.device("cpu")
+        self._session = Session(replace(settings, config=config), connect_ranks(config, device))
+        self._engine = engine = self._session.engine
+        self._state = ScriptState(engine, objects, nest, self._position)
+        self._tracker = self._state.tracker
+
+        options = launch_context.plan.options.survive_arguments() or {}
+        self._verifier = StepVerifier(engine, is_enabled=options.get("check", True) is not False)
+        scalers = [each for each in objects.others if isinstance(each, GradScaler)]
+        self.observer = StepObserver(scalers, lambda: self._verifier.needs_record)
+        self._reporter = StepReporter(engine.events)
+        self._structure.log = engine.log
+        program = self._tracker.program
+        program.scope.packages = packages
+        program.untracked = options.get("untracked", ())
+        program.roots["returned"] = self.returned
+        program.is_saved_elsewhere = self._restores_iterator
+
+    @property
+    def step(self) -> int:
+        """The number of committed steps."""
+        return self._engine.step
+
+    # Start -----------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Read the newest checkpoint, if there is one, and begin to observe the script.
+
+        Raises:
+            UserError: The script doesn't fit that checkpoint.
+        """
+        engine = self._engine
+        self._session.start(self._state, sum(p.numel() for p in self._objects.trained_parameters().values()))
+        self._observe_script()
+        loaded = self._state.loaded
+        present = self._describe_start()
+        self._first_start = loaded.first_start if loaded else present
+        has_own_resume = self._first_start.weights != present.weights
+        if has_own_resume:
+            may_differ = own_resume.INITIAL_STATE in engine.config.checkpoint.allow_change
+            engine.log(own_resume.undo_own_resume(self._tracker.program, self._first_start, present, may_differ))
+        self._moments = Moments(self._tracker, loaded.rngs_at_moments if loaded else {})
+        self.cursor = Cursor([*map(str, self._nest)], self, loaded.loops if loaded else (), has_own_resume)
+        self._tracker.program.frames.release_values()
+        write_rngs(self._rngs_at_entry)  # a library that the run has imported may have drawn from them
+        self._reporter.restart_clock()
+        if loaded:
+            self.ending = loaded.ending
+            self._loaders.load_state_dict(loaded.loaders)
+            if self.ending:
+                self.on_arrival()
+
+    def _observe_script(self) -> None:
+        """Select the kernels, install the hooks, and take the snapshot from which the tracker counts changes."""
+        training = self._engine.config.training
+        device = self._engine.ranks.device
+        stack = self._session.until_closed
+        stack.push(
+            use_script_device(device, training.deterministic, training.require_deterministic, [self._objects.model])
+        )
+        stack.enter_context(self.observer.installed())
+        stack.enter_context(assigned(self._loaders, "on_batch", self.observer.note_item))
+        stack.enter_context(self._structure.watch())
+        stack.callback(self._tracker.close)
+        self._tracker.begin()
+        side_effects = SideEffects(self._tracker)
+        side_effects.watch_signals()
+        stack.push(side_effects.cleanup)
+        stack.push(self._until_next_loop)
+        follow_leader(self._engine, is_leader=True)
+
+    def _describe_start(self) -> ScriptStart:
+        program = launch_context.plan.program
+        return ScriptStart(
+            weights=fast_digest(self._objects.parameters(), self._engine.ranks),
+            arguments=short_hash(redact_arguments(program.args if program else ())),
+            numbers=own_resume.read_numbers(self._tracker.program),
+        )
+
+    # Loops -----------------------------------------------------------------------------------------
+
+    def items_of(self, iterable: Any) -> Iterator[Any]:
+        """Return the items that the innermost open loop has yet to get from the value of its header."""
+        depth = len(self.cursor.positions) - 1
+        is_shared = depth > 0 and (id(iterable) in self._tracker.program.initial.entries or self._was_used(iterable))
+        self._header_ids[depth] = 0 if is_shared else id(iterable)
+        return self.cursor.seek(self._loaders.iterate(depth, iterable))
+
+    def _was_used(self, iterable: Any) -> bool:
+        """Return whether an earlier entry into a loop has had the same value in its header, as far as that shows."""
+        if not type(iterable).__weakrefoffset__:
+            return False
+        self._used_headers[iterable] = was_used = iterable in self._used_headers
+        return was_used
+
+    def _restores_iterator(self, value: Any) -> bool:
+        """Return whether a resume moves an iterator to its position, so that the tracker needn't warn of it."""
+        return id(value) in self._header_ids.values() or self._loaders.restores(value)
+
+    def wants_moments(self, depth: int) -> bool:
+        """Return whether a checkpoint may be needed in the pass that an outer loop begins now."""
+        checkpoints = self._engine.checkpoints
+        step = self._engine.step
+        is_overdue = self._is_stopping or checkpoints.schedule.is_owed(step)
+        return self._moments.are_worthwhile(depth, step, checkpoints.interval) or is_overdue
+
+    def record_moment(self) -> int:
+        """Record the script's values and RNGs, and return a number for them."""
+        return self._moments.record(kept=self.cursor.moments)
+
+    def restore_moment(self, number: int, repeats_pass: bool) -> None:
+        """Restore a moment. The start of a pass has run before, with other weights, so its files stay as they are."""
+        self._until_next_loop.close()
+        self._moments.restore(number)
+        if repeats_pass:
+            self._until_next_loop.enter_context(diverting_writes(self._engine.run_dir))
+
+    def on_arrival(self) -> None:
+        """Restore the whole state.
+
+        Raises:
+            UserError: An object doesn't fit it.
+        """
+        loaded = self._state.loaded
+        assert loaded is not None
+        self._loaders.finish_replay()
+        self._state.load_objects()
+        self._tracker.restore()
+        if not self.ending:
+            self._structure.before_microbatches()
+            self._verifier.on_resume(loaded.checkpoint_id)
+        self._tracker.program.frames.release_values()
+        self.observer.clear()
+        self._reporter.restart_clock()
+        write_rngs(loaded.rngs)
+
+    # Steps -----------------------------------------------------------------------------------------
+
+    def on_request(self) -> None:
+        """End the step if the script has made an update, and start a checkpoint if one is due.
+
+        Raises:
+            Ended: The run was asked to stop, and its checkpoint is stored.
+        """
+        engine = self._engine
+        if not self.observer.optimizers:
+            return
+        self._commit()
+        flags = [engine.stop.requested, not self.cursor.is_resumable, bool(engine.reproducibility.own_nondeterminism())]
+        self._is_stopping, lacks_moments, is_nondeterministic = map(any, zip(*engine.ranks.all(flags), strict=True))
+        engine.reproducibility.share_nondeterminism(is_found=is_nondeterministic)
+        if lacks_moments:
+            return
+        if self._is_stopping:
+            self._session.store_last_step()
+            raise Ended(EXIT_STOPPED)
+        engine.after_commit()
+
+    def _commit(self) -> None:
+        """Verify, count and report the step that has just ended."""
+        engine = self._engine
+        observer = self.observer
+        if self._verifier.needs_record:
+            self._verifier.on_step(observer.record(self._objects.trained_parameters(), engine.ranks), self._advice)
+        engine.advance()
+        if engine.ranks.rank == 0:
+            self._reporter.add(engine.step, observer.loss, observer.learning_rate)
+        self._examine()
+        observer.clear()
+        watch_warnings()
+
+    def _examine(self) -> None:
+        """Name what a checkpoint couldn't hold: after a process's first two steps, and at powers of two."""
+        tracker = self._tracker
+        step = self._engine.step
+        is_due = tracker.num_commits < 2 or step.bit_count() == 1
+        if is_due:
+            self._state.refresh()
+            self._structure.before_microbatches()
+        tracker.begin_update()
+        if tracker.commit(step, is_checkpoint=False):
+            tracker.program.frames.release_values()
+        for optimizer in self.observer.optimizers:
+            if not any(inner in self._objects.optimizers for inner in optimizers_in(optimizer, set())):
+                tracker.report(
+                    [type(optimizer).__name__],
+                    "warning: an optimizer {} wasn't among the script's variables when its loop began, so a resume may "
+                    "lack its state. Create it before the loop",
+                )
+
+    def _advice(self) -> str:
+        return (
+            "Look for an edit, for state that a warning has named, and for an order that comes from a set or a "
+            f"directory listing. If a saved value belongs to the process, pass {remedies.option('untracked', ['NAME'])}"
+        )
+
+    def _position(self) -> Position:
+        """Return the position for a checkpoint of the last step."""
+        self._reporter.flush()
+        moments = {number: self._moments.rngs[number] for number in self.cursor.moments}
+        return Position(
+            checkpoint_id=self._verifier.on_checkpoint(),
+            first_start=self._first_start,
+            loops=self.cursor.positions,
+            ending=self.ending,
+            rngs=read_rngs(),
+            rngs_at_moments=moments,
+            loaders=self._loaders.state_dict(),
+        )
+
+    # End -------------------------------------------------------------------------------------------
+
+    def finish(self, ending: str) -> None:
+        """End the run, because the script has left its outermost loop.
+
+        The last step may have a checkpoint already, which lacks what the script has done since, such as the last
+        epoch's validation. The final one replaces it as that step's next round.
+        """
+        engine = self._engine
+        rngs = read_rngs()
+        engine.sync.round = 1
+        if not self.ending:
+            self.ending = ending
+            if self.observer.optimizers or not engine.step:
+                self._commit()
+            self._tracker.commit(engine.step, is_checkpoint=False)
+            self._reporter.flush()
+            engine.end_run()
+            engine.after_commit(last=True)
+        self._session.store_last_step()
+        write_rngs(rngs)
+
+    def close(self, error: BaseException | None) -> None:
+        """Remove the hooks, and log the outcome of a training that an error has ended, or that is finished."""
+        if error is None or isinstance(error, Ended):  # a GPU may be unusable after any other
+            self._reporter.flush()
+        self._session.close(error)

@@ -1,0 +1,589 @@
+"""The stored form of changes. An object that existed when the loop began is stored as its path, and others by value.
+
+Decoding calls no constructor and imports nothing. It creates instances only of the user's classes, of layers, datasets
+and dataclasses, and of classes that the program already has an instance of. A value is decoded once when it is first
+encoded, to show that it would come back.
+
+A value is a JSON scalar, or a list that begins with a tag. These tags are added to those of `value_encoding`:
+
+- `initial`, `saved`, `detached`, `id`: an object that every process has, an alias of its memory, or its `id()`.
+- `new`, `same`: the first mention of a mutable object, and a later one.
+- `secret`: a string that `credentials.conceal` has changed.
+- `keep`: something that can't be stored, of which each process has its own.
+
+`record_types` has the tags of further types.
+"""
+
+import dataclasses
+import json
+import weakref
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+import xxhash
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor, distribute_tensor
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from outlast.core.checkpoint.serialization import flatten, memory_of
+from outlast.core.parallel.devices import encode_device
+from outlast.errors import UserError
+from outlast.programs.state.tensor_inventory import has_own_tensors
+from outlast.programs.state.tracking import record_types
+from outlast.programs.state.tracking.objects import MISSING, Kind, assign, attributes, fill, holds_resource
+from outlast.programs.state.tracking.ownership import ClockReadings
+from outlast.programs.state.tracking.record_types import DECODERS, KEEP, SUBCLASSED, Place, is_blank, standard_base
+from outlast.programs.state.tracking.snapshot import (
+    KEYED,
+    Change,
+    Entry,
+    Snapshot,
+    array_hash,
+    is_equal_array,
+    is_exhausted,
+    is_own_iterator,
+    is_same,
+    member,
+)
+from outlast.programs.state.value_encoding import (
+    FACTORIES,
+    MAX_INLINE_ELEMENTS,
+    Decoder,
+    Encoder,
+    UnsupportedValue,
+    assemble,
+    split,
+)
+from outlast.utils.messages import credentials
+from outlast.utils.stored_types import SCALARS
+
+MAX_VALUES = 1_000_000
+"""The most values that are stored for one variable or attribute. A tensor counts as 20."""
+ITERATOR = "holds an iterator"
+SECRET = "holds a credential"
+_MAX_SETTINGS = 256
+"""A dictionary with more items is data, such as a vocabulary, whose keys don't name credentials."""
+
+
+class Record(NamedTuple):
+    """One stored change.
+
+    Attributes:
+        name: The name of what has changed.
+        text: Its path, action and value as JSON, or "" if it isn't stored.
+        tensors: The large tensors that the text refers to.
+        problem: Why a new process can't rebuild the value, if so. A process that has made a similar one updates it.
+        is_optional: Whether it is a resource, a secret, an exhausted iterator, or a variable whose absence Python would
+            report.
+        is_in_place: Whether the object with that name has changed, as opposed to being replaced.
+    """
+
+    name: str
+    text: str
+    tensors: Sequence[Tensor] = ()
+    problem: str = ""
+    is_optional: bool = False
+    is_in_place: bool = False
+
+    @classmethod
+    def unstored(cls, change: Change, problem: str = "") -> "Record":
+        """Return a record that only says that something has changed."""
+        return cls(change.name, "", problem=problem, is_in_place=change.key is MISSING)
+
+    @property
+    def subject(self) -> tuple[str, bool]:
+        """The `Change.subject` of the recorded change."""
+        return self.name, self.is_in_place
+
+    def digest(self) -> str:
+        """Return a short hash of the value."""
+        hashes = [array_hash(t, 0) for t in self.tensors if not isinstance(t, DTensor)]
+        return xxhash.xxh32_hexdigest(f"{self.text}{hashes}".encode())
+
+
+class TooLarge(Exception):
+    """A value has more parts than are stored."""
+
+
+class _NamedSecret(NamedTuple):
+    """Stands for a string that may be secret by its name, which the encoder of a nested value wouldn't know."""
+
+    name: str
+    text: str
+
+
+class _References:
+    """The objects that every process has: those of a snapshot, and those in `saved`, by name."""
+
+    def __init__(self, snapshot: Snapshot, saved: Mapping[str, Any]) -> None:
+        self.snapshot = snapshot
+        self._saved = saved
+        self._saved_names = {id(value): name for name, value in saved.items()}
+
+    @cached_property
+    def _classes(self) -> set[type]:
+        entries = self.snapshot.entries.values()
+        return {type(entry.value) for entry in entries if entry.kind not in (Kind.OPAQUE, Kind.RESOURCE)}
+
+    def can_create_subclass(self, cls: type) -> bool:
+        """Return whether decoding may create an instance of a subclass of a standard collection or of `Random`."""
+        is_allowed = self.snapshot.scope.is_users(cls.__module__) or cls in self._classes
+        return is_allowed and cls is not (base := standard_base(cls)) and base in SUBCLASSED
+
+    def can_create(self, cls: type) -> bool:
+        """Return whether decoding may create an instance of a class from its attributes."""
+        is_known = issubclass(cls, nn.Module | Dataset | Sampler | DataLoader) or dataclasses.is_dataclass(cls)
+        is_allowed = is_known or self.snapshot.scope.is_users(cls.__module__) or cls in self._classes
+        return cls is SimpleNamespace or (is_allowed and cls.__new__ is object.__new__)
+
+
+class RecordWriter(_References, Encoder):
+    """Encodes the changes since a snapshot.
+
+    Args:
+        snapshot: The snapshot.
+        saved: The objects of the training state, by name.
+        clocks: Recognizes readings of the process's clocks.
+        at: A later snapshot whose contents are stored instead of the present ones.
+        verified: The results of earlier round trips, by name and types. New ones are added.
+    """
+
+    def __init__(
+        self,
+        snapshot: Snapshot,
+        saved: Mapping[str, Any],
+        clocks: ClockReadings,
+        at: Snapshot | None,
+        verified: dict[Any, str],
+    ) -> None:
+        super().__init__(snapshot, saved)
+        self._at = at
+        self._clocks = clocks
+        self._verified = verified
+        credentials.remember_process()
+        self._earlier: dict[int, tuple[Any, list[Any], dict[Kind, str]]] = {}
+        self._originals: dict[tuple[str, int], Any] = {}
+        self._trial = TrialReader(snapshot, saved, self._originals)
+        self._num_mentioned = Counter[str]()
+        """How many objects each name's records have numbered. A variable and its initial object share a name."""
+
+    def write_all(self, changes: Sequence[Change]) -> list[Record]:
+        """Return the records of some changes, in which overlapping tensors and arrays are views of one."""
+        records = [*map(self.write, changes)]
+        if "_memory" not in vars(self) or not self._memory.owners:
+            return records
+        self._num_mentioned = Counter[str]()
+        self._earlier = {}
+        return [*map(self.write, changes)]
+
+    def write(self, change: Change) -> Record:
+        """Return the record of a change."""
+        entry = change.entry
+        action = change.action
+        value = change.value
+        text = ""
+        self._begin_record(change.name, is_history=entry.kind is Kind.SEQUENCE)
+        try:
+            path = self.encode(change.path)
+            if value is MISSING:
+                plain = self._unsupported(entry.value, entry.kind)
+            elif entry.kind is Kind.ARRAY:
+                plain = self.encode_elements(value.detach() if isinstance(value, Tensor) else value)
+            elif action == "append":  # a restarted script may have loaded a longer list from a file of its own
+                plain = self.encode((len(entry.contents), value))
+            elif entry.kind is Kind.SEQUENCE:
+                action, plain = "reorder", self.encode(_reordered(entry.contents if action == "fill" else (), value))
+            elif entry.kind is Kind.DICT and change.key is MISSING:
+                plain = self.encode(dict(value))
+                action = "fill"
+            else:
+                plain = self._member(self._name, value, change.old)
+            action = "buffer" if change.key in attributes(entry.value).get("_buffers", ()) else action
+            text = "" if value is MISSING else json.dumps([path, action, plain])
+            self._earlier |= self._seen
+        except (TooLarge, RecursionError):
+            self._problems = {Kind.VALUE: f"has more than {MAX_VALUES:,} values"}
+            self.tensors = []
+        problem = self._problems.get(Kind.ITERATOR) or next(iter(self._problems.values()), "")
+        if text and not problem and self._seen and (problem := self._round_trip(change, text)):
+            self._problems[Kind.OPAQUE] = problem
+        is_resource = [*self._problems] == [Kind.RESOURCE] and self._is_resource(value)
+        is_temporary = is_exhausted(value) or (change.is_new_variable and bool(text) and problem != ITERATOR)
+        is_optional = is_resource or is_temporary or problem == SECRET
+        return Record(self._name, text, self.tensors, problem, is_optional, change.key is MISSING)
+
+    def _begin_record(self, name: str, is_history: bool) -> None:
+        self._problems = dict[Kind, str]()
+        self.tensors = []
+        self._name = name
+        self._count = 0
+        self._seen: dict[int, tuple[Any, list[Any], dict[Kind, str]]] = {}
+        self._is_history = is_history
+
+    def _round_trip(self, change: Change, text: str) -> str:
+        """Decode a value whose name has new types, as a restarted process would. Return what is wrong, if anything."""
+        name = change.entry.name if change.entry.kind is Kind.DICT else self._name
+        if (key := (name, frozenset(type(value) for value, *_ in self._seen.values()))) not in self._verified:
+            lost = self._trial.first_lost(change, json.loads(text)[2], self.tensors)
+            self._verified[key] = "" if lost is MISSING else f"holds an object of type {type(lost).__name__}"
+        return self._verified[key]
+
+    def _is_resource(self, value: Any, depth: int = 2) -> bool:
+        """Return whether a value belongs to the process, or is a collection of such values."""
+        if (kind := self.snapshot.scope.kind_of(value)) in (Kind.SEQUENCE, Kind.SET, Kind.DICT) and depth:
+            parts = dict.values(value) if kind is Kind.DICT else self.snapshot.view(value).contents or ()
+            return all(part is None or self._is_resource(part, depth - 1) for part in parts)
+        is_new_handle = self.snapshot.scope.is_in_library(value) and not self.can_create(type(value))
+        return kind is Kind.RESOURCE or is_own_iterator(value) or (is_new_handle and holds_resource(value))
+
+    def _member(self, name: str, value: Any, initial: Any = None) -> Any:
+        if type(value) is str:
+            return self._text(value, name)
+        if self._is_history or not (reading := self._clocks.describe(name, value, initial)):
+            return self.encode(value)
+        return record_types.encode_clock(self, value, *reading)
+
+    def encode_attribute(self, name: str, value: Any) -> Any:
+        """Return an attribute of a new object as JSON."""
+        return self._member(f"{self._name}.{name}", value)
+
+    def encode(self, value: Any) -> Any:
+        """Return a value as JSON. A part that can't be stored is marked, so that the loading process keeps its own."""
+        if type(value) is str:
+            return self._text(value)
+        if type(value) is _NamedSecret:
+            return self._text(value.text, value.name)
+        if type(value) in SCALARS:
+            return ["id", self._saved_names[value]] if type(value) is int and value in self._saved_names else value
+        if (name := self._saved_names.get(id(value))) and not isinstance(value, nn.Module):
+            return ["saved", name]
+        if (known := self.snapshot.entries.get(id(value))) and type(value) is not tuple:
+            return ["initial", [self.encode(owner.key) for owner in known.owners]]
+        if seen := self._seen.get(id(value)) or self._earlier.get(id(value)):
+            self._problems |= seen[2]
+            return seen[1]
+        kind = self.snapshot.scope.kind_of(value)
+        kind = Kind.RESOURCE if kind is Kind.OBJECT and self._is_resource(value) else kind
+        outer, self._problems = self._problems, {}
+        try:
+            if kind is Kind.VALUE or isinstance(value, tuple):
+                return self._immutable(value)
+            number = self._num_mentioned[self._name]
+            self._num_mentioned[self._name] += 1
+            self._seen[id(value)] = value, ["same", self._name, number], self._problems
+            self._originals[self._name, number] = value
+            return ["new", number, self._mutable(value, kind)]
+        except (UnsupportedValue, UserError, TypeError, ValueError, NotImplementedError):
+            self._seen[id(value)] = value, self._unsupported(value, kind), self._problems
+            return KEEP
+        finally:
+            outer |= self._problems
+            self._problems = outer
+
+    def _text(self, text: str, name: str = "") -> Any:
+        concealed = credentials.conceal(text, name)
+        if credentials.lacks_secret(text) or (concealed != text and credentials.is_withheld(text, concealed)):
+            self._problems[Kind.VALUE] = SECRET
+        return text if concealed == text else ["secret", concealed]
+
+    def _unsupported(self, value: Any, kind: Kind) -> list[str]:
+        kind = Kind.RESOURCE if is_own_iterator(value) else kind
+        self._problems[kind] = ITERATOR if kind is Kind.ITERATOR else f"holds an object of type {type(value).__name__}"
+        return KEEP
+
+    def _immutable(self, value: Any) -> Any:
+        try:
+            return Encoder.encode(self, value)
+        except UnsupportedValue:
+            if isinstance(value, torch.device):
+                return record_types.encode_torch_device(value)
+            if not isinstance(value, int):
+                raise
+            return record_types.encode_int(value)
+
+    def _mutable(self, value: Any, kind: Kind) -> Any:
+        """Return a mutable object as JSON, in the form for its type."""
+        cls = type(value)
+        if kind is Kind.ARRAY:
+            return self._array(value)
+        if cls is weakref.ref and isinstance(value(), Tensor):
+            return record_types.encode_weakref(self, value)
+        contents = self.snapshot.view(value, self._at, kind).contents
+        if contents is None or kind is Kind.VARIABLES:
+            raise UnsupportedValue
+        self._spend(1 if kind is Kind.GENERATOR else len(contents))
+        for key, secret in secret_members(kind, contents):
+            credentials.remember(name := f"{self._name}.{key}", secret, is_initial=False)
+            if kind is Kind.DICT:  # an object's attributes are encoded with their names
+                contents = {**contents, key: _NamedSecret(name, secret)}
+        if kind is not Kind.OBJECT and self.can_create_subclass(cls):
+            return record_types.encode_subclass(self, value, contents)
+        if kind is Kind.GENERATOR:
+            return record_types.encode_generator(self, value, contents)
+        if cls is defaultdict and value.default_factory not in FACTORIES.values():
+            return record_types.encode_with_factory(self, value, contents)
+        if kind is not Kind.OBJECT:
+            head, parts = split(value, contents)
+            return [*head, [*map(self.encode, parts)]]
+        if cls.__module__ in ("builtins", "functools") or isinstance(value, type):
+            raise UnsupportedValue
+        hidden = self.snapshot.scope.hidden_attributes(value)
+        if self._can_recreate(value, hidden):
+            return record_types.encode_object(self, value, contents | hidden, can_create=True)
+        self._unsupported(value, kind)
+        return record_types.encode_object(self, value, contents, can_create=False)
+
+    def _can_recreate(self, value: Any, hidden: Mapping[str, Any]) -> bool:
+        """Return whether decoding may build a complete copy of an object, which includes the `hidden` attributes."""
+        is_saved = id(value) in self._saved_names
+        if isinstance(value, nn.Module):
+            if value._forward_hooks or value._forward_pre_hooks or value._backward_hooks or value._backward_pre_hooks:
+                return False
+            # The model's tensors are loaded before its new layers would be built, so those must have none of their own.
+            is_saved = is_saved and has_own_tensors(value)
+        return self.can_create(type(value)) and not is_saved and (not hidden or self._can_store(hidden))
+
+    def _can_store(self, members: Mapping[str, Any]) -> bool:
+        """Return whether some attributes can be encoded completely. This writer's state doesn't change."""
+        trial = RecordWriter(self.snapshot, self._saved, self._clocks, self._at, self._verified)
+        trial._begin_record(self._name, is_history=True)
+        trial._earlier = self._earlier | self._seen
+        for each in members.values():
+            trial.encode(each)
+        return not trial._problems
+
+    def _array(self, value: Any) -> Any:
+        """Return a tensor or array as an alias of a saved tensor, as a view of another one, or by its elements."""
+        is_dense_tensor = isinstance(value, Tensor) and value.layout is torch.strided and not value.is_nested
+        if is_dense_tensor and (name := self._saved_memory.get(memory_of(value.detach()))):
+            return ["detached", name]
+        then = self._at.entries.get(id(value)) if self._at else None
+        elements = value if then is None or then.contents is None else then.contents
+        plain = self._view(value) or self.encode_elements(elements)
+        if isinstance(value, Tensor) and (type(value) is nn.Parameter or (value.requires_grad and value.is_leaf)):
+            return record_types.encode_leaf(value, plain)
+        return plain
+
+    def _view(self, value: Any) -> list[Any] | None:
+        """Return a tensor or array as a view of one that a restart has too, or None if it has its memory alone."""
+        base, layout = self._memory.base_of(value) or (None, None)
+        if base is not None and layout is None:
+            self._problems[Kind.ARRAY] = "shares a part of its memory with another tensor or array"
+        return None if layout is None else record_types.encode_view(self, base, layout)
+
+    @cached_property
+    def _memory(self) -> Any:
+        from outlast.programs.state.tracking.views import SharedMemory
+
+        return SharedMemory([*self._saved.values(), *(entry.value for entry in self.snapshot.entries.values())])
+
+    def encode_elements(self, value: Any) -> Any:
+        """Return the elements of a tensor or array as JSON."""
+        self._spend(20)
+        if isinstance(value, np.ndarray):
+            if value.size <= MAX_INLINE_ELEMENTS or value.dtype.kind not in "biuf":
+                return Encoder.encode(self, value)
+            return record_types.encode_array(self, value)
+        flatten(value := value.detach(), "", {})  # raises for what a checkpoint can't hold
+        if isinstance(value, DTensor) or value.layout is not torch.strided:
+            self.tensors.append(value)
+            return ["large tensor", encode_device(value.device)]
+        return Encoder.encode(self, value)
+
+    @cached_property
+    def _saved_memory(self) -> dict[Any, str]:
+        dense = {name: t for name, t in self._saved.items() if isinstance(t, Tensor) and t.layout is torch.strided}
+        return {memory_of(t.detach()): name for name, t in dense.items() if t.numel()}
+
+    def _spend(self, count: int) -> None:
+        self._count += count
+        if self._count > MAX_VALUES:
+            raise TooLarge
+
+
+class RecordReader(_References):
+    """Applies records to this process's objects. See `RecordWriter` for the arguments."""
+
+    def __init__(self, snapshot: Snapshot, saved: Mapping[str, Any]) -> None:
+        super().__init__(snapshot, saved)
+        self._decoded = dict[tuple[str, int], Any]()
+        self._used = set[int]()
+        self.factories: list[Any] = []
+        """The factories of the default dictionaries that enclose the value which is being decoded."""
+        self.lacking_secrets = set[str]()
+        """The names of the records that have put a placeholder into a collection or an object."""
+
+    def has_used(self, value: Any) -> bool:
+        """Return whether an object already stands for a decoded value."""
+        return id(value) in self._used
+
+    def apply(self, record: Record) -> bool:
+        """Make a recorded change. Return False if this process lacks the object, or a part that isn't stored."""
+        self._name = record.name
+        self._decoder = Decoder(record.tensors)
+        path, action, plain = json.loads(record.text)
+        try:
+            *path, key = (*self.decode(path), *([] if action in ("set", "buffer", "delete") else [MISSING]))
+            if not (entry := self.snapshot.entries.get(id(self.snapshot.resolve(path)))):
+                return False
+            self._apply(entry, action, key, plain)
+        except (UnsupportedValue, UserError, LookupError, TypeError, ValueError, AttributeError):  # an edited program
+            return False
+        return True
+
+    def _apply(self, entry: Entry, action: str, key: Any, plain: Any) -> None:
+        target = entry.value
+        initial = entry.contents
+        self.factories = [entry.value.default_factory] if isinstance(entry.value, defaultdict) else []
+        if action == "append":
+            length, items = self.decode(plain, (None, [*target][len(initial) :]))
+            fill(target, [*initial[:length], *items])
+        elif action == "reorder":
+            known = set(map(id, initial or ()))
+            positions, items = self.decode(plain, (None, [item for item in target if id(item) not in known]))
+            new = iter(items)
+            fill(target, [next(new) if i < 0 else initial[i] for i in positions.tolist()])
+        elif action == "fill":
+            fill(target, self.decode(plain, dict(target) if entry.kind is Kind.DICT else target))
+        elif _is_unrevealable(plain):
+            raise UnsupportedValue  # the process's own value is of more use than a placeholder
+        else:
+            present = member(self.snapshot.view(target, kind=entry.kind), key)
+            if (value := MISSING if action == "delete" else self.decode(plain, present)) is not present:
+                if action == "buffer" and present is MISSING:
+                    target.register_buffer(key, None, persistent=False)
+                assign(target, key, value)
+
+    def _is_new(self, present: Any) -> bool:
+        return present is not MISSING and present is not None and id(present) not in self.snapshot.entries
+
+    def decode(self, plain: Any, present: Any = MISSING, created: Callable[[Any], Any] = id) -> Any:
+        """Rebuild a value. The `present` one at its place is kept if it is equal, because others may refer to it."""
+        if type(plain) is not list:
+            return plain
+        is_new = self._is_new(present)
+        is_free = is_new and id(present) not in self._used and id(present) not in self._saved_names
+        match plain:
+            case ["new", number, inner]:
+                key = self._name, number
+                value = self._decoded[key] = self.decode(inner, present, lambda new: self._decoded.update({key: new}))
+                self._used.add(id(value))
+                return value
+            case ["same", name, number]:
+                return self._decoded[name, number]
+            case ["initial", path] if (value := self.snapshot.resolve([*map(self.decode, path)])) is not MISSING:
+                return value
+            case ["saved" | "id" | "detached" as how, name]:
+                return {"saved": lambda each: each, "id": id, "detached": Tensor.detach}[how](self._saved[name])
+            case ["secret", concealed]:
+                return self._secret(concealed, present)
+            case ["keep"] if is_new and type(present) not in SCALARS:
+                return present
+            case ["keep"] | ["initial", _]:
+                raise UnsupportedValue
+            case [str(tag), *fields] if tag in DECODERS:
+                return DECODERS[tag](self, Place(present, is_new, is_free, created), *fields)
+            case [*head, list(items)]:
+                return self._collection(head, items, present, is_free)
+            case _:
+                value = self._decoder.decode(plain)
+                if isinstance(present, DTensor) and type(value) is Tensor:  # saved by an unsharded group
+                    value = distribute_tensor(value, present.device_mesh, present.placements, src_data_rank=None)
+                return present if is_free and is_equal_array(present, value) else value
+
+    def _secret(self, concealed: str, present: Any) -> str:
+        """Return a concealed string. Without its secret, that is the process's own at its place, or the placeholder."""
+        if not credentials.has_placeholder(text := credentials.reveal(concealed)):
+            return text
+        self.lacking_secrets.add(self._name)
+        return present if type(present) is str and credentials.has_secret(present) else text
+
+    def _collection(self, head: Sequence[Any], items: Sequence[Any], present: Any, is_free: bool) -> Any:
+        is_ordered = isinstance(present, list | tuple | dict)
+        own = [p for item in present.items() for p in item] if isinstance(present, dict) else present
+        own = [*own] if is_ordered else []
+        parts = [self.decode(item, own[i] if i < len(own) else MISSING) for i, item in enumerate(items)]
+        if type(value := assemble(head, parts)) is not type(present) or not is_free:
+            return value
+        if isinstance(present, list | dict | set) and is_blank(present):
+            fill(present, value)
+            attributes(present).update(attributes(value))
+            return present
+        is_comparable = is_ordered and head[0] != "derived"  # whose parts are its contents and its attributes
+        return present if is_comparable and len(own) == len(parts) and all(map(is_same, own, parts)) else value
+
+
+class TrialReader(RecordReader):
+    """Rebuilds a value without changing the program: it copies no large tensor, and runs no factory or finalizer."""
+
+    def __init__(self, snapshot: Snapshot, saved: Mapping[str, Any], originals: Mapping[tuple[str, int], Any]) -> None:
+        super().__init__(snapshot, saved)
+        self._originals = originals
+
+    def first_lost(self, change: Change, plain: Any, tensors: Sequence[Tensor]) -> Any:
+        """Return a part of a change's value that can't be rebuilt or comes back as another type, or `MISSING`."""
+        self._name = change.name
+        self._decoder = Decoder(())
+        self._tensors = iter(tensors)
+        target = change.entry.value
+        self.factories = [target.default_factory] if isinstance(target, defaultdict) else []
+        self._lost = MISSING
+        try:
+            self.decode(plain, change.entry.contents if change.action == "fill" else change.old)
+        except Exception:  # also from the user's `__hash__`
+            return change.value if self._lost is MISSING else self._lost
+        return MISSING
+
+    def _is_new(self, present: Any) -> bool:
+        return False
+
+    def decode(self, plain: Any, present: Any = MISSING, created: Callable[[Any], Any] = id) -> Any:
+        match plain:
+            case ["large tensor", _]:
+                return next(self._tensors, torch.empty(0, device="cpu")).detach()
+            case ["with factory", ["keep"], _] if self.factories and not isinstance(present, defaultdict):
+                return super().decode(plain, defaultdict(dict))
+            case ["same", name, number]:
+                return self._originals[name, number]
+            case ["new", number, _]:
+                outer, self._lost = self._lost, (original := self._originals[self._name, number])
+                value = original if hasattr(type(original), "__del__") else super().decode(plain, present)
+                if type(value) is not type(original) and not isinstance(value, Tensor):
+                    raise UnsupportedValue
+                self._lost = outer
+                return value
+            case _:
+                return super().decode(plain, present, created)
+
+
+def _is_unrevealable(plain: Any) -> bool:
+    """Return whether a stored value is a concealed string whose secret this process doesn't have."""
+    return type(plain) is list and plain[0] == "secret" and credentials.has_placeholder(credentials.reveal(plain[1]))
+
+
+def secret_members(kind: Kind, contents: Any) -> list[tuple[str, str]]:
+    """Return the possible secrets, with their names, among an object's attributes or a small dictionary's items."""
+    if kind not in KEYED or contents is None or (kind is Kind.DICT and len(contents) > _MAX_SETTINGS):
+        return []
+    return [
+        (key, value)
+        for key, value in contents.items()
+        if type(key) is type(value) is str
+        if credentials.may_hold_secret(key, value)
+    ]
+
+
+def _reordered(initial: Sequence[Any] | None, items: Sequence[Any]) -> tuple[np.ndarray, list[Any]]:
+    """Return each item's initial position or -1, and the new items, so that shuffled samples aren't stored."""
+    if not initial or (len(items) < MAX_VALUES // 2 and SCALARS.issuperset(map(type, items))):
+        return np.full(len(items), -1, np.int8), [*items]
+    old, new = (np.fromiter(map(id, each), np.int64, len(each)) for each in (initial, items))
+    order = old.argsort(kind="stable")
+    positions = order[old[order].searchsorted(new).clip(max=len(old) - 1)]
+    positions[old[positions] != new] = -1
+    return positions, [items[i] for i in np.flatnonzero(positions < 0).tolist()]

@@ -1,0 +1,589 @@
+"""The tracker: whatever training changes is saved and restored, or named.
+
+It finds the values outside any `state_dict()` by comparing the program's objects with a snapshot. That is too slow for
+every step, so it happens only at some commits (see `StateTracker.commit`), for each heal, and between epochs. The
+values are part of neither the digest nor the lineage, because some of them, such as timers and logs, differ between
+groups.
+
+The values of the last commit may be needed in the middle of the next step. A joiner may ask for them after the script's
+`global_step += 1` has run, and a stop may abandon the step at that point. So `StateTracker.open_step` copies the
+script's variables, the random number generators, and the small objects that were seen to change.
+
+A change that this copy misses is still caught. After a heal, the joiner recomputes one of a peer's microbatches. After
+a resume, the first loss is compared with the one that was recorded.
+"""
+
+import dataclasses
+import io
+import time
+import weakref
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from enum import Enum
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from outlast.config.context import remedies
+from outlast.core.checkpoint.state_dict import StoredState
+from outlast.programs.state.earlier_attributes import EarlierFormat
+from outlast.programs.state.stateful_objects import StatefulObjects, display_name
+from outlast.programs.state.tracking.derived_tensors import DerivedTensors
+from outlast.programs.state.tracking.early_changes import EarlyChanges
+from outlast.programs.state.tracking.frames import user_frames
+from outlast.programs.state.tracking.hook_flags import HookFlags
+from outlast.programs.state.tracking.main_values import MainValues, Report
+from outlast.programs.state.tracking.objects import MISSING, Kind, holds_resource, is_native_or_process
+from outlast.programs.state.tracking.ownership import DIFFERS, Comparison, is_changed_by_first, is_listed, summarize
+from outlast.programs.state.tracking.program import TrackedProgram
+from outlast.programs.state.tracking.records import ITERATOR, SECRET, Record
+from outlast.programs.state.tracking.snapshot import Change, Entry, Limits, Snapshot, is_exhausted, is_same
+from outlast.programs.state.tracking.stored import TrackedState
+from outlast.utils.messages.startup_notices import SEE_STATE, NoticeCode, StartupNotice
+
+PER_STEP = Limits(objects=200, items=4, length=10_000, elements=256, hashed_bytes=None)
+"""The limits of the snapshots that are taken in every step."""
+_EPOCH_START_BYTES = 64 << 20
+"""The size of the tensors that are kept from an epoch's start, which keeps checkpoints small. When a restarted process
+repeats the epoch's opening code, further tensors and long lists have their values from the restored step."""
+_EPOCH_START_ITEMS = 200
+_MAX_COMPARED = 500
+_MAX_CHANGING = 2000
+_DERIVED = (
+    "warning: {} was computed from the training state inside `with outlast.run` and isn't saved, so a restart computes "
+    "it from trained weights. If training depends on it, compute it above `outlast.run`"
+)
+_LATE_CLASS = (
+    "warning: the class of {} didn't exist when the run began, so a restart can't load the checkpoint. Define or "
+    "import it before training"
+)
+_LACKING_SECRET = (
+    "warning: {} held a secret that this process doesn't have, and now holds a placeholder. Set the secret before "
+    "training, or obtain it again in load_state_dict()"
+)
+_WITHHELD = (
+    "warning: {} held a credential that training had obtained. It wasn't saved, so this process has its own value or "
+    "a placeholder there. Obtain it again after a restart, or rename its variable if it is no secret"
+)
+_HASHING_SHARE = 0.01
+"""The share of the run's time that may go to hashing large arrays. Only the start and exported states may exceed it."""
+_SIZED = (Kind.ARRAY, Kind.SEQUENCE, Kind.DICT, Kind.SET)
+
+Recorded = Sequence[tuple[Change, Record]]
+
+
+class StateTracker:
+    """Decides when a program's changes are recorded and restored, and names those that can't be.
+
+    Args:
+        objects: The objects that were passed to `outlast.run`.
+        tensors: Returns their tensors.
+        log: Logs a line.
+
+    Attributes:
+        derived: Follows what the script computes from the training state, until the loop begins.
+        early: What a trainer has changed before the run began. A front end may replace it until the loop begins.
+        main: Hands the values that only the main process changes from one leader to the next.
+        recreated: The names that are assigned by code which every restarted process runs again.
+        loaded: The state that was loaded since the last commit, if any.
+        summary: Describes the values after the last commit to the other groups, if they were examined.
+        restores_itself: Whether a loaded state is restored when a step opens, and not by the front end.
+        hint: Advice for a failure in the first two steps after values were restored.
+        num_commits: How many updates this process has made.
+    """
+
+    loaded: TrackedState | None = None
+    summary: dict[str, Any] | None = None
+    restores_itself = True
+    hint = ""
+    num_commits = 0
+
+    def __init__(
+        self, objects: StatefulObjects, tensors: Callable[[], Mapping[str, Tensor]], log: Callable[[str], None]
+    ) -> None:
+        self._objects = objects
+        self._log = log
+        self.program = TrackedProgram(objects, tensors)
+        self.derived = DerivedTensors()
+        self.recreated = set[str]()
+        self._recreated_in_epoch = set[str]()
+        self._earlier = [o for o in objects.others if isinstance(o, EarlierFormat)]
+        self.early = EarlyChanges()
+        self.main = MainValues(self.program, self.report, lambda name: name in self.recreated)
+        self.program.main_names = self.main.names
+        self._comparisons = {"groups": Comparison(), "ranks": Comparison(first_is_main=True)}
+        self._digests = dict[str, str]()
+        self._differing: dict[str, list[str]] = {}
+        self._epoch_starts = dict[str, Sequence[Record]]()
+        self._guards = dict[str, str]()
+        self._hook_flags = HookFlags(self.program)
+        self._library_internals = set[str]()
+        self._unrestored = list[Record]()
+        self._reported = set[tuple[str, str]]()
+        self._changing: dict[int, Any] = {}
+        """The RNGs and the objects that were seen to change, by id."""
+        self._committed: Snapshot | None = None
+        """Their state after the last commit, while a peer may ask for it."""
+        self._records: list[Record] | None = None
+        self._reassigned: dict[str, tuple[Callable[[], Any], int, Callable[[], Any]]] = {}
+        """For each variable that gets a new iterator in every step: the last one seen, `num_commits` then, and a
+        function that reads the variable."""
+        self._may_hash_at = 0.0
+        self._optional: dict[str, Callable[[], Any]] = {}
+        """References to the optional values that couldn't be stored at the last examination, by name."""
+
+    def begin(self) -> None:
+        """Take the snapshot from which changes are counted."""
+        self.derived.stop()
+        with self.early.undone():
+            self.program.begin(self.derived)
+            self.main.begin()
+        early_names = self.early.names_in(self.program.initial)
+        self.recreated |= early_names
+        self.main.lacks_trial = early_names if self.early.has_other_main else ()
+        self._compare_large_arrays(is_required=True)
+        generators = [e.value for e in self.program.initial.entries.values() if e.kind is Kind.GENERATOR]
+        # An RNG may first draw in an open step, as when an environment's episode ends.
+        self._changing |= {id(each): each for each in generators[: _MAX_CHANGING // 2]}
+        self.report(sorted(entry.name for entry in self.program.derived if entry.signature is None), _DERIVED)
+
+    def close(self) -> None:
+        """Release the program's objects."""
+        self.derived.stop()
+        self.program.release()
+        self.main.close()
+        self.early = EarlyChanges()
+        self._committed = self.loaded = None
+        self._reassigned = {}
+        self._records = []
+        self._changing = {}
+        self._epoch_starts = {}
+        self._optional = {}
+
+    def report(self, names: Iterable[str], text: str, code: NoticeCode = "tracking_problem") -> None:
+        """Log a line about those of the names that it hasn't been logged for. `{}` stands for them."""
+        if new := [name for name in names if (text, summarize([name])) not in self._reported]:
+            self._reported |= {(text, summarize([name])) for name in new}
+            self._log(StartupNotice(code, text.replace("{}", summarize(new)) + SEE_STATE))
+
+    def report_lacking_secrets(self) -> None:
+        """Name the stateful objects' values that were loaded with a placeholder in place of a secret."""
+        self.report(sorted(map(display_name, self._objects.references.lacking_secrets)), _LACKING_SECRET)
+
+    # Steps -----------------------------------------------------------------------------------------
+
+    def open_step(self, may_export: bool) -> None:
+        """Copy the values that are known to change, if a peer or a stop may need them after the step has begun."""
+        program = self.program
+        frames = self.program.frames
+        self._records = None
+        self._report_differences("ranks")
+        program.read_frames()
+        if may_export and not self.loaded:
+            roots = {id(each): each for each in (*frames.mirrors.values(), *frames.globals.values())} | self._changing
+            limits = PER_STEP._replace(objects=PER_STEP.objects + min(len(self._changing), _MAX_CHANGING))
+            self._committed = Snapshot(roots, program.scope, limits, skipped=program.initial.entries)
+
+    def lacks_committed_values(self) -> bool:
+        """Return whether the open step may have changed an array or collection too large for `open_step` to copy."""
+        entries = self._committed.entries if self._committed else {}
+        large = [e for key, e in entries.items() if key in self._changing and e.contents is None and e.kind in _SIZED]
+        return any(type(e.signature) is not tuple or e.signature[1] != e.value._version for e in large)
+
+    def begin_update(self) -> None:
+        """Note that a step's microbatches are done, so that no peer can ask for the previous state."""
+        if self._unrestored:
+            remade = {change.name for change in self.program.changes()}
+            lost = [record.name for record in self._unrestored if record.name not in remade or not record.problem]
+            self.report(lost, "warning: {} had changed before the restart, and could not be restored")
+        self._committed = None
+        self._records = None
+        self._unrestored = []
+        for each in self._earlier:
+            each.values = {}
+
+    def commit(self, step: int, is_checkpoint: bool) -> bool:
+        """Note that an update has ended, and return whether the values were examined.
+
+        They are after a process's first two steps, at checkpoints and at powers of two.
+        """
+        self.hint = self.hint if self.loaded else ""
+        self.loaded = self.summary = self._records = self._committed = None
+        self.num_commits += 1
+        self.program.step = step
+        is_required = self._has_kept_iterator() or is_checkpoint or self.num_commits <= 2
+        if is_due := is_required or step.bit_count() == 1:
+            is_complete = self._compare_large_arrays(is_required)
+            ranks = self._objects.ranks
+            records, self.summary = self._examine()
+            self._records = records if is_complete else None
+            self._hook_flags.mark_examined()
+            self.compare([] if ranks.layout else ranks.all(self.summary), "ranks")  # each rank of a mesh saves its own
+        self.program.clocks.is_starting = self.num_commits < 2
+        return is_due
+
+    def receive(self, reports: Sequence[Mapping[str, Any]], has_peers: bool, is_synchronous: bool) -> None:
+        """Learn the main process's values from a quorum. See `MainValues.receive` for the arguments."""
+        ranks = self._objects.ranks
+        has_own_values = bool(ranks.layout and ranks.rank)  # each rank of a mesh saves its own
+        parsed = [Report(**report) for report in reports]
+        if self.main.receive(parsed, has_peers, is_synchronous, only_owned=has_own_values):
+            self._records = None
+
+    def _has_kept_iterator(self) -> bool:
+        """Return whether a variable that has had a new iterator in every step has kept one since the last commit."""
+        if self._reassigned:
+            self.program.read_frames()
+        is_kept = False
+        for name, (iterator, _, read) in [*self._reassigned.items()]:
+            value = read()
+            if value is iterator() and isinstance(value, Iterator) and not is_exhausted(value):
+                is_kept = True
+            else:
+                self._reassigned[name] = _reference(value), self.num_commits, read
+        return is_kept
+
+    def _compare_large_arrays(self, is_required: bool) -> bool:
+        """Hash the large arrays completely, if that is required or within their share of time. Return whether it is."""
+        started_at = time.monotonic()
+        if not is_required and started_at < self._may_hash_at:
+            return False
+        self.program.initial.compare_large_arrays()
+        self._may_hash_at = started_at + (time.monotonic() - started_at) / _HASHING_SHARE
+        return True
+
+    def begin_epoch(self, epoch: int, kept: Collection[int] = ()) -> list[Change]:
+        """Record the values with which a restarted process repeats an epoch's opening code, and return the changes."""
+        self._compare_large_arrays(is_required=bool(self.loaded))
+        self.program.include_unsaved_optimizers()
+        changes = self.program.changes()
+        if str(epoch) not in self._epoch_starts:
+            records = {change.subject: Record.unstored(change) for change in changes}
+            short = [c for c in changes if c.action != "append" or len(c.value) <= _EPOCH_START_ITEMS]
+            written = self.program.write(short)
+            while len(fitting := _within_budget(short, written)) < len(short):
+                short = fitting
+                written = self.program.write(short)  # again, because a record may refer to the values in another
+            for record in written:
+                records[record.subject] = record._replace(tensors=[t.to("cpu", copy=True) for t in record.tensors])
+            self._epoch_starts = {number: each for number, each in self._epoch_starts.items() if int(number) in kept}
+            self._epoch_starts[str(epoch)] = [*records.values()]
+        return changes
+
+    @contextmanager
+    def opening_code(self, epoch: int | None = None, kept: Collection[int] = ()) -> Iterator[list[Change]]:
+        """Context manager for the start of training or of an epoch, which a restarted process runs again.
+
+        It yields a list that receives the changes which can't be stored, and which so need no warning.
+        """
+        changes = self.program.changes() if epoch is None else self.begin_epoch(epoch, kept)
+        before = {change.subject: _parts(change) for change in changes}
+        with self._hook_flags.starting() if epoch is None else nullcontext():
+            yield (found := [])
+        new = [c for c in self.program.changes() if not is_same(before.get(c.subject), _parts(c))]
+        found += [change for change, record in zip(new, self.program.write(new), strict=True) if record.problem]
+        self._recreated_in_epoch = {change.name for change in found}
+        self.recreated |= self._recreated_in_epoch if epoch is None else set()
+
+    # Saving ----------------------------------------------------------------------------------------
+
+    def state(self) -> TrackedState:
+        """Return the values after the last commit, and keep them until the next step opens."""
+        program = self.program
+        if self.loaded or not program.initial.roots:
+            return self.loaded or TrackedState()
+        if self._records is None:
+            self._compare_large_arrays(is_required=True)
+            self._records, _ = self._examine()
+        records = [record for record in self._records if program.is_tracked(record.name)]
+        roots = [*program.initial.roots]
+        return TrackedState(
+            records,
+            self._epoch_starts,
+            roots,
+            program.ignored,
+            self._guards,
+            has_early_changes=self.early.was_observed,
+            main_names=self.main.names(),
+            hidden_names=sorted(self.main.hidden),
+            withheld_names=sorted(map(display_name, self._objects.references.withheld)),
+        )
+
+    def report_saved(self) -> None:
+        """List what a checkpoint holds for the first time, and what it leaves to each process."""
+        names = [r.name for r in self.state().records if not r.problem and (r.tensors or not r.is_optional)]
+        names = [name for name in names if name not in self._library_internals]
+        reasons = {name: "a reading of this process's clock" for name in names if name in self.program.clocks.names}
+        saved = [name for name in names if name not in reasons]
+        self.report(saved, "also saving what training has changed: {}", "saved_values")
+        self.report(sorted(map(display_name, self._objects.references.late_classes)), _LATE_CLASS)
+        self.report(_withheld_names(self.state()), "not saving the credential in {}")
+        reasons |= self.program.ignored
+        for reason in sorted(set(reasons.values()) - {""}):
+            self.report([name for name in reasons if reasons[name] == reason], f"not saving {{}}: {reason}")
+
+    def _examine(self) -> tuple[list[Record], dict[str, Any]]:
+        """Return the records of the changes and a summary for `Comparison`, and name what can't be restored."""
+        program = self.program
+        earlier = self._digests
+        program.include_unsaved_optimizers()
+        uncompared = program.uncompared_changes(lambda entry: self.main.is_followed(entry.name))
+        changes, of_leader = self.main.replace_own(uncompared + program.changes(at=self._committed), self._committed)
+        records = program.write(changes, self._committed)
+        records = self._mark_reassigned(changes, records)
+        self._digests = {record.name: record.digest() for record in records}
+        self._changing |= {id(c.entry.value): c.entry.value for c in changes if self._is_copied_in_steps(c.entry)}
+        self._library_internals = {change.name for change in changes if program.is_library_internal(change)}
+        recorded = [*zip(changes, records, strict=True)]
+        self._update_guards([(change, record) for change, record in recorded if change.name not in earlier], earlier)
+        self._examine_hook_flags([c for c in changes if earlier.get(c.name) != self._digests[c.name]])
+        self._report_unrestorable(recorded, earlier)
+        # A value that the leader's has replaced isn't compared, even if the next quorum shows that all groups have it.
+        replaced = {record.name: ["", "", False, False] for record in of_leader}
+        return records + of_leader, replaced | self._summarize(recorded, earlier)
+
+    def _examine_hook_flags(self, new: Sequence[Change]) -> None:
+        self.report(
+            [name for name in self._hook_flags.examine(new) if name not in self._guards],
+            "warning: {} has changed at about the time that a hook was registered, and a restart restores values but "
+            f"not hooks. If it says that the hook is there, pass {_untracked()}, or register the hook before training",
+        )
+
+    def _mark_reassigned(self, changes: Sequence[Change], records: Sequence[Record]) -> list[Record]:
+        """Mark the loop's own variables as optional while they have a new iterator after each step that is examined."""
+        names = set[str]()
+        for change, record in zip(changes, records, strict=True):
+            if not change.is_new_variable or record.problem != ITERATOR:
+                continue
+            iterator, num_commits, _ = self._reassigned.pop(change.name, (None, 0, None))
+            is_reassigned = iterator and (iterator() is not change.value or num_commits == self.num_commits)
+            if is_reassigned or self.num_commits <= 1:
+                read = partial(change.entry.value.get, change.key)
+                self._reassigned[change.name] = _reference(change.value), self.num_commits, read
+                names.add(change.name)
+        return [record._replace(is_optional=True) if record.name in names else record for record in records]
+
+    def _is_copied_in_steps(self, entry: Entry) -> bool:
+        """Return whether `open_step` should copy an object that has changed."""
+        if entry.owners[0].key in self.program.optimizer_states:  # those change only in the update
+            return False
+        is_small = isinstance(entry.value, np.ndarray) and entry.value.size <= PER_STEP.elements
+        return entry.kind is not Kind.ARRAY or entry.value.ndim == 0 or len(entry.owners) <= 2 or is_small
+
+    def _update_guards(self, new: Recorded, earlier: Mapping[str, str]) -> None:
+        """Note what has first changed together with a value that can't be stored, until it changes again."""
+        self._guards = {
+            flag: name for flag, name in self._guards.items() if self._digests.get(flag) == earlier.get(flag)
+        }
+        others = [change for change, _ in new if change.key != "training"]
+        flags = [change for change in others if type(change.value) is bool]
+        storable = [change for change, record in new if not record.problem]
+        for change in (change for change, record in new if record.problem):
+            self._guards |= {other.name: change.name for other in storable if _is_set_up_with(other, change)}
+            self._guards |= {flag.name: change.name for flag in flags if _guards(flag, change)}
+            if handle := self.program.library_handle(change):  # as an image that has loaded
+                self._guards |= {other.name: change.name for other in others if handle in other.entry.owners}
+
+    def _summarize(self, recorded: Recorded, earlier: Mapping[str, str]) -> dict[str, Any]:
+        program = self.program
+        summary = dict[str, Any]()
+        for change, record in recorded:
+            is_compared = not (record.problem or change.entry.kind is Kind.ARRAY or change.key == "training")
+            if is_compared and len(summary) < _MAX_COMPARED:
+                name = record.name
+                digest = self._digests[record.name]
+                is_log = change.action == "append" and program.library_owner(change)  # such as episodes' durations
+                may_differ = is_log or name in program.clocks.names or program.is_per_group(name)
+                # The groups compare a `state_dict()` itself. Only one that has loaded it may see new objects there.
+                may_differ = may_differ or program.was_loaded(change)
+                # Saving a model, or timing its evaluation, changes its metadata. A flag must still be seen to differ.
+                is_data = type(change.value) is not bool and change.entry.kind is not Kind.GENERATOR
+                may_differ = may_differ or (is_data and program.is_model_metadata(change))
+                is_new = earlier.get(name) != digest
+                summary[name] = ["" if may_differ else digest, type(change.value).__name__, is_new, record.is_optional]
+        return summary
+
+    def _report_unrestorable(self, recorded: Recorded, earlier: Mapping[str, str]) -> None:
+        optional, self._optional = self._optional, {}
+        for change, record in recorded:
+            name = record.name
+            is_edited = False
+            if change.entry.kind in (Kind.ARRAY, Kind.GENERATOR):
+                self._report_native_state(change)
+            if record.problem and record.is_optional and change.action == "set":
+                self._optional[name] = _reference(change.value)
+                is_kept = name in optional and optional[name]() is change.value
+                is_edited = is_kept and earlier.get(name) != self._digests[name]  # instead of being made anew
+            if record.problem and (is_edited or not record.is_optional):
+                self._report_problem(change, record)
+        self.report(
+            self.program.frames.new_modules(),
+            "warning: the module {} was imported during training, so its variables aren't saved. If training changes "
+            "them, import it before the loop",
+        )
+
+    def _report_native_state(self, change: Change) -> None:
+        """Name a library's object, such as a simulator, whose numbers change and which has parts that can't be read."""
+        owner = self.program.library_owner(change)
+        if not owner or self.program.has_state_dict(change):
+            return
+        parts = (part for each in owner.contents.values() for part in (each[:1] if type(each) is list else [each]))
+        if any(map(is_native_or_process, parts)):
+            self.report(
+                [owner.name],
+                "warning: {} has changed, and may keep state in native code or in other processes, which a restart "
+                "can't restore. If training depends on it, reset it with a seed that follows from the step number",
+            )
+
+    def _report_problem(self, change: Change, record: Record) -> None:
+        is_recreated = record.name in self.recreated | self._recreated_in_epoch and record.problem != ITERATOR
+        if not (is_recreated or self.program.has_state_dict(change)):
+            self.report(
+                [record.name],
+                f"warning: {{}} has changed, but {record.problem}, which a restart can't restore. If training depends "
+                "on it, create it before training, derive it from the step or epoch number, or use plain values and "
+                "tensors",
+            )
+
+    def compare(self, summaries: Sequence[Mapping[str, Any]], between: str = "groups") -> None:
+        """Name the values that differ between groups or ranks, and stop tracking those that belong to a process."""
+        complete = [each for each in summaries if len(each) < _MAX_COMPARED]
+        compared = [{name: row for name, row in each.items() if not self.main.is_followed(name)} for each in complete]
+        found = [*self._comparisons[between].differing(compared)]
+        for name, is_own, is_optional in found:
+            if is_own:
+                self.program.ignored[name] = "" if is_optional else f"it differs between {between}"
+        self._differing[between] = [name for name, is_own, is_optional in found if not (is_own or is_optional)]
+        if between == "groups" and len(complete) == len(summaries):
+            self.main.add_hidden([name for name in self._differing[between] if is_changed_by_first(name, compared)])
+        # Ranks are compared before the quorum that may show a value to be the main process's. If all groups have
+        # created it in the first step, only the second shows that.
+        if between == "groups" and self.num_commits != 1:
+            self._report_differences(between)
+
+    def _report_differences(self, between: str) -> None:
+        self.report(
+            [name for name in self._differing.pop(between, ()) if not self.main.is_followed(name)],
+            DIFFERS.format(between),
+        )
+
+    # Restoring -------------------------------------------------------------------------------------
+
+    def load(self, stored: StoredState) -> None:
+        """Read a state's tracked values, for `restore`. All ranks call this together."""
+        if self.program.initial.roots and not self.loaded:  # this process keeps its hooks, and so their flags
+            self._hook_flags.examine(self.program.changes())
+        functions = [frame.f_code.co_name for frame in user_frames(self.program.scope)]
+        self.loaded = state = TrackedState.read(stored, self._objects.parameters().values(), functions)
+        self._epoch_starts = dict(state.epoch_starts)
+        self._guards = dict(state.guards)
+        self._digests = {record.name: record.digest() for record in state.records}
+        self.summary = None
+        self.program.ignored |= state.ignored
+        self.main.on_load(state.main_names, state.hidden_names)
+
+    def restored_library_names(self) -> list[str]:
+        """Return the names of the loaded values that belong to objects of installed packages, until the next commit."""
+        program = self.program
+        records = self.loaded.records if self.loaded else ()
+        restored = {record.name for record in records if not record.problem}
+        changes = [change for change in program.changes() if change.name in restored and change.key != "training"]
+        return [c.name for c in changes if program.library_owner(c) or program.is_library_internal(c)]
+
+    def forget(self, roots: Collection[str]) -> None:
+        """Drop the loaded values under some roots, which then start afresh."""
+        if state := self.loaded:
+            records = [record for record in state.records if not is_listed(record.name, roots)]
+            others = [root for root in state.roots if root not in roots]
+            self.loaded = dataclasses.replace(state, records=records, roots=others, epoch_starts={})
+
+    def restore(self, epoch: int | None = None) -> None:
+        """Assign the loaded values, if any, or those with which an epoch of the loaded state began.
+
+        A front end calls this with the epoch before it repeats that epoch's opening code, and without one afterwards.
+        The epoch's records omit large values, so they are applied on top of the current ones.
+        """
+        if not (state := self.loaded):
+            return
+        with nullcontext() if state.has_early_changes else self.early.included_in(self.program.initial):
+            self._assign_loaded(state, epoch)
+        self.main.on_restore(state.records)
+
+    def _assign_loaded(self, state: TrackedState, epoch: int | None) -> None:
+        for each in self._earlier:
+            each.apply()
+        program = self.program
+        made = {change.name for change in program.changes()} if state.guards else ()
+        flags = [flag for flag, guarded in state.guards.items() if guarded not in made]
+        records = [record for record in state.records if record.name not in flags and program.is_tracked(record.name)]
+        self._unrestored = [record for record in program.apply(records, state.roots) if not record.is_optional]
+        self.report(withheld := _withheld_names(state), _WITHHELD)
+        self.report(sorted(program.lacking_secrets.difference(withheld)), _LACKING_SECRET)
+        if self._objects.trained_names & self._objects.initially_frozen:  # the first process didn't follow those
+            self.report(sorted({e.name for e in program.derived} - {record.name for record in records}), _DERIVED)
+        if (start := state.epoch_starts.get(str(epoch))) is not None:
+            program.apply([record for record in start if record.name not in flags], state.roots)
+        else:
+            self.report(flags, "not restoring {}: it was set together with something that this process must set up")
+        if names := summarize(record.name for record in records if not (record.problem or record.is_optional)):
+            self.hint = f"these were just restored: {names}. If one belongs to the process, pass {_untracked()}"
+
+
+def _withheld_names(state: TrackedState) -> list[str]:
+    """Return the names of the values that a state has without their secrets."""
+    return sorted({*state.withheld_names, *(r.name for r in state.records if r.problem == SECRET and r.text)})
+
+
+def _untracked() -> str:
+    return remedies.option("untracked", ["NAME"])
+
+
+def _parts(change: Change) -> tuple[Any, ...]:
+    """Return a change's value, or the items of a collection, of which each change has a new copy."""
+    value = change.value
+    cls = type(value)
+    if cls in (dict, set) and change.key is MISSING:
+        return tuple(value.items()) if cls is dict else tuple(sorted(map(id, value)))
+    return tuple(value[-_EPOCH_START_ITEMS:]) if cls is list else (value,)
+
+
+def _within_budget(changes: Sequence[Change], records: Sequence[Record]) -> list[Change]:
+    """Return the changes whose records are small enough to be kept from the start of an epoch."""
+    kept = list[Change]()
+    budget = _EPOCH_START_BYTES
+    for change, record in zip(changes, records, strict=True):
+        is_dense = all(type(t) is Tensor and t.layout is torch.strided for t in record.tensors)
+        if is_dense and (size := sum(t.nbytes for t in record.tensors)) <= budget:
+            kept.append(change)
+            budget -= size
+    return kept
+
+
+def _reference(value: Any) -> Callable[[], Any]:
+    return weakref.ref(value) if type(value).__weakrefoffset__ else lambda: value
+
+
+def _is_set_up_with(change: Change, function: Change) -> bool:
+    """Return whether an object has got a name together with a function that can't be stored.
+
+    With only the name restored, the object would never set the function again. A number or a tensor is state instead.
+    """
+    is_same_object = change.entry is function.entry and change.entry.kind is Kind.OBJECT
+    were_unset = all(each.action == "set" and (each.old is None or each.old is MISSING) for each in (change, function))
+    return is_same_object and were_unset and callable(function.value) and isinstance(change.value, str | Enum)
+
+
+def _guards(flag: Change, change: Change) -> bool:
+    """Return whether a flag could mean that a value has been set up, as for a log file but not a progress bar."""
+    value = change.value
+    if change.action != "set" or not (flag.entry is change.entry or isinstance(value, nn.Module)):
+        return False
+    if not holds_resource(value):
+        return not change.is_new_variable and (callable(value) or type(change.old) is not type(value))
+    is_temporary = (
+        value.closed if isinstance(value, io.IOBase) else change.is_new_variable and hasattr(value, "__iter__")
+    )
+    return not is_temporary and (change.old is None or change.old is MISSING)

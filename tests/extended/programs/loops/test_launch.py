@@ -1,0 +1,247 @@
+"""Further launches of scripts that have their own loops: hosts, ranks, libraries, and scripts that don't fit."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+from forked import outlast
+
+from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
+from outlast.launch.helpers.lighthouse import free_port
+from tests.system.programs.loops.test_launch import EPOCHS, launch, plain_result, write
+
+DDP = """
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(10 + torch.distributed.get_rank())
+model = nn.parallel.DistributedDataParallel(nn.Sequential(nn.Linear(4, 99), nn.Linear(99, 4), model))
+optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+"""
+FSDP = """
+torch.distributed.init_process_group("gloo")
+torch.distributed.fsdp.fully_shard(model)
+torch.manual_seed(10 + torch.distributed.get_rank())
+optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+"""
+FABRIC = """
+from lightning import Fabric
+fabric = Fabric(accelerator="cpu", precision="bf16-mixed")
+model, optimizer = fabric.setup(model, optimizer)
+loader = fabric.setup_dataloaders(loader)
+def update(x):
+    fabric.backward(model(x).square().mean())
+    optimizer.step(), optimizer.zero_grad()
+"""
+ACCELERATE = """
+from accelerate import Accelerator
+accelerator, loader = Accelerator(cpu=True), DataLoader(Noisy(48), 4, shuffle=True)
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
+def update(x):
+    accelerator.backward(model(x).square().mean())
+    optimizer.step(), scheduler.step(), optimizer.zero_grad()
+"""
+PORT = """
+import outlast
+with outlast.run("run", model, optimizer, steps=5) as run:
+    for step in run:
+        for _ in step:
+            model(torch.ones(2, 4)).sum().backward()
+        optimizer.step()
+"""
+
+
+def result(directory: Path, host: str = "host") -> str:
+    return (directory / host / "result").read_text()
+
+
+@pytest.mark.parametrize(("setup", "ranks"), [(DDP, 3), (FSDP, 2), (ACCELERATE, 2), (FABRIC, 1)], ids=range(4))
+def test_ranks_and_libraries_have_their_plain_bits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setup: str, ranks: int
+) -> None:
+    monkeypatch.setenv("FORKED_EXECS_CHILDREN", "1")  # an import may draw random numbers, so none is preloaded
+    write(tmp_path, setup + EPOCHS + "torch.distributed.destroy_process_group()" * (ranks > 1))
+    code, out = launch(tmp_path, f"--data-parallel={ranks}")
+    assert code == EXIT_OK and "verified the resume" in out and "warning:" not in out, out
+    torchrun = ("-m", "torch.distributed.run", f"--nproc-per-node={ranks}", f"--master-port={free_port()}")
+    assert result(tmp_path) == plain_result(tmp_path, *(torchrun if ranks > 1 else ()))
+
+
+def test_ranks_without_a_process_group_are_rejected(tmp_path: Path) -> None:
+    write(tmp_path, EPOCHS)
+    code, out = launch(tmp_path, "--data-parallel=2")
+    assert code == EXIT_REFUSED and "2 ranks, but no process group" in out, out
+
+
+def test_new_hosts_continue_in_the_first_output_directory_and_repeat_the_end(tmp_path: Path) -> None:
+    directory = 'import time\nout = f"out/{time.time_ns()}"\nos.makedirs(out)\n'
+    loop = EPOCHS.replace(
+        "(1, 4))", "(1, 4), number=signal.SIGTERM)\n    torch.save(model.state_dict(), f'{out}/{epoch}.pt')"
+    )
+    write(tmp_path, directory + loop.replace("finish(model)", "finish(model, torch.load(f'{out}/0.pt'))"))
+    options = ("--data-parallel=1", f"--checkpoint.store={tmp_path}/store")
+    code, out = launch(tmp_path, *options, host="first")
+    assert code == EXIT_STOPPED and len([*tmp_path.glob("first/out/*")]) == 1, out
+    shutil.rmtree(tmp_path / "first")
+    expected = plain_result(tmp_path)
+    for host in ("second", "third"):
+        code, out = launch(tmp_path, *options, host=host)
+        assert code == EXIT_OK and "the script trains in" not in out and "warning" not in out, out
+        assert result(tmp_path, host) == expected
+    assert sorted(file.name for file in tmp_path.glob("store/outputs/out/*/*.pt")) == ["0.pt", "1.pt", "2.pt"]
+    assert outlast("audit", "store", cwd=tmp_path).returncode == EXIT_OK
+
+
+def test_folds_and_a_later_loop_are_trainings_of_their_own(tmp_path: Path) -> None:
+    text = """
+scores = []
+for fold in range(2):
+    model = network()
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    for i, x in enumerate(loader):
+        update(x)
+        fault((fold, i) == (1, 5))
+    scores.append(model[0].weight.sum().item())
+for step in range(8):
+    update(torch.randn(4, 4))
+    fault(step == 7, "later")
+finish(model, scores)
+"""
+    write(tmp_path, text)
+    code, out = launch(tmp_path, "--data-parallel=1")
+    assert code == EXIT_OK and "training 3 of the program" in out and "warning" not in out, out
+    assert result(tmp_path) == plain_result(tmp_path) and "trainings/3/checkpoints/step-00000004" in out
+
+
+def test_an_installed_package_may_own_the_loop(tmp_path: Path) -> None:
+    package = tmp_path / "host" / "site-packages" / "fitting"
+    package.mkdir(parents=True)
+    (package / "__init__.py").write_text("""
+def fit(model, loader, update, fault):
+    total = 0.0
+    for epoch in range(3):
+        for i, x in enumerate(loader):
+            update(x)
+            total += model[0].weight.sum().item()
+            fault((epoch, i) == (1, 4))
+    return total
+""")
+    write(
+        tmp_path,
+        f"sys.path.append('{package.parent}')\nimport fitting\nfinish(fitting.fit(model, loader, update, fault))",
+    )
+    shutil.copy(tmp_path / "train.py", tmp_path / "host")
+    code, out = launch(tmp_path, "--data-parallel=1", program="-m train")
+    assert code == EXIT_OK and "verified the resume" in out and result(tmp_path) == plain_result(tmp_path), out
+
+
+@pytest.mark.parametrize("groups", ["--data-parallel=2", "--groups=2"])
+def test_steps_before_a_run_were_a_warm_up(tmp_path: Path, groups: str) -> None:
+    setup = "torch.distributed.init_process_group('gloo')\nmodel = nn.Linear(4, 1)\n"
+    setup += "optimizer = torch.optim.SGD(model.parameters(), 0.1)\n"
+    write(tmp_path, f"{setup}for _ in range(5):\n    update(torch.ones(2, 4))\n{PORT}")
+    code, out = launch(tmp_path, groups, f"--checkpoint.store={tmp_path}/store")
+    assert code == EXIT_OK and "2 groups, 0 restarts" in out and "step 5/5" in out, out
+    assert outlast("audit", "store", cwd=tmp_path).returncode == EXIT_OK
+    code, out = launch(tmp_path, groups, f"--checkpoint.store={tmp_path}/store", host="second")
+    assert code == EXIT_OK and "the script trains in" not in out, out
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("for x in loader:\n    model(x)", "or the step() of a torch.optim optimizer"),
+        ("update(torch.randn(4, 4))", "in no `for` or `while` loop"),
+        ("def steps():\n    for x in loader:\n        yield update(x)\n[*steps()]", "has a `yield`"),
+        (
+            "import multiprocessing\ndef train():\n    for x in loader:\n        update(x)\n"
+            "(child := multiprocessing.get_context('fork').Process(target=train)).start()\nchild.join()",
+            "It trains in a child process",
+        ),
+    ],
+    ids=range(4),
+)
+def test_what_does_not_fit_gets_one_line(tmp_path: Path, text: str, message: str) -> None:
+    write(tmp_path, text)
+    code, out = launch(tmp_path, "--data-parallel=1")
+    assert code == EXIT_REFUSED and out.count(message) == 1 and "Traceback" not in out, out
+
+
+@pytest.mark.parametrize(
+    ("change", "headline"),
+    [
+        ("pass", "IDENTICAL: the weights of all 12 steps"),
+        ("x += next(offsets)", "DIFFERENT in step 4: the weights"),
+        ("x += os.getpid()", "DIFFERENT in step 1: the weights of the plain script"),
+    ],
+    ids=range(3),
+)
+def test_a_rehearsal_compares_with_the_plain_script(tmp_path: Path, change: str, headline: str) -> None:
+    write(tmp_path, "offsets = map(float, range(99))" + EPOCHS.replace("update(x)", f"{change}\n        update(x)"))
+    env = {"FORKED_EXECS_CHILDREN": "1"}  # a forked rank would inherit the exit handler that deletes the sandbox
+    done = outlast("rehearse", "train.py", "--data-parallel=1", cwd=tmp_path, **env)
+    assert done.stdout.startswith(headline) and (done.returncode == EXIT_OK) == (change == "pass"), done.stderr
+    assert not (tmp_path / "result").exists()
+
+
+@pytest.mark.parametrize("as_rank", ["torch.distributed.init_process_group('missing')", "torch.manual_seed(7)"])
+def test_a_script_that_only_tests_for_a_rank_runs_as_under_python(tmp_path: Path, as_rank: str) -> None:
+    write(tmp_path, f"if int(os.environ.get('RANK', -1)) != -1:\n    {as_rank}\n{EPOCHS}")
+    code, out = launch(tmp_path, "--data-parallel=1")
+    assert code == EXIT_OK and "Traceback" not in out and result(tmp_path) == plain_result(tmp_path), out
+
+
+LOOKUP = "rank = int(os.environ.get('LOCAL_RANK', -1))\n"
+FAILS_ONCE = """
+if not os.path.exists("../failed"):
+    os.system("touch ../failed")  # what the script itself creates is deleted before its second start
+    raise ConnectionError("the hub is down")
+"""
+GROUP = "torch.distributed.init_process_group('gloo')\n"
+
+
+@pytest.mark.parametrize("start", [FAILS_ONCE + GROUP, "os.environ['WORLD_SIZE']\n"], ids=range(2))
+def test_a_script_that_also_requires_a_rank_keeps_it(tmp_path: Path, start: str) -> None:
+    write(tmp_path, LOOKUP + start + EPOCHS)
+    code, out = launch(tmp_path, "--data-parallel=1")
+    assert code == EXIT_OK and "Traceback" not in out and "step 18/18" in out, out
+
+
+def test_a_bug_in_a_script_that_requires_a_rank_has_its_traceback(tmp_path: Path) -> None:
+    write(tmp_path, LOOKUP + GROUP + "undefined")
+    code, out = launch(tmp_path, "--data-parallel=1")
+    assert code == EXIT_FAILED and "NameError: name 'undefined'" in out and "ValueError" not in out, out
+
+
+def test_a_passing_failure_leaves_a_trainer_its_rank(tmp_path: Path) -> None:
+    training = """
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+model = GPT2LMHeadModel(GPT2Config(vocab_size=8, n_embd=8, n_layer=1, n_head=1))
+rows = [{"input_ids": x, "labels": x} for x in torch.randint(8, (16, 4))]
+Trainer(model, TrainingArguments("out", max_steps=2, use_cpu=True), train_dataset=rows).train()
+if rank == 0:
+    finish(model)
+"""
+    write(tmp_path, LOOKUP + FAILS_ONCE + training)
+    code, out = launch(tmp_path, "--data-parallel=2")
+    assert code == EXIT_OK and "again with them" in out and "2 groups" in out and result(tmp_path), out
+
+
+def test_a_newer_checkpoint_of_the_script_skips_no_batch(tmp_path: Path) -> None:
+    """The run's checkpoint is that of step 8, and the script's own is that of step 10."""
+    loop = """
+path = "own.pt" if os.path.exists("own.pt") else None
+if path:
+    weights, resume_at = torch.load(path)
+    model.load_state_dict(weights)
+for epoch in range(3):
+    for i, x in enumerate(loader):
+        if path and (epoch, i) <= resume_at:
+            continue
+        update(x)
+        fault((epoch, i) == (1, 4))
+        torch.save((model.state_dict(), (epoch, i)), "own.pt")
+finish(model)
+"""
+    write(tmp_path, loop)
+    code, out = launch(tmp_path, "--data-parallel=1")
+    assert code == EXIT_OK and "the values of path" in out and result(tmp_path) == plain_result(tmp_path), out

@@ -1,0 +1,80 @@
+"""`outlast launch` with scripts that have their own loops."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from forked import outlast
+from own_loops.forks import PRELUDE
+
+from outlast.core.events import read_events
+from outlast.errors import EXIT_OK, EXIT_REFUSED
+
+SETUP = """
+model, loader = network(), DataLoader(Noisy(24), 4, shuffle=True)
+optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+
+def update(x):
+    optimizer.zero_grad()
+    model(x).square().mean().backward()
+    optimizer.step()
+
+def fault(is_due, name="fault", number=signal.SIGKILL):
+    '''Send this process a signal, once in a test.'''
+    marker = f"{os.environ.get('FAULTS')}/{name}"
+    if is_due and "FAULTS" in os.environ and os.environ.get("RANK", "0") == "0" and not os.path.exists(marker):
+        open(marker, "w").close()
+        os.kill(os.getpid(), number)
+"""
+EPOCHS = """
+for epoch in range(3):
+    for i, x in enumerate(loader):
+        update(x)
+        fault((epoch, i) == (1, 4))
+finish(model)
+"""
+OPTIONS = ("--page=off", "--checkpoint.interval=4", "--checkpoint.async_mode=disabled")
+
+
+def write(directory: Path, text: str) -> None:
+    (directory / "train.py").write_text(PRELUDE + SETUP + text)
+
+
+def launch(directory: Path, *args: str, host: str = "host", program: str = "../train.py") -> tuple[int, str]:
+    """Launch a directory's script in its subdirectory `host`, and return the exit code and the output."""
+    (directory / host).mkdir(exist_ok=True)
+    words = ("launch", *program.split(), "--run-dir=run", *OPTIONS, *args)
+    done = outlast(*words, cwd=directory / host, FAULTS=str(directory))
+    return done.returncode, done.stdout + done.stderr
+
+
+def plain_result(directory: Path, *command: str) -> str:
+    """Return what the script passes to `finish` without outlast."""
+    (directory / "plain").mkdir()
+    subprocess.run([sys.executable, *command, "../train.py"], cwd=directory / "plain", check=True, timeout=300)
+    return (directory / "plain" / "result").read_text()
+
+
+@pytest.mark.essential
+def test_a_launch_finds_the_loops_and_a_kill_changes_no_bit(tmp_path: Path) -> None:
+    """The script refuses an existing output directory, except after its kill, and the launch begins on three groups."""
+    refusal = """
+if os.path.exists("out") and hasattr(__builtins__, "__outlast_loops__"):
+    assert os.path.exists("../fault"), "the output directory exists"
+os.makedirs("out", exist_ok=True)
+open("out/settings.json", "w").close()
+"""
+    write(tmp_path, refusal + EPOCHS)
+    code, out = launch(tmp_path)
+    assert code == EXIT_OK and out.count("the script trains in `for i, x in enumerate(loader)`") == 1, out
+    assert "pass --data-parallel 1" in out and "1 restart;" in out and "warning" not in out, out
+    assert "verified the resume" in out and "step 18/18" in out, out
+    assert (tmp_path / "host" / "result").read_text() == plain_result(tmp_path)
+    assert [event["code"] for event in read_events(tmp_path / "host" / "run") if event["kind"] == "died"] == [-9, 0]
+
+
+def test_several_groups_are_rejected(tmp_path: Path) -> None:
+    write(tmp_path, EPOCHS.replace("fault(", "(").replace("range(3)", "range(10**6)"))
+    code, out = launch(tmp_path, "--groups=2")
+    assert code == EXIT_REFUSED and "only one group can run that, not 2: omit --groups, or port its loop" in out, out

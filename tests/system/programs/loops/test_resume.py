@@ -1,0 +1,221 @@
+"""What a resume of a script with its own loops verifies, tolerates and rejects."""
+
+from pathlib import Path
+
+import pytest
+from own_loops.forks import KILLED, Script
+
+from outlast.core.checkpoint.state_dict import newest
+from outlast.core.events import read_events
+from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
+
+SETUP = """
+model, loader = network(), DataLoader(Noisy(24), 4, shuffle=True)
+optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+
+def update(x, factor=1.0):
+    optimizer.zero_grad()
+    (factor * model(x).square().mean()).backward()
+    optimizer.step()
+    stepped()
+"""
+EPOCHS = f"""{SETUP}
+for epoch in range(3):
+    for x in loader:
+        update(x)
+finish(model)
+"""
+
+
+def killed(directory: Path, text: str, interval: int = 8) -> Script:
+    """Return a script whose process was killed in its eleventh step."""
+    script = Script(directory, text)
+    outcome = script.run(interval, fault_after=11)
+    assert outcome.code == KILLED, outcome.output
+    return script
+
+
+def test_a_resume_is_verified_although_the_loops_have_moved(tmp_path: Path) -> None:
+    script = killed(tmp_path, EPOCHS)
+    script.edit("\nfor unrelated in range(2):\n    pass\n" + EPOCHS)
+    outcome = script.run(8)
+    assert outcome.result == script.expected and "verified the resume: the steps up to 10" in outcome.output
+
+
+def test_an_unfinished_run_can_be_made_longer(tmp_path: Path) -> None:
+    longer = EPOCHS.replace("range(3)", "range(4)")
+    script = killed(tmp_path, EPOCHS)
+    script.edit(longer)
+    (tmp_path / "longer").mkdir()
+    assert script.run(8).result == Script(tmp_path / "longer", longer).expected
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("for x in loader", "for x in [*loader][::-1]", "which train.py no longer has"),
+        ("range(3)", "range(1)", "it had the item 1 there, and has no item now"),
+        ("    for x in loader", "    if epoch:\n        continue\n    for x in loader", "has now left that pass"),
+        ("update(x)\n", "update(x, 2.0)\n", "in step 9, the batch is the same, but the loss was"),
+        ("0.01)", "0.02)", "AdamW.lr"),
+    ],
+)
+def test_an_edit_that_changes_the_run_gets_one_line(tmp_path: Path, old: str, new: str, message: str) -> None:
+    script = killed(tmp_path, EPOCHS)
+    script.edit(EPOCHS.replace(old, new))
+    outcome = script.run(8)
+    last_line = outcome.output.splitlines()[-1].replace(f"{tmp_path}/", "")
+    assert outcome.code == EXIT_REFUSED and message in last_line and "Traceback" not in outcome.output, outcome.output
+
+
+def test_a_rejection_ends_a_script_that_catches_every_exception(tmp_path: Path) -> None:
+    text = EPOCHS.replace("    for x in loader:\n        update(x)", "  try:\n    for x in loader:\n        update(x)")
+    text = text.replace("finish(", "  except BaseException:\n    pass\nfinish(")
+    script = killed(tmp_path, text)
+    script.edit(text.replace("update(x)\n", "update(x, 2.0)\n"))
+    outcome = script.run(8)
+    assert (outcome.code, outcome.result) == (EXIT_REFUSED, None), outcome.output
+
+
+def test_a_lost_value_is_named_at_once_and_shows_in_the_second_step(tmp_path: Path) -> None:
+    text = EPOCHS.replace("for epoch", "rates = (0.1 / n for n in itertools.count(1))\nfor epoch")
+    script = Script(
+        tmp_path, text.replace("update(x)\n", "update(x)\n        optimizer.param_groups[0]['lr'] = next(rates)\n")
+    )
+    assert "warning: rates has changed, but holds an iterator" in script.run(8, fault_after=2).output
+    script.run(8, fault_after=11)
+    outcome = script.run(8)
+    assert outcome.code == EXIT_REFUSED and "in step 10, the batch is the same, but the learning rate" in outcome.output
+
+
+def test_other_batches_continue_with_one_warning(tmp_path: Path) -> None:
+    text = f"""{SETUP}
+loader.dataset.rows += int.from_bytes(os.urandom(4)) / 2**32
+batches = iter(loader)
+for step in range(5):
+    update(next(batches))
+finish()
+"""
+    script = Script(tmp_path, text)
+    script.run(2, fault_after=4)
+    outcome = script.run(2)
+    assert outcome.code == EXIT_OK and outcome.output.count("warning") == 1 and "the batch differs" in outcome.output
+
+
+@pytest.mark.parametrize("interval", [4, 8])
+def test_a_script_that_resumes_by_itself_neither_skips_nor_repeats_an_epoch(tmp_path: Path, interval: int) -> None:
+    """With an interval of 8, the script's checkpoint is the newer one, and has a value that outlast's lacks."""
+    text = f"""{SETUP}
+first, late = 0, 0
+if os.path.exists("last.pt"):
+    weights, first, late = torch.load("last.pt")
+    model.load_state_dict(weights)
+epochs = range(first, 4)
+for epoch in epochs:
+    for x in loader:
+        update(x, 1.0 + late)
+    late += epoch
+    torch.save([model.state_dict(), epoch + 1, late], "last.pt")
+finish(model, late)
+"""
+    script = Script(tmp_path, text)
+    assert script.run(interval, fault_after=14).code == KILLED
+    assert script.run(interval, fault_after=9).code == KILLED
+    (script.cwd / "last.pt").unlink()
+    outcome = script.run(interval)
+    assert outcome.result == script.expected and "warning" not in outcome.output, outcome.output
+
+
+def test_only_weights_that_change_are_stored(tmp_path: Path) -> None:
+    text = f"""{SETUP}
+teacher, average = nn.Linear(4, 4), copy.deepcopy(model).requires_grad_(False)
+for x in loader:
+    update(teacher(x).detach())
+    for mean, p in zip(average.parameters(), model.parameters()):
+        mean.data.lerp_(p.data, 0.1)
+finish(model, average)
+"""
+    script = Script(tmp_path, text)
+    assert script.run(fault_after=3).code == KILLED
+    checkpoint = newest(script.run_dir)
+    assert checkpoint and {name.split(".")[1] for name in checkpoint.layout(model_only=True)} == {"model", "average"}
+    script.edit(text.replace("for x in loader", "teacher.bias.data += 1\nfor x in loader"))
+    assert "teacher.bias isn't stored" in script.run().output
+    script.edit(text)
+    assert script.run().result == script.expected
+
+
+def test_the_repeated_start_of_an_epoch_changes_no_file(tmp_path: Path) -> None:
+    script = killed(
+        tmp_path, EPOCHS.replace("    for x in", "    torch.save(model.state_dict(), f'{epoch}.pt')\n    for x in")
+    )
+    assert script.run(8).result == script.expected
+    assert (script.cwd / "1.pt").read_bytes() == (tmp_path / "plain" / "1.pt").read_bytes()
+
+
+def test_a_function_may_enter_the_same_loop_twice_in_an_epoch(tmp_path: Path) -> None:
+    text = f"""{SETUP}
+def run_epoch(factor):
+    for x in loader:
+        update(x, factor)
+for epoch in range(2):
+    run_epoch(1.0)
+    run_epoch(0.5)
+finish(model)
+"""
+    script = killed(tmp_path, text)
+    assert script.run(8).result == script.expected
+
+
+def test_an_optimizer_that_an_epoch_replaces_is_named_in_its_first_step(tmp_path: Path) -> None:
+    replacement = "    if epoch == 1:\n        optimizer = torch.optim.Adam(model.parameters(), 0.02)\n    for x in"
+    script = Script(tmp_path, EPOCHS.replace("    for x in", replacement))
+    assert "warning" not in script.run(4, fault_after=7).output
+    assert "warning: an optimizer Adam wasn't among the script's variables" in script.run(4, fault_after=4).output
+
+
+def test_a_script_that_exits_in_its_loop_is_finished(tmp_path: Path) -> None:
+    script = Script(
+        tmp_path,
+        f"{SETUP}\nfor x in loader:\n    update(x)\n    finish(model)\n    sys.exit()\n1 / 0",
+    )
+    assert script.run().result == script.expected
+    assert (script.run().code, (script.run_dir / "done.json").exists()) == (EXIT_OK, True)
+
+
+def test_a_stop_in_a_short_pass_without_moments_waits_for_the_next(tmp_path: Path) -> None:
+    script = Script(
+        tmp_path, f"{SETUP}\nfor x in loader:\n    for critic in range(3):\n        update(x)\nfinish(model)"
+    )
+    assert script.run(100, fault_after=7, stops=True).code == EXIT_STOPPED
+    checkpoint = newest(script.run_dir)
+    assert checkpoint and checkpoint.step == 10
+    assert script.run(100).result == script.expected
+
+
+def test_events_have_the_sum_of_the_losses_and_a_traceback_has_the_scripts_line(tmp_path: Path) -> None:
+    text = f"""{SETUP}
+for step in range(3):
+    for part in (0.25, 0.5):
+        (model(torch.ones(2, 4)).sum() * 0 + part + step).backward()
+    optimizer.step()
+    assert step < 2 or "FAULT_AFTER" not in os.environ
+finish()
+"""
+    script = Script(tmp_path, text)
+    outcome = script.run()
+    assert [event["loss"] for event in read_events(script.run_dir) if event["kind"] == "commit"] == [0.75, 2.75]
+    line = script.file.read_text().splitlines().index('    assert step < 2 or "FAULT_AFTER" not in os.environ') + 1
+    assert f'train.py", line {line}, in <module>' in outcome.output
+
+
+def test_an_iterator_that_outlives_an_epoch_is_named(tmp_path: Path) -> None:
+    text = f"""{SETUP}
+items = iter(torch.randn(9, 4, 4))
+for epoch in range(3):
+    for x in items:
+        update(x)
+        break
+finish(model)
+"""
+    assert "warning: items has changed, but holds an iterator" in Script(tmp_path, text).run().output

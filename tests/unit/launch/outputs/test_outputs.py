@@ -1,0 +1,262 @@
+"""The copies of a run's outputs, driven through journals as the ranks and the launcher write them."""
+
+import json
+import os
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from outlast.cli import main
+from outlast.core.store.client.remote_fs import RemoteFS
+from outlast.launch.outputs import snapshots
+from outlast.launch.outputs.discovery import discover
+from outlast.launch.outputs.disk import scan
+from outlast.launch.outputs.index import OutputIndex
+from outlast.launch.outputs.journal import Journal
+from outlast.launch.outputs.log_transfer import copy_logs
+from outlast.launch.outputs.records import Checkpoint, Delete, Launch, Leader, Overtaken, Sources, Start, Step, Write
+from outlast.launch.outputs.restore import FileRestorer, join_logs, restore_logs
+from outlast.launch.outputs.selection import Reason, select_outputs
+from outlast.launch.outputs.transfer import FileUploader
+from outlast.launch.store import outputs
+from outlast.launch.store.outputs import OutputCopier
+from outlast.programs.records.script_arguments import changed_arguments, warn_of_other_arguments
+
+
+class Host:
+    """A working directory, whose program has begun to train."""
+
+    def __init__(self, directory: Path, store: str | Path, is_leader: bool = True) -> None:
+        (directory / "run").mkdir(parents=True)
+        self.cwd, self.journal = directory, Journal(str(store), str(directory / "run"), str(directory))
+        self.remote = RemoteFS(f"{store}/outputs")
+        self.journal.note(Launch(1), Start(1), Leader("g0.0", is_leader))
+
+    def write(self, name: str, text: str, kind: Any = "file") -> Path:
+        (path := self.cwd / name).parent.mkdir(parents=True, exist_ok=True)
+        self.journal.note(Write(str(path), kind))
+        with path.open("a" if kind == "log" else "w") as file:
+            file.write(text)
+        return path
+
+    def copy(self, is_last: bool = True, is_finished: bool = False) -> dict[str, str]:
+        """Copy the outputs, and return what the store then has."""
+        copy_logs(self.journal, is_last=is_last)
+        FileUploader(self.journal, print).copy(self.remote, is_last=is_last, is_finished=is_finished)
+        return {name: self.remote.read(name).decode() for name in self.remote.files() if "_appended" not in name}
+
+    def left_out(self) -> dict[str, Reason]:
+        discover(self.journal)
+        history = self.journal.read()
+        return select_outputs(history, scan(self.journal, history)).left_out
+
+
+def test_the_store_says_what_it_lacks_and_the_launch_only_what_is_unexpected(tmp_path: Path, capsys: Any) -> None:
+    host = Host(tmp_path / "a", tmp_path / "store")
+    copier = OutputCopier(host.journal, print)
+    host.journal.note(Start(2), Checkpoint(str(host.write("out/checkpoint-4/model", "").parent), "resumable", 4))
+    assert copier.finish(True, False, bool) == (True, f"copied 0 files to {host.remote.address}")
+    (host.cwd / "export").mkdir()
+    (host.cwd / "export/model.onnx").touch()
+    assert copier.finish(True, False, bool)[1].endswith(f"; not copied ({Reason.UNOBSERVED}): export")
+    host.write("report", "")
+    host.copy()
+    main(["download", host.journal.store, str(tmp_path / "result")])
+    output = capsys.readouterr().out
+    assert "checkpoint-4" not in output and f"({Reason.UNOBSERVED}): export" in output
+
+
+def test_a_file_from_before_training_is_named_once(tmp_path: Path) -> None:
+    host, lines = Host(tmp_path / "a", tmp_path / "store"), []
+    host.write("out/model", "x", "model")
+    (host.cwd / "out/vocab").touch()
+    host.journal.note(Write(str(host.cwd / "out/vocab"), in_training=False))
+    for _ in range(2):
+        FileUploader(host.journal, lines.append).copy(host.remote, is_last=True, is_finished=False)
+    assert len(lines) == 1 and lines[0].endswith("before training: out/vocab")
+
+
+def test_the_requests_to_the_store_follow_what_has_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    host, calls, call = Host(tmp_path / "a", tmp_path / "store"), [], RemoteFS._call
+    uploader = FileUploader(host.journal, print)
+
+    def copy() -> list[str]:
+        calls.clear()
+        host.journal.note(Step(time.time_ns(), 1))
+        copy_logs(host.journal)
+        uploader.copy(host.remote, is_last=False, is_finished=False)
+        return calls
+
+    monkeypatch.setattr(RemoteFS, "_call", lambda fs, each, **kw: calls.append(each.__name__) or call(fs, each, **kw))
+    for number in range(20):
+        host.write(f"samples/{number}", "x")
+    host.write("train.log", "1\n", "log")
+    assert "list_files" in copy()
+    assert not copy()
+    host.write("samples/new", "x")
+    assert "list_files" not in copy() and host.remote.read("samples/new") == b"x"
+
+
+@pytest.mark.parametrize("script", ["first", "edited"])
+def test_a_host_that_has_waited_replaces_a_result_only_with_an_edited_script(tmp_path: Path, script: str) -> None:
+    for name, source in (("a", "first"), ("b", script)):
+        host = Host(tmp_path / name, tmp_path / "store")
+        copier = OutputCopier(host.journal, print)
+        copier.has_waited = name == "b"
+        host.write("model", f"{source} on {name}")
+        host.journal.note(Sources({"train.py": source}))
+        assert copier.finish(True, True, bool)[0]
+    assert host.remote.read("model") == (b"first on a" if script == "first" else b"edited on b")
+
+
+def test_joined_logs_keep_whole_lines() -> None:
+    assert join_logs(b"a\nstep 1\n", b"a\nstep 2\n") == b"a\nstep 1\nstep 2\n"
+
+
+def test_a_stores_names_neither_escape_nor_replace_nor_add_code(tmp_path: Path) -> None:
+    host, elsewhere = Host(tmp_path / "a", tmp_path / "store"), tmp_path / "elsewhere"
+    elsewhere.mkdir()
+    (host.cwd / "link").symlink_to(elsewhere)
+    (host.cwd / "mine.txt").write_text("mine")
+    for name in ("mine.txt", "torch.py", ".env", ".git/config", "link/a.log", f"_root{elsewhere}/b.log", "good.log"):
+        for prefix in ("", "_appended/"):
+            host.remote.write(prefix + name, b"theirs")
+    restore_logs(host.journal)
+    assert sorted(path.name for path in host.cwd.iterdir()) == ["good.log", "link", "mine.txt", "run"]
+    assert (host.cwd / "mine.txt").read_text() == "mine" and not [*elsewhere.iterdir()]
+
+
+def test_a_file_that_is_being_written_replaces_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    host = Host(tmp_path / "a", tmp_path / "store")
+    monkeypatch.setattr(snapshots, "MAX_BYTES", 0)
+    host.write("model", "complete")
+    host.copy()
+    path = host.write("model", "ne")
+    os.utime(path, (time.time() + 1,) * 2)
+    assert host.copy(is_last=False) == {"model": "complete"}
+
+    def put_while_it_grows(files: Any, on_done: Any) -> None:
+        RemoteFS.put_files(host.remote, files, lambda name: (path.write_text("newer"), on_done(name)))
+
+    os.utime(path, (1, 1))
+    with monkeypatch.context() as patch:
+        patch.setattr(host.remote, "put_files", put_while_it_grows)
+        assert host.copy(is_last=False) == {"model": "complete"}
+    os.utime(path, (2, 2))
+    assert host.copy(is_last=False) == {"model": "newer"}
+
+
+def test_only_what_the_run_deletes_leaves_the_store(tmp_path: Path) -> None:
+    host = Host(tmp_path / "a", tmp_path / "store")
+    paths = [host.write(name, "x") for name in ("epoch-1/model", "removed-by-the-user", "rewritten")]
+    host.copy()
+    for path in paths[:2]:
+        path.unlink()
+    for name in ("epoch-1", "rewritten"):
+        host.journal.note(Delete(str(host.cwd / name)))
+    assert host.copy(is_finished=True).keys() == {"removed-by-the-user", "rewritten"}
+
+
+def test_a_follower_replaces_nothing_with_less_and_a_new_leader_keeps_the_old_log(tmp_path: Path) -> None:
+    leader, follower = Host(tmp_path / "a", tmp_path / "store"), Host(tmp_path / "b", tmp_path / "store", False)
+    leader.write("train.log", "1\n", "log")
+    leader.write("results", "0.9")
+    expected = leader.copy()
+    follower.write("train.log", "only following\n", "log")
+    follower.write("results", "")
+    assert follower.copy() == expected
+    follower.journal.note(Leader("g0.0", True))
+    assert {text for name, text in follower.copy().items() if "log" in name} == {"1\n", "only following\n"}
+
+
+def test_the_last_copy_reports_a_failure_or_its_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    host = Host(tmp_path / "a", tmp_path / "store")
+    copier = OutputCopier(host.journal, print)
+    host.write("model", "x")
+    (tmp_path / "store").write_text("not a directory")
+    assert copier.finish(False, False, lambda: False) == (True, "")  # no step was committed in this launch
+    monkeypatch.setattr(outputs, "RETRY_DELAYS_S", ())
+    is_copied, line = copier.finish(True, True, lambda: False)
+    assert not is_copied and "can't all be copied" in line
+    monkeypatch.setattr(outputs, "RETRY_DELAYS_S", (1000,))
+    assert copier.finish(True, True, lambda: True)[1].endswith("time ran out")
+
+
+def save_best(host: Host, step: int, text: str = "") -> Path:
+    """Write a file in a step, and take that step's checkpoint."""
+    path = host.write("best.pt", text or f"step {step}")
+    host.journal.note(Write(str(path), replaces=True))
+    for offset in (-1, 0):
+        host.journal.note(Step(path.stat().st_ctime_ns + offset, step + offset))
+    return path
+
+
+@pytest.mark.parametrize(("own", "stored"), [(10, 50), (50, 10)])
+def test_a_host_that_has_waited_ends_with_the_file_of_the_later_step(tmp_path: Path, own: int, stored: int) -> None:
+    waiting, other = Host(tmp_path / "a", tmp_path / "store"), Host(tmp_path / "b", tmp_path / "store")
+    file = save_best(waiting, own)
+    save_best(other, stored)
+    other.copy()
+    waiting.journal.note(Step(time.time_ns(), 60, has_led=False))
+    assert waiting.copy(is_finished=True) == {"best.pt": "step 50"}
+    index = OutputIndex.read(waiting.journal.store)
+    FileRestorer(waiting.journal, index, 60, bool).restore()
+    assert file.read_text() == "step 50" and not index.missing([], 60)
+
+
+def test_an_earlier_steps_file_wins_only_if_its_host_has_led_to_the_end(tmp_path: Path) -> None:
+    behind, ahead = Host(tmp_path / "a", tmp_path / "store"), Host(tmp_path / "b", tmp_path / "store")
+    save_best(behind, 10)
+    save_best(ahead, 50)
+    assert ahead.copy() == behind.copy() == {"best.pt": "step 50"}
+    assert behind.copy(is_finished=True) == {"best.pt": "step 10"}
+    assert ahead.copy(is_finished=True) == {"best.pt": "step 50"}  # a leader repeats an upload that was replaced
+
+
+@pytest.mark.parametrize(("overtaken_after_ns", "winner"), [(None, "own"), (-1, "own"), (1, "step 10")])
+def test_a_file_of_the_same_step_loses_only_if_its_host_was_then_overtaken(
+    tmp_path: Path, overtaken_after_ns: int | None, winner: str
+) -> None:
+    own, other = Host(tmp_path / "a", tmp_path / "store"), Host(tmp_path / "b", tmp_path / "store")
+    written_ns = save_best(own, 10, "own").stat().st_ctime_ns
+    save_best(other, 10)
+    other.copy()
+    if overtaken_after_ns:
+        own.journal.note(Overtaken(written_ns + overtaken_after_ns))
+    assert own.copy() == {"best.pt": winner}
+
+
+def test_download_skips_names_that_leave_the_directory(tmp_path: Path) -> None:
+    remote = RemoteFS(store := f"memory://{tmp_path}")
+    for name in ("good", "../../escaped"):
+        remote.write(f"outputs/{name}", b"x")
+    main(["download", store, str(tmp_path / "result")])
+    assert [path.name for path in tmp_path.rglob("*")] == ["result", "good"]
+
+
+@pytest.mark.parametrize(
+    ("args", "changed"),
+    [
+        ("secret-1 --lr=0.1 --token -secret-2 --fast", []),
+        ("secret-1 --fast --token -secret-2 --lr 0.1", []),
+        ("secret-1 --lr 0.2 --token -secret-2 -n 1", ["--fast", "--lr", "-n"]),
+        ("secret-3 --lr 0.1 --token -secret-4 --fast", ["the positional arguments"]),
+    ],
+)
+def test_changed_arguments_are_named_and_no_value_is_stored(tmp_path: Path, args: str, changed: list[str]) -> None:
+    first = ["secret-1", "--lr", "0.1", "--token", "-secret-2", "--fast"]
+    assert not changed_arguments(str(tmp_path), first, False, False)
+    text = (tmp_path / "arguments.json").read_text()
+    assert "secret" not in text and "0.1" not in text
+    for replaces in (False, True):
+        assert changed_arguments(str(tmp_path), args.split(), False, replaces) == changed
+    assert not changed_arguments(str(tmp_path), args.split(), False, False)
+    assert json.loads((tmp_path / "arguments.json").read_text())["salt"] != json.loads(text)["salt"]
+
+
+def test_a_change_of_the_positional_arguments_is_named_in_a_sentence(tmp_path: Path, capfd: Any) -> None:
+    for args in (["a.txt"], ["b.txt"]):
+        warn_of_other_arguments(str(tmp_path), args, step=3, is_meant=True)
+    assert "the script's arguments have changed in the positional arguments\n" in capfd.readouterr().out

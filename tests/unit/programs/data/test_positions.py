@@ -1,0 +1,188 @@
+"""A script's loaders give the plain script's batches and RNG states, also after a restart at any step."""
+
+import itertools
+import random
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Any
+
+import pytest
+import torch
+from cases import by_check
+from loader_scripts import (
+    LOADERS,
+    SCRIPTS,
+    LazySampler,
+    Loops,
+    LossyStream,
+    Noisy,
+    StatefulStream,
+    check_resumes,
+    forever,
+    run,
+)
+from torch.utils.data import DataLoader
+from tqdm import tqdm
+
+from outlast.programs.data.positions.inputs import MAX_DRAWS
+from outlast.programs.data.positions.loader_positions import LoaderPositions
+
+Capture = pytest.CaptureFixture[str]
+# The order that an idle loader's sampler has left behind is one of the values that the caller restores.
+PAIRS = [pair for pair in itertools.product(LOADERS, SCRIPTS) if pair != ("in_place", "with_validation")]
+
+
+def one_loop(wrap: Callable[[Any], Iterable[Any]]) -> Callable[..., None]:
+    def script(loops: Loops, make: Callable[[], Any]) -> None:
+        for item in loops(0, wrap(make())):
+            loops.step(item)
+
+    return script
+
+
+def next_of(wrap: Callable[[Any], Iterator[Any]], num_steps: int = 20) -> Callable[..., None]:
+    def script(loops: Loops, make: Callable[[], Any]) -> None:
+        batches = wrap(make())
+        for _ in loops(0, range(num_steps)):
+            loops.step(next(batches))
+
+    return script
+
+
+def resume_after(step: int, script: Callable[..., None], make: Callable[[], Any]) -> bool:
+    """Return whether the three steps after a restart are the plain script's."""
+    plain = run(script, make, is_plain=True).steps
+    (checkpoint,) = run(script, make, saves=step.__eq__).checkpoints
+    return run(script, make, start=checkpoint, max_steps=3).steps == plain[step : step + 3]
+
+
+def cycled(loader: Any) -> Iterable[Any]:
+    return itertools.islice(itertools.cycle(loader), 20)
+
+
+def filtered(loader: Any) -> Iterable[Any]:
+    return (batch for batch in loader if batch[0, 0] % 3)
+
+
+@pytest.mark.parametrize(("loader", "script"), PAIRS[:: by_check(13, release=5, full=1)])
+def test_a_restart_at_any_step_changes_no_bit(loader: str, script: str, capsys: Capture) -> None:
+    check_resumes(SCRIPTS[script], partial(LOADERS[loader], 13, batch_size=2))
+    assert "warning" not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("script", "loader"),
+    [
+        (one_loop(lambda loader: enumerate(tqdm(loader, disable=False))), "shuffled"),
+        (one_loop(iter), "accelerate"),
+        (next_of(forever, 250), "accelerate"),
+        (next_of(forever, 250), "endless"),
+        (next_of(iter, 100), "torchdata"),
+    ],
+)
+def test_a_restart_reads_only_a_few_batches_again(script: Any, loader: str, capsys: Capture) -> None:
+    assert resume_after(90, script, partial(LOADERS[loader], 100, batch_size=1))
+    assert Noisy.num_reads <= 3 + 4
+    assert "warning" not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("stream", "is_state_used"), [(StatefulStream, True), (LossyStream, False)])
+def test_a_stream_resumes_from_its_own_state_if_that_is_exact(stream: Any, is_state_used: bool) -> None:
+    assert resume_after(110, one_loop(iter), lambda: DataLoader(stream(120)))
+    assert (Noisy.num_reads < 40) == is_state_used
+
+
+def test_a_loaded_state_of_a_stream_does_not_reach_its_next_pass(capsys: Capture) -> None:
+    datasets = pytest.importorskip("datasets")
+    rows = datasets.Dataset.from_dict({"x": range(40)})
+    assert resume_after(38, next_of(forever, 45), lambda: DataLoader(rows.to_iterable_dataset(2)))
+    assert "warning" not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("wrap", [cycled, filtered])
+def test_a_wrapper_that_keeps_or_filters_batches_gets_them_all_again(wrap: Any, capsys: Capture) -> None:
+    check_resumes(one_loop(wrap), lambda: DataLoader(Noisy(24, is_random=False), 2, shuffle=True))
+    assert "warning" not in capsys.readouterr().out
+
+
+def test_an_iterator_that_is_created_on_first_use_continues() -> None:
+    def script(loops: Loops, make: Callable[[], Any]) -> None:
+        loader = make()
+        batches = None
+        for _ in loops(0, range(12)):
+            batches = iter(loader) if batches is None else batches
+            loops.step(next(batches))
+
+    assert resume_after(5, script, partial(LOADERS["shuffled"], 13))
+
+
+def test_a_script_may_skip_a_batch_that_fails() -> None:
+    class Failing(Noisy):
+        def __getitem__(self, index: int) -> torch.Tensor:
+            if index % 4 == 3:
+                raise OSError
+            return super().__getitem__(index)
+
+    def script(loops: Loops, make: Callable[[], Any]) -> None:
+        batches = iter(make())
+        for _ in loops(0, range(12)):
+            try:
+                loops.step(next(batches))
+            except OSError:
+                loops.step()
+
+    check_resumes(script, lambda: DataLoader(Failing(12), shuffle=True))
+
+
+def in_thread(loader: Any) -> Iterator[Any]:
+    batches = []
+    thread = threading.Thread(target=batches.extend, args=(loader,))
+    thread.start()
+    thread.join()
+    return iter(batches)
+
+
+@pytest.mark.parametrize(
+    ("script", "make", "problem"),
+    [
+        (one_loop(cycled), partial(LOADERS["shuffled"], 13), "keeps or filters"),
+        (one_loop(filtered), partial(LOADERS["shuffled"], 23), "keeps or filters"),
+        (one_loop(in_thread), partial(LOADERS["shuffled"], 13), "another thread"),
+        (one_loop(iter), partial(LOADERS["lazy"], MAX_DRAWS + 10), "keeps drawing"),
+    ],
+)
+def test_a_checkpoint_names_what_it_cannot_hold_once(script: Any, make: Any, problem: str, capsys: Capture) -> None:
+    run(script, make, saves=lambda step: step % (MAX_DRAWS + 1) in (1, 10, 11))
+    (line,) = capsys.readouterr().out.splitlines()
+    assert line.startswith("warning: the DataLoader of Noisy with")
+    assert problem in line
+
+
+def test_a_restart_names_a_sampler_that_gives_other_indices(capsys: Capture) -> None:
+    class Unseeded(LazySampler):
+        def __iter__(self) -> Iterator[int]:
+            return iter(random.SystemRandom().sample(range(10**9), len(self)))
+
+    assert not resume_after(5, one_loop(iter), lambda: DataLoader(Noisy(9), sampler=Unseeded(9)))
+    assert "gives other batches" in capsys.readouterr().out
+
+
+def test_a_restart_names_a_generator_that_was_in_the_middle_of_a_batch(capsys: Capture) -> None:
+    def samples(loader: Any) -> Iterator[Any]:
+        for batch in loader:
+            for sample in batch:  # noqa: UP028
+                yield sample
+
+    assert not resume_after(6, next_of(samples), partial(LOADERS["shuffled"], 24, batch_size=4))
+    assert "didn't reproduce" in capsys.readouterr().out
+
+
+def test_only_iterators_over_loaders_count_as_restored() -> None:
+    positions = LoaderPositions()
+    with positions.installed():
+        loader = DataLoader(Noisy(4))
+        iterators = [iter(loader), forever(loader), (number for number in range(3))]
+        for iterator in iterators:
+            next(iterator)
+    assert [*map(positions.restores, iterators)] == [True, True, False]
