@@ -13,6 +13,7 @@ from tiny_runs import tiny_config
 from outlast.core.checkpoint.sync.store_sync import StoreSync
 from outlast.core.run_dir import checkpoint_files
 from outlast.launch.helpers.lighthouse import free_port
+from outlast.programs.engine_setup import describe_launcher
 from outlast.trainer.config import Config
 from outlast.utils.files.atomic_fs import staging_dir
 
@@ -77,7 +78,9 @@ def write_checkpoint(run_dir: Path, step: int, seed: int = 0, **metadata: object
 def make_store_sync(config: Config, emitted: list[tuple[Any, ...]] | None = None) -> StoreSync:
     """Return a store synchronizer without a trainer, which appends its events to a list."""
     emitted = [] if emitted is None else emitted
-    return StoreSync(config, set(), lambda *args, **fields: emitted.append((*args, fields)), lambda text: None)
+    return StoreSync(
+        config, describe_launcher(), set(), lambda *args, **fields: emitted.append((*args, fields)), lambda text: None
+    )
 
 
 def upload_all(sync: StoreSync) -> None:

@@ -26,6 +26,11 @@ def absolute_location(address: str) -> str:
     return str(Path(address).expanduser().absolute()) if address and is_folder(address) else address
 
 
+def training_location(first: str | Path, number: int) -> str:
+    """Return the run directory or store of a program's training, given that of its first. No store stays ""."""
+    return f"{str(first).rstrip('/')}/trainings/{number}" if first and number > 1 else str(first)
+
+
 def is_same_location(first: str, second: str) -> bool:
     """Return whether two addresses are spellings of one location."""
     return absolute_location(first).rstrip("/") == absolute_location(second).rstrip("/")

@@ -8,8 +8,9 @@ from typing import Any
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from outlast.config.context.launch_context import launch_context, training_location
+from outlast.config.context.launch_context import launch_context
 from outlast.config.settings import with_values
+from outlast.config.store_urls import training_location
 from outlast.core.parallel.shards import is_sharded
 from outlast.core.run_dir import checkpoint_files
 from outlast.core.run_dir.run_identity import INITIAL_STATE, differences, is_allowed, rehashed_like

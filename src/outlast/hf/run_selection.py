@@ -5,9 +5,9 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
-from outlast.config.context.launch_context import training_location
 from outlast.config.context.training_context import TrainingContext
 from outlast.config.sources.precedence import Candidate, Origin
+from outlast.config.store_urls import training_location
 from outlast.core.parallel import Ranks
 from outlast.core.run_dir.run_identity import INITIAL_STATE
 from outlast.frameworks.interface import IntegrationRun

@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, cast
 
-from outlast.config.context.launch_context import training_location, training_suffix
+from outlast.config.context.launch_context import training_suffix
+from outlast.config.store_urls import training_location
 from outlast.core.events import EventLog, EventTail, kinds
 from outlast.core.events.checks import DamageReporter, EventChecker
 from outlast.core.events.typed_emit import UncheckedKind, typed_emit

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from outlast.config.context.launch_context import training_location
 from outlast.config.context.placement import Local, RayCluster
+from outlast.config.store_urls import training_location
 from outlast.core.lifecycle import effects
 from outlast.core.lifecycle.commit_id import NO_COMMIT
 from outlast.core.lifecycle.effects import drive

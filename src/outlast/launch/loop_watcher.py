@@ -9,11 +9,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
-from outlast.config.context.launch_context import training_location
 from outlast.config.context.loop_plan import LoopPlan
 from outlast.config.context.placement import Local
 from outlast.config.settings import with_values
 from outlast.config.sources.precedence import Origin
+from outlast.config.store_urls import training_location
 from outlast.core.events import event_files
 from outlast.core.run_dir import checkpoint_files
 from outlast.core.store import startup_files

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable
 
+from outlast.core.checkpoint.retention import superseded
 from outlast.core.events.rollback_log import Rollback, discarded_by
-from outlast.core.run_dir.checkpoint_files import superseded
 from outlast.sim.model import Snapshot
 
 

@@ -15,8 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from outlast.config.context.launch_context import training_location
-from outlast.config.store_urls import check_store
+from outlast.config.store_urls import check_store, training_location
 from outlast.core.events.leader_losses import describe_loss
 from outlast.core.run_dir import checkpoint_files
 from outlast.core.store.checkpoint_store import CheckpointStore

@@ -23,9 +23,11 @@ from outlast.core.engine.engine import Engine
 from outlast.core.engine.factory import make_strategy
 from outlast.core.events import EventLog
 from outlast.core.events.phase_clock import timed_as
-from outlast.core.gradients.exact.accumulator import ExactAccumulator, Exchange, Totals
+from outlast.core.gradients.exact.accumulator import ExactAccumulator
 from outlast.core.gradients.exact.folding import DISABLED_MESSAGE
+from outlast.core.gradients.exchange.interface import Exchange
 from outlast.core.gradients.float.float_accumulator import FloatAccumulator, make_accumulator
+from outlast.core.gradients.interface import Totals
 from outlast.core.gradients.norms import sum_of_squares
 from outlast.core.gradients.numerics.fixed_point_ranges import GradientRanges
 from outlast.core.gradients.numerics.rng import RngState, seed_torch

@@ -13,14 +13,15 @@ from torch import Tensor, nn
 
 from outlast.core.checkpoint.manager import CheckpointManager, StateSnapshot
 from outlast.core.engine.engine import Engine
-from outlast.core.engine.factory import make_coordinator
 from outlast.core.engine.local_coordinator import LocalCoordinator
 from outlast.core.engine.tasks import Task, TaskKind
 from outlast.core.events import EventLog
-from outlast.core.gradients.exact.accumulator import Exchange, Totals
+from outlast.core.gradients.exchange.interface import Exchange
+from outlast.core.gradients.interface import Totals
 from outlast.core.gradients.numerics.microbatch_check import combine_hashes
 from outlast.core.parallel import Ranks
 from outlast.core.run_dir.checkpoint_files import CONFIG
+from outlast.programs.engine_setup import describe_launcher, make_coordinator
 from outlast.trainer.config import Config
 from outlast.trainer.config.stored import refresh_config
 from outlast.trainer.step import trial_passes
@@ -66,7 +67,7 @@ class TrainerEngine(Engine):
     def __init__(self, trainer: AnyTrainer, config: Config, events: EventLog, ranks: Ranks) -> None:
         self._trainer = trainer
         self.backward = BackwardPass(trainer)
-        super().__init__(config, events, ranks, make_coordinator)
+        super().__init__(config, events, ranks, make_coordinator, describe_launcher())
 
     def running(self) -> AbstractContextManager[Any]:
         """Return the context manager that encloses a run, from before the resume until after the last checkpoint."""

@@ -16,7 +16,7 @@ from torch import Tensor
 from outlast.core.checkpoint.state_dict import StoredState
 from outlast.core.engine.local_coordinator import LocalCoordinator
 from outlast.core.events import EventLog, to_ranges
-from outlast.core.gradients.exact.accumulator import Exchange, Wait
+from outlast.core.gradients.exchange.interface import Exchange, Wait
 from outlast.core.semisync.strategy import SemiSync
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config

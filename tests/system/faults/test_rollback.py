@@ -10,7 +10,7 @@ from simgpu.device import DEVICE
 from tiny_runs import tiny_config, tiny_trainer, trained
 
 from outlast.audit import audit
-from outlast.core.checkpoint import state_dict
+from outlast.core.checkpoint import retention, state_dict
 from outlast.core.events import rollback_log
 from outlast.core.replication.protocol.decisions import Attempt, Decision, Finish, Leave, RollBack, Verify
 from outlast.core.replication.protocol.member_info import MemberInfo, ProtocolRules
@@ -82,7 +82,7 @@ def test_a_stopping_group_is_verified_and_gets_no_work():
 
 def test_the_checkpoint_that_a_recheck_could_roll_back_to_is_kept():
     steps = [10, 20, 30, 40, 50]
-    assert sorted(checkpoint_files.superseded(steps, steps, 50, keep=2, trusted=27)) == [10, 30]
+    assert sorted(retention.superseded(steps, steps, 50, keep=2, trusted=27)) == [10, 30]
 
 
 # --- A flipped bit ---------------------------------------------------------------------------------

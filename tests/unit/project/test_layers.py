@@ -19,31 +19,15 @@ LAYERS = (
     ("utils.messages.plain_text", "utils.files.file_heartbeat", "utils.messages.credentials"),
     ("utils.files.atomic_fs",),
     ("errors",),
-    ("utils", "engine.tasks"),
-    ("events", "lifecycle"),
+    ("utils",),
     ("__init__",),
     ("config",),
-    ("network",),
-    ("events.checks", "store.client", "parallel", "trackers"),
-    ("run_dir",),
-    ("store",),
-    ("gradients.numerics", "outputs"),
-    ("state.value_encoding", "data.batch_contents", "state.tracking.objects", "state.tracking.ownership"),
-    ("state.tracking.snapshot",),
-    ("effects.watch",),
-    ("data",),
-    ("state.checkpoint",),
-    ("gradients", "state", "lifecycle.last_checkpoint"),
-    ("effects", "state.fingerprint", "replication.protocol", "replication.lighthouse"),
-    ("replication.transport",),
-    ("engine",),
-    ("semisync",),
-    ("replication",),
-    ("engine.factory",),
-    ("api",),
-    ("frameworks", "loops"),
+    ("core",),
+    ("programs.records",),
+    ("launch.outputs",),
+    ("programs",),
+    ("frameworks",),
     ("launch", "hf", "lightning", "titan"),
-    ("launch.rank.unmodified",),
     ("launch.rank",),
     ("script", "torchrun", "sim", "audit"),
     ("tools",),
@@ -61,12 +45,12 @@ COMPATIBILITY_MODULES = ("_compat",)
 LAZY_PUBLIC_IMPORTS = {
     ("outlast", f"outlast.{name}")
     for name in (
-        "api.run",
-        "api.training_run",
-        "api.step",
-        "api.epochs",
-        "data.indexed_loader",
-        "data.streams.fixed_shards",
+        "programs.api.run",
+        "programs.api.training_run",
+        "programs.api.step",
+        "programs.api.epochs",
+        "programs.data.indexed_loader",
+        "programs.data.streams.fixed_shards",
         "utils.batch_multiplier",
     )
 }
@@ -74,8 +58,20 @@ LAZY_PUBLIC_IMPORTS = {
 ENTRY_POINT_IMPORTS = {("outlast.titan.train", "outlast.script")}
 """The drop-in for `torchtitan.train`, which nothing imports, is named after it and so lives in a lower package."""
 SNAPSHOT_CLASSES = ("tracking.snapshot.Snapshot", "bulk_snapshot.BulkSnapshot")
-DISTRIBUTED = ("replication.protocol", "replication.transport", "replication", "semisync")
+DISTRIBUTED = ("outlast.core.replication", "outlast.core.semisync")
 """The packages that coordinate replica groups."""
+HIDDEN_FROM_CORE = ("config.context.launch_context", "utils.user_program", "utils.user_sources")
+"""The modules below the core that know the launch, or look at the user's program."""
+INSPECTION = re.compile(
+    r"_getframe|currentframe|\bf_back\b|\btb_frame\b|inspect\.stack|walk_stack|\bgc\.get_|__closure__"
+)
+PATCH = re.compile(r"\b(?:replaced|assigned|setattr)\(([\w.]+)|\.__class__ =")
+PATCHED_BY_CORE = {
+    *("Tensor", "nn.Parameter", "torch.autograd", "stage_class"),  # to observe gradients, and a pipeline's RNGs
+    *("torch.backends.cudnn", "torch.utils.deterministic", "Autotuner", "module"),  # to select deterministic kernels
+    "warnings",  # to learn of the others
+}
+"""The classes and modules of libraries whose attributes the core replaces. See docs/internals/patches.md."""
 
 
 @cache
@@ -171,6 +167,28 @@ def test_imports_only_point_to_lower_layers() -> None:
     ]
 
 
+def core_files() -> list[Path]:
+    return [file for file in sources() if component(file) == "core"]
+
+
+def test_the_core_reaches_only_settings_errors_and_helpers() -> None:
+    """It may also import the version from the package itself."""
+    graph = import_graph() | {"outlast": set()}
+    reached = [module for module in graph if module.startswith("outlast.core")]
+    for module in reached:
+        reached += graph[module] - {*reached}
+    names = {module.removeprefix("outlast.") for module in reached}
+    assert {name.partition(".")[0] for name in names} == {"core", "config", "errors", "utils", "outlast"}
+    assert set(HIDDEN_FROM_CORE) <= {module.removeprefix("outlast.") for module in graph} - names
+
+
+def test_the_core_inspects_no_frame_and_patches_no_object_of_the_user() -> None:
+    lines = [(file, line) for file in core_files() for _, line in code_lines(file)]
+    assert not [f"{file}: {line}" for file, line in lines if INSPECTION.search(line)]
+    patched = {owner for _, line in lines for owner in PATCH.findall(line)}
+    assert patched - {"self", "client.meta.config"} == PATCHED_BY_CORE  # those two are the core's own objects
+
+
 def test_only_entry_points_import_or_name_the_built_in_trainer() -> None:
     entry_points = {"cli", "train", "config.reference", "config.trainer_entry_points"}
     outside = {module: file for module, file in module_files().items() if component(file) != "trainer"}
@@ -213,12 +231,12 @@ def test_model_and_data_code_does_not_depend_on_fault_tolerance() -> None:
     words = re.compile("torchft|fault_tolerance|(?<!num_)replica", re.IGNORECASE)  # num_replicas is torch's
     others = (
         "core/gradients/exact/accumulator",
-        "gradients/interface",
-        "gradients/norms",
+        "core/gradients/interface",
+        "core/gradients/norms",
         "core/checkpoint/state_dict",
     )
     others += ("trainer/base", "trainer/metrics", "trainer/optimizers/optimizer", "trainer/optimizers/muon")
-    packages = [SOURCE / name for name in ("trainer/models", "trainer/corpus", "data")]
+    packages = [SOURCE / name for name in ("trainer/models", "trainer/corpus", "programs/data")]
     files = [file for file in sources() if any(map(file.is_relative_to, packages))]
     files += [SOURCE / f"{name}.py" for name in others]
     assert not [f"{file}:{number}: {line}" for file in files for number, line in code_lines(file) if words.search(line)]
@@ -229,7 +247,7 @@ def test_the_trainer_uses_only_the_engines_interface_for_plain_training() -> Non
     """It imports nothing that describes peers, plans or tasks, and reads no attribute that leads to them."""
     tree = sources()[SOURCE / "trainer/base.py"]
     hidden_modules = ("engine.interfaces", "engine.step_plan", "engine.tasks", "replication", "semisync")
-    assert not [name for name in imported_names(tree) for module in hidden_modules if f"outlast.{module}" in name]
+    assert not [name for name in imported_names(tree) for module in hidden_modules if f"outlast.core.{module}" in name]
     attributes = {node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
     assert "run_unit" in attributes and not attributes & {"coordinator", "sync", "plan", "company", "rounds", "current"}
 
@@ -245,8 +263,8 @@ def code_windows(length: int, files: Iterable[Path]) -> set[tuple[str, ...]]:
 
 def test_distributed_code_does_not_duplicate_single_group_code() -> None:
     """A copy misses every later fix to its original."""
-    core = {name for layer in LAYERS[: LAYERS.index(("api",)) + 1] for name in layer} | {"trainer"}
-    single_group = core - {*DISTRIBUTED, "replication.lighthouse"}
-    distributed = code_windows(6, [file for file in sources() if component(file) in DISTRIBUTED])
-    assert len(distributed) > 300
-    assert not distributed & code_windows(6, [file for file in sources() if component(file) in single_group])
+    distributed = {file for module, file in module_files().items() if module.startswith(DISTRIBUTED)}
+    lower = {name for layer in LAYERS[: LAYERS.index(("programs",)) + 1] for name in layer} | {"trainer"}
+    single_group = {file for file in sources() if component(file) in lower} - distributed
+    windows = code_windows(6, distributed)
+    assert len(windows) > 300 and not windows & code_windows(6, single_group)

@@ -14,12 +14,8 @@ from outlast.config.context.training_context import TrainingContext
 from outlast.config.settings import Settings, leaf_values
 from outlast.config.sources.precedence import Candidate, Decision, Origin, decide
 from outlast.config.sources.run_arguments import argument_candidates
+from outlast.config.store_urls import training_location
 from outlast.utils.batch_multiplier import data_parallel
-
-
-def training_location(first: str | Path, number: int) -> str:
-    """Return the run directory or store of a program's training, given that of its first. No store stays ""."""
-    return f"{str(first).rstrip('/')}/trainings/{number}" if first and number > 1 else str(first)
 
 
 def training_suffix(number: int) -> str:
@@ -55,8 +51,6 @@ class LaunchContext:
     """Whether outlast has called `survive` for the script, which therefore has no call to add an argument to."""
     shares: tuple[int, int] | None = None
     """In a replay: the terms and the shares per term of the run's float accumulation, if their order is fixed."""
-    digest_version: int = 2
-    """In a replay: how the run hashed its state. Version 1 hashed a GPU run's CPU tensors differently from the rest."""
     rank_entry: str = ""
     """In a launcher's own process: the `module:function` that its ranks run instead of the usual entry point."""
     make_coordinator: Callable[[Any], Any] | None = None

@@ -1,9 +1,9 @@
 """Spells the options in a message as the program takes them: as flags, or as arguments. Imports no torch."""
 
-import shlex
 from collections.abc import Iterable
 
 from outlast.config.context.launch_context import launch_context
+from outlast.config.sources.script_options import allow_change_option
 
 
 def option(name: str, value: int | list[str]) -> str:
@@ -21,5 +21,4 @@ def training() -> str:
 
 def allow_change(names: Iterable[str]) -> str:
     """Return how a script resumes although these entries of its fingerprint differ."""
-    names = [*dict.fromkeys(names)]
-    return f"--allow-change {shlex.quote(','.join(names))}" if launch_context.is_launched else f"allow_change={names}"
+    return allow_change_option(names, launch_context.is_launched)

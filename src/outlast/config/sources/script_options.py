@@ -2,7 +2,8 @@
 
 import dataclasses
 import os
-from collections.abc import Mapping
+import shlex
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -139,3 +140,9 @@ def _parse_argument(name: str, text: str) -> Any:
     if name in _SURVIVE_MINIMUMS and int(value) < _SURVIVE_MINIMUMS[name]:
         raise ConfigError(f"--survive {name}={text}: expected at least {_SURVIVE_MINIMUMS[name]}")
     return value
+
+
+def allow_change_option(names: Iterable[str], is_launched: bool) -> str:
+    """Return the flag, or the argument of `outlast.run`, that lets these entries of a fingerprint change."""
+    names = [*dict.fromkeys(names)]
+    return f"--allow-change {shlex.quote(','.join(names))}" if is_launched else f"allow_change={names}"

@@ -1,1 +1,1 @@
-"""Writing and loading checkpoints. Start reading at `manager.py`."""
+"""Writing, loading and deleting checkpoints. Start reading at `manager.py`, or at `retention.py` for which are kept."""

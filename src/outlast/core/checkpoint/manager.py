@@ -22,6 +22,7 @@ from outlast.core.checkpoint.state_dict import SavedCheckpoint, StoredState
 from outlast.core.checkpoint.suspect_log import SuspectLog
 from outlast.core.checkpoint.writer import CheckpointWriter, WriterThread, free_bytes
 from outlast.core.events import EventLog, kinds, last_commit, rollback_log
+from outlast.core.launcher import Launcher
 from outlast.core.parallel import Ranks
 from outlast.core.run_dir import checkpoint_files, rollback
 from outlast.errors import UnsavedError
@@ -57,6 +58,7 @@ class CheckpointManager:
 
     Args:
         config: Returns the run's settings, which change if the run ends early.
+        launcher: Describes this process's launcher.
         interval: Steps between checkpoints.
         events: This rank's event log.
         ranks: The ranks of this group.
@@ -71,6 +73,7 @@ class CheckpointManager:
     def __init__(
         self,
         config: Callable[[], Settings],
+        launcher: Launcher,
         interval: int,
         events: EventLog,
         ranks: Ranks,
@@ -91,7 +94,7 @@ class CheckpointManager:
         if self.settings.store and ranks.rank == 0:
             from outlast.core.checkpoint.sync.store_sync import StoreSync  # only a run with a store loads its code
 
-            self.store = StoreSync(config(), damaged, self.emit_event, log, lambda: events.is_closed)
+            self.store = StoreSync(config(), launcher, damaged, self.emit_event, log, lambda: events.is_closed)
         self.schedule = CheckpointSchedule(interval)
         self.interim = InterimSchedule(self.run_dir, self.settings, interval, log)
         self.loader = CheckpointLoader(self.run_dir, ranks, self.store, damaged, self.emit_event, log)

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from outlast.config import Settings
-from outlast.config.context.launch_context import launch_context
 from outlast.config.skipped_batches import check_skip_change
 from outlast.core.events import EventLog, rollback_log
 from outlast.core.gradients.numerics.host_description import gpu_differences
+from outlast.core.launcher import Launcher
 from outlast.core.run_dir import checkpoint_files, rollback
 from outlast.core.run_dir.run_identity import (
     BATCH_SIZE_ENTRIES,
@@ -34,6 +34,7 @@ class ResumeRequest:
 
     Attributes:
         config: The run's settings.
+        launcher: Describes this process's launcher.
         fingerprint: The fingerprint with which the run is to continue.
         uses_flags: Whether the run is configured by outlast's command-line flags rather than by a user's script.
         events: The event log.
@@ -43,6 +44,7 @@ class ResumeRequest:
     """
 
     config: Settings
+    launcher: Launcher
     fingerprint: Mapping[str, Any]
     uses_flags: bool
     events: EventLog
@@ -82,7 +84,15 @@ class ResumeRequest:
         step = metadata["step"] if self.config.checkpoint.load_step < 0 else 0
         try:
             changed = checkpoint_files.check_changes(
-                metadata["trajectory"], self.fingerprint, allowed, where, self.uses_flags, elsewhere, gpus, step
+                metadata["trajectory"],
+                self.fingerprint,
+                allowed,
+                where,
+                self.uses_flags,
+                elsewhere,
+                gpus,
+                step,
+                self.launcher.has_started_program,
             )
         except UserError:
             if is_rollback_ignored:
@@ -173,7 +183,7 @@ class ResumeRequest:
         others = ", ".join(str(other) for other in sorted({*local, *(stored or ())} - {step})) or "none"
         message = f"checkpoint.load_step = {step}, but {problem}: {remedy} ({others}), or -1 for the newest"
 
-        if not self.config.fault_tolerance.enable or launch_context.plan.has_single_launcher:
+        if not self.config.fault_tolerance.enable or self.launcher.runs_all_groups:
             raise UserError(message)
         if local:
             raise UserError(

@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.distributed.checkpoint.api import CheckpointException
 
 from outlast.config import Settings, kept_toml
+from outlast.core.checkpoint import retention
 from outlast.core.checkpoint.host_buffer import HostBuffer
 from outlast.core.checkpoint.tensor_files import CheckpointTensors
 from outlast.core.events import seconds_since
@@ -181,18 +182,16 @@ class WriterThread(Thread):
             self._on_written(self)
 
     def _prune(self, newest: int, keep: int, retained: Sequence[Sequence[int]] = ()) -> None:
-        """Remove the checkpoints that the retention policy drops. See `checkpoint_files.superseded`."""
+        """Remove the checkpoints that the retention policy drops. See `retention.superseded`."""
         settings = self.config.checkpoint
         run_dir = self.config.job.run_dir
         best = None
         if settings.keep_best:
             steps = checkpoint_files.complete_steps(run_dir, self.damaged)
             checkpoints = {step: checkpoint_files.read_metadata(run_dir, step) or {} for step in steps}
-            best = checkpoint_files.best_step(checkpoints, self.metadata["losses"])
+            best = retention.best_step(checkpoints, self.metadata["losses"])
         trusted = self.metadata.get("trusted")
-        checkpoint_files.prune(
-            run_dir, newest, keep, settings.keep_every, best, self.damaged, self.in_use, trusted, retained
-        )
+        retention.prune(run_dir, newest, keep, settings.keep_every, best, self.damaged, self.in_use, trusted, retained)
 
     def _free_disk_space(self) -> bool:
         """If the disk is full, prune checkpoints as if `keep_latest_k` were 1. Return whether any was removed."""

@@ -1,4 +1,4 @@
 """The training engine that the built-in trainer, `outlast.run` and the integrations share.
 
-Start reading at `core.py`.
+Start reading at `engine.py`.
 """

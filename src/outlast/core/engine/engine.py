@@ -27,7 +27,6 @@ import torch
 from torch import Tensor
 
 from outlast.config import Settings
-from outlast.config.context.launch_context import launch_context
 from outlast.core.checkpoint.manager import CheckpointManager, StateSnapshot
 from outlast.core.checkpoint.numerics_version import ARITHMETIC
 from outlast.core.checkpoint.resume import ResumeRequest
@@ -44,8 +43,10 @@ from outlast.core.engine.tasks import Task, TaskKind
 from outlast.core.engine.workload import TrainState, Workload
 from outlast.core.events import EventLog, seconds_since
 from outlast.core.events.phase_clock import timed_steps
-from outlast.core.gradients.exact.accumulator import Exchange, Totals
+from outlast.core.gradients.exchange.interface import Exchange
+from outlast.core.gradients.interface import Totals
 from outlast.core.gradients.numerics.host_description import describe_gpu, describe_platform
+from outlast.core.launcher import Launcher
 from outlast.core.lifecycle.commit_id import CommitId
 from outlast.core.lifecycle.effects import drive
 from outlast.core.lifecycle.ending import LeavingGroup, store_last_step
@@ -55,7 +56,6 @@ from outlast.core.parallel.determinism import ALL_KERNELS_ALLOWED, watch_warning
 from outlast.core.parallel.devices import warn_if_gpu_is_unseen
 from outlast.core.run_dir import checkpoint_files
 from outlast.errors import UserError
-from outlast.programs.records.program_record import record_program
 from outlast.utils.messages.log import logger, split_label
 from outlast.utils.messages.replay_progress import announcing_replays
 from outlast.utils.messages.startup_notices import StartupNotice
@@ -74,6 +74,7 @@ class Engine:
         events: This process's event log.
         ranks: The ranks of this group.
         make_coordinator: Creates the coordinator.
+        launcher: Describes the launcher that has started this process.
 
     Attributes:
         step: The number of committed steps.
@@ -95,11 +96,17 @@ class Engine:
     shares: ShareSetup
 
     def __init__(
-        self, config: Settings, events: EventLog, ranks: Ranks, make_coordinator: Callable[["Engine"], Coordinator]
+        self,
+        config: Settings,
+        events: EventLog,
+        ranks: Ranks,
+        make_coordinator: Callable[["Engine"], Coordinator],
+        launcher: Launcher,
     ) -> None:
         self.config = config
         self.events = events
         self.ranks = ranks
+        self.launcher = launcher
         self.run_dir = Path(config.job.run_dir)
         self.stop = StopToken(config.checkpoint.stop_grace_s)
         self.step = self.previous_step = self.consecutive_skips = 0
@@ -123,9 +130,10 @@ class Engine:
         self.workload = workload
         self.sync = make_strategy(self)
         self.schedule = MicrobatchSchedule(workload.spec, self.sync.is_synchronous)
-        self.shares = ShareSetup(self.config, workload, self.ranks, self.events, self.log)
+        self.shares = ShareSetup(self.config, self.launcher, workload, self.ranks, self.events, self.log)
         self.checkpoints = CheckpointManager(
             lambda: self.config,
+            self.launcher,
             workload.spec.checkpoint_interval,
             self.events,
             self.ranks,
@@ -156,7 +164,14 @@ class Engine:
         spec = self.workload.spec
         gpu = describe_gpu(self.ranks.device)
         request = ResumeRequest(
-            self.config, self.fingerprint(), not spec.is_user_program, self.events, self.log, spec.keeps_position, gpu
+            self.config,
+            self.launcher,
+            self.fingerprint(),
+            not spec.is_user_program,
+            self.events,
+            self.log,
+            spec.keeps_position,
+            gpu,
         )
         saved = self.checkpoints.resume(request, self._load, self.stop, self.coordinator.has_live_peers)
         if saved and not self.is_replay:
@@ -209,11 +224,9 @@ class Engine:
             )
             self.log(StartupNotice("mixed_hardware", message))
         self.shares.on_start()
-        if launch_context.plan.outputs:
-            from outlast.launch.outputs.hooks import note_start, on_start  # only a run with a store loads its code
-
-            note_start(self.config, self.ranks.rank, self.step)
-            self.ranks.wait_first(lambda: on_start(self.config, self.step, lambda: self.stop.requested))
+        if outputs := self.launcher.outputs:
+            outputs.note_start(self.config, self.ranks.rank, self.step)
+            self.ranks.wait_first(lambda: outputs.on_start(self.config, self.step, lambda: self.stop.requested))
         self._committed_at = time.perf_counter()
         (microbatches, microbatch_samples) = self.sync.step_shape
         ft = self.config.fault_tolerance
@@ -235,7 +248,7 @@ class Engine:
             groups=ft.groups,
             host=socket.gethostname(),
             platform=describe_platform(self.ranks.device, self.config.training.deterministic),
-            program=record_program(self.run_dir) if has_user_code and self.ranks.rank == 0 else None,
+            program=self.launcher.record_program(self.run_dir) if has_user_code and self.ranks.rank == 0 else None,
             **self.shares.event_fields(),
         )
 
@@ -453,16 +466,18 @@ class Engine:
 
     def take_over_outputs(self) -> None:
         """Fetch the program's files, if this group leads and another may have led since. All ranks call this."""
-        if not (launch_context.plan.outputs and self.is_leader()) or self._led_since == leadership.num_interruptions:
+        outputs = self.launcher.outputs
+        if not (outputs and self.is_leader()) or self._led_since == leadership.num_interruptions:
             return
-        from outlast.launch.outputs.hooks import on_becoming_leader
 
         def is_cancelled() -> bool:
             with self.coordinator.busy():  # a download has its own limits, so the watchdog must not end a long one
                 return self.stop.must_abandon_step()
 
         self._led_since = leadership.num_interruptions
-        self.ranks.wait_first(lambda: on_becoming_leader(self.step, is_cancelled), patience=self.coordinator.busy)
+        self.ranks.wait_first(
+            lambda: outputs.on_becoming_leader(self.step, is_cancelled), patience=self.coordinator.busy
+        )
 
     def step_down(self) -> None:
         """Stop acting as the leader between two commits, because the other groups train on without this one."""
@@ -472,12 +487,10 @@ class Engine:
 
     def _note_leader(self) -> None:
         """Tell the launcher whether this host's outputs take precedence over those of other hosts."""
-        if launch_context.plan.outputs:
-            from outlast.launch.outputs.hooks import on_commit
-
+        if outputs := self.launcher.outputs:
             group = self.config.fault_tolerance.replica_id
             rank = self.ranks.rank
-            on_commit(f"g{group}.{rank}", self.is_leader() and rank == 0, self.step)
+            outputs.on_commit(f"g{group}.{rank}", self.is_leader() and rank == 0, self.step)
 
     # End -------------------------------------------------------------------------------------------
 

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from torch import Tensor
 
 from outlast.core.engine.step_plan import StepPlan
-from outlast.core.gradients.exact.accumulator import Exchange, Totals
+from outlast.core.gradients.exchange.interface import Exchange
+from outlast.core.gradients.interface import Totals
 
 if TYPE_CHECKING:
     from outlast.core.replication.protocol.leases import LeaseTable

@@ -6,7 +6,7 @@ from typing import TypeVar
 from outlast.core.engine.engine import Engine
 from outlast.core.engine.step_plan import StepPlan
 from outlast.core.engine.tasks import Task
-from outlast.core.gradients.exact.accumulator import Totals
+from outlast.core.gradients.interface import Totals
 from outlast.core.gradients.numerics.fixed_point_ranges import OutOfRangeError
 from outlast.errors import UserError
 

@@ -4,11 +4,11 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from outlast.config import Settings
-from outlast.config.context.launch_context import launch_context
 from outlast.core.engine.workload import Workload
 from outlast.core.events import EventLog, kinds
 from outlast.core.gradients.float.shares import Shares, divide
 from outlast.core.gradients.interface import Accumulator
+from outlast.core.launcher import Launcher
 from outlast.core.parallel import Ranks
 from outlast.errors import ConfigError
 from outlast.utils.batch_multiplier import data_parallel
@@ -22,6 +22,7 @@ class ShareSetup:
 
     Args:
         config: The run's settings.
+        launcher: Knows the shares of a replay, and whether other hosts add groups.
         workload: Has the accumulator.
         ranks: The ranks of this group.
         events: This process's event log.
@@ -29,7 +30,13 @@ class ShareSetup:
     """
 
     def __init__(
-        self, config: Settings, workload: Workload, ranks: Ranks, events: EventLog, log: Callable[[str], None]
+        self,
+        config: Settings,
+        launcher: Launcher,
+        workload: Workload,
+        ranks: Ranks,
+        events: EventLog,
+        log: Callable[[str], None],
     ) -> None:
         ft = config.fault_tolerance
         accumulator = workload.accumulator
@@ -44,21 +51,21 @@ class ShareSetup:
         self._is_mixed = ft.mixed_hardware
         self._keeps_whole = False
         self._checks_all = workload.recheck_rate() >= 1  # a microbatch can be hashed only if `p.grad` has no other
-        self._initial, self._obstacle = self._choose(ft.groups) if self._is_used else (None, "")
+        self._initial, self._obstacle = self._choose(ft.groups, launcher) if self._is_used else (None, "")
         accumulator.shares = self._initial
         accumulator.adds_separately = self._checks_all
         accumulator.allows_pieces = ft.enable  # without peers, a trainer may choose the order of its microbatches
 
-    def _choose(self, groups: int) -> tuple[Shares | None, str]:
+    def _choose(self, groups: int, launcher: Launcher) -> tuple[Shares | None, str]:
         """Return the shares of a new run, or why it has none."""
         microbatches = self._workload.spec.microbatches
         per_term = self._per_term
         if self._is_mixed:  # which has a notice of its own
             return None, ""
-        if recorded := launch_context.shares:
+        if recorded := launcher.shares:
             count = recorded[0] * recorded[1]
         elif not (count := data_parallel()):
-            if launch_context.plan.has_unknown_groups:
+            if launcher.has_unknown_groups:
                 return None, "the number of groups isn't known"
             count = max(min(groups, microbatches // per_term), 1) * per_term
         elif count % per_term:  # the launcher can't know whether a script has a mesh

@@ -18,7 +18,7 @@ from typing import Any
 from torch import Tensor
 
 from outlast.core.engine.tasks import Task
-from outlast.core.gradients.exact.accumulator import Totals
+from outlast.core.gradients.interface import Totals
 from outlast.core.gradients.numerics.rounding import Summary
 
 

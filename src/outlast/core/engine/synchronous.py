@@ -7,7 +7,8 @@ from outlast.core.engine.interfaces import SyncStrategy
 from outlast.core.engine.rescaling import accumulate_locally
 from outlast.core.engine.step_plan import StepAbandoned, StepPlan
 from outlast.core.engine.tasks import Task
-from outlast.core.gradients.exact.accumulator import Exchange, Totals
+from outlast.core.gradients.exchange.interface import Exchange
+from outlast.core.gradients.interface import Totals
 
 
 class Synchronous(SyncStrategy):

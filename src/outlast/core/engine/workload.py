@@ -1,10 +1,10 @@
 """What a front end provides to the engine: its training state, and the shape of its work."""
 
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor
 
@@ -12,7 +12,6 @@ from outlast.config.skipped_batches import SkippedBatches
 from outlast.core.checkpoint.manager import StateSnapshot
 from outlast.core.checkpoint.state_dict import StoredState
 from outlast.core.gradients.interface import Accumulator, Totals
-from outlast.programs.data.step_batches import StepBatches
 
 
 @dataclass(frozen=True)
@@ -91,6 +90,31 @@ class TrainState(Protocol):
         ...
 
 
+class BatchSummary(NamedTuple):
+    """What a group needs to know of a batch that it doesn't compute.
+
+    Attributes:
+        size: The number of elements in its tensors, and at least 1. It is 0 for a microbatch without a batch.
+        num_targets: The number of its targets, if they were counted.
+    """
+
+    size: int = 0
+    num_targets: int | None = None
+
+
+class Batches(Protocol):
+    """What the groups need in order to balance a step's batches. `StepBatches` implements and describes it."""
+
+    is_indexed: bool
+    has_fixed_shards: bool
+    count_targets: Callable[[Any], int | None] | None
+
+    def assign(self, slots: Sequence[int], for_summaries: bool = False) -> None: ...
+    def summarize(self, slot: int) -> BatchSummary: ...
+    def receive(self, summaries: Sequence[BatchSummary]) -> None: ...
+    def size_of(self, slot: int) -> int: ...
+
+
 class MainProcess:
     """What only a program's main process has, which the leader plays. The defaults are for a program without any."""
 
@@ -146,7 +170,7 @@ class Workload:
     It has then started its loader's workers and passed its checks by the time that it gets a piece of a share.
     """
     main_process = MainProcess()
-    batches: StepBatches | None = None
+    batches: Batches | None = None
     """The batches of the current synchronous step, if the front end has declared them."""
 
     @property

@@ -23,8 +23,10 @@ import torch
 from outlast.config.timeouts import Timeouts
 from outlast.core.engine.engine import Engine
 from outlast.core.events.phase_clock import discard_exchange_time, timed_as
-from outlast.core.gradients.exact.accumulator import Exchange, IncompleteStepError, Totals
+from outlast.core.gradients.exchange.interface import Exchange
+from outlast.core.gradients.exchange.microbatch_stats import IncompleteStepError
 from outlast.core.gradients.exchange.overlap import Background
+from outlast.core.gradients.interface import Totals
 from outlast.core.gradients.numerics.fixed_point_ranges import OutOfRangeError
 from outlast.core.parallel import RankZeroFailedError
 from outlast.core.parallel.devices import on_stream, side_stream

@@ -14,11 +14,11 @@ from statistics import median_low
 import torch
 
 from outlast.core.engine.engine import Engine
+from outlast.core.engine.workload import BatchSummary
 from outlast.core.gradients.exchange.interface import Exchange
 from outlast.core.replication.connection import Connection
 from outlast.core.replication.protocol import effects
 from outlast.core.replication.protocol.effects import Failed
-from outlast.programs.data.step_batches import BatchSummary
 
 
 class SummaryExchange:
@@ -41,7 +41,7 @@ class SummaryExchange:
         self.read_s = {}
         if batches := workload.batches:
             protocol.needs_targets = batches.count_targets is not None
-            protocol.keeps_batches = batches.source.has_fixed_shards or not workload.has_independent_microbatches
+            protocol.keeps_batches = batches.has_fixed_shards or not workload.has_independent_microbatches
             protocol.read_us = round(1e6 * median_low(self._recent_read_s or [0]))
 
     def perform(self, effect: effects.ExchangeSummaries) -> tuple[int, ...] | Failed:

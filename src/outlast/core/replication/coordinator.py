@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import xxhash
 
 from outlast.config import lighthouse_address
-from outlast.config.context.launch_context import launch_context
 from outlast.config.timeouts import Timeouts
 from outlast.core.checkpoint.state_dict import copy_state
 from outlast.core.engine.engine import Engine
@@ -286,7 +285,7 @@ class ReplicatedCoordinator(Coordinator):
         return isinstance(recovery, Recovery) and recovery.is_serving_state()
 
     def on_store_outage(self) -> None:
-        if launch_context.plan.is_in_pool:  # where this group may wait long, and only one host finishes in any case
+        if self.engine.launcher.is_in_pool:  # where this group may wait long, and only one host finishes in any case
             self.heartbeat.stop("its store is unavailable")
 
     # Updates and history ---------------------------------------------------------------------------

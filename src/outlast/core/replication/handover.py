@@ -5,8 +5,6 @@
 
 import time
 
-from outlast.config.context.launch_context import launch_context
-from outlast.config.context.placement import Local
 from outlast.core.engine.engine import Engine
 from outlast.core.events import has_events
 from outlast.core.replication.protocol.member_info import OUT_OF_REACH
@@ -35,10 +33,8 @@ def _newest_complete_step(engine: Engine) -> int | None:
         return None
     step = engine.checkpoints.loader.newest_step_until(engine.total_steps)
     # After the last step, the leader may be running the rest of the script while its launcher uploads the model.
-    if launch_context.plan.outputs and step < engine.total_steps:
-        from outlast.launch.outputs.hooks import is_complete_checkpoint  # only a run with a store loads its code
-
-        while step and not (is_complete := is_complete_checkpoint(step)):
+    if (outputs := engine.launcher.outputs) and step < engine.total_steps:
+        while step and not (is_complete := outputs.is_complete_checkpoint(step)):
             if is_complete is None:
                 return None
             step = engine.checkpoints.loader.newest_step_until(step - 1)
@@ -50,11 +46,8 @@ def hand_over(engine: Engine, is_left_out: bool) -> bool:
     main_process = engine.workload.main_process
     if is_left_out and engine.ranks.first(main_process.is_irreplaceable) and _has_committed_state(engine):
         engine.checkpoints.save_now(engine.step, engine.checkpoint_state)
-    plan = launch_context.plan
-    if plan.outputs and not isinstance(plan.placement, Local):
-        from outlast.launch.outputs.hooks import store_for_next_leader  # only a run with a store loads its code
-
-        engine.ranks.wait_first(lambda: store_for_next_leader(_time_for_files_s(engine)))
+    if (outputs := engine.launcher.outputs) and engine.launcher.has_other_hosts:
+        engine.ranks.wait_first(lambda: outputs.store_for_next_leader(_time_for_files_s(engine)))
     return engine.ranks.first(main_process.report() is not None)
 
 

@@ -162,7 +162,7 @@ class ShareSplitting:
         starts_with_peers = is_first and not attempt.pace
         must_count = attempt.only_checks and batches.count_targets is not None
         may_get_pieces = workload.accumulator.piece_bytes is not None and not self._obstacle
-        if (starts_with_peers or must_count) and may_get_pieces and batches.source.is_indexed:
+        if (starts_with_peers or must_count) and may_get_pieces and batches.is_indexed:
             yield Task(0, TaskKind.RECHECK)
             del plan.gradient_hashes[0], plan.summaries[0]  # no peer compares them
 

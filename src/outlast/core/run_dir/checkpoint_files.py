@@ -1,4 +1,4 @@
-"""Checkpoint directories on disk: listing, verification, retention and the run's end marker. Imports no torch.
+"""Checkpoint directories on disk: listing, verification and the run's end marker. Imports no torch.
 
 A checkpoint is `RUN/checkpoints/step-00000050/`: tensors, `state.json`, the run's `config.toml`, and a `manifest.json`
 that lists each file with its size and SHA-256. It is written atomically: under a hidden name, synced, then renamed. On
@@ -13,12 +13,12 @@ import json
 import re
 import shlex
 import shutil
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from outlast.config.context import remedies
 from outlast.config.settings import CheckpointSettings
+from outlast.config.sources.script_options import allow_change_option
 from outlast.core.events import rollback_log
 from outlast.core.lifecycle.commit_id import NO_COMMIT, CommitId
 from outlast.core.run_dir.run_identity import (
@@ -28,7 +28,6 @@ from outlast.core.run_dir.run_identity import (
     NUMERICS_KEY,
     SAMPLE_ORDER_ENTRIES,
     SEMI_SYNC_METHOD,
-    Metadata,
     describe_differences,
     differences,
     display_name,
@@ -47,7 +46,6 @@ from outlast.utils.files.atomic_fs import (
     refresh,
     remove,
     staging_dir,
-    sweep,
     sync,
     unique_suffix,
     write_atomic,
@@ -291,90 +289,10 @@ def _is_copy(directory: Path, original: Path, step: int) -> bool:
         return False
 
 
-# --- Retention -------------------------------------------------------------------------------------
-
-
-def superseded(
-    steps: Iterable[int],
-    verified_steps: Collection[int],
-    newest: int,
-    keep: int,
-    every: int = 0,
-    best: int | None = None,
-    trusted: int | None = None,
-    retained: Iterable[Sequence[int]] = (),
-    interim: Collection[int] = (),
-) -> list[int]:
-    """Return the steps of the checkpoints to delete after a new one was written.
-
-    Args:
-        steps: The steps that have a checkpoint.
-        verified_steps: The steps whose checkpoints are verified.
-        newest: The step just written and verified. Later checkpoints are left alone: they were skipped as corrupt, and
-            will be overwritten.
-        keep: The number of most recent verified checkpoints to keep. 0 keeps all, including corrupt ones.
-        every: Also keep the first checkpoint at or after each multiple of this. 0 disables it.
-        best: Also keep this step.
-        trusted: Also keep the newest checkpoint up to this step, to which a rollback may have to return.
-        retained: Also keep the newest checkpoint within each of these `(first, last)` ranges, for the same reason.
-        interim: The steps of the checkpoints that are marked as `INTERIM`. `keep` and `every` don't apply to them.
-    """
-    past = sorted((s for s in steps if s <= newest), reverse=True)
-    verified = [s for s in past if s in verified_steps]
-    by_step = [s for s in verified if s not in interim]
-    kept = {newest, best, *by_step[:keep]}
-    for first, last in retained if trusted is None else [(0, trusted), *retained]:
-        kept.add(next((s for s in verified if first <= s <= last), None))
-    if every:
-        kept.update({s // every: s for s in by_step if s >= every}.values())  # the lowest step comes last and wins
-    return [s for s in past if s not in kept and (keep or s in interim)]
-
-
-def prune(
-    run_dir: str | Path,
-    newest: int,
-    keep: int,
-    every: int = 0,
-    best: int | None = None,
-    damaged: Collection[int] = (),
-    in_use: Collection[int] = (),
-    trusted: int | None = None,
-    retained: Iterable[Sequence[int]] = (),
-) -> None:
-    """Delete the checkpoints that the retention policy drops, and the unfinished ones of dead writers.
-
-    See `superseded` for the policy's arguments.
-
-    Args:
-        damaged: Steps known to be corrupt although their file sizes are right. Other steps are checked by size.
-        in_use: Steps that must not be deleted yet.
-    """
-    steps = checkpoint_steps(run_dir)
-    verified = [s for s in steps if s == newest or (s not in damaged and is_valid(run_dir, s, None))]
-    interim = [s for s in verified if (read_metadata(run_dir, s) or {}).get(INTERIM)]
-    for step in superseded(steps, verified, newest, keep, every, best, trusted, retained, interim):
-        if step not in in_use:
-            remove_checkpoint(run_dir, step)
-    sweep(checkpoints_dir(run_dir))
-
-
 def remove_checkpoint(run_dir: str | Path, step: int) -> None:
     """Delete a checkpoint."""
     with contextlib.suppress(FileNotFoundError):  # another group may be deleting it too
         remove(checkpoint_path(run_dir, step), MANIFEST)
-
-
-def best_step(checkpoints: Mapping[int, Metadata], unsaved: Iterable[tuple[int, float]] = ()) -> int | None:
-    """Return the step of the checkpoint with the lowest validation loss, or None if none was validated.
-
-    Args:
-        checkpoints: Step -> metadata. A loss may be recorded in any of them, by whichever group was the leader then.
-        unsaved: Steps and losses that may not be in any checkpoint yet.
-    """
-    losses = dict(unsaved)
-    for _, metadata in sorted(checkpoints.items(), reverse=True):
-        losses.update(metadata.get("losses", ()))
-    return min(((loss, step) for step, loss in losses.items() if step in checkpoints), default=(0.0, None))[1]
 
 
 # --- Resuming with changed settings ----------------------------------------------------------------
@@ -396,6 +314,7 @@ def check_changes(
     location_setting: str = "",
     gpu_difference: str = "",
     step: int = 0,
+    is_launched: bool = False,
 ) -> dict[str, list[Any]]:
     """Check that a resumed run changes only allowed settings, and return the changes as key -> [old, new].
 
@@ -408,6 +327,7 @@ def check_changes(
         location_setting: The setting to change in order to start a separate run. Defaults to the run directory.
         gpu_difference: How the GPU that wrote the checkpoint differs from this host's, or "".
         step: The step from which the run would resume, or 0 if that is unknown.
+        is_launched: Whether a launcher has started the script, and so takes its options.
 
     Raises:
         UserError: A key that is not in `allowed` differs.
@@ -441,7 +361,7 @@ def check_changes(
         change = f"--allow-change {shlex.quote(','.join(rejected))}"
         if not flags:
             remedy = location_setting or "run directory"
-            change = remedies.allow_change(map(display_name, primary_changes(out)))
+            change = allow_change_option(map(display_name, primary_changes(out)), is_launched)
         if not flags or not any(map(is_fixed, rejected)):
             purpose = "to resume with the change"
             if step and step == current.get("steps", current.get("training.steps")):

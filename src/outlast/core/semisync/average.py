@@ -9,7 +9,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from outlast.core.gradients.exact.accumulator import Exchange, Wait
+from outlast.core.gradients.exchange.interface import Exchange, Wait
 from outlast.core.gradients.numerics.codec import Codec, Segments
 from outlast.core.replication.transport.bucket import BucketExchange, Contribution
 from outlast.core.replication.transport.bucket_store import PART_BYTES

@@ -10,7 +10,7 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
-from outlast.core.gradients.exact.accumulator import Exchange
+from outlast.core.gradients.exchange.interface import Exchange
 from outlast.core.gradients.numerics.tensor_hash import tensor_from_bytes
 
 CHUNK_BYTES = 1 << 23

@@ -16,7 +16,8 @@ import xxhash
 from torch import Tensor
 
 from outlast.core.engine.run_context import RunContext
-from outlast.core.gradients.exact.accumulator import Exchange, IncompleteStepError
+from outlast.core.gradients.exchange.interface import Exchange
+from outlast.core.gradients.exchange.microbatch_stats import IncompleteStepError
 from outlast.core.gradients.numerics.codec import Segments
 from outlast.core.gradients.numerics.tensor_hash import byte_chunks
 from outlast.core.replication.transport.bucket import BucketExchange, Contribution

@@ -26,8 +26,8 @@ from outlast.core.engine.rescaling import accumulate_locally
 from outlast.core.engine.step_plan import StepPlan
 from outlast.core.engine.tasks import Task, TaskKind
 from outlast.core.events import HASH_BITS, describe_exclusion, from_ranges, seconds_since, to_ranges
-from outlast.core.gradients.exact.accumulator import Exchange, Totals
-from outlast.core.gradients.exchange.interface import LocalExchange
+from outlast.core.gradients.exchange.interface import Exchange, LocalExchange
+from outlast.core.gradients.interface import Totals
 from outlast.core.replication.protocol.leases import LeaseTable
 from outlast.core.replication.transport.bucket import BucketExchange
 from outlast.core.semisync import update_replay

@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
-from outlast.config.context.launch_context import training_location
+from outlast.config.store_urls import training_location
 from outlast.core.events import event_files
 from outlast.core.store.client.remote_fs import RemoteFS, explain_read_errors
 

@@ -11,11 +11,11 @@ from pathlib import Path
 from outlast.core.store.checkpoint_store import CheckpointStore
 from outlast.core.store.client.remote_fs import RemoteFS
 from outlast.core.store.store_ownership import StoreClaim
-from outlast.programs.records.loop_files import LOOPS
 
 DIRECTORY = "startup"
 OPTIONS = "start/values.json"
 HASH_SEED = "hash_seed/values.json"
+LOOPS = "loops.json"
 RANDOM_INIT = "random_init.safetensors"
 STARTING_POINT = "starting_point/record.json"
 ABANDONED_STEPS = "trainer/abandoned-*"

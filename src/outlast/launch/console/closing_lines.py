@@ -3,7 +3,7 @@
 import shlex
 from collections.abc import Iterator
 
-from outlast.config.context.launch_context import training_location
+from outlast.config.store_urls import training_location
 from outlast.core.events.skipped_updates import are_most_skipped, describe_skipped
 from outlast.core.lifecycle.ending import LaunchResult
 from outlast.core.run_dir.checkpoint_files import done_marker

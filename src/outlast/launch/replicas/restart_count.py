@@ -10,7 +10,7 @@ import re
 from collections.abc import Collection
 from pathlib import Path
 
-from outlast.config.context.launch_context import training_location
+from outlast.config.store_urls import training_location
 from outlast.core.lifecycle.commit_id import NO_COMMIT, CommitId
 from outlast.core.run_dir import checkpoint_files
 from outlast.core.store.checkpoint_store import CheckpointStore

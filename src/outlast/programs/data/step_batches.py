@@ -3,23 +3,12 @@
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
+from outlast.core.engine.workload import BatchSummary
 from outlast.programs.data.batch_contents import count_elements, hash_batch
 from outlast.programs.data.batch_source import BatchSource, ExpectedReads
 
 TargetCounter = Callable[[Any], int | None]
 """Returns the number of targets in a batch, or None if its step's number may not be the sum over the batches."""
-
-
-class BatchSummary(NamedTuple):
-    """What a group needs to know of a batch that it doesn't compute.
-
-    Attributes:
-        size: The number of elements in its tensors, and at least 1. It is 0 for a microbatch without a batch.
-        num_targets: The number of its targets, if they were counted.
-    """
-
-    size: int = 0
-    num_targets: int | None = None
 
 
 class _KeptBatch(NamedTuple):
@@ -45,6 +34,8 @@ class StepBatches:
 
     def __init__(self, source: BatchSource, epoch: int, indices: Sequence[int | None]) -> None:
         self.source = source
+        self.is_indexed = source.is_indexed
+        self.has_fixed_shards = source.has_fixed_shards
         self.epoch = epoch
         self._indices = indices
         self.count_targets: TargetCounter | None = None

@@ -17,6 +17,7 @@ from outlast.core.run_dir import checkpoint_files
 from outlast.errors import EXIT_OK, EXIT_STOPPED, UserError
 from outlast.programs.api.run import open_events
 from outlast.programs.api.run_settings import RunSettings
+from outlast.programs.engine_setup import describe_launcher
 from outlast.programs.records.script_sources import report_sources
 from outlast.utils.processes.signals import install_graceful_stop
 
@@ -65,7 +66,7 @@ class Session:
         self._settings = settings
         incarnation = launch_context.incarnation + training_suffix(launch_context.training)
         events = open_events(settings.config, incarnation, ranks)
-        self.engine = Engine(settings.config, events, ranks, LocalCoordinator)
+        self.engine = Engine(settings.config, events, ranks, LocalCoordinator, describe_launcher())
         self.until_closed = ExitStack()
         self.until_closed.callback(install_graceful_stop(self.engine.stop))
 

@@ -1,5 +1,5 @@
 """The training state: capturing and restoring a user's models, optimizers and other objects.
 
-Start reading at `stateful_objects.py`. `tracking/` finds the values outside any `state_dict()`, `fingerprint/` tells
-runs apart, and `checkpoint/` writes the state to disk.
+Start reading at `stateful_objects.py`. `tracking/` finds the values outside any `state_dict()`, and `fingerprint/`
+tells runs apart.
 """

@@ -1,4 +1,4 @@
 """What experiment trackers need in order to show one run, although its leader changes.
 
-Each library has its own modules. Start reading at `leadership.py`.
+Each library has its own modules. `core/engine/leadership.py` tells them when this process leads.
 """

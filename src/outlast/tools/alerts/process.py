@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, cast
 
-from outlast.config.context.launch_context import training_location
+from outlast.config.store_urls import training_location
 from outlast.core.events import EventTail, event_files, kinds
 from outlast.core.events.checks import DamageReporter, EventChecker
 from outlast.tools.alerts.deduplication import AlertMarkers

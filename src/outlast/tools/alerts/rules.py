@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from outlast.config.context.launch_context import training_location
+from outlast.config.store_urls import training_location
 from outlast.core.events import describe_exclusion, describe_outage, kinds, known_steps
 from outlast.core.events.left_out import is_about_writer
 from outlast.core.events.skipped_updates import SkippedUpdates, are_most_skipped, describe_skipped

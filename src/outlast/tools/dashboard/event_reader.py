@@ -8,7 +8,7 @@ import math
 from collections.abc import Iterator
 from pathlib import Path
 
-from outlast.config.context.launch_context import training_location
+from outlast.config.store_urls import training_location
 from outlast.core.events import MAX_TIME, event_files, iter_line_blocks
 from outlast.tools.dashboard import other_sites
 

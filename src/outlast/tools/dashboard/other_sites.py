@@ -8,8 +8,7 @@ import os
 import re
 from pathlib import Path
 
-from outlast.config.context.launch_context import training_location
-from outlast.config.store_urls import check_store
+from outlast.config.store_urls import check_store, training_location
 from outlast.core.events import event_files, newest_event
 from outlast.core.store.client.remote_fs import RemoteFS, describe_error, explain_read_errors
 from outlast.core.store.event_sync import source_of, stored_chunks

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 from outlast.audit.incident_causes import Disruption
 from outlast.audit.labels import Labels
-from outlast.config.context.launch_context import training_location
+from outlast.config.store_urls import training_location
 from outlast.core.events import SCRIPT_TRAINER, is_silent, kinds, parse_events
 from outlast.core.events.checks import (
     EventChecker,

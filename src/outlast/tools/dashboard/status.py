@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from outlast.config.context.launch_context import training_location
+from outlast.config.store_urls import training_location
 from outlast.core.events import HEARTBEAT_S, SILENCE_S, describe_outage, kinds
 from outlast.core.events.launch_ends import is_finished, last_failure
 from outlast.core.events.skipped_updates import describe_skipped

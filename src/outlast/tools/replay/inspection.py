@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from outlast.core.engine.engine import Engine
 from outlast.core.engine.tasks import Task, TaskKind
 from outlast.core.gradients import side_values
-from outlast.core.gradients.exact.accumulator import Totals
 from outlast.core.gradients.exchange.microbatch_stats import TOKENS
+from outlast.core.gradients.interface import Totals
 from outlast.core.gradients.norms import norm_by_rows, sum_of_squares
 from outlast.programs.api.adapters.loss_scaling import LossScaling
 from outlast.programs.api.state.workload import CustomLoop

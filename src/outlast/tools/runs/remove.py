@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from outlast.config.store_urls import is_folder
+from outlast.core.checkpoint import retention
 from outlast.core.events import HEARTBEAT_S, SILENCE_S
 from outlast.core.run_dir import checkpoint_files
 from outlast.core.run_dir.own_files import (
@@ -158,10 +159,10 @@ def _best_step(location: RunLocation) -> int | None:
     if location.is_run_dir:
         steps = checkpoint_files.complete_steps(address, damaged=())
         found = {step: checkpoint_files.read_metadata(address, step) for step in steps}
-        return checkpoint_files.best_step(valid_checkpoints(found))
+        return retention.best_step(valid_checkpoints(found))
     store = CheckpointStore(address)
     with explain_read_errors(address):
-        return checkpoint_files.best_step(valid_checkpoints(store.steps(), store.rollbacks()))
+        return retention.best_step(valid_checkpoints(store.steps(), store.rollbacks()))
 
 
 def _verify_outputs(store: str) -> None:

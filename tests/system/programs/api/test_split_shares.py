@@ -49,6 +49,16 @@ def test_three_groups_divide_one_share_and_a_kill_changes_no_bit(tmp_path):
     assert {event["max_groups"] for event in run.events("start")} == {6}
 
 
+def test_fsdps_own_use_of_the_gradients_does_not_keep_a_share_whole(tmp_path):
+    shard = "torch.distributed.init_process_group('gloo'); torch.distributed.fsdp.fully_shard(model)\noptimizer ="
+    script = SCRIPT.format(body="model(x).square().mean().backward()").replace("optimizer =", shard)
+    (tmp_path / "train.py").write_text(f"import torch.distributed.fsdp{script}")
+    flags = "--data-parallel=1", "--groups=2", "--fault_tolerance.min_replica_size=2"
+    done = outlast("launch", "train.py", *flags, "--run-dir=run", "--page=off", cwd=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert max(num_working(event) for event in read_events(tmp_path / "run") if event["kind"] == "commit") == 2
+
+
 @pytest.mark.parametrize("reason", ["had another loss", *in_release("adds to one gradient twice")])
 def test_a_share_that_would_have_other_bits_stays_whole_with_one_notice(tmp_path, reason):
     (tmp_path / "train.py").write_text(SCRIPT.format(body=f"\n{' ' * 12}".join(PROGRAMS[reason])))

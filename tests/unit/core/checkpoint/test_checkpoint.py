@@ -19,7 +19,7 @@ from random_json import random_value
 from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 from torch import Tensor
 
-from outlast.core.checkpoint import manager, state_dict
+from outlast.core.checkpoint import manager, retention, state_dict
 from outlast.core.checkpoint.writer import write_checkpoint_files
 from outlast.core.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.core.lifecycle import takeover
@@ -53,7 +53,7 @@ def save(directory: Path, step: int, state: dict[str, Tensor], meta: dict[str, A
     """Write a checkpoint as a single rank, and prune the ones that it supersedes."""
     texts = {"state.json": json.dumps(meta), "config.toml": "[training]\n"}
     size = write_checkpoint_files(directory, step, state, texts, Ranks())
-    checkpoint_files.prune(directory, step, keep)
+    retention.prune(directory, step, keep)
     return size
 
 
@@ -393,7 +393,7 @@ def test_non_leader_that_leaves_mid_run_writes_no_checkpoint(tmp_path: Path, mon
 def test_which_checkpoints_a_new_one_supersedes(rules: dict[str, int], gone: set[int]):
     """400 is damaged and doesn't count; 700 was skipped as damaged, and will be rewritten."""
     steps = {103, 200, 310, 400, 500, 600, 700}
-    assert set(checkpoint_files.superseded(steps, steps - {400, 700}, 600, **rules)) == gone
+    assert set(retention.superseded(steps, steps - {400, 700}, 600, **rules)) == gone
 
 
 def test_damaged_checkpoint_does_not_supersede_an_intact_one(tmp_path: Path):

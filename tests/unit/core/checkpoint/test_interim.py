@@ -10,10 +10,9 @@ from hypothesis import strategies as st
 from tiny_runs import events_of, tiny_config, tiny_trainer
 
 from outlast.config.settings import CheckpointSettings
-from outlast.core.checkpoint import interim
+from outlast.core.checkpoint import interim, retention
 from outlast.core.checkpoint.interim import CheckpointCost, describe_schedule, is_due_by_time
 from outlast.core.checkpoint.writer import WriterThread
-from outlast.core.run_dir import checkpoint_files
 
 seconds = st.floats(0.01, 600)
 
@@ -60,9 +59,9 @@ def test_the_line_has_the_interval_the_work_at_risk_and_the_traffic():
 @given(st.sets(st.integers(1, 60), min_size=1), st.data(), st.integers(0, 3), st.sampled_from([0, 20]))
 def test_interim_checkpoints_displace_none_by_step(steps, data, keep, every):
     marked, newest = data.draw(st.sets(st.sampled_from(sorted(steps)))), max(steps)
-    kept = steps - {*checkpoint_files.superseded(steps, steps, newest, keep, every, interim=marked)}
+    kept = steps - {*retention.superseded(steps, steps, newest, keep, every, interim=marked)}
     by_step = steps - marked
-    without = by_step - {*checkpoint_files.superseded(by_step, by_step, max(by_step, default=0), keep, every)}
+    without = by_step - {*retention.superseded(by_step, by_step, max(by_step, default=0), keep, every)}
     assert kept == without | {newest}
 
 

@@ -3,8 +3,9 @@
 import torch
 from torch.utils.data import DataLoader
 
+from outlast.core.engine.workload import BatchSummary
 from outlast.programs.data.open_source import open_source
-from outlast.programs.data.step_batches import BatchSummary, StepBatches
+from outlast.programs.data.step_batches import StepBatches
 
 
 def loaded(collate, indices):

@@ -12,7 +12,7 @@ from fake_run import FakeRun, with_trainer, write_run
 from runs import end_all
 
 from outlast.config import kept_toml
-from outlast.config.context.launch_context import training_location
+from outlast.config.store_urls import training_location
 from outlast.core.store.store_outage import SETTLE_S, SILENT_S
 from outlast.errors import ConfigError
 from outlast.tools.alerts import payloads

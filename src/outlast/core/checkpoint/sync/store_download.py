@@ -9,6 +9,7 @@ from typing import Any
 
 from outlast.config import Settings
 from outlast.core.events import rollback_log, seconds_since
+from outlast.core.launcher import Launcher
 from outlast.core.lifecycle.commit_id import CommitId
 from outlast.core.run_dir import checkpoint_files
 from outlast.core.run_dir.run_identity import Metadata
@@ -18,7 +19,6 @@ from outlast.core.store.client.retries import retry
 from outlast.core.store.run_id import check_run_id
 from outlast.core.store.store_ownership import StoreClaim
 from outlast.errors import ConfigError, StorageError, UserError
-from outlast.launch.outputs.finished import read_finished_step
 from outlast.utils.files.atomic_fs import write_atomic
 from outlast.utils.files.file_lock import file_lock
 
@@ -34,6 +34,7 @@ class StoreDownloader:
 
     Args:
         config: The run's settings.
+        launcher: Knows whether the store's run is finished.
         store: The store.
         claim: Checks that the store belongs to this run.
         identity: Returns the metadata that identifies this run, given that of the stored checkpoints by step.
@@ -50,6 +51,7 @@ class StoreDownloader:
     def __init__(
         self,
         config: Settings,
+        launcher: Launcher,
         store: CheckpointStore,
         claim: StoreClaim,
         identity: Callable[[Mapping[int, Metadata]], Metadata],
@@ -62,6 +64,7 @@ class StoreDownloader:
         self._requested_step = config.checkpoint.load_step
         self._prefers_store = bool(config.fault_tolerance.bucket)
         """Whether a peer's state would travel through the store too."""
+        self._launcher = launcher
         self._store = store
         self._claim = claim
         self._identity = identity
@@ -176,7 +179,7 @@ class StoreDownloader:
     def _check_not_deleted(self, steps: Collection[int]) -> None:
         """Reject a finished run whose last checkpoint isn't among some steps, because it would be trained again."""
         address = self._store.address
-        finished = read_finished_step(address, steps, rollback_log.read_all(self._run_dir))
+        finished = self._launcher.finished_step(address, steps, rollback_log.read_all(self._run_dir))
         if finished and finished not in steps:
             raise ConfigError(
                 f"the run in {address} has finished at step {finished}, and that checkpoint was deleted: fetch the "

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config import Settings
+from outlast.core.checkpoint import retention
 from outlast.core.checkpoint.sync.store_download import (
     DOWNLOAD_TURN_S,
     StoreDownloader,
@@ -21,6 +22,7 @@ from outlast.core.checkpoint.sync.store_download import (
 )
 from outlast.core.checkpoint.sync.upload_queue import EVENTS_S, Upload, UploadQueue
 from outlast.core.events import event_files, rollback_log, seconds_since
+from outlast.core.launcher import Launcher
 from outlast.core.lifecycle.commit_id import CommitId
 from outlast.core.run_dir import checkpoint_files
 from outlast.core.run_dir.run_identity import Metadata, differences, fork_between
@@ -31,9 +33,9 @@ from outlast.core.store.event_sync import upload_events
 from outlast.core.store.run_id import share_run_id
 from outlast.core.store.starting_checkpoint import LOCAL_DIR, StartingCheckpoint
 from outlast.core.store.startup_files import StartupUploader
+from outlast.core.store.store_outage import POOL_OUTAGE_S
 from outlast.core.store.store_ownership import ForeignStoreError, StoreClaim
 from outlast.errors import ConfigError
-from outlast.launch.outputs import hooks
 from outlast.utils.background import run_briefly, run_with_timeout
 from outlast.utils.files.file_lock import file_lock
 
@@ -52,6 +54,7 @@ class StoreSync:
 
     Args:
         config: The run's settings.
+        launcher: Describes this process's launcher.
         damaged: Steps whose local checkpoints are known to be damaged. The caller keeps adding to it.
         emit_event: Emits a `checkpoint` event.
         log: Prints a console line.
@@ -61,6 +64,7 @@ class StoreSync:
     def __init__(
         self,
         config: Settings,
+        launcher: Launcher,
         damaged: Collection[int],
         emit_event: Callable[..., None],
         log: Callable[[str], None],
@@ -88,15 +92,17 @@ class StoreSync:
         start = StartingCheckpoint.read(self.run_dir / LOCAL_DIR)
         self._unsent_start = start if start and start.files else None
         """The framework's checkpoint from which the run has started, until the store is known to have it."""
+        self._outputs = launcher.outputs
         self._damaged = damaged
         self._emit_event = emit_event
         self._log = log
         self._listed_at = -math.inf
         self._uploaded_losses = b""
         self._event_bytes = 0
-        self._queue = UploadQueue(self._upload_and_report, self._has_new_events, has_ended, TRIES_S)
+        patience_s = POOL_OUTAGE_S if launcher.is_in_pool else 0.0
+        self._queue = UploadQueue(self._upload_and_report, self._has_new_events, has_ended, TRIES_S, patience_s)
         self._downloader = StoreDownloader(
-            config, self.store, self._claim, self._identity, self._local, emit_event, log, TRIES_S
+            config, launcher, self.store, self._claim, self._identity, self._local, emit_event, log, TRIES_S
         )
 
     # Upload ----------------------------------------------------------------------------------------
@@ -111,7 +117,8 @@ class StoreSync:
 
     def on_capture(self, step: int) -> None:
         """Note that a step's checkpoint is being taken, so that the files written until now are stored with it."""
-        hooks.on_capture(step)
+        if self._outputs:
+            self._outputs.on_capture(step)
 
     @property
     def retries_exhausted(self) -> bool:
@@ -208,8 +215,8 @@ class StoreSync:
         started = time.perf_counter()
         self.in_use.add(step)
         try:
-            is_newest = step >= max(stored, default=0)  # otherwise another host has stored later logs
-            with hooks.checkpoint_upload(commit.step, self._queue.is_expedited) if is_newest else nullcontext():
+            outputs = step >= max(stored, default=0) and self._outputs  # otherwise another host has stored later logs
+            with outputs.checkpoint_upload(commit.step, self._queue.is_expedited) if outputs else nullcontext():
                 size = self.store.send(directory, step)
                 self.upload_s = seconds_since(started)
             self.stored |= {commit}
@@ -231,13 +238,13 @@ class StoreSync:
             return set()
         settings = self.settings
         newest = max(valid)
-        best = checkpoint_files.best_step(valid) if settings.keep_best else None
+        best = retention.best_step(valid) if settings.keep_best else None
         trusted = valid[newest].get("trusted")
         retained = valid[newest].get("retained", ())
         keep = settings.keep_latest_k
         every = settings.keep_every
         interim = [step for step, metadata in valid.items() if metadata.get(checkpoint_files.INTERIM)]
-        return set(checkpoint_files.superseded(steps, valid, newest, keep, every, best, trusted, retained, interim))
+        return set(retention.superseded(steps, valid, newest, keep, every, best, trusted, retained, interim))
 
     def _local(self) -> dict[int, Metadata]:
         """Return step -> metadata of the valid checkpoints on disk."""

@@ -5,9 +5,6 @@ from collections.abc import Callable, Collection, Sequence
 from threading import Condition, Thread
 from typing import Literal
 
-from outlast.config.context.launch_context import launch_context
-from outlast.core.store.store_outage import POOL_OUTAGE_S
-
 EVENTS_S = 30.0
 """Interval between checks for new events to upload."""
 
@@ -22,6 +19,7 @@ class UploadQueue:
         has_new_events: Returns whether events were written since it was last called.
         has_ended: Returns whether this process has left the run, which ends the uploads.
         delays_s: The delays between retries. The last one repeats.
+        patience_s: The least time for which a waiting caller lets the uploads fail.
 
     Attributes:
         is_expedited: Whether a caller has begun to wait for the uploads.
@@ -33,11 +31,13 @@ class UploadQueue:
         has_new_events: Callable[[], bool],
         has_ended: Callable[[], bool],
         delays_s: Sequence[float],
+        patience_s: float,
     ) -> None:
         self._upload = upload
         self._has_new_events = has_new_events
         self._has_ended = has_ended
         self._delays_s = delays_s
+        self._patience_s = patience_s
         self.is_expedited = False
         self._changed = Condition()
         """Guards the schedule, and wakes the thread."""
@@ -66,7 +66,7 @@ class UploadQueue:
             self.is_expedited = True
             self._retry_at = 0.0
             self._failures = 0
-            self._patient_until = time.monotonic() + (POOL_OUTAGE_S if launch_context.plan.is_in_pool else 0.0)
+            self._patient_until = time.monotonic() + self._patience_s
             self.schedule(what)
 
     def poll(self) -> bool:

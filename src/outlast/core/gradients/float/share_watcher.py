@@ -1,9 +1,7 @@
 """Observes a microbatch whose gradients autograd adds to a share: who uses `p.grad`, and when each is complete."""
 
-import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from types import FrameType
 from typing import Any, Protocol
 
 import torch
@@ -28,11 +26,6 @@ def version_of(grad: Tensor | None) -> tuple[int, ...] | None:
     if not isinstance(grad, DTensor):
         return None if grad is None else (id(grad), grad._version)
     return id(grad), grad._version, local(grad)._version
-
-
-def _is_fsdp(frame: FrameType) -> bool:
-    """Return whether a frame belongs to FSDP2, which adds to `p.grad` in Python."""
-    return frame.f_globals.get("__name__", "").startswith("torch.distributed.fsdp.")
 
 
 class PieceObserver(Protocol):
@@ -70,6 +63,8 @@ class ShareWatcher(GradientWatcher):
         self._index_of = {id(p): i for i, p in enumerate(params)}
         self._released: dict[int, tuple[int, ...] | None] = {}
         self._is_paused = False
+        self.is_autograd_access: Callable[[], bool] = lambda: False
+        """Returns whether the code that uses a `p.grad` during a backward pass adds to it as autograd would."""
 
     @contextmanager
     def watching(
@@ -90,7 +85,7 @@ class ShareWatcher(GradientWatcher):
             is_in_backward = torch._C._current_graph_task_id() != -1
             if on_use and not is_in_backward:
                 on_use()
-            if piece and not (is_in_backward and _is_fsdp(sys._getframe(2))):
+            if piece and not (is_in_backward and self.is_autograd_access()):
                 piece.on_use()
 
         def read(t: Tensor) -> Tensor | None:

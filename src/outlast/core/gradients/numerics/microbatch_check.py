@@ -5,7 +5,6 @@ from collections.abc import Mapping, Sequence
 import xxhash
 from torch import Tensor, nn
 
-from outlast.config.context import remedies
 from outlast.core.gradients.numerics.flat_gradients import flatten_gradient
 from outlast.core.gradients.numerics.tensor_hash import digest_input, digest_inputs
 from outlast.errors import UserError
@@ -64,34 +63,3 @@ def gradient_hash(params: Sequence[Tensor]) -> int:
 def combine_hashes(parts: Sequence[object]) -> int:
     """Return a 40-bit hash of some numbers, small enough that the groups can sum many of them in an int64."""
     return xxhash.xxh3_64_intdigest(repr(list(parts)).encode()) >> 24
-
-
-def impure_error(
-    number: int,
-    first: tuple[float, int, int],
-    second: tuple[float, int, int],
-    changed: str,
-    new_layers: Sequence[str] = (),
-) -> UserError:
-    """Build the error for a microbatch whose loss, weight or gradient hash varies.
-
-    It changes the names `changed` each time, and has created `new_layers` the first time.
-    """
-    what = "loss" if repr(first[:2]) != repr(second[:2]) else "gradient"
-    if changed:
-        advice = f"it changes {changed}, which belongs in the update"
-    elif new_layers:
-        advice = (
-            f"the first time, it created the layer {new_layers[0]}, which may have drawn random numbers. Build the "
-            "model with that layer, or run one forward pass before training"
-        )
-    else:
-        advice = (
-            "look for a data iterator, a dataset that keeps its position, or a private RNG. Only if the difference "
-            f"comes from outside the program, as from a server, pass {remedies.option('check', False)}"
-        )
-    return UserError(
-        f"microbatch {number} was computed twice, as a check, and gave a different {what} the second time "
-        f"(losses: {first[0]!r}, {second[0]!r}): expected a pure function of microbatch.number and the weights; "
-        f"{advice}"
-    )

@@ -13,7 +13,7 @@ from outlast.config.timeouts import Timeouts
 from outlast.core.checkpoint.host_buffer import HostBuffer, allocate_buffer, shard_bytes
 from outlast.core.engine.engine import Engine
 from outlast.core.engine.step_plan import StepPlan
-from outlast.core.gradients.exact.accumulator import Totals
+from outlast.core.gradients.interface import Totals
 from outlast.core.parallel.full_tensors import gather
 from outlast.core.replication.healing.state_loader import StateLoader, has_custom_update
 from outlast.core.replication.lighthouse.heartbeat import Heartbeat

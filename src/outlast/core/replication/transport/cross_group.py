@@ -30,7 +30,7 @@ from torch.distributed import AllToAllOptions
 
 from outlast.config import host_and_port
 from outlast.config.timeouts import Timeouts
-from outlast.core.gradients.exact.accumulator import Wait
+from outlast.core.gradients.exchange.interface import Wait
 from outlast.core.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.core.parallel import first_line
 from outlast.core.parallel.devices import set_thread_device

@@ -1,5 +1,7 @@
 """Overrides of what a script's own gradient accumulation asks of FSDP2 and pipeline stages."""
 
+import sys
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -23,6 +25,12 @@ def always_reducing() -> Iterator[None]:
         for name in _DEFERRALS:
             stack.enter_context(replaced(FSDPModule, name, lambda *_, **__: None))
         yield
+
+
+def is_called_by_fsdp() -> bool:
+    """Return whether the innermost caller outside of outlast is FSDP2, which adds to `p.grad` in Python."""
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))
+    return next(name for name in modules if not name.startswith("outlast.")).startswith("torch.distributed.fsdp.")
 
 
 @contextmanager

@@ -2,7 +2,7 @@
 
 import copy
 from collections import defaultdict
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any, Literal
@@ -14,7 +14,6 @@ from outlast.core.engine.interfaces import FIRST_MICROBATCH
 from outlast.core.engine.tasks import Task
 from outlast.core.gradients.numerics.microbatch_check import (
     check_unchanged,
-    impure_error,
     module_hashes,
     parameter_hashes,
 )
@@ -176,7 +175,7 @@ class MicrobatchRunner:
             is_near = first[0] == second[0] if changed else is_loss_rounding(*losses, summary.epsilon)
         if not (is_near and is_gradient_rounding(summary, self.trial_summary, at_least=1e-2)):
             effects = self._loop.microbatch_effects
-            raise impure_error(number, first, second, changed or summarize(sorted(effects.edited)), effects.new_layers)
+            raise _impure_error(number, first, second, changed or summarize(sorted(effects.edited)), effects.new_layers)
         if not self._engine.reproducibility.allows_rounding:
             raise UserError(f"microbatch {number} was computed twice, and gave two results{required_error_suffix()}")
         if not self._loop.state.is_healed:  # otherwise its peers have passed, so this host may be faulty
@@ -451,3 +450,34 @@ class MicrobatchRunner:
         """
         count = self._feed.span_of(number).count if self._feed else self._loop.microbatches
         return -(-count // self._multiplier) / self._omitted_divisor
+
+
+def _impure_error(
+    number: int,
+    first: tuple[float, int, int],
+    second: tuple[float, int, int],
+    changed: str,
+    new_layers: Sequence[str] = (),
+) -> UserError:
+    """Build the error for a microbatch whose loss, weight or gradient hash varies.
+
+    It changes the names `changed` each time, and has created `new_layers` the first time.
+    """
+    what = "loss" if repr(first[:2]) != repr(second[:2]) else "gradient"
+    if changed:
+        advice = f"it changes {changed}, which belongs in the update"
+    elif new_layers:
+        advice = (
+            f"the first time, it created the layer {new_layers[0]}, which may have drawn random numbers. Build the "
+            "model with that layer, or run one forward pass before training"
+        )
+    else:
+        advice = (
+            "look for a data iterator, a dataset that keeps its position, or a private RNG. Only if the difference "
+            f"comes from outside the program, as from a server, pass {remedies.option('check', False)}"
+        )
+    return UserError(
+        f"microbatch {number} was computed twice, as a check, and gave a different {what} the second time "
+        f"(losses: {first[0]!r}, {second[0]!r}): expected a pure function of microbatch.number and the weights; "
+        f"{advice}"
+    )

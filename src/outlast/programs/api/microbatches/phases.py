@@ -10,7 +10,7 @@ from functools import partial
 
 from outlast.core.engine.rescaling import reduce_in_range
 from outlast.core.engine.tasks import Task
-from outlast.core.gradients.exact.accumulator import Totals
+from outlast.core.gradients.interface import Totals
 from outlast.programs.api.state.workload import CustomLoop
 from outlast.programs.api.step import Microbatch
 

@@ -26,6 +26,7 @@ from outlast.core.gradients.watcher import Expected
 from outlast.core.parallel import Ranks
 from outlast.core.parallel.shards import is_sharded, local
 from outlast.errors import UserError
+from outlast.programs.api.adapters.gradient_sync import is_called_by_fsdp
 from outlast.programs.state.stateful_objects import StatefulObjects
 from outlast.utils.messages.startup_notices import StartupNotice
 
@@ -149,6 +150,7 @@ class GradientManager:
             accumulator = ShareAccumulator(
                 self.params, *sizes, ranks, ranges=ranges, divides=ranks.size > 1, codec=self._codec
             )
+        accumulator.folder.is_autograd_access = is_called_by_fsdp
         accumulator.reduction.on_device = self._uses_nccl
         return accumulator
 

@@ -290,7 +290,9 @@ class CustomLoopState:
         is_initial = not (self._is_loaded or self._has_updated)
         if is_initial and incomparable_entries(theirs, engine.fingerprint()):  # which the checkpoint manager skips
             ours = rehashed_like(theirs, engine.fingerprint(), self._make_fingerprint)
-            check_changes(theirs, ours, engine.config.checkpoint.allow_change, engine.run_dir, flags=False)
+            allowed = engine.config.checkpoint.allow_change
+            is_launched = engine.launcher.has_started_program
+            check_changes(theirs, ours, allowed, engine.run_dir, flags=False, is_launched=is_launched)
         if is_initial:
             self._unseeded.on_first_load()
         if is_initial and _is_checkpoint(stored.facts):

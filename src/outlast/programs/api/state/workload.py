@@ -5,10 +5,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from outlast.config import Settings
 from outlast.core.engine.engine import Engine
-from outlast.core.engine.factory import make_coordinator, make_strategy
+from outlast.core.engine.factory import make_strategy
 from outlast.core.engine.workload import Workload, WorkSpec
 from outlast.core.events import EventLog
 from outlast.core.gradients.interface import Accumulator, Totals
@@ -20,6 +21,7 @@ from outlast.programs.api.state.main_process import ScriptMainProcess
 from outlast.programs.api.state.shared_weights import SharedWeights
 from outlast.programs.effects.buffers.recorder import running_statistics
 from outlast.programs.effects.microbatches import MicrobatchEffects
+from outlast.programs.engine_setup import describe_launcher, make_coordinator
 from outlast.programs.state.stateful_objects import StatefulObjects
 from outlast.programs.state.tracking.side_effects import SideEffects
 from outlast.programs.state.unsaved_tensors import UNSAVED_TENSORS
@@ -101,7 +103,7 @@ class CustomLoop(Workload):
         self._versions: dict[str, int] | None = None
         self.rng_stream = _rng_stream(ranks)
         """Part of each microbatch's seed, which tells the ranks of a mesh apart."""
-        self.engine = Engine(config, events, ranks, make_coordinator)
+        self.engine = Engine(config, events, ranks, make_coordinator, describe_launcher())
         self.log_once = functools.cache(lambda text: logger.warning(text) if ranks.rank == 0 else None)
         self.state = CustomLoopState(self.engine, objects, microbatches, seed, may_reopen, frees)
         self.gradients = self.state.gradients
@@ -112,12 +114,17 @@ class CustomLoop(Workload):
         self.engine.attach(
             self.state,
             self,
-            lambda engine: make_strategy(engine, objects.model, objects.trained_parameters, objects.named_modules),
+            lambda engine: make_strategy(engine, objects.model, objects.trained_parameters, self._running_statistics),
         )
         self.main_process = ScriptMainProcess(self.state, self.engine.sync.is_synchronous)
         self.shared_weights = SharedWeights(self.engine.sync, ranks, self.state, self.log_once)
         self._compared = self.tracker if self.engine.sync.is_synchronous else self.shared_weights
         """Describes the values that groups are expected to share, and compares those descriptions."""
+
+    def _running_statistics(self) -> dict[str, Tensor]:
+        trained = self.objects.trained_parameters()
+        modules = self.objects.named_modules.items()
+        return running_statistics({key: m for key, m in modules if any(name.startswith(f"{key}.") for name in trained)})
 
     @property
     def accumulator(self) -> Accumulator:

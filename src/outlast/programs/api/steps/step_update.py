@@ -14,7 +14,7 @@ from typing import Any
 
 from outlast.core.engine.step_plan import StepPlan
 from outlast.core.engine.tasks import Task
-from outlast.core.gradients.exact.accumulator import Totals
+from outlast.core.gradients.interface import Totals
 from outlast.errors import UserError
 from outlast.programs.api.microbatches.microbatch_hook import MicrobatchHook
 from outlast.programs.api.microbatches.microbatch_runner import (

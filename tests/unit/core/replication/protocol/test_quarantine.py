@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from outlast.core.checkpoint.retention import superseded
 from outlast.core.events.rollback_log import doubt_key, rollback_key
 from outlast.core.events.suspect_steps import ANY_HOST, find_suspects, stored_unchecked
 from outlast.core.replication.protocol.decisions import Attempt, Decision, Faulty, RollBack, Undecidable
 from outlast.core.replication.protocol.member_info import MemberInfo, ProtocolRules
 from outlast.core.replication.protocol.quarantine import retained_ranges, rollback_targets
 from outlast.core.replication.protocol.quorum import decide
-from outlast.core.run_dir.checkpoint_files import superseded
 from tests.unit.core.replication.protocol.test_protocol import make_member
 
 STEP = 100

@@ -1,0 +1,54 @@
+"""All that the core knows of the launcher that has started its process. Imports no torch."""
+
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol
+
+from outlast.config import Settings
+from outlast.core.events.rollback_log import Rollback
+
+
+class OutputHooks(Protocol):
+    """The points of a run that matter to a launcher which copies the program's files to the store.
+
+    `launch/outputs/hooks.py` implements and describes them.
+    """
+
+    def note_start(self, config: Settings, rank: int, step: int) -> None: ...
+    def on_start(self, config: Settings, step: int, is_cancelled: Callable[[], bool]) -> None: ...
+    def on_commit(self, rank_name: str, is_leader: bool, step: int) -> None: ...
+    def on_becoming_leader(self, step: int, is_cancelled: Callable[[], bool]) -> None: ...
+    def on_capture(self, step: int) -> None: ...
+    def checkpoint_upload(self, step: int, is_urgent: bool) -> AbstractContextManager[None]: ...
+    def is_complete_checkpoint(self, step: int) -> bool | None: ...
+    def store_for_next_leader(self, timeout_s: float) -> bool: ...
+
+
+@dataclass(frozen=True)
+class Launcher:
+    """What the engine is told of its launcher. The defaults describe a process that has none.
+
+    Attributes:
+        has_started_program: Whether the user passes options to the launcher, rather than arguments to `outlast.run`.
+        runs_all_groups: Whether it runs the lighthouse and all groups, which therefore have one run directory.
+        has_other_hosts: Whether groups may run on other hosts.
+        has_unknown_groups: Whether those add groups, so that `fault_tolerance.group_size` is only a lower bound.
+        is_in_pool: Whether hosts share only a store, in which one of them claims the end of the run.
+        shares: In a replay, the terms and the shares per term of the run's float accumulation, if they are fixed.
+        outputs: Is told how the run proceeds, if the launcher copies the program's files to the store.
+        finished_step: Returns the step at which a store marks its run as finished, given the store, its checkpoints'
+            steps and the rollbacks.
+        record_program: Records in a run directory how the program was started, and returns the record's id.
+    """
+
+    has_started_program: bool = False
+    runs_all_groups: bool = False
+    has_other_hosts: bool = True
+    has_unknown_groups: bool = False
+    is_in_pool: bool = False
+    shares: tuple[int, int] | None = None
+    outputs: OutputHooks | None = None
+    finished_step: Callable[[str, Collection[int], Collection[Rollback]], int | None] = lambda *_: None
+    record_program: Callable[[Path], str | None] = lambda run_dir: None
