@@ -35,5 +35,6 @@ def missing_config_hint(missing: str | Path) -> str:
 
 
 def bundled_docs() -> dict[str, Path]:
-    """Return the bundled documentation pages by name."""
-    return {file.stem: file for file in sorted((_PACKAGE_DIR / "docs").rglob("*.md"))}
+    """Return the bundled documentation pages by name, and the changelog with its upgrade steps."""
+    pages = {file.stem: file for file in sorted((_PACKAGE_DIR / "docs").rglob("*.md"))}
+    return pages | {"changelog": _PACKAGE_DIR / "CHANGELOG.md"}

@@ -86,6 +86,7 @@ def _table_of_contents(pages: dict[str, Path]) -> str:
     folders: dict[str, list[str]] = {}
     for entry in _INDEX_ENTRY.finditer(pages["index"].read_text(encoding="utf-8")):
         folders.setdefault(entry["folder"], []).append(f"  outlast docs {entry['name']:18} {entry['title']}")
+    folders["releases"] = [f"  outlast docs {'changelog':18} Changes and upgrade steps"]
     return "\n\n".join("\n".join([f"{folder.capitalize()}:", *lines]) for folder, lines in folders.items())
 
 

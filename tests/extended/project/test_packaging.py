@@ -133,6 +133,7 @@ def test_the_wheel_prepares_survives_a_kill_and_exports(versions: str, venv: Pat
     outlast("sample", "killed", "--prompt", "The")
     outlast("plot", "killed")
     assert outlast("docs", "launch") == page_text("launch")
+    assert outlast("docs", "changelog") == (ROOT / "CHANGELOG.md").read_text()
 
 
 @pytest.mark.timeout(3600)

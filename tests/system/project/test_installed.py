@@ -17,6 +17,7 @@ def test_package_data_includes_all_configs_and_pages() -> None:
     expected = [
         *(ROOT / "configs").glob("*.toml"),
         *(ROOT / "docs").rglob("*.md"),
+        ROOT / "CHANGELOG.md",
         *(ROOT / "examples").glob("*/*.toml"),
     ]
     assert expected and {file.resolve() for file in expected} <= packaged

@@ -42,7 +42,8 @@ def test_index_navigation_and_command_list_each_page_in_one_order(capsys: pytest
     assert sorted(DOCS / path for path in ["index.md", *index]) == PAGES
     assert re.findall(r"^ +- (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE) == index
     assert docs_command([]) == 0
-    assert re.findall(r"outlast docs (\S+)", capsys.readouterr().out) == [Path(path).stem for path in index]
+    listed = re.findall(r"outlast docs (\S+)", capsys.readouterr().out)
+    assert listed == [*(Path(path).stem for path in index), "changelog"]
 
 
 def test_page_names_are_unique_across_folders() -> None:
@@ -64,7 +65,7 @@ def test_a_page_opens_by_name_path_or_link(path: str, capsys: pytest.CaptureFixt
 def test_messages_name_current_pages() -> None:
     gap = r'(?:\s|f?")+'  # a message may continue in the next line's string
     mentions = find_everywhere(rf"`outlast{gap}docs{gap}([a-z-]+)`")
-    names = {page.stem for page in PAGES}
+    names = {"changelog", *(page.stem for page in PAGES)}
     assert [(file, name) for file, name in mentions if name not in names] == []
 
 
