@@ -395,15 +395,25 @@ class _Decoder:
         self._references = references
 
     def decode(self, node: Any) -> Any:
+        """Rebuild a value. A node's keys tell its kind, and a method returns None for a kind that it doesn't handle."""
         if isinstance(node, list):
-            return [self.decode(element) for element in node]
+            return [each if type(each) in _NUMBERS else self.decode(each) for each in node]
         if not isinstance(node, dict):
             return credentials.reveal(node) if type(node) is str else node
+        if "parameter" in node:  # it takes precedence over the stored tensor
+            return self._references[node["parameter"]]
+        if "tensor" in node:
+            return self._tensors[node["tensor"]]
+        if (collection := self._collection(node)) is not None:
+            return collection
+        if (array := self._array(node)) is not None:
+            return array
+        if (value := self._simple_value(node)) is not None:
+            return value
+        return self._object(node)
+
+    def _collection(self, node: Mapping[str, Any]) -> Any:
         match node:
-            case {"parameter": name}:
-                return self._references[name]
-            case {"tensor": name}:
-                return self._tensors[name]
             case {"dict": items, "factory": factory}:
                 return defaultdict(self.decode(factory), self._items(items))
             case {"dict": items}:
@@ -412,21 +422,43 @@ class _Decoder:
                 return find_class(name, tuple, lambda kind: hasattr(kind, "_make"))._make(self.decode(items))
             case {"tuple": items}:
                 return torch.Size(items) if "type" in node else tuple(self.decode(items))
-            case {"enum": value, "class": name}:
-                return find_class(name, Enum, lambda kind: issubclass(kind, Enum))(self.decode(value))
+            case {"deque": items, "maxlen": maxlen}:
+                return deque(self.decode(items), maxlen)
+            case {"set": members, "type": kind}:
+                return _BUILTINS[kind](self.decode(members))
+        return None
+
+    def _array(self, node: Mapping[str, Any]) -> Any:
+        """Rebuild a NumPy value, or a tensor that is stored as other tensors."""
+        match node:
             case {"value": value, "numpy": dtype}:
                 return np.dtype(dtype).type(value)
             case {"array": data, "dtype": dtype, "shape": shape}:
                 array = np.frombuffer(self.decode(data).cpu().numpy().tobytes(), dtype)
                 return array[0] if shape is None else array.reshape(shape).copy()
+            case {"view_as_complex": real}:
+                return torch.view_as_complex(self.decode(real))
+            case {"expand": compact, "shape": shape}:
+                return self.decode(compact).expand(shape)
+            case {"sparse": parts, "layout": "torch.sparse_coo", "shape": shape, "coalesced": coalesced}:
+                indices, values = self.decode(parts)
+                return torch.sparse_coo_tensor(
+                    indices, values, shape, device=values.device, is_coalesced=coalesced, check_invariants=True
+                )
+            case {"sparse": parts, "layout": name, "shape": shape}:
+                (compressed, plain, values) = self.decode(parts)
+                layout = vars(torch)[name.removeprefix("torch.")]
+                return torch.sparse_compressed_tensor(
+                    compressed, plain, values, shape, layout=layout, check_invariants=True
+                )
+        return None
+
+    def _simple_value(self, node: Mapping[str, Any]) -> Any:
+        match node:
             case {"complex": parts}:
                 return complex(*parts)
             case {"bytes": digits, "type": kind}:
                 return _BUILTINS[kind](bytes.fromhex(digits))
-            case {"deque": items, "maxlen": maxlen}:
-                return deque(self.decode(items), maxlen)
-            case {"set": members, "type": kind}:
-                return _BUILTINS[kind](self.decode(members))
             case {"range": bounds}:
                 return range(*bounds)
             case {"path": path}:
@@ -443,21 +475,12 @@ class _Decoder:
                 return np.dtype(name)
             case {"builtin": name}:
                 return _BUILTINS[name]
-            case {"view_as_complex": real}:
-                return torch.view_as_complex(self.decode(real))
-            case {"expand": compact, "shape": shape}:
-                return self.decode(compact).expand(shape)
-            case {"sparse": parts, "layout": "torch.sparse_coo", "shape": shape, "coalesced": coalesced}:
-                indices, values = self.decode(parts)
-                return torch.sparse_coo_tensor(
-                    indices, values, shape, device=values.device, is_coalesced=coalesced, check_invariants=True
-                )
-            case {"sparse": parts, "layout": name, "shape": shape}:
-                (compressed, plain, values) = self.decode(parts)
-                layout = vars(torch)[name.removeprefix("torch.")]
-                return torch.sparse_compressed_tensor(
-                    compressed, plain, values, shape, layout=layout, check_invariants=True
-                )
+        return None
+
+    def _object(self, node: Mapping[str, Any]) -> Any:
+        match node:
+            case {"enum": value, "class": name}:
+                return find_class(name, Enum, lambda kind: issubclass(kind, Enum))(self.decode(value))
             case {"state_dict": state, "reference": name}:
                 self._references[name].load_state_dict(self.decode(state))
                 return self._references[name]
@@ -476,7 +499,7 @@ class _Decoder:
         )
 
     def _items(self, items: list[Any]) -> dict[Any, Any]:
-        return {_hashable(self.decode(key)): self.decode(value) for key, value in items}
+        return {_hashable(self.decode(k)): v if type(v) in _NUMBERS else self.decode(v) for k, v in items}
 
     def _instance(self, node: Mapping[str, Any]) -> Any:
         if "reference" in node:
