@@ -9,10 +9,10 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import ray
 from ray._private.state import state as cluster_state
@@ -23,7 +23,7 @@ from outlast.core.events import event_files, iter_line_blocks
 from outlast.core.network.connections import Dialer
 from outlast.core.network.keys import JobKey
 from outlast.core.replication.lighthouse.gateway_client import GatewayAddress, GatewayClient
-from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_STOPPED
+from outlast.errors import EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_STOPPED
 from outlast.launch.multinode.relay import Relay
 from outlast.launch.outputs.journal import Journal
 from outlast.launch.preemption_notice import poll_for_notice
@@ -39,12 +39,10 @@ from outlast.utils.processes.rank_env import torchrun_variables
 from outlast.utils.user_program import Program
 
 POLL_S = 0.1
-"""Maximum duration of `GroupActor.poll`, which delays the calls behind it."""
+"""Maximum duration of `GroupRunner.poll`, which delays the calls behind it."""
 _CLEANUP = 'exec 3<&0; (while read -r line; do ids=$line; done <&3; kill -s KILL -- $ids; rm -rf -- "$0") &'
 """Once its input ends, kills the process groups in the last line and removes a directory. Ray kills an actor and its
 children without notice, so this runs in a grandchild."""
-
-Message = dict[str, Any]
 
 
 @dataclass(frozen=True)
@@ -74,27 +72,83 @@ class ActorSpec:
     gateway: GatewayAddress
 
 
+class Unshared(NamedTuple):
+    """This node doesn't see the driver's file system."""
+
+    host: str
+
+
+class Ready(NamedTuple):
+    """The fork server can fork ranks."""
+
+    host: str
+
+
+class Forked(NamedTuple):
+    """A rank has started."""
+
+    rank: int
+    pid: int
+
+
+class Exited(NamedTuple):
+    """A rank has exited, or couldn't be forked. A negative code is a signal number."""
+
+    rank: int
+    code: int
+    why: str
+
+
+class Output(NamedTuple):
+    """A rank's output. The fork server's counts as rank 0's."""
+
+    rank: int
+    data: bytes
+
+
+class Events(NamedTuple):
+    """New lines of an event file in the temporary run directory."""
+
+    name: str
+    data: bytes
+
+
+class Draining:
+    """Ray is about to remove this node."""
+
+
+Message = Unshared | Ready | Forked | Exited | Output | Events | Draining
+
+
 class GroupActor:
-    """Runs the ranks of one group, across restarts. Each public method returns messages for the driver.
-
-    These are the fork server's messages, and:
-
-        {"is": "unshared", "host"}          this node doesn't see the driver's file system
-        {"is": "draining"}                  Ray is about to remove this node
-        {"is": "output", "rank", "data"}    a rank's output. The fork server's counts as rank 0's
-        {"is": "events", "name", "data"}    new lines of an event file in the temporary run directory
+    """The Ray actor that holds a group's `GroupRunner`. Each method returns messages for the driver.
 
     It is an actor and not a task, because a running actor can be told to send a signal to its ranks.
     """
 
+    def __init__(self) -> None:
+        self._runner: GroupRunner | None = None
+
     def start(self, spec: ActorSpec, plan: RankPlan) -> list[Message]:
-        """Prepare this node's directories, and start the fork server."""
-        config = plan.config
-        program = plan.program
-        ft = plan.config.fault_tolerance
-        self._host = address_of(ft.interface) if ft.interface else address_towards(spec.gateway.endpoint.private[0])
+        """Create the runner, unless this node lacks a directory that all nodes must share."""
+        interface = plan.config.fault_tolerance.interface
+        host = address_of(interface) if interface else address_towards(spec.gateway.endpoint.private[0])
         if spec.marker and not _has_text(*spec.marker):
-            return [{"is": "unshared", "host": self._host}]
+            return [Unshared(host)]
+        self._runner = GroupRunner(spec, plan, host)
+        return []
+
+    def call(self, method: Callable[..., list[Message]], *args: object) -> list[Message]:
+        """Call a method of the runner."""
+        return method(self._runner, *args)
+
+
+class GroupRunner:
+    """Prepares a node's directories, starts a fork server, and runs the ranks of one group, across restarts."""
+
+    def __init__(self, spec: ActorSpec, plan: RankPlan, host: str) -> None:
+        self._host = host
+        program = plan.program
         root = Path(tempfile.mkdtemp(prefix="outlast-ray-"))
         quiet: dict[str, Any] = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL, "start_new_session": True}
         self._cleanup = subprocess.Popen(["sh", "-c", _CLEANUP, root], stdin=subprocess.PIPE, bufsize=0, **quiet)
@@ -114,11 +168,11 @@ class GroupActor:
         self._outputs = OutputCopier(outputs, self._output_notices.append)
         relay = Relay(port=0)
         key = JobKey.from_token(spec.fork_server.rank_env["OUTLAST_TOKEN"])
-        relay.redirect(GatewayClient(spec.gateway, Dialer(key), self._host))
-        ft = dataclasses.replace(ft, host=self._host, lighthouse=relay.url)
-        config = dataclasses.replace(config, fault_tolerance=ft)
-        self._config = config if spec.shares_run_dir else with_run_dir(config, str(self._run_dir))
-        self._plan = dataclasses.replace(plan, config=self._config, program=program, outputs=outputs)
+        relay.redirect(GatewayClient(spec.gateway, Dialer(key), host))
+        ft = dataclasses.replace(plan.config.fault_tolerance, host=host, lighthouse=relay.url)
+        config = dataclasses.replace(plan.config, fault_tolerance=ft)
+        config = config if spec.shares_run_dir else with_run_dir(config, str(self._run_dir))
+        self._plan = dataclasses.replace(plan, config=config, program=program, outputs=outputs)
         self._fork_server = spec.fork_server
         self._offsets = dict[Path, int]()
         self._ranks = dict[int, ProcessHandle]()
@@ -129,7 +183,6 @@ class GroupActor:
         node = ray.get_runtime_context().get_node_id()
         draining_nodes = cluster_state.get_draining_nodes  # Ray has no public call for this
         poll_for_notice(lambda: "draining" if node in draining_nodes() else "", self._notices.append, logger.info)
-        return []
 
     def fork(self, incarnation: str, size: int) -> list[Message]:
         """Request the group's processes."""
@@ -159,8 +212,9 @@ class GroupActor:
             ChildProcessError: The fork server has exited.
         """
         if self._notices:
-            return [{"is": self._notices.pop()}]
-        messages = list[Message]()
+            self._notices.pop()
+            return [Draining()]
+        messages = list[Output]()
         deadline = time.monotonic() + POLL_S
         sock = self._fork_server.sock
         assert sock
@@ -170,34 +224,39 @@ class GroupActor:
                 message = self._fork_server.receive()
                 messages += self._read_output()
                 if message is None:
-                    output = b"".join(each["data"] for each in messages).decode(errors="replace").strip()
+                    output = b"".join(each.data for each in messages).decode(errors="replace").strip()
                     raise ChildProcessError(f"the fork server exited: {output.rpartition(chr(10))[2] or 'no output'}")
                 return [*messages, *self._read_events(), self._follow(message)]
             messages += self._read_output()
-        return messages + self._read_events()
+        return [*messages, *self._read_events()]
 
-    def _follow(self, message: Message) -> Message:
-        """Track the ranks, and copy their files before the last exit is reported. Return the message to forward."""
+    def _follow(self, message: Mapping[str, Any]) -> Message:
+        """Track the ranks, copy their files before the last exit is reported, and convert the fork server's message."""
         if message["is"] == "forked":
             self._ranks[message["rank"]] = ProcessHandle(message["pid"], message["started"])
         elif message["is"] == "exited":
             self._ranks.pop(message["rank"]).close()
         assert self._cleanup.stdin
         self._cleanup.stdin.write(f"{' '.join(f'-{each.pid}' for each in self._ranks.values())}\n".encode())
-        code = None if self._ranks else message.get("code")
-        if code in (EXIT_OK, EXIT_STOPPED, EXIT_FAILED_AFTER_TRAINING):
+        if message["is"] == "ready":
+            return Ready(self._host)
+        if message["is"] == "forked":
+            return Forked(message["rank"], message["pid"])
+        code = message.get("code", EXIT_FAILED)
+        why = message["why"]
+        if not self._ranks and code in (EXIT_OK, EXIT_STOPPED, EXIT_FAILED_AFTER_TRAINING):
             is_copied, line = self._outputs.finish(code != EXIT_STOPPED, code == EXIT_OK, lambda: False)
             code = code if is_copied else code or EXIT_FAILED_AFTER_TRAINING
-            message |= {"code": code, "why": "; ".join(filter(None, (message["why"], *self._output_notices, line)))}
+            why = "; ".join(filter(None, (why, *self._output_notices, line)))
             self._output_notices.clear()
-        return message | {"host": self._host}
+        return Exited(message["rank"], code, why)
 
-    def _read_output(self) -> list[Message]:
-        messages: list[Message] = []
+    def _read_output(self) -> list[Output]:
+        messages: list[Output] = []
         for fd in select.select([*self._pipes], [], [], 0)[0]:
             if data := os.read(fd, 1 << 20):
                 data = data.replace(self._prefix, b"")  # so that all groups print the same tracebacks
-                messages.append({"is": "output", "rank": self._pipes[fd], "data": data})
+                messages.append(Output(self._pipes[fd], data))
                 self._log_of(fd).feed(data)
             else:
                 self._log_of(fd).finish()
@@ -208,16 +267,16 @@ class GroupActor:
     def _log_of(self, fd: int) -> ProcessOutput:
         """Return the writer of a pipe's log for the store, which doesn't get the driver's files."""
         if fd not in self._logs:
-            name = f"g{self._config.fault_tolerance.replica_id or 0}.{self._pipes[fd]}".removesuffix(".0")
+            name = f"g{self._plan.config.fault_tolerance.replica_id or 0}.{self._pipes[fd]}".removesuffix(".0")
             self._logs[fd] = ProcessOutput(name, self._run_dir / "logs" / f"{name}.log", None, [])
         return self._logs[fd]
 
-    def _read_events(self) -> list[Message]:
-        messages: list[Message] = []
-        for file in event_files(self._run_dir):
-            for lines in iter_line_blocks(file, self._offsets):
-                messages.append({"is": "events", "name": file.name, "data": b"\n".join([*lines, b""])})
-        return messages
+    def _read_events(self) -> list[Events]:
+        return [
+            Events(file.name, b"\n".join([*lines, b""]))
+            for file in event_files(self._run_dir)
+            for lines in iter_line_blocks(file, self._offsets)
+        ]
 
 
 def _has_text(file: Path, text: str) -> bool:

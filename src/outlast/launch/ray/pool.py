@@ -13,9 +13,20 @@ import ray
 from ray.exceptions import RayActorError, RayError
 
 from outlast.core.replication.lighthouse.gateway_client import GatewayAddress
-from outlast.errors import EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING, EXIT_REFUSED, EXIT_STOPPED, ConfigError
+from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_REFUSED, EXIT_STOPPED, ConfigError
 from outlast.launch.event_loop import EventLoop
-from outlast.launch.ray.actor import GroupActor, Message
+from outlast.launch.ray.actor import (
+    Draining,
+    Events,
+    Exited,
+    Forked,
+    GroupActor,
+    GroupRunner,
+    Message,
+    Output,
+    Ready,
+    Unshared,
+)
 from outlast.launch.ray.driver import actor_spec
 from outlast.launch.replicas.replica_pool import JobSpec, ReplicaPool
 from outlast.launch.replicas.replica_process import MAX_CAUSE_CHARS, ReplicaGroup
@@ -38,8 +49,8 @@ class _Actor:
         self.is_draining = False
         self.notice_at_s: float | None = time.monotonic() + PENDING_NOTICE_S
 
-    def call(self, method: str, *args: object) -> None:
-        self.results.append(getattr(self.handle, method).remote(*args))
+    def call(self, method: Callable[..., list[Message]], *args: object) -> None:
+        self.results.append(self.handle.call.remote(method, *args))
 
 
 class _RemoteProcess(ProcessHandle):
@@ -97,7 +108,7 @@ class RayPool(ReplicaPool):
             if group.state == "out" or (actor.is_draining and group.state == "waiting"):
                 self._release_actor(number)
             elif not actor.results:
-                actor.call("poll")
+                actor.call(GroupRunner.poll)
             elif actor.notice_at_s and now_s >= actor.notice_at_s:
                 actor.notice_at_s = None
                 self._loop.log(f"{group.name}: waiting for a node with {self._needs}; see `ray status`")
@@ -115,7 +126,7 @@ class RayPool(ReplicaPool):
                 self._request_actor(group)
             elif actor.is_ready:
                 self._begin_incarnation(group)
-                actor.call("fork", group.incarnation, len(group.members))
+                actor.call(GroupRunner.fork, group.incarnation, len(group.members))
 
     def _begin_incarnation(self, group: ReplicaGroup) -> None:
         group.begin_incarnation(secrets.token_hex(4))
@@ -127,42 +138,40 @@ class RayPool(ReplicaPool):
             actor = self._actors[group.number] = _Actor(_RemoteActor.options(**self._request).remote())
         except ValueError as e:
             raise ConfigError(f"--ray-resources {self._needs}: {''.join(map(str, e.args))}") from None
-        actor.call("start", self._spec, self._plan_of(group))
+        actor.results.append(actor.handle.start.remote(self._spec, self._plan_of(group)))
 
     def _release_actor(self, number: int) -> None:
         if actor := self._actors.pop(number, None):
             ray.kill(actor.handle)
 
     def _on_message(self, group: ReplicaGroup, actor: _Actor, message: Message) -> None:
-        kind = message["is"]
-        member = group.member(message.get("rank", 0))
-        if kind == "output":
-            member.output.feed(message["data"])
-        elif kind == "events":
-            # A full disk must not end the run.
-            with contextlib.suppress(OSError), (self._loop.tail.folder / message["name"]).open("ab") as file:
-                file.write(message["data"])
-        elif kind == "unshared":
-            group.state = "out"
-            group.outcome = "refused"
-            self.fatal_error = LaunchResult(
-                EXIT_REFUSED,
-                f"the Ray node {message['host']} doesn't share {self._spec.store}, so its "
-                "checkpoints would be lost with it: give --checkpoint.store URL and no --run-dir, or a directory that "
-                "all nodes share",
-            )
-        elif kind == "draining":
-            actor.is_draining = True
-        elif kind == "ready":
-            actor.is_ready = True
-            self._loop.log(f"{group.name}: starting on {message['host']}")
-        elif kind == "forked":
-            self._on_forked(group, member, _RemoteProcess(message["pid"], partial(actor.call, "signal", member.rank)))
-        else:
-            code = message.get("code", EXIT_FAILED)
-            # A node signals all processes as it shuts down.
-            is_preempted = code == EXIT_STOPPED and not (group.terminate or actor.is_draining)
-            self._on_exit(group, member, -signal.SIGTERM if is_preempted else code, message["why"])
+        match message:
+            case Output(rank, data):
+                group.member(rank).output.feed(data)
+            case Events(name, data):
+                # A full disk must not end the run.
+                with contextlib.suppress(OSError), (self._loop.tail.folder / name).open("ab") as file:
+                    file.write(data)
+            case Unshared(host):
+                group.state = "out"
+                group.outcome = "refused"
+                self.fatal_error = LaunchResult(
+                    EXIT_REFUSED,
+                    f"the Ray node {host} doesn't share {self._spec.store}, so its checkpoints would be lost with it: "
+                    "give --checkpoint.store URL and no --run-dir, or a directory that all nodes share",
+                )
+            case Draining():
+                actor.is_draining = True
+            case Ready(host):
+                actor.is_ready = True
+                self._loop.log(f"{group.name}: starting on {host}")
+            case Forked(rank, pid):
+                send_signal = partial(actor.call, GroupRunner.signal, rank)
+                self._on_forked(group, group.member(rank), _RemoteProcess(pid, send_signal))
+            case Exited(rank, code, why):
+                # A node signals all processes as it shuts down.
+                is_preempted = code == EXIT_STOPPED and not (group.terminate or actor.is_draining)
+                self._on_exit(group, group.member(rank), -signal.SIGTERM if is_preempted else code, why)
 
     def _decide(self, group: ReplicaGroup, code: int) -> RestartDecision:
         if code == EXIT_STOPPED and not group.terminate:
@@ -171,7 +180,8 @@ class RayPool(ReplicaPool):
 
     def _on_actor_lost(self, group: ReplicaGroup, error: RayError) -> None:
         self._release_actor(group.number)
-        if isinstance(error, RayActorError) and not error.actor_init_failed:
+        is_lost = isinstance(error, RayActorError) and not error.actor_init_failed
+        if is_lost:
             if group.state == "waiting":
                 return
             detail = "its Ray actor is lost"
@@ -180,7 +190,7 @@ class RayPool(ReplicaPool):
             detail = f"its Ray actor failed: {excerpt(str(error).strip().splitlines()[-1], MAX_CAUSE_CHARS)}"
         if group.state == "waiting":
             self._begin_incarnation(group)
-        group.was_preempted = isinstance(error, RayActorError) and not error.actor_init_failed
+        group.was_preempted = is_lost
         self._loop.read_events()
         progress = self._loop.progress
         has_finished = progress.step == progress.steps > 0 or (self.ending and not group.terminate)
