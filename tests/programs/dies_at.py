@@ -13,8 +13,8 @@ from scripted import OddTrainer
 
 from outlast.core.gradients.exact.accumulator import IncompleteStepError, Wait
 from outlast.core.gradients.exchange.interface import LocalExchange
-from outlast.core.semisync.fragment_sync import FragmentExchanger
-from outlast.core.semisync.strategy import RoundTotals, SemiSync
+from outlast.core.semisync.fragment_sync import FragmentExchanger, RoundTotals
+from outlast.core.semisync.strategy import SemiSync
 from outlast.trainer import Trainer
 
 POINTS = ("before", "inside", "after", "committed")

@@ -6,18 +6,22 @@ is gathered. Otherwise the shards don't line up, and rank 0 exchanges the whole 
 
 import math
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
+import numpy as np
 import torch
 import xxhash
 from torch import Tensor
 
 from outlast.core.engine.run_context import RunContext
-from outlast.core.gradients.exchange.interface import Exchange
+from outlast.core.engine.step_plan import StepPlan
+from outlast.core.events import HASH_BITS
+from outlast.core.gradients.exchange.interface import Exchange, LocalExchange
 from outlast.core.gradients.exchange.microbatch_stats import IncompleteStepError
+from outlast.core.gradients.interface import Totals
 from outlast.core.gradients.numerics.codec import Segments
 from outlast.core.gradients.numerics.tensor_hash import byte_chunks
 from outlast.core.replication.transport.bucket import BucketExchange, Contribution
@@ -76,19 +80,23 @@ class FragmentMean:
     part_sizes: Sequence[int] = ()
 
 
-@dataclass(frozen=True)
-class RoundResult:
-    """The result of the exchange between groups that ends a semi-synchronous round. It is the same on all groups.
+@dataclass(frozen=True, kw_only=True)
+class RoundTotals(Totals):
+    """The all-reduced result of a semi-synchronous round. `grad` is the mean pseudo-gradient of the synced weights.
 
     Attributes:
-        fragment_mean: The mean of the round's fragment.
+        fragment_mean: The result of the fragment's exchange.
         completed: How many microbatches of its lease each group has trained on.
-        sums: The sums of the groups' summands.
+        all_stopping: Whether all groups were asked to stop. Ranks may differ, if the request came during the exchange.
+        any_ending: Whether any group has asked to end the run early.
+        position: This group's index in the exchange. Only rank 0 is sure to know it.
     """
 
     fragment_mean: FragmentMean
     completed: tuple[int, ...]
-    sums: tuple[int, ...]
+    all_stopping: bool
+    any_ending: bool
+    position: int
 
 
 class FragmentExchanger:
@@ -100,10 +108,29 @@ class FragmentExchanger:
         self._outer = outer
         self.records = False
         """Whether to keep the compressed contributions to each mean, for a lagging group."""
+        self.unsent_tokens = [0] * len(outer.fragments)
+        """Tokens trained on since each fragment was last exchanged."""
+        self.overlapped: Future[FragmentMean] | None = None
+        self.start_round()
 
     @property
     def _via_rank_zero(self) -> bool:
         return self._context.coordinator.num_exchanging_ranks < self._ranks.size
+
+    def start_round(self) -> None:
+        """Reset the loss and the data hash, which the groups sum at the end of each round."""
+        self._loss_sum = 0.0
+        self._loss_tokens = self._data_hash = 0
+
+    def count_step(self, plan: StepPlan) -> None:
+        """Add an inner step to what this group has yet to send."""
+        totals = plan.totals
+        assert totals is not None
+        if not plan.skipped and math.isfinite(totals.loss):
+            self._loss_sum += totals.loss * totals.tokens
+            self._loss_tokens += totals.tokens
+        self._data_hash += totals.data
+        self.unsent_tokens = [tokens + totals.tokens for tokens in self.unsent_tokens]
 
     def prepare(self, fragment: int, tokens: int) -> LocalUpdate:
         """Return this rank's update of a fragment, given the number of tokens that it has been trained on.
@@ -130,8 +157,8 @@ class FragmentExchanger:
             values = outer.gather_values(values)
         return LocalUpdate(fragment, flat, outer.segments(fragment, gathers), values, size)
 
-    def start(self, update: LocalUpdate) -> Future[FragmentMean] | None:
-        """Start averaging an update with the peers in the background; return None if none is connected.
+    def start(self, update: LocalUpdate) -> None:
+        """Start averaging an update with the peers in the background, if any is connected, and set `overlapped`.
 
         Either all ranks get a future or none does.
         """
@@ -139,7 +166,13 @@ class FragmentExchanger:
         if self._via_rank_zero and self._ranks.first(future is not None) and future is None:
             future = Future[FragmentMean]()  # its result is read only if the quorum changes meanwhile
             future.set_exception(IncompleteStepError("only rank 0 exchanged the fragment"))
-        return future
+        self.overlapped = future
+
+    def abort(self) -> None:
+        """Wait for any background exchange and discard its result, so that a retry sends a fresh pseudo-gradient."""
+        if self.overlapped:
+            wait([self.overlapped])
+            self.overlapped = None
 
     def average(self, update: LocalUpdate, exchange: Exchange) -> FragmentMean:
         """Return the mean of all groups' updates, weighted by their token counts.
@@ -174,38 +207,78 @@ class FragmentExchanger:
     def finish(
         self,
         fragment: int,
-        average: Callable[[], FragmentMean],
-        exchange: Exchange,
+        local_update: Callable[[], LocalUpdate],
+        peers: Exchange | None,
+        seal: int,
         completed: int,
-        summands: Callable[[], list[int]],
-    ) -> RoundResult:
+        is_ending: bool,
+    ) -> RoundTotals:
         """Complete a round's exchange: get the mean pseudo-gradient, check that all groups agree, and share counters.
 
         Args:
             fragment: The fragment's index.
-            average: Computes the mean, or waits for it.
-            exchange: The connection to the peers.
+            local_update: Returns this rank's update. It isn't called if `start` has sent that.
+            peers: The connection to the peers, if any.
+            seal: As in `Accumulator.settle`.
             completed: How many microbatches of its lease this group has trained on.
-            summands: Returns integers to sum over the groups. It is called once the mean has arrived.
+            is_ending: Whether this rank has asked to end the run early.
 
         Raises:
             IncompleteStepError: The groups have different means.
         """
-        mean = self._on_exchanging_ranks(average)
-        local_summands = summands()
-        counters = self._on_exchanging_ranks(
-            lambda: _gather_and_sum(exchange, [completed, mean.hash if mean else 0], local_summands)
-        )
-        if self._via_rank_zero:
-            counters = self._ranks.first(counters)
-        assert counters is not None
-        all_completed, hashes, sums = counters
-        if len(set(hashes)) > 1:
-            raise IncompleteStepError("the groups have different means of the same fragment")
-        if self._via_rank_zero:
-            mean = self._scatter(fragment, mean)
+        is_alone = peers and peers.size == 1 and not isinstance(peers, BucketExchange)  # a bucket keeps a log
+        exchange = LocalExchange() if peers is None or is_alone else peers
+        overlapped, self.overlapped = self.overlapped, None
+        # The ranks agree on these first, because one whose exchange fails would miss a later collective.
+        was_stopping = self._ranks.any(self._context.stop.requested)
+        is_ending = self._ranks.any(is_ending)
+
+        with self._context.workload.timed("exchange"):
+            average = overlapped.result if overlapped else partial(self.average, local_update(), exchange)
+            mean = self._on_exchanging_ranks(average)
+            is_stopping = was_stopping or self._context.stop.requested
+            losses = np.zeros(exchange.size)  # one slot per group, so summing their bits gathers them
+            losses[exchange.rank] = self._loss_sum
+            summands = [self._loss_tokens, self._data_hash % 2**HASH_BITS, seal, int(is_stopping), int(is_ending)]
+            summands += losses.view(np.int64).tolist()
+            counters = self._on_exchanging_ranks(
+                lambda: _gather_and_sum(exchange, [completed, mean.hash if mean else 0], summands)
+            )
+            if self._via_rank_zero:
+                counters = self._ranks.first(counters)
+            assert counters is not None
+            all_completed, hashes, sums = counters
+            if len(set(hashes)) > 1:
+                raise IncompleteStepError("the groups have different means of the same fragment")
+            if self._via_rank_zero:
+                mean = self._scatter(fragment, mean)
+
         assert mean is not None
-        return RoundResult(mean, tuple(all_completed), tuple(sums))
+        tokens, data_hash, seals, num_stopping, num_ending, *loss_bits = sums
+        return RoundTotals(
+            loss=float(np.array(loss_bits, np.int64).view(np.float64).sum()) / tokens if tokens else math.nan,
+            tokens=tokens,
+            data=data_hash % 2**HASH_BITS,
+            grad=mean.flat,
+            bad_microbatches=(),
+            seal=seals,
+            hash=f"{mean.hash:016x} {' '.join(map(str, [*mean.verdict.weights, *all_completed]))}",
+            fragment_mean=mean,
+            completed=tuple(all_completed),
+            all_stopping=num_stopping == len(all_completed),
+            any_ending=num_ending > 0,
+            position=exchange.rank,
+        )
+
+    def commit(self, fragment: int, round: int, mean: FragmentMean) -> None:
+        """Keep what a fragment's next exchange needs of a committed one, given the number of earlier rounds."""
+        outer = self._outer
+        is_warming_up = round // len(outer.fragments) < outer.method.warmup_rounds
+        # Without weight, this group's part wasn't counted.
+        if mean.residual is not None and mean.local_weight and not is_warming_up:
+            outer.residuals[fragment] = mean.residual
+        self.unsent_tokens[fragment] -= mean.local_weight
+        outer.recent_norms[fragment] = mean.verdict.recent
 
     def _on_exchanging_ranks(self, call: Callable[[], T]) -> T | None:
         """Call a function on the ranks that communicate with other groups. The rest get None, or its error."""

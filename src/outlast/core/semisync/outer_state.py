@@ -28,6 +28,7 @@ from outlast.core.semisync.exact_values import Values
 from outlast.core.semisync.fragments import split_into_fragments
 from outlast.core.semisync.method import Method
 from outlast.core.semisync.outer_schedule import FORMER_DEFAULT, OuterSchedule, automatic_schedule
+from outlast.core.semisync.outliers import ExclusionStreak
 from outlast.errors import ConfigError, UserError
 
 SAMPLED_BYTES = 1024
@@ -177,6 +178,7 @@ class OuterState:
         """DiLoCo's setting if `outer_optimizer.lr` is unset. It is chosen once and stored with the run."""
         self.recent_norms: list[Sequence[float]] = [[] for _ in self.fragments]
         """The norms of each fragment's last updates, for `exclude_outliers`."""
+        self.exclusions = [ExclusionStreak()] * len(self.fragments)
         has_feedback = settings.error_feedback or self.method.matrix_codec
         with_feedback = range(len(self.fragments) if has_feedback else 0)
         self.residuals = {i: torch.zeros(self.numel(i), device=self.device) for i in with_feedback}
@@ -336,11 +338,6 @@ class OuterState:
         parameters = (self.weights[name] for name in self.fragments[fragment] if name in self.method_state)
         return max(_max_norms(parameters), default=0.0)
 
-    def keep_residual(self, fragment: int, residual: Tensor, round: int) -> None:
-        """Store what this group's committed contribution left unsent, given the number of earlier rounds."""
-        if round // len(self.fragments) >= self.method.warmup_rounds:
-            self.residuals[fragment] = residual
-
     def gather(self, fragment: int, flat: Tensor) -> Tensor:
         """Gather a flat fragment's shards on rank 0; other ranks get an empty tensor. All ranks must call this."""
         parts = list[Tensor]()
@@ -465,7 +462,10 @@ class OuterState:
 
     def metadata(self) -> dict[str, Any]:
         """Return the outer optimizer's non-tensor state as JSON, for checkpoints and peers."""
-        metadata: dict[str, Any] = {"recent_norms": [*self.recent_norms]}
+        metadata: dict[str, Any] = {}
+        if any(streak.length for streak in self.exclusions):
+            metadata["exclusions"] = [asdict(streak) for streak in self.exclusions]
+        metadata["recent_norms"] = [*self.recent_norms]
         if self.schedule:
             metadata["outer_schedule"] = asdict(self.schedule)
         if self._first_step:
@@ -474,6 +474,9 @@ class OuterState:
 
     def load_metadata(self, metadata: Mapping[str, Any]) -> None:
         """Restore what `metadata()` returned. An explicit `outer_optimizer.lr` takes precedence."""
+        self.exclusions = [ExclusionStreak(has_accepted=i < metadata["round"]) for i in range(len(self.fragments))]
+        for fragment, fields in enumerate(metadata.get("exclusions", ())[: len(self.fragments)]):
+            self.exclusions[fragment] = ExclusionStreak(**fields)
         self.recent_norms = [*metadata.get("recent_norms", [[] for _ in self.fragments])]
         self._first_step = metadata.get("synchronous_steps", 0)
         was_diloco = metadata.get("trajectory", {}).get(SEMI_SYNC_METHOD, "diloco") == "diloco"

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from statistics import median_low
 from typing import NamedTuple
 
+from outlast.errors import UserError
+
 MAX_RATIO = 10
 """An update is an outlier if its norm is more than this many times the expected one."""
 EARLY_RATIO, EARLY_ROUNDS = 100, 3
@@ -61,9 +63,17 @@ class ExclusionStreak:
         reason = next(filter(None, verdict.reasons), "")
         return ExclusionStreak(self.length + 1, self.has_accepted, reason) if reason else self
 
-    def is_fatal(self, limit: int, is_finished: bool) -> bool:
-        """Return whether the run must fail: the streak has reached a limit, or the fragment would end untrained."""
-        return self.length >= limit or (is_finished and self.length > 0 and not self.has_accepted)
+
+def check_exclusions(streaks: Sequence[ExclusionStreak], limit: int, is_finished: bool) -> None:
+    """Raise `UserError` if a fragment's streak has reached a limit, or the fragment would end untrained."""
+    for fragment, streak in enumerate(streaks):
+        if streak.length >= limit or (is_finished and streak.length > 0 and not streak.has_accepted):
+            weights = f"fragment {fragment}" if len(streaks) > 1 else "the model"
+            rounds = f"{streak.length} rounds in a row (training.max_skipped_steps)"
+            raise UserError(
+                f"all updates of {weights} were excluded, in {rounds if streak.length >= limit else 'every round'}"
+                f", the last because {streak.reason}: lower the learning rate, or check the data"
+            )
 
 
 def exclude_outliers(updates: Sequence[UpdateSize], recent: Sequence[float], names: Sequence[str]) -> Verdict:

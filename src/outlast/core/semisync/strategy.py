@@ -3,6 +3,8 @@
 The unit of commitment is a *round*. A group takes as many inner steps as were leased to it, on samples that no other
 group has. The groups' mean pseudo-gradient for one fragment then updates the *outer* weights, which are identical on
 all groups. Fragments are exchanged in rotation. With a single group this is DiLoCo with one worker.
+
+This module decides what happens when. `fragment_sync.py` has the exchange, and `outer_state.py` the outer update.
 """
 
 # pyright: reportIncompatibleVariableOverride=false
@@ -10,14 +12,12 @@ all groups. Fragments are exchanged in rotation. With a single group this is DiL
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import asdict, dataclass, replace
+from dataclasses import replace
 from fractions import Fraction
 from functools import cache, partial
 from typing import Any
 
-import numpy as np
 from torch import Tensor
 
 from outlast.core.engine.engine import Engine
@@ -25,41 +25,19 @@ from outlast.core.engine.interfaces import SyncStrategy
 from outlast.core.engine.rescaling import accumulate_locally
 from outlast.core.engine.step_plan import StepPlan
 from outlast.core.engine.tasks import Task, TaskKind
-from outlast.core.events import HASH_BITS, describe_exclusion, from_ranges, seconds_since, to_ranges
-from outlast.core.gradients.exchange.interface import Exchange, LocalExchange
+from outlast.core.events import describe_exclusion, from_ranges, seconds_since, to_ranges
+from outlast.core.gradients.exchange.interface import Exchange
 from outlast.core.gradients.interface import Totals
 from outlast.core.replication.protocol.leases import LeaseTable
-from outlast.core.replication.transport.bucket import BucketExchange
 from outlast.core.semisync import update_replay
-from outlast.core.semisync.fragment_sync import FragmentExchanger, FragmentMean, LocalUpdate
+from outlast.core.semisync.fragment_sync import FragmentExchanger, FragmentMean, LocalUpdate, RoundTotals
 from outlast.core.semisync.outer_state import OuterState, OuterUpdate
-from outlast.core.semisync.outliers import ExclusionStreak
+from outlast.core.semisync.outliers import check_exclusions
 from outlast.core.semisync.startup_lines import startup_lines
 from outlast.core.semisync.step_clock import StepClock
 from outlast.errors import StorageError, UserError
 
 TaskWrapper = Callable[[Task], AbstractContextManager[Any]]
-
-
-@dataclass(frozen=True, kw_only=True)
-class RoundTotals(Totals):
-    """The all-reduced result of a semi-synchronous round. `grad` is the mean pseudo-gradient of the synced weights.
-
-    Attributes:
-        fragment_mean: The result of the fragment's exchange.
-        completed: How many microbatches of its lease each group has trained on.
-        all_stopping: Whether all groups were asked to stop. Ranks may differ, if the request came during the exchange.
-        any_ending: Whether any group has asked to end the run early.
-        position: This group's index in the exchange. Only rank 0 is sure to know it.
-    """
-
-    fragment_mean: FragmentMean
-    completed: tuple[int, ...]
-    all_stopping: bool
-    any_ending: bool
-    position: int
-
-
 EarlyExchange = Callable[[], RoundTotals | None]
 """Exchanges the current round without committing it. Returns None if the round won't be committed as it stands."""
 
@@ -111,10 +89,6 @@ class SemiSync(SyncStrategy):
         self._is_new = True
         """Whether this group has committed no round since it started or healed."""
         self._is_ending = False
-        self._unsent_tokens = [0] * ft.num_fragments
-        """Tokens trained on since each fragment was last exchanged."""
-        self._exclusions = [ExclusionStreak()] * ft.num_fragments
-        self._overlapped: Future[FragmentMean] | None = None
         self._uncounted: tuple[int, StepPlan] | None = None
         """The number of microbatches and the plan of the open inner step, until the round's counters include it."""
         self._exchange_early: EarlyExchange | None = None
@@ -129,8 +103,9 @@ class SemiSync(SyncStrategy):
 
     def start_round(self) -> None:
         """Reset the loss, token and microbatch counters for a new round of inner steps."""
-        self.num_computed = self._loss_tokens = self._data_hash = 0
-        self._loss_sum = self._compute_s = self._began_at = 0.0
+        self.exchanger.start_round()
+        self.num_computed = 0
+        self._compute_s = self._began_at = 0.0
         self.leased: dict[int, int] = {}
         self.pending_update = None
 
@@ -182,8 +157,8 @@ class SemiSync(SyncStrategy):
             self._count_inner_step()
             if clock:
                 clock.complete(plan)
-            if delay and count == len(steps) - delay and self._overlapped is None:
-                self._overlapped = self.exchanger.start(self.local_update())
+            if delay and count == len(steps) - delay and self.exchanger.overlapped is None:
+                self.exchanger.start(self.local_update())
             for idle in self._idle_steps(reached):
                 yield from self._open(idle, reached, exchange_at_end)
             if self._ranks.any(self._must_end_round()):
@@ -256,14 +231,8 @@ class SemiSync(SyncStrategy):
         if self._uncounted is None:
             return
         (microbatches, plan), self._uncounted = self._uncounted, None
-        totals = plan.totals
-        assert totals is not None
         self.num_computed += microbatches
-        if not plan.skipped and math.isfinite(totals.loss):
-            self._loss_sum += totals.loss * totals.tokens
-            self._loss_tokens += totals.tokens
-        self._data_hash += totals.data
-        self._unsent_tokens = [tokens + totals.tokens for tokens in self._unsent_tokens]
+        self.exchanger.count_step(plan)
 
     def _progress(self, microbatches: Fraction) -> Fraction:
         """Return how many of `training.steps` the run has completed after this many further microbatches."""
@@ -299,11 +268,11 @@ class SemiSync(SyncStrategy):
 
     @property
     def has_unsent_updates(self) -> bool:
-        return any(self._unsent_tokens)
+        return any(self.exchanger.unsent_tokens)
 
     def local_update(self) -> LocalUpdate:
         """Return what this rank sends for the current round's fragment, and emit the `fragment` event."""
-        update = self.exchanger.prepare(self.fragment, self._unsent_tokens[self.fragment])
+        update = self.exchanger.prepare(self.fragment, self.exchanger.unsent_tokens[self.fragment])
         self._engine.events.emit(
             "fragment",
             step=self._engine.step + 1,
@@ -322,48 +291,10 @@ class SemiSync(SyncStrategy):
         """
         self._compute_s += time.monotonic() - self._began_at if self._began_at else 0.0
         self._began_at = 0.0  # a retry may not compute anything
-        is_alone = peers and peers.size == 1 and not isinstance(peers, BucketExchange)  # a bucket keeps a log
-        exchange = LocalExchange() if peers is None or is_alone else peers
-        overlapped, self._overlapped = self._overlapped, None
-
-        was_stopping = self._ranks.any(self._engine.stop.requested)
-        is_ending = int(self._ranks.any(self._is_ending))
-
-        def summands() -> list[int]:
-            # No collective of the ranks here: one whose exchange has failed never gets this far.
-            is_stopping = int(was_stopping or self._engine.stop.requested)
-            losses = np.zeros(exchange.size)  # one slot per group, so summing their bits gathers them
-            losses[exchange.rank] = self._loss_sum
-            data_hash = self._data_hash % 2**HASH_BITS
-            return [self._loss_tokens, data_hash, seal, is_stopping, is_ending, *losses.view(np.int64).tolist()]
-
-        with self._engine.workload.timed("exchange"):
-            if overlapped:
-                average = overlapped.result
-            else:
-                average = partial(self.exchanger.average, self.local_update(), exchange)
-            result = self.exchanger.finish(self.fragment, average, exchange, self.num_computed, summands)
-        mean, (tokens, data_hash, seals, num_stopping, num_ending, *losses) = result.fragment_mean, result.sums
-        return RoundTotals(
-            loss=float(np.array(losses, np.int64).view(np.float64).sum()) / tokens if tokens else math.nan,
-            tokens=tokens,
-            data=data_hash % 2**HASH_BITS,
-            grad=mean.flat,
-            bad_microbatches=(),
-            seal=seals,
-            hash=f"{mean.hash:016x} {' '.join(map(str, [*mean.verdict.weights, *result.completed]))}",
-            fragment_mean=mean,
-            completed=result.completed,
-            all_stopping=num_stopping == len(result.completed),
-            any_ending=num_ending > 0,
-            position=exchange.rank,
-        )
+        return self.exchanger.finish(self.fragment, self.local_update, peers, seal, self.num_computed, self._is_ending)
 
     def abort_reduce(self) -> None:
-        """Wait for any background exchange and discard its result, so that a retry sends a fresh pseudo-gradient."""
-        if self._overlapped:
-            wait([self._overlapped])
-            self._overlapped = None
+        self.exchanger.abort()
 
     def commit(
         self, totals: Totals, *, by: Mapping[str, str] | None = None, machines: Mapping[str, str] = {}, **fields: Any
@@ -398,8 +329,8 @@ class SemiSync(SyncStrategy):
             )
             engine.log(f"warning: {describe_exclusion(event)}")
             fields["excluded"] = excluded
-        self._exclusions[fragment] = self._exclusions[fragment].after(mean.verdict)
-        self._check_exclusions(is_finished=work.done)
+        self.outer.exclusions[fragment] = self.outer.exclusions[fragment].after(mean.verdict)
+        check_exclusions(self.outer.exclusions, engine.config.training.max_skipped_steps, is_finished=work.done)
         engine.events.emit(
             "commit",
             step=step,
@@ -421,7 +352,9 @@ class SemiSync(SyncStrategy):
             **fields,
         )
         self._committed_at = time.perf_counter()
-        self._outer_step(mean)
+        if update := self._outer_update(mean):
+            self.outer.apply_update(update)
+        self.exchanger.commit(fragment, self.round, mean)
         if excluded and names[self._ranks.first(totals.position)] in excluded:
             self._reset_to_outer_weights()
         self.last_commit_samples = len(microbatches) * self._microbatch_samples
@@ -437,17 +370,6 @@ class SemiSync(SyncStrategy):
             metrics["sent_bytes"] = fields["sent_bytes"]
         engine.commit_round(step, metrics, totals, seconds)
 
-    def _check_exclusions(self, is_finished: bool) -> None:
-        limit = self._engine.config.training.max_skipped_steps
-        for fragment, streak in enumerate(self._exclusions):
-            if streak.is_fatal(limit, is_finished):
-                weights = f"fragment {fragment}" if len(self._exclusions) > 1 else "the model"
-                rounds = f"{streak.length} rounds in a row (training.max_skipped_steps)"
-                raise UserError(
-                    f"all updates of {weights} were excluded, in {rounds if streak.length >= limit else 'every round'}"
-                    f", the last because {streak.reason}: lower the learning rate, or check the data"
-                )
-
     @property
     def _skips_outer_step(self) -> bool:
         """Whether this round would send only discarded steps, so that only momentum would move the weights."""
@@ -459,15 +381,6 @@ class SemiSync(SyncStrategy):
         if not any(mean.verdict.weights) or self._skips_outer_step:
             return None
         return OuterUpdate(self.fragment, self.round, mean.flat, mean.values)
-
-    def _outer_step(self, mean: FragmentMean) -> None:
-        fragment = self.fragment
-        if update := self._outer_update(mean):
-            self.outer.apply_update(update)
-        if mean.residual is not None and mean.local_weight:  # without weight, this group's part wasn't counted
-            self.outer.keep_residual(fragment, mean.residual, self.round)
-        self._unsent_tokens[fragment] -= mean.local_weight
-        self.outer.recent_norms[fragment] = mean.verdict.recent
 
     @property
     def has_ended_early(self) -> bool:
@@ -541,8 +454,6 @@ class SemiSync(SyncStrategy):
         progress = {"ledger": self.work.state_dict(), "round": self.round, "unit_samples": self._microbatch_samples}
         if self._is_ending and self.work.left:  # it was requested after an early exchange
             progress["is_ending"] = True
-        if any(streak.length for streak in self._exclusions):
-            progress["exclusions"] = [asdict(streak) for streak in self._exclusions]
         return progress | self.outer.metadata() | self._clock_metadata()
 
     def _clock_metadata(self) -> dict[str, int]:
@@ -576,9 +487,6 @@ class SemiSync(SyncStrategy):
         self.work = self.work.with_state(metadata["ledger"], stored_samples // self._microbatch_samples)
         self.round = int(metadata["round"])
         self._is_ending |= metadata.get("is_ending", False)
-        self._exclusions = [ExclusionStreak(has_accepted=i < self.round) for i in range(len(self._exclusions))]
-        for fragment, fields in enumerate(metadata.get("exclusions", ())[: len(self._exclusions)]):
-            self._exclusions[fragment] = ExclusionStreak(**fields)
 
     def _continue_synchronous_run(self, metadata: Mapping[str, Any]) -> None:
         """Begin the first round with the samples that follow a synchronous checkpoint's."""
@@ -602,4 +510,4 @@ class SemiSync(SyncStrategy):
 
     def _reset_to_outer_weights(self) -> None:
         self.outer.reset_inner_weights()
-        self._unsent_tokens = [0] * len(self._unsent_tokens)
+        self.exchanger.unsent_tokens = [0] * len(self.outer.fragments)

@@ -246,5 +246,6 @@ def test_an_exchange_takes_the_memory_of_one_fragment(tmp_path: Path, codec: str
     rounds = InProcessGroups(semi_config(tmp_path, 1, sync_steps=2, num_fragments=2, codec=codec)).trainers[0].rounds
     fragment, model = (4 * sum(map(rounds.outer.numel, which)) for which in ((0,), (0, 1)))
     with MemoryTracker() as tracker:
-        rounds._outer_step(rounds.exchanger.average(rounds.exchanger.prepare(0, tokens=1), LocalExchange()))
+        mean = rounds.exchanger.average(rounds.exchanger.prepare(0, tokens=1), LocalExchange())
+        rounds.outer.apply_update(rounds._outer_update(mean))
     assert fragment <= tracker.peak < 1.2 * fragment < 0.9 * model
