@@ -30,7 +30,7 @@ from outlast.utils.files.atomic_fs import writer_progress
 from outlast.utils.messages.formatting import pluralize
 
 if TYPE_CHECKING:
-    from outlast.core.semisync.strategy import RoundTotals
+    from outlast.core.semisync.fragment_sync import RoundTotals
 
 
 class EffectHandler:

@@ -12,7 +12,8 @@ from outlast.core.replication.protocol import effects
 from outlast.core.replication.protocol_driver import ProtocolDriver, TrainingEffect
 
 if TYPE_CHECKING:
-    from outlast.core.semisync.strategy import RoundTotals, SemiSync
+    from outlast.core.semisync.fragment_sync import RoundTotals
+    from outlast.core.semisync.strategy import SemiSync
 
 
 STATE_CHANGING_EFFECTS = (

@@ -29,13 +29,12 @@ from outlast.core.events import describe_exclusion, from_ranges, seconds_since, 
 from outlast.core.gradients.exchange.interface import Exchange
 from outlast.core.gradients.interface import Totals
 from outlast.core.replication.protocol.leases import LeaseTable
-from outlast.core.semisync import update_replay
 from outlast.core.semisync.fragment_sync import FragmentExchanger, FragmentMean, LocalUpdate, RoundTotals
 from outlast.core.semisync.outer_state import OuterState, OuterUpdate
 from outlast.core.semisync.outliers import check_exclusions
 from outlast.core.semisync.startup_lines import startup_lines
 from outlast.core.semisync.step_clock import StepClock
-from outlast.errors import StorageError, UserError
+from outlast.errors import UserError
 
 TaskWrapper = Callable[[Task], AbstractContextManager[Any]]
 EarlyExchange = Callable[[], RoundTotals | None]
@@ -371,73 +370,20 @@ class SemiSync(SyncStrategy):
         engine.commit_round(step, metrics, totals, seconds)
 
     @property
-    def _skips_outer_step(self) -> bool:
+    def skips_outer_step(self) -> bool:
         """Whether this round would send only discarded steps, so that only momentum would move the weights."""
         is_last_closing_round = not self.work.left and self.work.closed == len(self.outer.fragments) - 1
         return is_last_closing_round and self._engine.config.fault_tolerance.discards_delayed_steps
 
     def _outer_update(self, mean: FragmentMean) -> OuterUpdate | None:
         """Return the update that the current round's mean makes to the outer weights, if any."""
-        if not any(mean.verdict.weights) or self._skips_outer_step:
+        if not any(mean.verdict.weights) or self.skips_outer_step:
             return None
         return OuterUpdate(self.fragment, self.round, mean.flat, mean.values)
 
     @property
     def has_ended_early(self) -> bool:
         return self.work.done and self.work.last_step > 0
-
-    # Replays ---------------------------------------------------------------------------------------
-
-    def pack_update(self, mean: FragmentMean, gathers: bool) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return the current round's mean for a group that has missed it; see `update_replay.pack_update`."""
-        return update_replay.pack_update(self.outer, self.fragment, mean, gathers)
-
-    def replay_metadata(self) -> dict[str, Any]:
-        """Return the state after the round that was just committed, for a group that replays that round."""
-        result = {"result": self.outer.hash(), "exact_values": True}
-        return {**self._engine.coordinator.metadata(), **self.metadata(), **result}
-
-    def can_replay(self, metadata: Mapping[str, Any]) -> bool:
-        """Return whether a logged round fits the outer state. Up to version 0.3, its mean included all tensors."""
-        return "exact_values" in metadata or not self.outer.has_exact_values
-
-    def replay(self, tensors: Mapping[str, Tensor], metadata: Mapping[str, Any], scatters: bool) -> None:
-        """Apply the next round's outer update, which the peers committed without this group.
-
-        Args:
-            tensors: From a peer's `pack_update`.
-            metadata: From that, and from its `replay_metadata`.
-            scatters: Whether only rank 0 has the tensors, which are unsharded.
-
-        Raises:
-            StorageError: The update gives other weights here than on the peer.
-        """
-        self._engine.discard()
-        if metadata["weights"] and not self._skips_outer_step:
-            self.outer.apply_update(self._unpack_update(tensors, metadata, scatters))
-        self.load_metadata({**metadata, **self._clock_metadata()})  # the loop's schedulers haven't advanced
-        if self.has_ended_early:
-            self._engine.end_run()
-        self._engine.coordinator.load_metadata(metadata)
-        self._engine.workload.on_replayed_round()
-        if self.outer.hash() != metadata["result"]:
-            raise StorageError(
-                f"round {self.round}: replaying a missed update gave this group different weights than its peer; "
-                "if this recurs after the restart, test the hardware with `outlast check`"
-            )
-
-    def _unpack_update(self, tensors: Mapping[str, Tensor], metadata: Mapping[str, Any], scatters: bool) -> OuterUpdate:
-        outer = self.outer
-        fragment = self.fragment
-        mean = None
-        values = {}
-        if not scatters or self._ranks.rank == 0:
-            mean, values = update_replay.unpack_update(outer, fragment, tensors, metadata, is_gathered=scatters)
-        if scatters:
-            mean = outer.scatter(fragment, mean)
-            values = outer.scatter_values(values)
-        assert mean is not None
-        return OuterUpdate(fragment, self.round, mean, values)
 
     # State -----------------------------------------------------------------------------------------
 
@@ -454,9 +400,9 @@ class SemiSync(SyncStrategy):
         progress = {"ledger": self.work.state_dict(), "round": self.round, "unit_samples": self._microbatch_samples}
         if self._is_ending and self.work.left:  # it was requested after an early exchange
             progress["is_ending"] = True
-        return progress | self.outer.metadata() | self._clock_metadata()
+        return progress | self.outer.metadata() | self.clock_metadata()
 
-    def _clock_metadata(self) -> dict[str, int]:
+    def clock_metadata(self) -> dict[str, int]:
         return {"loop_step": self.clock.step, "defers_last": self.clock.defers_last} if self.clock else {}
 
     def load_metadata(self, metadata: Mapping[str, Any]) -> None:

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from outlast.core.semisync import average
 from outlast.core.semisync.startup_lines import startup_lines
-from outlast.core.semisync.update_replay import unpack_update
+from outlast.core.semisync.update_replay import UpdateReplay, unpack_update
 from outlast.errors import ConfigError
 from outlast.trainer.config import Config, trajectory_fields
 from outlast.trainer.testing import InProcessGroups, ThreadExchange, ThreadWorld
@@ -96,7 +96,7 @@ def test_eight_groups_gather_the_encodings_and_replay_them_bitwise(
         return sync.exchanger.average(replace(update, flat=flat, size=size), exchange), exchange.sent_bytes
 
     mean, sent_bytes = ThreadWorld(8).run(exchange_round)[0]
-    tensors, metadata = sync.pack_update(mean, gathers=False)
+    tensors, metadata = UpdateReplay(sync._engine, sync).pack_update(mean, gathers=False)
     assert sent_bytes == sum(t.nbytes for t in tensors.values()) == 7 * (4 * 105 + 4 * 66)
     assert torch.equal(unpack_update(sync.outer, 0, tensors, metadata, is_gathered=False)[0], mean.flat)
 

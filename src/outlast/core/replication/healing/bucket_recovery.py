@@ -161,7 +161,7 @@ class BucketRecovery(StateLoader):
         self._num_commits = previous_step + 1
         assert mean is not None
         with self._heartbeat.phase(self._timeouts.phase):
-            record = self._sync.replay_metadata()
+            record = self._replays.replay_metadata()
         lanes = engine.coordinator.num_exchanging_ranks
         rank = self._ranks.rank
         commit = Commit(previous_step, previous_lineage, record["window"][str(previous_step + 1)], lanes)
@@ -256,7 +256,7 @@ class BucketRecovery(StateLoader):
                 break
             pause(waited_s, self._check)
         record: Mapping[str, Any] = self._store.get_message(name, self._check)
-        if not self._sync.can_replay(record):
+        if not self._replays.can_replay(record):
             raise TransferError("an earlier version of outlast has logged this round in another format")
         parts = {f"{i}.{j}": Part(*part) for j, each in enumerate(record["parts"]) for i, part in enumerate(each)}
         contents = in_parallel(partial(self._store.get_part, part, self._check) for part in parts.values())

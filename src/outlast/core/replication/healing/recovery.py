@@ -156,14 +156,14 @@ class Recovery(StateLoader):
         if self._keeps_update:
             gathers = self._serves_unsharded and self._ranks.size > 1
             with self._heartbeat.phase(self._timeouts.phase):
-                tensors, metadata = self._sync.pack_update(mean, gathers)
+                tensors, metadata = self._replays.pack_update(mean, gathers)
                 self._cache.stage(tensors, **metadata)
 
     def keep_round(self, previous_step: int, previous_lineage: str) -> None:
         """Offer the outer update that was just applied to peers that have missed it."""
         if self._keeps_update:
             with self._heartbeat.phase(self._timeouts.phase):
-                metadata = self._sync.replay_metadata()
+                metadata = self._replays.replay_metadata()
             self._cache.add_update(previous_step, previous_lineage, metadata, self._serves_unsharded)
 
     # As a joiner -----------------------------------------------------------------------------------

@@ -24,6 +24,7 @@ from outlast.core.replication.transfer.client import FetchedPayload, TransferErr
 
 if TYPE_CHECKING:
     from outlast.core.semisync.strategy import SemiSync
+    from outlast.core.semisync.update_replay import UpdateReplay
 
 
 def has_custom_update(engine: Engine) -> bool:
@@ -52,6 +53,12 @@ class StateLoader(ABC):
     def _sync(self) -> "SemiSync":
         """The strategy, in semi-synchronous training."""
         return cast("SemiSync", self._engine.sync)
+
+    @property
+    def _replays(self) -> "UpdateReplay":
+        from outlast.core.semisync.update_replay import UpdateReplay  # only a semi-synchronous run loads its code
+
+        return UpdateReplay(self._engine, self._sync)
 
     @abstractmethod
     def fetch_state(self, request: effects.FetchState) -> tuple[FetchedPayload, float] | Failed:
@@ -94,7 +101,7 @@ class StateLoader(ABC):
         self, request: effects.ReplayRound, fetched: FetchedPayload, began_at: float
     ) -> effects.FetchResult:
         with self._heartbeat.phase(self._timeouts.phase):
-            self._sync.replay(fetched.tensors, fetched.metadata, request.unsharded and self._ranks.size > 1)
+            self._replays.replay(fetched.tensors, fetched.metadata, request.unsharded and self._ranks.size > 1)
         leadership.update(is_leader=False)
         return self._result(fetched, began_at)
 
