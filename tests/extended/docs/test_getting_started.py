@@ -1,4 +1,4 @@
-"""The loops of docs/guides/getting-started.md and docs/guides/own-loop.md match plain PyTorch, also through a kill."""
+"""The runs of docs/guides/getting-started.md and docs/guides/own-loop.md match plain PyTorch, also through a kill."""
 
 import os
 from pathlib import Path
@@ -46,6 +46,7 @@ for epoch in range(10):
     print(epoch, sum(losses) / len(losses), val_loss, sep=",", file=open("log.csv", "a"))
 """
 """The script that docs/guides/own-loop.md converts."""
+SAVE_MODEL = 'torch.save(model.state_dict(), "model.pt")\n'
 KILL = '--chaos "kill all at step 20"'
 
 
@@ -63,9 +64,9 @@ def python(directory: Path) -> Path:
     return directory
 
 
-def shell(directory: Path, line: str) -> str:
-    """Run a command in a directory, and return its output."""
-    process = Shell(directory / f"{line.split()[1]}.out", line, directory)
+def shell(directory: Path, line: str, anew: bool = False) -> str:
+    """Run a command in a directory, in a new interpreter if `anew`, and return its output."""
+    process = Shell(directory / f"{line.split()[1]}.out", line, directory, anew=anew)
     try:
         assert process.end() == 0, f"{line}\n{process.output()}"
     finally:
@@ -77,14 +78,24 @@ def read_log(directory: Path) -> list[list[float]]:
     return [[*map(float, line.split(","))] for line in (directory / "log.csv").read_text().splitlines()]
 
 
-def test_tutorial_trains_the_original_weights_through_a_kill(tmp_path: Path) -> None:
-    before = python(write(tmp_path / "before", code_block("getting-started", "range(10)"), batch_size=16))
-    after = write(tmp_path / "after", code_block("getting-started", "outlast.run"))
-    shell(after, command("getting-started", "outlast rehearse"))
-    launch = command("getting-started", "outlast launch").replace("kill every 30s", "kill g0 at step 5")
-    assert "killed by SIGKILL" in shell(after, launch)
-    shell(after, command("getting-started", "outlast audit"))
-    torch.testing.assert_close(torch.load(after / "model.pt"), torch.load(before / "model.pt"))
+def test_tutorial_resumes_an_unchanged_script(tmp_path: Path) -> None:
+    plain = python(write(tmp_path / "plain", PLAIN_EPOCHS + SAVE_MODEL))
+    launched = write(tmp_path / "launched", PLAIN_EPOCHS + SAVE_MODEL)
+    report = shell(launched, command("getting-started", "outlast rehearse"), anew=True)
+    assert code_block("getting-started", "IDENTICAL") in report
+
+    output = shell(launched, f"{command('getting-started', '--run-dir runs/first')} --checkpoint.interval=5 {KILL}")
+    assert "killed by SIGKILL" in output and "resumed from step" in output
+    torch.testing.assert_close(torch.load(launched / "model.pt"), torch.load(plain / "model.pt"), rtol=0, atol=0)
+
+
+def test_tutorial_doubles_the_batch_on_two_groups(tmp_path: Path) -> None:
+    plain = python(write(tmp_path / "plain", PLAIN_EPOCHS + SAVE_MODEL, batch_size=16))
+    ported = write(tmp_path / "ported", f"{code_block('own-loop', 'best_weights')}    {SAVE_MODEL}")
+    launch = command("getting-started", "--data-parallel 2").replace("kill every 30s", "kill g0 at step 5")
+    assert "killed by SIGKILL" in shell(ported, launch)
+    shell(ported, command("getting-started", "outlast audit"))
+    torch.testing.assert_close(torch.load(ported / "model.pt"), torch.load(plain / "model.pt"))
 
 
 @pytest.mark.parametrize("stops_early", [False, *in_full(True)])

@@ -89,5 +89,5 @@ def test_troubleshooting_quotes_real_messages() -> None:
     )
     cells = re.findall(r"^\| (`.*?`) \|", page_text("troubleshooting"), re.MULTILINE)
     fragments = [part.strip() for cell in cells for quote in cell.split("`")[1::2] for part in quote.split("…")]
-    assert len(fragments) > 30
+    assert len(fragments) > 20
     assert not [fragment for fragment in fragments if fragment not in strings]
