@@ -26,7 +26,7 @@ usage: outlast launch SCRIPT.py [OPTIONS] [-- SCRIPT_ARGS]
        outlast launch -m MODULE [OPTIONS] [-- SCRIPT_ARGS]
 
 Run a training script on several replica groups, and restart groups that fail.
-A transformers or Lightning script needs no changes; others call `outlast.run`.
+A script needs no changes. For several groups, its own loop needs `outlast.run`.
 Without a script, run the built-in trainer."""
 _SUMMARY = """\
   --data-parallel N        compute what DDP computes on N ranks, despite faults
