@@ -26,6 +26,7 @@ import tempfile
 import threading
 import time
 import traceback
+import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -349,6 +350,8 @@ _parent_streams: list[Any] = []
 def _run_as_interpreter(words: list[str], env: Mapping[str, str]) -> NoReturn:
     """Behave like a new interpreter with this command line, then exit."""
     gc.freeze()
+    for finalizer in [*weakref.finalize._registry]:  # or this process would delete the parent's temporary directories
+        finalizer.atexit = False
     multiprocessing.set_start_method(None, force=True)  # the parent may have chosen one
     for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
         if callable(signal.getsignal(number)):

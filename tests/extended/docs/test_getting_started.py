@@ -64,9 +64,9 @@ def python(directory: Path) -> Path:
     return directory
 
 
-def shell(directory: Path, line: str, anew: bool = False) -> str:
-    """Run a command in a directory, in a new interpreter if `anew`, and return its output."""
-    process = Shell(directory / f"{line.split()[1]}.out", line, directory, anew=anew)
+def shell(directory: Path, line: str) -> str:
+    """Run a command in a directory, and return its output."""
+    process = Shell(directory / f"{line.split()[1]}.out", line, directory)
     try:
         assert process.end() == 0, f"{line}\n{process.output()}"
     finally:
@@ -81,8 +81,8 @@ def read_log(directory: Path) -> list[list[float]]:
 def test_tutorial_resumes_an_unchanged_script(tmp_path: Path) -> None:
     plain = python(write(tmp_path / "plain", PLAIN_EPOCHS + SAVE_MODEL))
     launched = write(tmp_path / "launched", PLAIN_EPOCHS + SAVE_MODEL)
-    report = shell(launched, command("getting-started", "outlast rehearse"), anew=True)
-    assert code_block("getting-started", "IDENTICAL") in report
+    report = shell(launched, command("getting-started", "outlast rehearse"))
+    assert code_block("getting-started", "IDENTICAL") in report and "lr_scheduler" not in report
 
     output = shell(launched, f"{command('getting-started', '--run-dir runs/first')} --checkpoint.interval=5 {KILL}")
     assert "killed by SIGKILL" in output and "resumed from step" in output

@@ -49,7 +49,8 @@ def test_config_command_inspects_a_config_without_running_it(tmp_path: Path, cap
     assert output.out == "" and re.fullmatch(r"outlast: [^\n]+\noutlast: [^\n]+\n", output.err)
 
 
-TORCH_FREE_MODULES = ["cli", "config", "errors", "events", "utils", "store", "run_dir", "audit", "launch"]
+TORCH_FREE_MODULES = ["cli", "config", "errors", "utils", "audit", "launch"]
+TORCH_FREE_MODULES += ["core.events", "core.store", "core.run_dir", "programs.records"]
 TORCH_FREE_MODULES += ["trainer.config", "trainer.commands.launch", "trainer.commands.demo", "tools.plot"]
 RANK_MODULES = [f"outlast.launch.rank.{name}" for name in ("rank_setup", "script_rank", "standalone", "unmodified")]
 

@@ -69,6 +69,7 @@ class _ExactLoad:
         self._state.update({parameters_by_id.get(key, key): value for key, value in self._loaded["state"].items()})
         optimizer.param_groups = self._groups
         optimizer.state = self._state
+        vars(optimizer)["_opt_called"] = True  # or a scheduler that steps next warns that it precedes the optimizer
 
 
 def _refill_group(group: dict[str, Any], rebuilt: Mapping[str, Any], saved: Mapping[str, Any]) -> None:

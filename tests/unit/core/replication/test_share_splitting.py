@@ -159,11 +159,10 @@ def test_the_link_is_timed_again_once_a_group_has_left() -> None:
     ],
 )
 def test_an_idle_group_warms_up_only_while_its_peers_do(case: str, expected: list[int]) -> None:
-    source = SimpleNamespace(is_indexed=case != "stream")
     workload = SimpleNamespace(
         spec=SimpleNamespace(is_user_program=True),
         accumulator=SimpleNamespace(piece_bytes=None if case == "whole shares" else GRADIENT_BYTES),
-        batches=SimpleNamespace(source=source, count_targets=len if case == "counts targets" else None),
+        batches=SimpleNamespace(is_indexed=case != "stream", count_targets=len if case == "counts targets" else None),
         warms_up_when_idle=case != "custom loop",
     )
     splitting, effect = ShareSplitting(workload, None, None, print), Compute((0, 1) if case == "has work" else ())
