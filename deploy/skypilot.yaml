@@ -1,45 +1,55 @@
-# One spot instance that joins a run. See docs/reference/operations.md. From the root of the clone, once per instance:
+# Spot machines that train your project as one run. docs/guides/spot.md is a complete example.
 #
-#     sky jobs launch deploy/skypilot.yaml --env STORE=s3://bucket/mine --secret OUTLAST_TOKEN
+# Copy this file into the project's directory, and add two more files there:
 #
-# The instances find each other through the store, and connect to each other's private addresses.
+# - outlast's wheel, from `pip wheel --no-deps PATH_OF_THE_CLONE`.
+# - requirements.txt, with your other packages. Pin their versions, because each replacement installs them again.
 #
-# First put your script into `run`, choose --data-parallel, and add your packages to `setup`, such as the `trl` extra.
-# For GPUs, change `instance_type` and add `--env TORCH_INDEX_URL=`. On another cloud, change `infra` and `PROVIDER`.
-# For a long run, raise `max_restarts_on_errors`. The job also counts as succeeded after `outlast stop`, so ask
-# `outlast status` whether the run has finished.
+# Then start four machines with SkyPilot 0.14 or newer. To add more, repeat the command with the same token.
+#
+#     sky jobs launch skypilot.yaml --num-jobs 4 --env STORE=s3://bucket/mine --secret OUTLAST_TOKEN
+#
+# Each machine is a job of its own. With `num_nodes`, SkyPilot would restart all machines whenever it loses one.
+# A job also counts as succeeded after `outlast stop`, so ask `outlast status` whether the run has finished.
 name: outlast
+# SkyPilot uploads this directory, except what .skyignore names, or without that file, what .gitignore names.
 workdir: .
+# Data that is too large for that upload can come from a bucket. This copies it to each machine's disk:
+# file_mounts:
+#   /data: s3://bucket/data
 resources:
+  # Don't add `ports`. On AWS, each machine would then get its own security group, which keeps the others out.
   infra: aws/us-east-1/us-east-1a # One zone: providers charge for the gradients that pass between zones.
-  instance_type: m6i.xlarge # One type: a host whose CPU or GPU rounds differently is rejected.
+  accelerators: L4:1 # One type: a machine whose GPU rounds differently is rejected.
+  memory: 32+
+  disk_size: 150
   use_spot: true
   job_recovery:
-    # Preemptions don't count. Exit code 3 does: it means a stop that lost steps, or checkpoints that can't be written.
+    # Preemptions don't count, but every failed or rejected launch does. For a long run, raise the limit.
     max_restarts_on_errors: 10
-    recover_on_exit_codes: [143] # After a notice, the launcher exits before the instance is gone.
+    recover_on_exit_codes: [143] # After a notice, the launcher exits before the machine is gone.
 envs:
   STORE: null
-  # The provider in `infra`, whose preemption notice the launcher polls: aws, gcp or azure.
-  PROVIDER: aws
+  ARGS: "" # The script's arguments. They are split at spaces, so write any that needs quotes into `run`.
+  OPTIONS: "" # Further options of `outlast launch`.
+  PROVIDER: aws # The provider in `infra`, whose preemption notice the launcher polls: aws, gcp or azure.
   PYTHON_VERSION: 3.12.16
-  # Package index for torch only. If empty, pip's default index provides the CUDA build.
-  TORCH_INDEX_URL: https://download.pytorch.org/whl/cpu
-secrets:
+secrets: # Pass each with --secret, and likewise any that your script needs, such as HF_TOKEN.
   OUTLAST_TOKEN: null
+  ALERT_URL: "" # A webhook that is told when the run finishes, fails or stalls.
 setup: |
   set -e
   # SkyPilot's default Python is too old. Pinning uv also pins the Python build that it downloads.
   python -m pip install uv==0.13.15
   python -m uv venv --seed --allow-existing --python "$PYTHON_VERSION" ~/outlast-env
-  # The upload drops symbolic links, and the package includes these directories through links.
-  for name in configs docs examples; do [ -e "src/outlast/$name" ] || ln -s "../../$name" src/outlast/; done
-  ~/outlast-env/bin/pip install -c constraints.txt --no-deps ${TORCH_INDEX_URL:+--index-url "$TORCH_INDEX_URL"} torch
-  ~/outlast-env/bin/pip install -c constraints.txt ".[hf,s3]"
+  wheel=$(ls ./outlast-*.whl)
+  ~/outlast-env/bin/pip install "$wheel[s3]" -r requirements.txt
 run: |
-  # Replace the example, and its arguments after `--`, by your script. Any number of instances trains the same weights.
-  ~/outlast-env/bin/outlast launch -m outlast.examples.images.train --data-parallel 4 \
-    --checkpoint.store "$STORE" --with-others --preemption-notice "$PROVIDER" -- --images 30000 --epochs 30 &
+  source ~/outlast-env/bin/activate
+  # Name your script here. --data-parallel sets the batch, and any number of machines trains the same weights.
+  # Remove --with-others if only one machine can train at a time, as with an unchanged script that has its own loop.
+  outlast launch train.py --data-parallel 1 --checkpoint.store "$STORE" --with-others \
+    --preemption-notice "$PROVIDER" ${ALERT_URL:+--alerts.to '$ALERT_URL'} $OPTIONS -- $ARGS &
   launcher=$!
   trap 'kill $launcher' TERM INT
   while kill -0 $launcher 2>/dev/null; do wait $launcher || true; done # a trapped signal interrupts the wait
