@@ -169,8 +169,9 @@ class StoreFiles:
         if not is_supported:
             raise ConfigError(
                 f"{self.location} has no conditional writes or atomic replacement, with which hosts elect the "
-                "lighthouse: use a URL on S3, GCS, Azure or a current MinIO rather than a mounted bucket, or start "
-                "`outlast lighthouse` and pass --lighthouse instead of --with-others; one host at a time needs neither"
+                "lighthouse: omit --with-others to train on one host at a time, or use an unmounted bucket on Amazon "
+                "S3, Cloudflare R2, gs://, az:// or a current MinIO, or start `outlast lighthouse` and pass "
+                "--lighthouse instead"
             )
         self.run_id = self._request(lambda: share_run_id(self._store, self._run_dir, is_only_store=True))
         self._remote = RemoteFS(f"{self.location}/{self.run_id}")

@@ -62,18 +62,21 @@ def test_concurrent_launchers_get_their_own_numbers_and_one_lighthouse(bucket, m
                 each.close()
 
 
-def test_a_store_that_ignores_conditions_is_rejected(bucket, monkeypatch, tmp_path):  # noqa: F811
+@pytest.mark.parametrize("reaction", ["ignores", "rejects"])
+def test_a_store_without_conditional_writes_is_rejected(bucket, monkeypatch, tmp_path, reaction):  # noqa: F811
     from moto.s3.responses import S3Response
 
     put = S3Response.put_object
 
     def put_without_condition(self):
+        if reaction == "rejects" and "If-None-Match" in self.headers:  # as Backblaze B2 is reported to
+            return 501, {}, "<Error><Code>NotImplemented</Code><Message>not implemented</Message></Error>"
         self.headers = type(self.headers)({k: v for k, v in self.headers.items() if k.lower() != "if-none-match"})
         return put(self)
 
     monkeypatch.setattr(S3Response, "put_object", put_without_condition)
     monkeypatch.setenv("OUTLAST_TOKEN", "secret")
-    with pytest.raises(ConfigError, match="has no conditional writes"):
+    with pytest.raises(ConfigError, match=r"has no conditional writes.*omit --with-others"):
         StoreFiles(f"{bucket}/unconditional", tmp_path).open()
 
 
