@@ -1,7 +1,6 @@
 """Overrides of what a script's own gradient accumulation asks of FSDP2 and pipeline stages."""
 
 import sys
-import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -28,9 +27,9 @@ def always_reducing() -> Iterator[None]:
 
 
 def is_called_by_fsdp() -> bool:
-    """Return whether the innermost caller outside of outlast is FSDP2, which adds to `p.grad` in Python."""
-    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))
-    return next(name for name in modules if not name.startswith("outlast.")).startswith("torch.distributed.fsdp.")
+    """Return whether the code whose use of a `p.grad` a `ShareWatcher` is noting is FSDP2, which adds to it."""
+    user = sys._getframe(3)  # above the watcher's `note`, and its `read` or `write`
+    return user.f_globals.get("__name__", "").startswith("torch.distributed.fsdp.")
 
 
 @contextmanager
