@@ -85,7 +85,6 @@ class ScriptVariables:
     _outlast_label = "Variables"
 
     def __init__(self, function: Callable[[], Any] | None = None, is_per_epoch: bool = False) -> None:
-        self.is_per_epoch = is_per_epoch
         self.key = "outlast.epoch_variables" if is_per_epoch else "outlast.variables"
         self.on_copies: Callable[[str], None] = lambda _: None
         self._namespace = Namespace(function)
