@@ -24,11 +24,18 @@ TEXT_TYPES = tuple(_PARSERS)
 """The immutable types of the standard library that are stored as their `str`."""
 TEXT_PARSERS = {kind.__name__: parse for kind, parse in _PARSERS.items()}
 """The name of each type, which is part of stored formats -> the function that rebuilds a value from its `str`."""
+_RELEASED_MODULES = {"outlast.programs.data.indexed_loader": "outlast.data.indexed_loader"}
+"""A module with a class that a script's tracked values may hold -> the path under which checkpoints have it."""
 
 
 def class_path(value: Any) -> str:
     """Return the name under which `find_class` finds a value's class."""
-    return f"{type(value).__module__}:{type(value).__qualname__}"
+    return _path_of(type(value))
+
+
+def _path_of(kind: type) -> str:
+    module = str(kind.__module__)
+    return f"{_RELEASED_MODULES.get(module, module)}:{kind.__qualname__}"
 
 
 def find_class(name: str, base: type, is_allowed: Callable[[type], bool]) -> Any:
@@ -38,7 +45,7 @@ def find_class(name: str, base: type, is_allowed: Callable[[type], bool]) -> Any
     for part in path.split("."):
         found = getattr(found, "__dict__", {}).get(part)
     if not isinstance(found, type):
-        named = [kind for kind in all_subclasses(base) if kind.__qualname__ == path and kind.__module__ == module]
+        named = [kind for kind in all_subclasses(base) if kind.__qualname__ == path and _path_of(kind) == name]
         found = named[-1] if named else None
     if found is None or not is_allowed(found):
         raise DataError(

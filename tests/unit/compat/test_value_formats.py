@@ -15,8 +15,10 @@ import torch
 
 from outlast.core.gradients import side_values
 from outlast.programs.data.batch_contents import hash_batch
+from outlast.programs.data.indexed_loader import Batches, batches
 from outlast.programs.data.streams.state_encoding import decode_state, encode_state
 from outlast.programs.state import value_encoding
+from outlast.utils.stored_types import class_path, find_class
 
 NUMPY_DTYPES = (torch.float64, torch.float32, torch.float16, torch.int64, torch.uint8, torch.bool, torch.complex64)
 SHAPES = ((), (0,), (1,), (2, 0), (1, 1), (2, 3), (3, 100))
@@ -77,3 +79,9 @@ def test_values_round_trip(name: str) -> None:
 def test_values_have_the_released_bytes(name: str) -> None:
     encode, expected = RELEASED[name]
     assert hashlib.sha256(b"".join(map(encode, values(name == "stream")))).hexdigest()[:16] == expected
+
+
+def test_a_tracked_result_of_batches_has_the_class_path_of_earlier_releases() -> None:
+    path = class_path(batches(torch.utils.data.TensorDataset(torch.ones(4))))
+    assert path == "outlast.data.indexed_loader:Batches"
+    assert find_class(path, object, lambda _: True) is Batches
