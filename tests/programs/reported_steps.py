@@ -65,6 +65,8 @@ class Model(nn.Module):
         self.blocks = nn.ModuleList(nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Dropout()) for _ in range(2))
 
     def forward(self, x, return_loss=True):
+        if "pause" in WORDS:
+            time.sleep(0.05)  # or noise may make group 1 seem so slow that it gets no microbatch to stay in
         if "pause" in WORDS and GROUP == 1 and PAUSE_STEP - 1 in seen(".", 1):
             wait_for(lambda: WAKE_STEP in seen(".", 0))
         y = self.blocks[1](self.blocks[0](x))

@@ -12,7 +12,7 @@ import pytest
 from listeners import peer_at
 
 from outlast.core.replication.transfer.client import TransferError
-from outlast.core.replication.transfer.server import CHUNK, Payload
+from outlast.core.replication.transfer.server import CHUNK, Payload, chunk_bytes
 from tests.system.core.replication.test_transfer import relay
 from tests.unit.core.replication.test_transfer import NAME, donor, fetch_from, is_state, port_of, with_body
 
@@ -44,17 +44,19 @@ def test_a_malicious_payload_is_neither_executed_nor_accepted(tmp_path: Path) ->
     trap = pickle.dumps(Bomb(mark))
     with donor() as server:
         genuine = server.payloads[NAME]
+        size = chunk_bytes(len(genuine.body))
+        last = (len(genuine.body) - 1) // size
 
         # A donor that knows the token, but whose chunk doesn't match its manifest.
-        for at in (0, CHUNK, len(genuine.body) - len(trap)):
+        for at in (0, size, len(genuine.body) - len(trap)):
             server.payloads[NAME] = corrupted(genuine, at, trap)
-            with pytest.raises(TransferError, match=f"chunk {at // CHUNK} of the peer's state is corrupt"):
+            with pytest.raises(TransferError, match=f"chunk {at // size} of the peer's state is corrupt"):
                 fetch_from(server)
         server.payloads[NAME] = corrupted(genuine, len(genuine.body) - 1, bytes([genuine.body[-1] ^ 1]))  # one bit
-        with pytest.raises(TransferError, match="chunk 3 of the peer's state is corrupt"):
+        with pytest.raises(TransferError, match=f"chunk {last} of the peer's state is corrupt"):
             fetch_from(server)
         server.payloads[NAME] = with_body(genuine, genuine.body[:-1])
-        with pytest.raises(TransferError, match=r"chunk 3 of the peer's state has \d+ bytes: expected"):
+        with pytest.raises(TransferError, match=rf"chunk {last} of the peer's state has \d+ bytes: expected"):
             fetch_from(server)
 
         # A donor whose manifest is a pickle, or belongs to another model or commit.

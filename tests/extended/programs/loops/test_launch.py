@@ -146,6 +146,17 @@ def test_steps_before_a_run_were_a_warm_up(tmp_path: Path, groups: str) -> None:
     assert code == EXIT_OK and "the script trains in" not in out, out
 
 
+def test_finding_loops_can_be_forbidden_or_forced(tmp_path: Path) -> None:
+    write(tmp_path, EPOCHS)
+    code, out = launch(tmp_path, "--data-parallel=1", "--find-loops=false", host="forbidden")
+    assert code == EXIT_REFUSED and "the script trains in" not in out, out
+
+    (tmp_path / "fault").unlink(missing_ok=True)
+    write(tmp_path, f"import outlast\n{EPOCHS}")
+    code, out = launch(tmp_path, "--data-parallel=1", "--find-loops=true")
+    assert code == EXIT_OK and "verified the resume" in out and result(tmp_path) == plain_result(tmp_path), out
+
+
 @pytest.mark.parametrize(
     ("text", "message"),
     [
