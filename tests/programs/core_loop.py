@@ -55,6 +55,7 @@ class State:
         return {f"model.{name}": p.data for name, p in self.model.named_parameters()}
 
     def replicated_tensors(self):
+        """Return the tensors that all groups must agree on."""
         return self.tensors()
 
     def export(self, *, for_checkpoint=False):
@@ -83,7 +84,7 @@ class Work(Workload):
     """The shape of a step, and the accumulator that adds its gradients in a fixed order."""
 
     spec = WorkSpec(MICROBATCHES, SAMPLES, is_user_program=False, checkpoint_interval=10, digest_every=0)
-    accumulator = None
+    accumulator = None  # replaces the base class's property
 
     def __init__(self, model, ranks):
         self.accumulator = FloatAccumulator([*model.parameters()], MICROBATCHES, SAMPLES, ranks)
@@ -92,6 +93,7 @@ class Work(Workload):
         return LEARNING_RATE
 
     def recheck_rate(self):
+        """Return the fraction of the microbatches that a second group computes too, to detect faulty hardware."""
         return 0.0
 
 
@@ -102,17 +104,18 @@ def compute(engine, model, task):
     number = engine.step * MICROBATCHES + task.index
     with accumulator.computing(slot=task.index):
         loss = loss_sum(model, number)
-        (loss * accumulator.scale).backward()
-    return MicrobatchResult(loss, SAMPLES, 0, range(number * SAMPLES, (number + 1) * SAMPLES), started_at)
+        (loss * accumulator.scale).backward()  # the accumulator divides by that factor again
+    samples = range(number * SAMPLES, (number + 1) * SAMPLES)
+    return MicrobatchResult(loss, num_targets=SAMPLES, data_hash=0, samples=samples, started_at=started_at)
 
 
 def update(engine, optimizer, plan):
     """Apply the mean gradient of a step."""
     accumulator = engine.workload.accumulator
     accumulator.hand_out()  # assigns each `p.grad`
-    if not plan.is_replay:
+    if not plan.is_replay:  # otherwise its peers have committed the step, and this group only catches up
         grad_norm = accumulator.grad.norm().item()
-        engine.emit_commit(plan.totals, LEARNING_RATE, grad_norm, None, plan.commit_fields)
+        engine.emit_commit(plan.totals, LEARNING_RATE, grad_norm, skipped=None, fields=plan.commit_fields)
     optimizer.step()
     accumulator.clear()
 
@@ -121,16 +124,17 @@ def train(config, events):
     ranks = Ranks()
     model = build_model()
     optimizer = torch.optim.SGD(model.parameters(), LEARNING_RATE)
+    state, work = State(model, ranks), Work(model, ranks)
 
     engine = Engine(config, events, ranks, make_coordinator, Launcher())
-    engine.attach(State(model, ranks), Work(model, ranks), lambda engine: make_strategy(engine, model))
+    engine.attach(state, work, lambda engine: make_strategy(engine, model))
     with engine.coordinator:  # joins the other groups
         engine.resume()  # loads the newest checkpoint, if there is one
-        engine.emit_start("core_loop", 1, engine.workload.accumulator.size, STEPS)
+        engine.emit_start("core_loop", seq_len=1, num_parameters=work.accumulator.size, total_steps=STEPS)
         for plan in engine:  # one optimizer step
             for task in plan:  # one microbatch that this group must compute
                 engine.record(task, compute(engine, model, task))
-            if plan.totals is not None:  # the inner loop has ended with the all-reduce
+            if plan.totals is not None:  # the all-reduce's result, unless the step was left to the peers
                 update(engine, optimizer, plan)
                 engine.advance()
                 engine.after_commit()  # writes a checkpoint, if one is due
@@ -149,6 +153,7 @@ def main(run_dir, lighthouse, group, num_groups):
         "fault_tolerance.min_replica_size": num_groups,
     }
     config = with_values(Settings(), settings)
+    # This forks the process's one watchdog, which must happen before torch starts any thread.
     Heartbeat.current = Heartbeat(lighthouse, Timeouts.from_config(config.fault_tolerance), is_sender=True)
     incarnation = uuid.uuid4().hex[:8]
     events = EventLog(run_dir, f"g{group}.{incarnation}", group=group, life=incarnation, rank=0)

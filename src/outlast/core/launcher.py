@@ -31,12 +31,12 @@ class Launcher:
     """What the engine is told of its launcher. The defaults describe a process that has none.
 
     Attributes:
-        has_started_program: Whether the user passes options to the launcher, rather than arguments to `outlast.run`.
+        has_started_program: Whether it has started a program, so that messages advise flags instead of arguments.
         runs_all_groups: Whether it runs the lighthouse and all groups, which therefore have one run directory.
         has_other_hosts: Whether groups may run on other hosts.
         has_unknown_groups: Whether those add groups, so that `fault_tolerance.group_size` is only a lower bound.
         is_in_pool: Whether hosts share only a store, in which one of them claims the end of the run.
-        shares: In a replay, the terms and the shares per term of the run's float accumulation, if they are fixed.
+        shares: In a replay, the recorded run's `Shares.counts`, which fix the order of its float accumulation.
         outputs: Is told how the run proceeds, if the launcher copies the program's files to the store.
         finished_step: Returns the step at which a store marks its run as finished, given the store, its checkpoints'
             steps and the rollbacks.
@@ -45,7 +45,7 @@ class Launcher:
 
     has_started_program: bool = False
     runs_all_groups: bool = False
-    has_other_hosts: bool = True
+    has_other_hosts: bool = False
     has_unknown_groups: bool = False
     is_in_pool: bool = False
     shares: tuple[int, int] | None = None

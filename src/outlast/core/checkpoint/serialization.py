@@ -1,7 +1,7 @@
 """Serialization of nested values as JSON plus named tensors, without pickle.
 
-Decoding never imports or calls anything that the JSON names. It creates enum members, named tuples and dataclasses only
-of classes that the process has already defined.
+Decoding never imports a module or calls a function that the JSON names. It creates enum members, named tuples and
+dataclasses only of classes that the process has already defined.
 
 Existing checkpoints contain this format, so it can't change.
 """
@@ -170,6 +170,8 @@ def flatten(
 
 def unflatten(value: Any, tensors: Mapping[str, Tensor], references: References = NO_REFERENCES) -> Any:
     """Rebuild a nested value from the JSON and the named tensors that `flatten` produced.
+
+    A value that was stored as one of the `references` is loaded into that object.
 
     Raises:
         DataError: The value needs a class or an object that this process doesn't have.

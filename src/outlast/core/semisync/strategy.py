@@ -80,7 +80,8 @@ class SemiSync(SyncStrategy):
             microbatches_per_step=self._inner_microbatches,
             groups=ft.groups,
             round_steps=ft.round_steps,
-            closing=ft.num_fragments - (ft.fragment_sync_delay == 0),
+            # Without a delay, the last round that has microbatches already sends all of its fragment's progress.
+            closing=ft.num_fragments if ft.fragment_sync_delay else ft.num_fragments - 1,
         )
         self.round = self.last_commit_samples = 0
         self.clock = StepClock(engine.total_steps) if engine.workload.spec.is_user_program else None
@@ -110,8 +111,9 @@ class SemiSync(SyncStrategy):
 
     def local_steps(self) -> Iterator[StepPlan]:
         """Yield one round's inner steps for a group that has no peers, then apply the outer update."""
-        exchange = cache(partial(self.reduce, None, 0))
-        yield from self.inner_steps(sorted(self.work.assign({}, [""])[""]), exchange=exchange)
+        exchange = cache(partial(self.reduce, None, 0))  # it runs once, even if `exchange_early` calls it too
+        (indices,) = self.work.assign({}, ["this group"]).values()
+        yield from self.inner_steps(sorted(indices), exchange=exchange)
         self.commit(exchange())
 
     def inner_steps(
@@ -122,6 +124,8 @@ class SemiSync(SyncStrategy):
         exchange: EarlyExchange | None = None,
     ) -> Iterator[StepPlan]:
         """Yield this group's local optimizer steps for a round; after a failed exchange, only the remaining ones.
+
+        A user's loop counts the steps of the whole run, so `StepClock` adds idle steps and marks extra ones.
 
         Args:
             indices: The part of the lease that is assigned to this group.

@@ -57,7 +57,7 @@ class ActorSpec:
         default_env: The driver's other variables, which apply unless the node has its own value.
         directory: The driver's working directory if Ray has copied it to the nodes, else None.
         store: The URL or directory whose `outputs/` receives the files that the ranks write.
-        marker: A file that the driver has written there, and its text. None if `store` is a URL.
+        marker: A file that the driver has written in `store`, and its text. None if that is a URL.
         shares_run_dir: Whether the ranks use the driver's run directory, rather than a temporary one.
         gateway: Where the nodes reach the lighthouse.
     """
@@ -163,9 +163,11 @@ class GroupRunner:
         work.mkdir(exist_ok=True)
         os.chdir(work)
         self._prefix = os.fsencode(f"{Path.cwd()}/")
+
         outputs = Journal.create(spec.store, str(self._run_dir), str(Path.cwd()), is_private=True)
         self._output_notices = list[str]()
         self._outputs = OutputCopier(outputs, self._output_notices.append)
+
         relay = Relay(port=0)
         key = JobKey.from_token(spec.fork_server.rank_env["OUTLAST_TOKEN"])
         relay.redirect(GatewayClient(spec.gateway, Dialer(key), host))
@@ -173,16 +175,18 @@ class GroupRunner:
         config = dataclasses.replace(plan.config, fault_tolerance=ft)
         config = config if spec.shares_run_dir else with_run_dir(config, str(self._run_dir))
         self._plan = dataclasses.replace(plan, config=config, program=program, outputs=outputs)
+
         self._fork_server = spec.fork_server
         self._offsets = dict[Path, int]()
         self._ranks = dict[int, ProcessHandle]()
         self._pipes = {self._fork_server.start(): 0}
         self._logs: dict[int, ProcessOutput] = {}
         remember_arguments(program.args if program else ())
-        self._notices = list[str]()
+        self._drain_notices = list[str]()
         node = ray.get_runtime_context().get_node_id()
         draining_nodes = cluster_state.get_draining_nodes  # Ray has no public call for this
-        poll_for_notice(lambda: "draining" if node in draining_nodes() else "", self._notices.append, logger.info)
+        on_notice = self._drain_notices.append
+        poll_for_notice(lambda: "draining" if node in draining_nodes() else "", on_notice, logger.info)
 
     def fork(self, incarnation: str, size: int) -> list[Message]:
         """Request the group's processes."""
@@ -211,8 +215,8 @@ class GroupRunner:
         Raises:
             ChildProcessError: The fork server has exited.
         """
-        if self._notices:
-            self._notices.pop()
+        if self._drain_notices:
+            self._drain_notices.pop()
             return [Draining()]
         messages = list[Output]()
         deadline = time.monotonic() + POLL_S

@@ -16,7 +16,7 @@ from outlast.core.gradients.exchange.interface import LocalExchange
 from outlast.core.gradients.numerics.codec import CODECS
 from outlast.core.semisync import average, diloco
 from outlast.core.semisync.diloco import DiLoCo
-from outlast.core.semisync.update_replay import unpack_update
+from outlast.core.semisync.update_replay import UpdateReplay, unpack_update
 from outlast.errors import UserError
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config
@@ -202,9 +202,10 @@ def test_a_missed_round_is_replayed_with_its_buffers(tmp_path: Path) -> None:
     sync = InProcessGroups(semi_config(tmp_path, 1), Masked).trainers[0].rounds
     sync.outer.inner_weights["counter"] += 7
     mean = sync.exchanger.average(sync.exchanger.prepare(0, tokens=1), LocalExchange())
-    _, values = unpack_update(sync.outer, 0, *sync.pack_update(mean, gathers=False), is_gathered=False)
+    replays = UpdateReplay(sync._engine, sync)
+    _, values = unpack_update(sync.outer, 0, *replays.pack_update(mean, gathers=False), is_gathered=False)
     assert values == {"counter": 2**60 + 8}
-    assert sync.can_replay(sync.replay_metadata()) and not sync.can_replay(sync.metadata())
+    assert replays.can_replay(replays.replay_metadata()) and not replays.can_replay(sync.metadata())
 
 
 @pytest.mark.parametrize(("steps", "rounds"), [(3, "every round"), (20, "10 rounds in a row")])
