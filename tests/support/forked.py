@@ -363,6 +363,7 @@ def _run_as_interpreter(words: list[str], env: Mapping[str, str]) -> NoReturn:
     env = dict(env)
     os.environ.clear()
     os.environ.update(env)
+    time.tzset()
     for fd, name in ((1, "stdout"), (2, "stderr")):
         _parent_streams.extend((getattr(sys, name), getattr(sys, f"__{name}__")))
         stream = os.fdopen(fd, "w", closefd=False, errors="backslashreplace" if fd == 2 else None)

@@ -3,6 +3,7 @@
 import os
 import time
 from collections.abc import Callable
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -58,6 +59,16 @@ class LeaderLogger:
         for each in writers:
             each.close()
 
+    @cached_property
+    def _directory(self) -> str:
+        """This rank's directory for the writers, which is named after the time at which the first host has started."""
+        config = self._trainer.config
+        own = self._start.tensorboard
+        first = first_id(self._store, "tensorboard-titan", own)
+        name = first if first.replace("-", "").isdecimal() else own  # the store must not choose any other path
+        directory = Path(config.dump_folder, config.metrics.save_tb_folder, name)
+        return str(directory / f"rank_{dist.get_rank()}" if config.metrics.save_for_all_ranks else directory)
+
     def _open(self, is_retry: bool = False) -> list[Any]:
         """Return the configured writers, or with `is_retry` only that of Weights & Biases."""
         self._retry_at_s = None
@@ -66,21 +77,19 @@ class LeaderLogger:
         metrics = config.metrics
         rank = dist.get_rank()
         is_metrics_rank = rank == internals.metrics_rank(self._trainer)
-        directory = Path(config.dump_folder, metrics.save_tb_folder, self._start.tensorboard)
-        directory /= f"rank_{rank}" if metrics.save_for_all_ranks else ""
         for configured in logger_internals.configured_loggers(config):
             if not is_metrics_rank and (configured.is_for_one_rank or not metrics.save_for_all_ranks):
                 continue
             if not issubclass(configured.cls, internals.metrics_module().WandBLogger):
                 if not is_retry:
-                    writers.append(configured.build(log_dir=str(directory)))
+                    writers.append(configured.build(log_dir=self._directory))
                 continue
             began_s = time.monotonic()
             try:
                 own = os.environ.get("WANDB_RUN_ID") or f"{self._start.wandb}-{rank}"
                 run_id = first_id(self._store, f"wandb-titan-{rank}", own)
                 with default_env_vars(WANDB_RUN_ID=run_id, WANDB_RESUME="allow"):
-                    writers.append(configured.build(log_dir=str(directory)))
+                    writers.append(configured.build(log_dir=self._directory))
             except Exception as e:  # training continues
                 if not is_retry:
                     logger.warning(f"warning: metrics are not sent to Weights & Biases until a retry succeeds: {e}")

@@ -66,7 +66,7 @@ def test_killed_group_rejoins_when_its_command_is_repeated(tmp_path: Path, ranks
     eventually(
         lambda: missing in g0.output(), "the survivor logs that it is waiting; only our lighthouse names the group"
     )
-    assert "waiting: the lighthouse at http://" in g0.output()
+    assert ("waiting: too few groups" if ranks == 1 else "waiting: the lighthouse at http://") in g0.output()
     num_commits = len(commits(0))
     assert num_commits < 16 and g0.popen.poll() is None, "g0 waits for its peer"
 

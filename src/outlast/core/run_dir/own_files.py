@@ -82,7 +82,8 @@ _STORE = _compile(
         ),
         Part.RECORDS: (
             *_IN_BOTH,
-            r"lease/(?:holder|waiting)\.json|tracker_ids/wandb-[\w-]+|rollbacks/[0-9a-f]{16}\.json",
+            r"lease/(?:holder|waiting)\.json|tracker_ids/(?:wandb|tensorboard)-[\w-]+",
+            r"rollbacks/[0-9a-f]{16}\.json",
             rf"failures/launch\.{_ID}/[\w.]+\.log",
             rf"machines/(?:[0-9a-f]{{16}}/)?(?:{_POOL_FILES}|probe-[0-9a-f]{{16}})",
             r"rounds/(?:\d{8,}|access)\.[^/]+/.+",

@@ -108,7 +108,9 @@ def finish_on_new_host(first: Host, name: str, request: pytest.FixtureRequest) -
 
 
 @pytest.mark.parametrize("name", FRONT_ENDS)
-def test_tensorboard_shows_every_step(name: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_tensorboard_shows_every_step(
+    name: str, tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def check(directory: Path, num_steps: int) -> None:
         assert len({file.parent for file in directory.rglob("*tfevents*")}) == 1
         (curves,) = shown_steps(directory).values()
@@ -122,6 +124,7 @@ def test_tensorboard_shows_every_step(name: str, tmp_path: Path, request: pytest
     check(host.cwd, host.train(0, 1))
     host.kill(0)
     check(host.cwd, host.train(0, 1))
+    monkeypatch.setenv("TZ", "UTC-3")  # so that a directory named after the time would differ
     finish_on_new_host(host, name, request)
     assert outlast("download", tmp_path / "store", tmp_path / "result").returncode == 0
     check(tmp_path / "result", STEPS)
