@@ -145,3 +145,13 @@ def test_a_stream_whose_stage_counts_epochs_resumes_in_a_later_one(tmp_path):
     }
     train_until(tmp_path / "resumed", lines, 6)
     assert train(tmp_path / "resumed", lines) == train(tmp_path / "undisturbed", lines)
+
+
+def test_a_timer_may_fire_more_often_than_its_handler_can_be_watched(tmp_path, request):
+    request.addfinalizer(lambda: signal.signal(signal.SIGALRM, signal.SIG_DFL))
+    lines = {
+        "setup": "signal.signal(signal.SIGALRM, lambda *_: None)",
+        "update": "if step in (5, 8):\n    signal.setitimer(signal.ITIMER_REAL, *[1e-4 * (step == 5)] * 2)",
+        "result": "run.step",
+    }
+    assert train(tmp_path, lines).endswith(" 12]")

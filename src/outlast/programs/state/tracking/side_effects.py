@@ -4,8 +4,9 @@ import dataclasses
 import functools
 import gc
 import inspect
+import itertools
 import signal
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from typing import Any
 
@@ -18,6 +19,8 @@ from outlast.programs.state.tracking.tracker import PER_STEP, StateTracker
 from outlast.utils.processes.signals import in_main_thread
 
 LOADING = "loading data changes it"
+_MAX_WATCHED_SIGNALS = 10
+"""How many calls of each signal handler are watched. A timer may fire more often than a snapshot can be taken."""
 _LOADER_PARTS = ("dataset", "collate_fn", "sampler", "batch_sampler")
 
 
@@ -88,12 +91,15 @@ class SideEffects:
         for number in signal.valid_signals() if in_main_thread() else ():
             handler: Any = signal.getsignal(number)
             if self._program.scope.is_users(getattr(handler, "__module__", None)):
-                signal.signal(number, wrapper := functools.partial(self._handle, handler))
+                signal.signal(number, wrapper := functools.partial(self._handle, handler, itertools.count()))
                 self.cleanup.callback(
                     lambda n=number, h=handler, w=wrapper: signal.getsignal(n) is w and signal.signal(n, h)
                 )
 
-    def _handle(self, handler: Callable[..., Any], *args: Any) -> None:
+    def _handle(self, handler: Callable[..., Any], calls: Iterator[int], *args: Any) -> None:
+        if next(calls) >= _MAX_WATCHED_SIGNALS:
+            handler(*args)
+            return
         before = self._program.snapshot()
         handler(*args)
         if self._program.initial.roots:
