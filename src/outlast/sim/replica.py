@@ -248,6 +248,7 @@ class SimReplica(SimGroup):
         hashed = effect.hashed
         rechecks = effect.rechecks
         w.training(self)
+        self.gradient_hashes = {}
         if self.shares and w.scenario.recheck < 1 and any(microbatch % self.shares.size for microbatch in hashed):
             w.fail("recheck", f"{self.name} must hash {sorted(hashed)}, but only a share's first is alone")
         for microbatch in rechecks:
