@@ -113,6 +113,8 @@ def test_a_week_from_a_laptop(week: Week, tmp_path: Path) -> None:
     before = week.objects()
     assert "--yes" in week.outlast(f"rm {STORE}", EXIT_REFUSED) and week.objects() == before
     week.outlast(f"rm {STORE} --yes")
+    assert len({name.rpartition("/")[0] for name in week.objects() if "/step-" in name}) == 1
+    week.outlast(f"rm {STORE} --last --yes")
     assert not [name for name in week.objects() if "/step-" in name]
     week.outlast(f"download {STORE} second")
     assert (tmp_path / "first/model.pt").read_bytes() == (tmp_path / "second/model.pt").read_bytes()
