@@ -52,7 +52,8 @@ def launch(directory: Path, *args: str, host: str = "host", program: str = "../t
 def plain_result(directory: Path, *command: str) -> str:
     """Return what the script passes to `finish` without outlast."""
     (directory / "plain").mkdir()
-    subprocess.run([sys.executable, *command, "../train.py"], cwd=directory / "plain", check=True, timeout=300)
+    # Gloo's threads may abort a rank as it exits, after it has written the result.
+    subprocess.run([sys.executable, *command, "../train.py"], cwd=directory / "plain", check=not command, timeout=300)
     return (directory / "plain" / "result").read_text()
 
 
