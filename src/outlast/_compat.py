@@ -38,8 +38,8 @@ def _serve_old_names(module: ModuleType, old_path: str) -> None:
         if target := ALIASES.get(f"{old_path}:{name}"):
             path, _, new_name = target.partition(":")
             return getattr(importlib.import_module(path), new_name)
-        if f"{old_path}.{name}" in ALIASES:
-            return importlib.import_module(f"{old_path}.{name}")
+        if (submodule := f"{old_path}.{name}") in ALIASES or submodule in MOVED:
+            return importlib.import_module(submodule)
         if fallback:
             return fallback(name)
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
