@@ -105,7 +105,7 @@ def job_key(token: str) -> str:
 class _Credentials:
     authority: bytes
     certificate: bytes
-    public_key: object
+    public_key: bytes
     private_key: bytes = field(repr=False)
 
 
@@ -138,19 +138,26 @@ def _issue(key: JobKey) -> _Credentials:
     return _Credentials(
         authority=certify(_AUTHORITY_NAME, x509.BasicConstraints(ca=True, path_length=0)),
         certificate=certify(SERVER_NAME, x509.SubjectAlternativeName([x509.DNSName(SERVER_NAME)])),
-        public_key=private_key.public_key(),
+        public_key=_encode_public_key(private_key.public_key()),
         private_key=private_key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         ),
     )
 
 
-def _public_key_in(certificate: bytes) -> object:
-    """Return the public key of a certificate in DER format, or None if it can't be read."""
+def _encode_public_key(key: Any) -> bytes:
+    """Return a public key in DER format. Before cryptography 41, equal keys don't compare as equal."""
+    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+    return key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+
+
+def _public_key_in(certificate: bytes) -> bytes | None:
+    """Return the encoded public key of a certificate in DER format, or None if it can't be read."""
     from cryptography import exceptions, x509
 
     try:
-        return x509.load_der_x509_certificate(certificate).public_key()
+        return _encode_public_key(x509.load_der_x509_certificate(certificate).public_key())
     except (ValueError, x509.InvalidVersion, exceptions.UnsupportedAlgorithm):
         return None
 
