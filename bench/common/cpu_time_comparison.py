@@ -2,6 +2,8 @@
 
 The variants' processes take turns, because a shared machine's speed varies within seconds. At the end of its Nth turn,
 the script appends its CPU time to the file `times`, waits for the file `turn-N`, and appends its CPU time again.
+
+The launcher makes malloc retain freed memory, which speeds up training on a CPU, so the plain script does that too.
 """
 
 import os
@@ -15,6 +17,12 @@ from contextlib import ExitStack
 from pathlib import Path
 
 WARM_UP_TURNS = 3
+PLAIN = """
+import runpy
+from outlast.utils.host.memory import retain_freed_memory
+retain_freed_memory()
+runpy.run_path("train.py", run_name="__main__")
+"""
 
 
 def measure_turns(
@@ -32,7 +40,7 @@ def measure_turns(
     with ExitStack() as stack:
         running = {}
         for variant, flags in variants.items():
-            command = ["train.py"] if flags is None else ["-m", "outlast.cli", "launch", "train.py", *flags, "--"]
+            command = ["-c", PLAIN] if flags is None else ["-m", "outlast.cli", "launch", "train.py", *flags, "--"]
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="outlast-turns-")))
             (directory / "train.py").write_text(script)
             words, env = [sys.executable, *command, *map(str, arguments)], os.environ | {"OMP_NUM_THREADS": "1"}
