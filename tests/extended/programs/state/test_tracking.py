@@ -73,6 +73,23 @@ def test_a_flag_that_a_signal_handler_sets_is_not_restored(tmp_path, capsys, req
     assert train(tmp_path, lines, resume=True).endswith(" 12, True]")
 
 
+def test_a_flag_is_not_restored_although_its_handler_has_often_run_without_setting_it(tmp_path, request):
+    request.addfinalizer(lambda: signal.signal(signal.SIGURG, signal.SIG_DFL))
+    lines = {
+        "setup": "import time\nstop = False\ndef handle(*_):\n    nonlocal stop\n    stop = run.step == 4\n"
+        "signal.signal(signal.SIGURG, handle)",
+        "update": "for _ in range(4 * (step <= 5)):\n"
+        "    start = time.monotonic()\n"
+        "    signal.raise_signal(signal.SIGURG)\n"
+        "    time.sleep(time.monotonic() - start)\n"
+        "if stop:\n"
+        "    run.end()",
+        "result": "run.step",
+    }
+    assert train(tmp_path, lines).endswith(" 5]")
+    assert train(tmp_path, lines, resume=True).endswith(" 12]")
+
+
 def test_an_exception_after_a_restore_says_how_to_exclude_a_name(tmp_path):
     lines = {"setup": "used = 0", "update": "used += 1; assert used <= 6"}
     train_until(tmp_path, lines, 6)

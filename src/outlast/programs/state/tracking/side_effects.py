@@ -4,9 +4,10 @@ import dataclasses
 import functools
 import gc
 import inspect
-import itertools
+import math
 import signal
-from collections.abc import Callable, Iterable, Iterator
+import time
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from typing import Any
 
@@ -19,8 +20,6 @@ from outlast.programs.state.tracking.tracker import PER_STEP, StateTracker
 from outlast.utils.processes.signals import in_main_thread
 
 LOADING = "loading data changes it"
-_MAX_WATCHED_SIGNALS = 10
-"""How many calls of each signal handler are watched. A timer may fire more often than a snapshot can be taken."""
 _LOADER_PARTS = ("dataset", "collate_fn", "sampler", "batch_sampler")
 
 
@@ -36,6 +35,8 @@ class SideEffects:
         self._program = tracker.program
         self.cleanup = ExitStack()
         self._reads = 0
+        self._unwatched_until_s = dict[int, float]()
+        """Each signal -> the time before which its handler isn't watched again."""
 
     @property
     def has_read_data(self) -> bool:
@@ -91,21 +92,31 @@ class SideEffects:
         for number in signal.valid_signals() if in_main_thread() else ():
             handler: Any = signal.getsignal(number)
             if self._program.scope.is_users(getattr(handler, "__module__", None)):
-                signal.signal(number, wrapper := functools.partial(self._handle, handler, itertools.count()))
+                signal.signal(number, wrapper := functools.partial(self._handle, handler))
                 self.cleanup.callback(
                     lambda n=number, h=handler, w=wrapper: signal.getsignal(n) is w and signal.signal(n, h)
                 )
 
-    def _handle(self, handler: Callable[..., Any], calls: Iterator[int], *args: Any) -> None:
-        if next(calls) >= _MAX_WATCHED_SIGNALS:
-            handler(*args)
+    def _handle(self, handler: Callable[..., Any], number: int, *args: Any) -> None:
+        """Call a handler, and note what it changes.
+
+        A timer may fire more often than a snapshot can be taken, so watching a signal gets at most half of the time.
+        """
+        started_s = time.monotonic()
+        if started_s < self._unwatched_until_s.get(number, 0.0):
+            handler(number, *args)
             return
-        before = self._program.snapshot()
-        handler(*args)
-        if self._program.initial.roots:
-            self._program.ignored |= {
-                change.name: "a signal handler set it" for change in self._program.changes(before)
-            }
+        self._unwatched_until_s[number] = math.inf
+        try:
+            before = self._program.snapshot()
+            handler(number, *args)
+            if self._program.initial.roots:
+                self._program.ignored |= {
+                    change.name: "a signal handler set it" for change in self._program.changes(before)
+                }
+        finally:
+            ended_s = time.monotonic()
+            self._unwatched_until_s[number] = ended_s + (ended_s - started_s)
 
 
 def container_of(change: Change) -> str:
