@@ -16,6 +16,8 @@ INCOMPLETE_PREFIX = "_begun-"
 """The prefix of a marker that exists while transformers writes a checkpoint. `push_to_hub` skips a leading `_`."""
 MAX_LISTED_PER_DIRECTORY = 20
 """If more files of a directory are left out because they are from before training, the directory is listed instead."""
+MAX_KEY_BYTES = 64 << 10
+"""A larger file is too large for a key or a token."""
 _TRAINING_STATE = ("optimizer*", "scheduler.pt", "scaler.pt", "rng_state*.pth", "pytorch_model_fsdp.bin")
 """What a checkpoint of transformers contains only in order to resume."""
 _UNSTORABLE = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
@@ -92,12 +94,14 @@ class Selection:
         prepared: Those of them that are from before training, other than logs.
         lost: The files of the best or only model, if this host has ended training without them.
         left_out: The other files and directories.
+        withheld: Those that may be the only saved model, and that only their mode keeps from the store.
     """
 
     outputs: dict[str, LocalFile]
     prepared: set[str]
     lost: set[str]
     left_out: dict[str, Reason]
+    withheld: set[str]
 
 
 def select_outputs(history: History, disk: Disk, is_finished: bool = False) -> Selection:
@@ -127,6 +131,7 @@ def select_outputs(history: History, disk: Disk, is_finished: bool = False) -> S
         prepared={name for name, file in outputs.items() if file.path in rules.prepared and not file.is_log},
         lost={name for path, name in lost.items() if rules.is_indispensable(path)},
         left_out=_shortened({name: reason for name, reason in left_out.items() if name not in outputs}),
+        withheld={file.name for file in written if rules.is_withheld_model(file)},
     )
 
 
@@ -150,6 +155,7 @@ class _Rules:
         checkpoints = {checkpoint for path in trained if (checkpoint := self._checkpoint_of[path])}
         results = {path for path in trained if not self._checkpoint_of[path]}
         self._has_saved_model = not history.models.isdisjoint(results)
+        self._has_saved_tensors = not history.tensor_files.isdisjoint(results) or bool(checkpoints)
         self._last = _last_checkpoints(history, checkpoints) if is_finished else set[str]()
 
         directories = {*map(parent_of, results | checkpoints)}
@@ -187,6 +193,12 @@ class _Rules:
         if file.is_log or file.name in self._history.transfers:
             return True
         return parent_of(file.path) in self._dirs_beside_results or bool(root_of(file.path, self._result_dirs))
+
+    def is_withheld_model(self, file: LocalFile) -> bool:
+        """Return whether a private file may be the only saved model, such as a pickle that comes from `tempfile`."""
+        if self._has_saved_tensors or file.version.num_bytes <= MAX_KEY_BYTES:
+            return False
+        return self.reason_to_leave_out(file) is Reason.OWNER_ONLY
 
     def is_indispensable(self, lost_path: str) -> bool:
         """Return whether a lost file is part of the best model, or of the only one."""

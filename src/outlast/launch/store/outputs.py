@@ -71,7 +71,7 @@ class OutputCopier:
         end: In a pool, knows whether another host has finished the run.
         summary: A line about the last copy, once that has succeeded.
         lost: The outputs of a finished run whose newest version another host has failed to upload.
-        model_error: The error if they include the run's best or only model, or "".
+        model_error: The error if the store lacks the run's best or only model, or "".
     """
 
     def __init__(self, journal: Journal, log: Callable[[str], object]) -> None:
@@ -305,6 +305,12 @@ class OutputCopier:
                     f"the run's best or only saved model was lost with a host ({join_some(names)}): fetch a "
                     "checkpoint's weights with `outlast download --weights`, or repeat the step that saved the model "
                     "with an earlier --checkpoint.load_step"
+                )
+            elif selection.withheld:
+                self.model_error = (
+                    f"the store has no saved model, and doesn't get {join_some(sorted(selection.withheld))}, which "
+                    "only the owner can read: let the script call `os.chmod(path, 0o644)` on its results, and repeat "
+                    "the command"
                 )
 
     def _copy_everything(self, is_finished: bool) -> Selection:

@@ -51,6 +51,20 @@ if run.is_leader:
     tempfile.tempdir = os.path.abspath("..")
     open(tempfile.mkdtemp() + "/scratch", "w").close()
 """
+ATOMIC_PICKLE = """
+import os, pickle, tempfile, torch
+
+torch.manual_seed(0)
+model = torch.nn.Linear(200, 200)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for x in torch.utils.data.DataLoader(torch.randn(8, 200), batch_size=2):
+    model(x).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+with tempfile.NamedTemporaryFile(dir=".", delete=False) as file:
+    pickle.dump(model.weight.detach().numpy(), file)
+os.replace(file.name, "model.pkl")
+"""
 LIGHTNING = """
 import lightning as L, torch
 
@@ -202,3 +216,13 @@ def test_a_pools_leaders_continue_each_others_files(tmp_path: Path, killed_in: s
     lines = [line.split() for line in (tmp_path / "result/train.log").read_text().splitlines()]
     assert [int(step) for step, _ in lines] == json.loads((tmp_path / "result/history.json").read_text()) == steps
     assert killed_in == "7" or lines[0][1] == lines[-1][1] != lines[5][1]
+
+
+def test_a_launch_fails_until_its_only_model_may_leave_the_host(tmp_path: Path) -> None:
+    failed = launch(tmp_path / "a", ATOMIC_PICKLE)
+    assert failed.end() == 1 and "doesn't get model.pkl, which only the owner can read" in failed.output()
+
+    repeated = launch(tmp_path / "a", ATOMIC_PICKLE + 'os.chmod("model.pkl", 0o644)\n')
+    assert repeated.end() == 0, repeated.output()
+    assert "model.pkl" in download(tmp_path, "result")
+    assert (tmp_path / "result/model.pkl").read_bytes() == (tmp_path / "a/model.pkl").read_bytes()

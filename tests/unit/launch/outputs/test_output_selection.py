@@ -4,18 +4,20 @@ import pytest
 
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.records import Checkpoint, Directory, FileVersion, Finding, Launch, Record, Start, Write
-from outlast.launch.outputs.selection import Disk, LocalFile, Reason, Selection, select_outputs
+from outlast.launch.outputs.selection import MAX_KEY_BYTES, Disk, LocalFile, Reason, Selection, select_outputs
 
 VERSION = FileVersion(1, 30)
 
 
-def select(*records: Record, private: str = "", changed: str = "", is_finished: bool = True) -> Selection:
+def select(
+    *records: Record, private: str = "", changed: str = "", is_finished: bool = True, version: FileVersion = VERSION
+) -> Selection:
     """Select among the files that some records write. They are all newer than the first training's start."""
     history = History.of([Launch(10), Start(20), *records])
     for path in [*history.preparing]:
-        history.add(Finding(path, "prepared", FileVersion(0, 0) if path == changed else VERSION))
+        history.add(Finding(path, "prepared", FileVersion(0, 0) if path == changed else version))
     files = [
-        LocalFile(path, path.removeprefix("/cwd/"), VERSION, 30, path in history.logs, is_private=path == private)
+        LocalFile(path, path.removeprefix("/cwd/"), version, 30, path in history.logs, is_private=path == private)
         for path in history.written
     ]
     names = {path: path.removeprefix("/cwd/") for path in (*history.caches, *history.checkpoints, *history.launch.lost)}
@@ -62,6 +64,15 @@ def test_only_saved_tensors_may_be_private(kind, in_training: bool) -> None:
     records = Write("/cwd/out/file", kind, in_training), Write("/cwd/out/result")
     reason = select(*records, private="/cwd/out/file").left_out.get("out/file")
     assert reason == (None if kind in ("tensors", "model") else Reason.OWNER_ONLY if in_training else Reason.PRIVATE)
+
+
+def test_a_private_file_may_be_the_model_if_it_is_too_large_for_a_key_and_no_other_is_saved() -> None:
+    file, large = Write("/cwd/file"), FileVersion(MAX_KEY_BYTES + 1, 30)
+    assert select(file, Write("/cwd/train.log", "log"), private=file.path, version=large).withheld == {"file"}
+    assert not select(file, private=file.path).withheld
+    assert not select(Write(file.path, in_training=False), private=file.path, version=large).withheld
+    assert not select(file, Write("/cwd/model.pt", "tensors"), private=file.path, version=large).withheld
+    assert not select(file, *checkpoint(1), private=file.path, version=large).withheld
 
 
 def test_a_dataset_that_training_only_maps_into_memory_is_no_output() -> None:
