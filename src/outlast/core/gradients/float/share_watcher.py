@@ -64,7 +64,10 @@ class ShareWatcher(GradientWatcher):
         self._released: dict[int, tuple[int, ...] | None] = {}
         self._is_paused = False
         self.is_autograd_access: Callable[[], bool] = lambda: False
-        """Returns whether the code that uses a `p.grad` during a backward pass adds to it as autograd would."""
+        """Returns whether the code that uses a `p.grad` during a backward pass adds to it as autograd would.
+
+        It is called two frames below that code.
+        """
 
     @contextmanager
     def watching(
