@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from tracked_scripts import train, train_until
 
+from outlast.programs.state.tracking import snapshot
 from outlast.programs.state.tracking.objects import Scope
 from outlast.programs.state.tracking.ownership import ClockReadings
 from outlast.programs.state.tracking.records import RecordReader, RecordWriter
@@ -88,6 +89,26 @@ def test_a_flag_is_not_restored_although_its_handler_has_often_run_without_setti
     }
     assert train(tmp_path, lines).endswith(" 5]")
     assert train(tmp_path, lines, resume=True).endswith(" 12]")
+
+
+def test_a_signal_handler_may_interrupt_the_comparison_of_the_variables(tmp_path, monkeypatch, request):
+    request.addfinalizer(lambda: signal.signal(signal.SIGURG, signal.SIG_DFL))
+    compare, lengths = snapshot._compare, set()
+
+    def interrupted(entry, *args):
+        if entry.name.endswith("history") and len(entry.value) not in lengths:
+            lengths.add(len(entry.value))
+            signal.raise_signal(signal.SIGURG)
+        return compare(entry, *args)
+
+    lines = {
+        "setup": "history = []\nsignal.signal(signal.SIGURG, lambda *_: None)",
+        "update": "history.append(step)",
+        "result": "history",
+    }
+    monkeypatch.setattr(snapshot, "_compare", interrupted)
+    train_until(tmp_path, lines, 6)
+    assert lengths and train(tmp_path, lines).endswith(f" {[*range(1, 13)]}]")
 
 
 def test_an_exception_after_a_restore_says_how_to_exclude_a_name(tmp_path):

@@ -66,7 +66,7 @@ class ShareWatcher(GradientWatcher):
         self.is_autograd_access: Callable[[], bool] = lambda: False
         """Returns whether the code that uses a `p.grad` during a backward pass adds to it as autograd would.
 
-        It is called two frames below that code.
+        That code has called `read` or `write`, which calls this through `note`.
         """
 
     @contextmanager

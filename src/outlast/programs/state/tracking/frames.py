@@ -73,7 +73,7 @@ class Frames:
                 if f"{name}.{key}" not in ignored and value is not variables:
                     mirror[key] = value
                 elif sys.version_info < (3, 13):  # `f_locals` is a copy, which would keep activations alive
-                    del variables[key]
+                    variables.pop(key, None)  # a signal handler's `read` may have interrupted this one
 
     def release_values(self) -> None:
         """Drop the copies of the variables until the next `read`, because they would keep activations alive."""

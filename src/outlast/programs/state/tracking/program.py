@@ -1,5 +1,6 @@
 """The tracked objects of a program: where the search for them starts, what has changed, and how to change it back."""
 
+import copy
 import dataclasses
 import itertools
 import sys
@@ -175,6 +176,18 @@ class TrackedProgram:
             return Entry(value, Kind.OPAQUE) if is_saved else (earlier or {}).get(id(value))
 
         return Snapshot(self.roots | self.frames.mirrors | self.frames.globals, self.scope, limits, reuse)
+
+    def changes_during(self, call: Callable[[], object]) -> list[Change]:
+        """Call a function, and return what it has changed.
+
+        A signal handler may interrupt any other method with this one, so it leaves `frames` and `initial` as they are.
+        """
+        program = copy.copy(self)
+        program.frames = Frames(self.scope)
+        program.frames.globals = dict(self.frames.globals)
+        program.initial = program.snapshot()
+        call()
+        return program.changes(program.initial)
 
     def changes(self, since: Snapshot | None = None, at: Snapshot | None = None) -> list[Change]:
         """Return the changes since a snapshot, by default the initial one. New variables come last."""

@@ -108,12 +108,9 @@ class SideEffects:
             return
         self._unwatched_until_s[number] = math.inf
         try:
-            before = self._program.snapshot()
-            handler(number, *args)
+            changes = self._program.changes_during(lambda: handler(number, *args))
             if self._program.initial.roots:
-                self._program.ignored |= {
-                    change.name: "a signal handler set it" for change in self._program.changes(before)
-                }
+                self._program.ignored |= {change.name: "a signal handler set it" for change in changes}
         finally:
             ended_s = time.monotonic()
             self._unwatched_until_s[number] = ended_s + (ended_s - started_s)
