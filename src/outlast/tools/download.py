@@ -21,7 +21,7 @@ from outlast.core.run_dir import checkpoint_files
 from outlast.core.store.checkpoint_store import CheckpointStore
 from outlast.core.store.client.remote_fs import explain_read_errors
 from outlast.errors import EXIT_FAILED, EXIT_OK, UserError, report_exit
-from outlast.launch.outputs.index import INDEX, describe_lost
+from outlast.launch.outputs.index import INDEX, describe_lost, describe_private_models
 from outlast.tools.runs.store_listing import StoreListing
 from outlast.utils.background import run_briefly
 from outlast.utils.messages.cli_args import Parser
@@ -106,7 +106,9 @@ def _download_outputs(store: str, listing: StoreListing, directory: Path) -> int
     if listing.index.damaged:
         problem = f"the files can't be verified, because {join_some(listing.index.damaged)} in the store is damaged"
         report_exit(escape_controls(f"{problem}: check them yourself, and then delete that record"))
-    has_problem = listing.lost or listing.absent or damaged or listing.index.damaged
+    if private_models := listing.index.private_models():
+        report_exit(escape_controls(describe_private_models(private_models)))
+    has_problem = listing.lost or listing.absent or damaged or listing.index.damaged or private_models
     return EXIT_OK if listing.is_finished and not has_problem else EXIT_FAILED
 
 

@@ -28,7 +28,7 @@ from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.names import FINISHED, OUTSIDE, upwards
 from outlast.launch.outputs.records import NO_POINT, Indexed, OutputVersion, Point, Sources
-from outlast.launch.outputs.selection import Reason
+from outlast.launch.outputs.selection import Reason, Selection
 from outlast.utils.files import bounded_json
 from outlast.utils.messages.formatting import join_some
 from outlast.utils.messages.startup_notices import StartupNotice
@@ -56,6 +56,8 @@ class OutputIndex:
         left_out: Name -> why a host hasn't uploaded that file or directory; see `selection.Reason`.
         published: Each launch that has completed the run and stored its results, oldest first. Releases up to 0.5.0
             recorded neither this nor `left_out`.
+        has_saved_tensors: Whether any host's `Selection` has those.
+        private_results: Those of all hosts' `Selection`, each with its latest modification time.
         damaged: The hosts' files that can't be parsed.
     """
 
@@ -70,6 +72,8 @@ class OutputIndex:
     working_dirs: dict[str, set[PurePosixPath]] = field(default_factory=lambda: defaultdict(set))
     left_out: dict[str, str] = field(default_factory=dict)
     published: list[Sources] = field(default_factory=list)
+    has_saved_tensors: bool = False
+    private_results: dict[str, int] = field(default_factory=dict)
     damaged: list[str] = field(default_factory=list)
 
     @classmethod
@@ -118,6 +122,9 @@ class OutputIndex:
         self.taken_over_s = max(self.taken_over_s, host.get("taken_over_s", 0.0))
         for reason, names in host.get("left_out", {}).items():
             self.left_out |= {str(name): str(reason) for name in names}
+        self.has_saved_tensors |= bool(host.get("has_saved_tensors"))
+        for name, mtime_ns in host.get("private_results", {}).items():
+            self.private_results[name] = max(self.private_results.get(name, 0), mtime_ns)
         for each in host.get("published", ()):
             command = dict(each["arguments"]), [*each["allow_change"]]
             self.published.append(Sources(dict(each["hashes"]), *command, float(each["published_s"])))
@@ -181,6 +188,17 @@ class OutputIndex:
         absent = {name for name in self.left_out.keys() - stored if not self.is_deleted(name)}
         return by_reason({name: self.left_out[name] for name in absent if self.left_out[name] != Reason.RESUME})
 
+    def private_models(self) -> list[str]:
+        """Return the files that may be a finished run's only saved model, and that their mode keeps from the store."""
+        if self.has_saved_tensors:
+            return []
+        found = list[str]()
+        for name, mtime_ns in sorted(self.private_results.items()):
+            is_stored = (stored := self.stored(name)) and stored.mtime_ns >= mtime_ns
+            if not is_stored and self.deletion_time(name) < mtime_ns / 1e9:
+                found.append(name)
+        return found
+
     def directory_aliases(self, names: Iterable[str]) -> list[list[str]]:
         """Return the names of each directory on disk that hosts with different working directories have named apart.
 
@@ -228,6 +246,15 @@ def describe_lost(names: list[str]) -> str:
     return StartupNotice("missing_outputs", message)
 
 
+def describe_private_models(names: list[str]) -> str:
+    """Return the error about the files of `OutputIndex.private_models`."""
+    return (
+        f"the store lacks {join_some(names)}, which may be the only saved model, because only the owner can read it "
+        "or its directory: let the script `os.chmod` it, or do that on its host if training wrote it, and repeat the "
+        "launch; `outlast download --weights` fetches the last checkpoint's weights"
+    )
+
+
 def time_after(earlier_s: float) -> float:
     """Return the Unix time, but at least one after an earlier event's, which may be by a clock that is ahead."""
     return max(time.time(), math.nextafter(earlier_s, math.inf))
@@ -243,11 +270,11 @@ def write_index(
     journal: Journal,
     history: History,
     awaited: Mapping[str, OutputVersion],
-    left_out: Mapping[str, str],
+    selection: Selection,
     replacing: Mapping[str, OutputVersion],
     logs: Mapping[str, OutputVersion],
 ) -> None:
-    """Replace this host's file in the index. See `OutputIndex` for the arguments. The driver's errors propagate."""
+    """Replace this host's file in the index. See `OutputIndex` for its contents. The driver's errors propagate."""
     contents = {
         "stored": {name: version.to_list() for name, version in history.uploaded.items()},
         "hashes": {name: version.hash for name, version in history.uploaded.items() if version.hash},
@@ -261,7 +288,9 @@ def write_index(
         "deleted": {name: [each.time_s] for name, each in history.removals.items()},
         "deleted_in": {name: [each.training, each.step] for name, each in history.removals.items()},
         "taken_over_s": history.launch.takeover.time_s if history.launch.takeover else 0.0,
-        "left_out": by_reason(left_out),
+        "left_out": by_reason(selection.left_out),
+        "has_saved_tensors": selection.has_saved_tensors,
+        "private_results": selection.private_results,
         "published": [vars(sources) for sources in history.published],
     }
     if any(contents.values()):

@@ -16,7 +16,7 @@ INCOMPLETE_PREFIX = "_begun-"
 """The prefix of a marker that exists while transformers writes a checkpoint. `push_to_hub` skips a leading `_`."""
 MAX_LISTED_PER_DIRECTORY = 20
 """If more files of a directory are left out because they are from before training, the directory is listed instead."""
-MAX_KEY_BYTES = 64 << 10
+MAX_CREDENTIAL_BYTES = 64 << 10
 """A larger file is too large for a key or a token."""
 _TRAINING_STATE = ("optimizer*", "scheduler.pt", "scaler.pt", "rng_state*.pth", "pytorch_model_fsdp.bin")
 """What a checkpoint of transformers contains only in order to resume."""
@@ -94,14 +94,17 @@ class Selection:
         prepared: Those of them that are from before training, other than logs.
         lost: The files of the best or only model, if this host has ended training without them.
         left_out: The other files and directories.
-        withheld: Those that may be the only saved model, and that only their mode keeps from the store.
+        has_saved_tensors: Whether the outputs include tensors from training, or a trainer's checkpoint.
+        private_results: The modification time of each result that only its mode keeps from the store, and that is too
+            large for a credential, once the run has finished. It may be the model, such as a pickle from `tempfile`.
     """
 
     outputs: dict[str, LocalFile]
     prepared: set[str]
     lost: set[str]
     left_out: dict[str, Reason]
-    withheld: set[str]
+    has_saved_tensors: bool
+    private_results: dict[str, int]
 
 
 def select_outputs(history: History, disk: Disk, is_finished: bool = False) -> Selection:
@@ -131,7 +134,8 @@ def select_outputs(history: History, disk: Disk, is_finished: bool = False) -> S
         prepared={name for name, file in outputs.items() if file.path in rules.prepared and not file.is_log},
         lost={name for path, name in lost.items() if rules.is_indispensable(path)},
         left_out=_shortened({name: reason for name, reason in left_out.items() if name not in outputs}),
-        withheld={file.name for file in written if rules.is_withheld_model(file)},
+        has_saved_tensors=rules.has_saved_tensors,
+        private_results={file.name: file.version.mtime_ns for file in written if rules.is_private_result(file)},
     )
 
 
@@ -155,7 +159,7 @@ class _Rules:
         checkpoints = {checkpoint for path in trained if (checkpoint := self._checkpoint_of[path])}
         results = {path for path in trained if not self._checkpoint_of[path]}
         self._has_saved_model = not history.models.isdisjoint(results)
-        self._has_saved_tensors = not history.tensor_files.isdisjoint(results) or bool(checkpoints)
+        self.has_saved_tensors = not history.tensor_files.isdisjoint(results) or bool(checkpoints)
         self._last = _last_checkpoints(history, checkpoints) if is_finished else set[str]()
 
         directories = {*map(parent_of, results | checkpoints)}
@@ -194,9 +198,9 @@ class _Rules:
             return True
         return parent_of(file.path) in self._dirs_beside_results or bool(root_of(file.path, self._result_dirs))
 
-    def is_withheld_model(self, file: LocalFile) -> bool:
-        """Return whether a private file may be the only saved model, such as a pickle that comes from `tempfile`."""
-        if self._has_saved_tensors or file.version.num_bytes <= MAX_KEY_BYTES:
+    def is_private_result(self, file: LocalFile) -> bool:
+        """Return whether a file is one of `Selection.private_results`."""
+        if not self._is_finished or file.version.num_bytes <= MAX_CREDENTIAL_BYTES:
             return False
         return self.reason_to_leave_out(file) is Reason.OWNER_ONLY
 

@@ -211,7 +211,7 @@ class FileUploader:
                 journal.note(*removals)
                 history.removals |= {each.name: each for each in removals}
             logs = self._stored_logs(history) if is_finished and history.leads else {}
-            write_index(journal, history, awaited, survey.selection.left_out, self._replacing, logs)
+            write_index(journal, history, awaited, survey.selection, self._replacing, logs)
             self._indexed = _index_contents(survey)
             self.has_awaited = bool(awaited)
 
@@ -342,7 +342,8 @@ def _replacements(uploads: list[LocalFile], stored: Collection[str], index: Outp
 
 def _index_contents(survey: _Survey) -> object:
     """Return a value that changes if a host's file in the index has to, apart from awaited and deleted files."""
-    return survey.history.uploaded, survey.history.launch.takeover, survey.selection.left_out, survey.selection.lost
+    history, selection = survey.history, survey.selection
+    return history.uploaded, history.launch.takeover, selection.left_out, selection.lost, selection.private_results
 
 
 @dataclass

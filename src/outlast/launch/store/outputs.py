@@ -27,7 +27,7 @@ from outlast.launch.outputs.disk import describe_file, scan, traceless_paths, ve
 from outlast.launch.outputs.finished import differs_from_results, finishing_launches, is_edited
 from outlast.launch.outputs.finished import is_finished as is_store_finished
 from outlast.launch.outputs.hooks import lost_outputs
-from outlast.launch.outputs.index import OutputIndex, by_reason
+from outlast.launch.outputs.index import OutputIndex, by_reason, describe_private_models
 from outlast.launch.outputs.journal import HEARTBEAT_S, Journal
 from outlast.launch.outputs.log_transfer import MAX_CHUNK_BYTES, copy_logs, join_chunks
 from outlast.launch.outputs.names import FINISHED, path_of, upwards
@@ -306,12 +306,8 @@ class OutputCopier:
                     "checkpoint's weights with `outlast download --weights`, or repeat the step that saved the model "
                     "with an earlier --checkpoint.load_step"
                 )
-            elif selection.withheld:
-                self.model_error = (
-                    f"the store has no saved model, and doesn't get {join_some(sorted(selection.withheld))}, which "
-                    "only the owner can read: let the script call `os.chmod(path, 0o644)` on its results, and repeat "
-                    "the command"
-                )
+            elif names := index.private_models():
+                self.model_error = describe_private_models(names)
 
     def _copy_everything(self, is_finished: bool) -> Selection:
         """Search all of the program's directories, and copy. After a stop, the known files don't wait for that."""

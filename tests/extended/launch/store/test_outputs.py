@@ -61,9 +61,9 @@ for x in torch.utils.data.DataLoader(torch.randn(8, 200), batch_size=2):
     model(x).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
-with tempfile.NamedTemporaryFile(dir=".", delete=False) as file:
-    pickle.dump(model.weight.detach().numpy(), file)
-os.replace(file.name, "model.pkl")
+    with tempfile.NamedTemporaryFile(dir=".", delete=False) as file:
+        pickle.dump(model.weight.detach().numpy(), file)
+    os.replace(file.name, "model.pkl")
 """
 LIGHTNING = """
 import lightning as L, torch
@@ -219,10 +219,24 @@ def test_a_pools_leaders_continue_each_others_files(tmp_path: Path, killed_in: s
 
 
 def test_a_launch_fails_until_its_only_model_may_leave_the_host(tmp_path: Path) -> None:
-    failed = launch(tmp_path / "a", ATOMIC_PICKLE)
-    assert failed.end() == 1 and "doesn't get model.pkl, which only the owner can read" in failed.output()
+    for host in ("a", "b"):  # the second stands for a retry on a new disk
+        failed = launch(tmp_path / host, ATOMIC_PICKLE)
+        assert failed.end() == 1 and "lacks model.pkl, which may be the only saved model" in failed.output()
+    assert "model.pkl" not in download(tmp_path, "early", code=1)
 
-    repeated = launch(tmp_path / "a", ATOMIC_PICKLE + 'os.chmod("model.pkl", 0o644)\n')
+    (tmp_path / "a/model.pkl").chmod(0o644)
+    repeated = launch(tmp_path / "a", ATOMIC_PICKLE)
     assert repeated.end() == 0, repeated.output()
     assert "model.pkl" in download(tmp_path, "result")
     assert (tmp_path / "result/model.pkl").read_bytes() == (tmp_path / "a/model.pkl").read_bytes()
+
+
+def test_a_stored_model_hides_no_newer_private_one_and_a_lost_host_fails_no_later_launch(tmp_path: Path) -> None:
+    script = ATOMIC_PICKLE + 'open("model.pkl", "ab").write(os.urandom(8))\n'
+    assert launch(tmp_path / "a", script + 'os.chmod("model.pkl", 0o644)\n').end() == 0
+    assert launch(tmp_path / "a", script + 'os.chmod("model.pkl", 0o600)\n').end() == 1
+    download(tmp_path, "old", code=1)
+
+    saving = launch(tmp_path / "b", ATOMIC_PICKLE + 'torch.save(model.state_dict(), "model.pt")\n')
+    assert saving.end() == 0, saving.output()
+    assert "model.pt" in download(tmp_path, "result")

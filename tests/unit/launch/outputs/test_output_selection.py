@@ -4,7 +4,7 @@ import pytest
 
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.records import Checkpoint, Directory, FileVersion, Finding, Launch, Record, Start, Write
-from outlast.launch.outputs.selection import MAX_KEY_BYTES, Disk, LocalFile, Reason, Selection, select_outputs
+from outlast.launch.outputs.selection import MAX_CREDENTIAL_BYTES, Disk, LocalFile, Reason, Selection, select_outputs
 
 VERSION = FileVersion(1, 30)
 
@@ -66,13 +66,18 @@ def test_only_saved_tensors_may_be_private(kind, in_training: bool) -> None:
     assert reason == (None if kind in ("tensors", "model") else Reason.OWNER_ONLY if in_training else Reason.PRIVATE)
 
 
-def test_a_private_file_may_be_the_model_if_it_is_too_large_for_a_key_and_no_other_is_saved() -> None:
-    file, large = Write("/cwd/file"), FileVersion(MAX_KEY_BYTES + 1, 30)
-    assert select(file, Write("/cwd/train.log", "log"), private=file.path, version=large).withheld == {"file"}
-    assert not select(file, private=file.path).withheld
-    assert not select(Write(file.path, in_training=False), private=file.path, version=large).withheld
-    assert not select(file, Write("/cwd/model.pt", "tensors"), private=file.path, version=large).withheld
-    assert not select(file, *checkpoint(1), private=file.path, version=large).withheld
+def test_a_private_file_is_a_result_if_training_wrote_it_and_it_is_too_large_for_a_credential() -> None:
+    file, large = Write("/cwd/file"), FileVersion(MAX_CREDENTIAL_BYTES + 1, 30)
+    assert select(file, private=file.path, version=large).private_results == {"file": large.mtime_ns}
+    assert not select(file, private=file.path).private_results
+    assert not select(file, private=file.path, version=large, is_finished=False).private_results
+    assert not select(Write(file.path, in_training=False), private=file.path, version=large).private_results
+
+
+def test_only_tensor_files_and_checkpoints_are_known_to_hold_tensors() -> None:
+    assert select(Write("/cwd/model.pt", "tensors")).has_saved_tensors
+    assert select(*checkpoint(1)).has_saved_tensors
+    assert not select(Write("/cwd/file"), Write("/cwd/train.log", "log")).has_saved_tensors
 
 
 def test_a_dataset_that_training_only_maps_into_memory_is_no_output() -> None:
