@@ -2,6 +2,7 @@
 
 import dataclasses
 import weakref
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -54,6 +55,8 @@ class LoaderPass:
     def __post_init__(self) -> None:
         self.last_index: Any = None
         """The sampler's latest result, if this process has drawn it for the first time."""
+        self.persistent_iterator: Callable[[], Any] = lambda: None
+        """A weak reference to the pass's iterator, if its workers are persistent."""
         self._watched = dict[int, list[weakref.ref[Tensor]]]()
         """The tensors of the first batches that this process has read, by the batch's number."""
 
@@ -61,6 +64,11 @@ class LoaderPass:
     def num_settled(self) -> int:
         """How many batches precede `recent`."""
         return self.count - len(self.recent)
+
+    @property
+    def has_waiting_workers(self) -> bool:
+        """Whether persistent workers will begin their next pass with the states that they have after this one."""
+        return (iterator := self.persistent_iterator()) is not None and iterator.record is self
 
     def add(self, inputs: Values, state: WorkerState | None, num_recent: int) -> None:
         """Record a read, and keep `num_recent` of them."""

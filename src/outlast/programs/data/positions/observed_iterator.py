@@ -179,6 +179,8 @@ class ObservedIterator:
     def follow(self, record: LoaderPass, position: int, is_restored: bool = True) -> None:
         """Continue with a given pass, of which the script has taken `position` batches."""
         self.record = record
+        if getattr(self.source.loader(), "persistent_workers", False):
+            record.persistent_iterator = weakref.ref(self)
         self.position = min(position, record.count)
         self.is_restored = is_restored
         self._num_read: int | None = None

@@ -98,7 +98,7 @@ class Reader:
         """Forget each finished pass that is followed by more batches of its loader than the reader can hold."""
         later = dict[str, int]()
         for record in reversed(self.passes[-_MAX_LOADERS:]):
-            is_needed = record.is_read_again or len(self.sizes) > 1 or record.is_kept()
+            is_needed = record.is_read_again or record.has_waiting_workers or len(self.sizes) > 1 or record.is_kept()
             if record.has_ended and later.get(record.description, 0) >= self.read_ahead and not is_needed:
                 record.forget()
             later[record.description] = later.get(record.description, 0) + record.count
