@@ -56,8 +56,8 @@ class OutputIndex:
         left_out: Name -> why a host hasn't uploaded that file or directory; see `selection.Reason`.
         published: Each launch that has completed the run and stored its results, oldest first. Releases up to 0.5.0
             recorded neither this nor `left_out`.
-        has_saved_tensors: Whether any host's `Selection` has those.
-        private_results: Those of all hosts' `Selection`, each with its latest modification time.
+        has_saved_tensors: Whether any host has had tensors from training, or a trainer's checkpoint, among its outputs.
+        private_results: Name -> the latest modification time that a host has listed in `Selection.private_results`.
         damaged: The hosts' files that can't be parsed.
     """
 
