@@ -20,6 +20,8 @@ from loader_scripts import (
     StatefulStream,
     check_resumes,
     forever,
+    in_epochs,
+    prefetched,
     run,
 )
 from torch.utils.data import DataLoader
@@ -103,6 +105,21 @@ def test_a_loaded_state_of_a_stream_does_not_reach_its_next_pass(capsys: Capture
 @pytest.mark.parametrize("wrap", [cycled, filtered])
 def test_a_wrapper_that_keeps_or_filters_batches_gets_them_all_again(wrap: Any, capsys: Capture) -> None:
     check_resumes(one_loop(wrap), lambda: DataLoader(Noisy(24, is_random=False), 2, shuffle=True))
+    assert "warning" not in capsys.readouterr().out
+
+
+def prefetched_separately(first: Any, second: Any) -> Iterable[Any]:
+    return zip(prefetched(first), prefetched(second), strict=False)
+
+
+def prefetched_together(first: Any, second: Any) -> Iterable[Any]:
+    pairs = (torch.cat(pair) for _ in range(3) for pair in zip(first, second, strict=False))
+    return itertools.islice(prefetched(pairs), 17)
+
+
+@pytest.mark.parametrize("wrap", [prefetched_separately, prefetched_together])
+def test_two_equal_loaders_that_are_read_ahead_keep_their_last_batches(wrap: Any, capsys: Capture) -> None:
+    check_resumes(in_epochs(wrap), partial(LOADERS["shuffled"], 13, batch_size=2))
     assert "warning" not in capsys.readouterr().out
 
 

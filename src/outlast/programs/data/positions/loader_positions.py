@@ -209,12 +209,15 @@ class LoaderPositions:
             loop.entered.setdefault(generator, generator.num_reads)
         if not active and self._first_item_of.setdefault(record, self._item) != self._item:
             record.spans_steps = True
+        readers = [reader for reader in (loop, generator) if reader]
+        for reader in readers:
+            if record not in reader.known and self._stored is None:  # in a replay, the records are ahead of the reads
+                reader.forget_old_passes()
         if generator:
             generator.is_read_by_body |= active is None
             generator.count_read(record, iterator.position, None if active is generator else self._item)
         if loop:
             loop.count_read(record, iterator.position, self._item)
-        readers = [reader for reader in (loop, generator) if reader]
         iterator.readers = readers if iterator.position < record.count else []
         return max((reader.num_recent for reader in readers), default=1)
 
@@ -369,7 +372,7 @@ class LoaderPositions:
                     self._follow_next_pass(iterator, stored, index)
                     iterator.position = min(position, record.count)
                 reader.passes[index] = record
-                reader.known.add(record)
+                reader.known[record] = len(reader.passes)
                 self._generator_of[record] = weakref.ref(reader)
 
     def _restore_loader(self, source: ObservedLoader, stored: dict[str, Any], records: list[LoaderPass]) -> None:

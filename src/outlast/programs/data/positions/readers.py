@@ -53,7 +53,8 @@ class Reader:
     """The earlier process's reader, while this one is replayed."""
 
     def __post_init__(self) -> None:
-        self.known = set(self.passes)
+        self.known = dict.fromkeys(self.passes, len(self.passes))
+        """Each of the `passes` -> how many of them had begun when it was last read."""
         self.generator: Callable[[], Any] = lambda: None
         """A weak reference to the generator, once it has been found."""
         self.is_read_by_body = False
@@ -75,11 +76,9 @@ class Reader:
     def count_read(self, record: LoaderPass, position: int, item: int | None) -> None:
         """Count a read from a pass, for a loop's item with a given serial number."""
         if record not in self.known:
-            self.known.add(record)
             self.passes.append(record)
             self.starts.append(position)
-            if not self.stored:
-                self.forget_old_passes()
+        self.known[record] = len(self.passes)
         self.num_reads += 1
         if item is not None:
             self._num_item_reads = self._num_item_reads + 1 if item == self._item else 1
@@ -95,13 +94,17 @@ class Reader:
             (self.sizes if num_reads else self._latest_sizes).add(num_reads)
 
     def forget_old_passes(self) -> None:
-        """Forget each finished pass that is followed by more batches of its loader than the reader can hold."""
-        later = dict[str, int]()
-        for record in reversed(self.passes[-_MAX_LOADERS:]):
+        """Forget each finished pass that is followed by more batches of its loader than the reader can hold.
+
+        A script may create its loader anew for each pass, so any with the same description counts. But two passes
+        that are read side by side don't displace each other's batches.
+        """
+        for record in self.passes[-_MAX_LOADERS:]:
+            following = self.passes[self.known[record] :]
+            num_later = sum(each.count for each in following if each.description == record.description)
             is_needed = record.is_read_again or record.has_waiting_workers or len(self.sizes) > 1 or record.is_kept()
-            if record.has_ended and later.get(record.description, 0) >= self.read_ahead and not is_needed:
+            if record.has_ended and num_later >= self.read_ahead and not is_needed:
                 record.forget()
-            later[record.description] = later.get(record.description, 0) + record.count
 
     def spans_steps(self) -> bool:
         """Return whether a loop's body has lately read through this generator for several of the loop's items."""
