@@ -28,7 +28,7 @@ from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.names import FINISHED, OUTSIDE, upwards
 from outlast.launch.outputs.records import NO_POINT, Indexed, OutputVersion, Point, Sources
-from outlast.launch.outputs.selection import Reason, Selection
+from outlast.launch.outputs.selection import PrivateResult, Reason, Selection
 from outlast.utils.files import bounded_json
 from outlast.utils.messages.formatting import join_some
 from outlast.utils.messages.startup_notices import StartupNotice
@@ -56,8 +56,8 @@ class OutputIndex:
         left_out: Name -> why a host hasn't uploaded that file or directory; see `selection.Reason`.
         published: Each launch that has completed the run and stored its results, oldest first. Releases up to 0.5.0
             recorded neither this nor `left_out`.
-        has_saved_tensors: Whether any host has had tensors from training, or a trainer's checkpoint, among its outputs.
-        private_results: Name -> the latest modification time that a host has listed in `Selection.private_results`.
+        saved_tensors: The `Selection.saved_tensors` of all hosts. The program may have deleted some since.
+        private_results: Name -> what each host has under it in `Selection.private_results`.
         damaged: The hosts' files that can't be parsed.
     """
 
@@ -72,8 +72,8 @@ class OutputIndex:
     working_dirs: dict[str, set[PurePosixPath]] = field(default_factory=lambda: defaultdict(set))
     left_out: dict[str, str] = field(default_factory=dict)
     published: list[Sources] = field(default_factory=list)
-    has_saved_tensors: bool = False
-    private_results: dict[str, int] = field(default_factory=dict)
+    saved_tensors: set[str] = field(default_factory=set)
+    private_results: dict[str, list[PrivateResult]] = field(default_factory=lambda: defaultdict(list))
     damaged: list[str] = field(default_factory=list)
 
     @classmethod
@@ -122,9 +122,9 @@ class OutputIndex:
         self.taken_over_s = max(self.taken_over_s, host.get("taken_over_s", 0.0))
         for reason, names in host.get("left_out", {}).items():
             self.left_out |= {str(name): str(reason) for name in names}
-        self.has_saved_tensors |= bool(host.get("has_saved_tensors"))
-        for name, mtime_ns in host.get("private_results", {}).items():
-            self.private_results[name] = max(self.private_results.get(name, 0), mtime_ns)
+        self.saved_tensors.update(host.get("saved_tensors", ()))
+        for name, (fields, precedes_checkpoint) in host.get("private_results", {}).items():
+            self.private_results[name].append(PrivateResult(OutputVersion(*fields), bool(precedes_checkpoint)))
         for each in host.get("published", ()):
             command = dict(each["arguments"]), [*each["allow_change"]]
             self.published.append(Sources(dict(each["hashes"]), *command, float(each["published_s"])))
@@ -188,16 +188,30 @@ class OutputIndex:
         absent = {name for name in self.left_out.keys() - stored if not self.is_deleted(name)}
         return by_reason({name: self.left_out[name] for name in absent if self.left_out[name] != Reason.RESUME})
 
-    def private_models(self) -> list[str]:
-        """Return the files that may be a finished run's only saved model, and that their mode keeps from the store."""
-        if self.has_saved_tensors:
+    def private_models(self, names: Collection[str], rollbacks: Collection[Rollback]) -> list[str]:
+        """Return the files that may be a finished run's only saved model, and that their mode keeps from the store.
+
+        Args:
+            names: The outputs in the store.
+            rollbacks: The run's rollbacks.
+        """
+        if any(name in names and not self.is_deleted(name) for name in self.saved_tensors):
             return []
-        found = list[str]()
-        for name, mtime_ns in sorted(self.private_results.items()):
-            is_stored = (stored := self.stored(name)) and stored.mtime_ns >= mtime_ns
-            if not is_stored and self.deletion_time(name) < mtime_ns / 1e9:
-                found.append(name)
-        return found
+        return [
+            name
+            for name, results in sorted(self.private_results.items())
+            if not all(each.version.discarded_by(rollbacks) or self._is_superseded(name, each) for each in results)
+        ]
+
+    def _is_superseded(self, name: str, result: PrivateResult) -> bool:
+        """Return whether a private result has since been stored, deleted, or left behind by the code after training."""
+        version = result.version
+        if (stored := self.stored(name)) and stored.mtime_ns >= version.mtime_ns:
+            return True
+        if self.deletion_time(name) >= version.mtime_ns / 1e9:
+            return True
+        # A later launch on another disk has run that code again. If it has written the file too, it lists its own.
+        return not result.precedes_checkpoint and any(each.published_s > version.time_s for each in self.published)
 
     def directory_aliases(self, names: Iterable[str]) -> list[list[str]]:
         """Return the names of each directory on disk that hosts with different working directories have named apart.
@@ -289,8 +303,10 @@ def write_index(
         "deleted_in": {name: [each.training, each.step] for name, each in history.removals.items()},
         "taken_over_s": history.launch.takeover.time_s if history.launch.takeover else 0.0,
         "left_out": by_reason(selection.left_out),
-        "has_saved_tensors": selection.has_saved_tensors,
-        "private_results": selection.private_results,
+        "saved_tensors": sorted(selection.saved_tensors),
+        "private_results": {
+            name: [each.version.to_list(), each.precedes_checkpoint] for name, each in selection.private_results.items()
+        },
         "published": [vars(sources) for sources in history.published],
     }
     if any(contents.values()):

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.names import parent_of, root_of, upwards
-from outlast.launch.outputs.records import FileVersion
+from outlast.launch.outputs.records import FileVersion, OutputVersion
 
 INCOMPLETE_PREFIX = "_begun-"
 """The prefix of a marker that exists while transformers writes a checkpoint. `push_to_hub` skips a leading `_`."""
@@ -64,6 +64,20 @@ class LocalFile(NamedTuple):
     is_private: bool = False
 
 
+class PrivateResult(NamedTuple):
+    """A result that only its mode keeps from the store, and that is too large for a credential.
+
+    It may be the model, such as a pickle from `tempfile`.
+
+    Attributes:
+        version: Its `time_s` is the last time at which the file is known to have been current.
+        precedes_checkpoint: Whether its host has led the run to a later checkpoint, so that no retry writes it again.
+    """
+
+    version: OutputVersion
+    precedes_checkpoint: bool
+
+
 @dataclass(frozen=True)
 class Disk:
     """What a host's disk holds at one time.
@@ -94,17 +108,16 @@ class Selection:
         prepared: Those of them that are from before training, other than logs.
         lost: The files of the best or only model, if this host has ended training without them.
         left_out: The other files and directories.
-        has_saved_tensors: Whether the outputs include tensors from training, or a trainer's checkpoint.
-        private_results: The modification time of each result that only its mode keeps from the store, and that is too
-            large for a credential, once the run has finished. It may be the model, such as a pickle from `tempfile`.
+        saved_tensors: The present and uploaded outputs with tensors from training, or in a trainer's checkpoint.
+        private_results: The private results, apart from those that this host has written as a follower.
     """
 
     outputs: dict[str, LocalFile]
     prepared: set[str]
     lost: set[str]
     left_out: dict[str, Reason]
-    has_saved_tensors: bool
-    private_results: dict[str, int]
+    saved_tensors: set[str]
+    private_results: dict[str, PrivateResult]
 
 
 def select_outputs(history: History, disk: Disk, is_finished: bool = False) -> Selection:
@@ -129,13 +142,16 @@ def select_outputs(history: History, disk: Disk, is_finished: bool = False) -> S
     lost = {path: disk.names[path] for path in history.launch.lost if path in disk.names}
     left_out |= {name: Reason.LOST for path, name in lost.items() if not rules.is_indispensable(path)}
 
+    stored = outputs.keys() | history.uploaded.keys()
+    private = {file.name: _private_result(file, history) for file in written if rules.is_private_result(file)}
+
     return Selection(
         outputs=outputs,
         prepared={name for name, file in outputs.items() if file.path in rules.prepared and not file.is_log},
         lost={name for path, name in lost.items() if rules.is_indispensable(path)},
         left_out=_shortened({name: reason for name, reason in left_out.items() if name not in outputs}),
-        has_saved_tensors=rules.has_saved_tensors,
-        private_results={file.name: file.version.mtime_ns for file in written if rules.is_private_result(file)},
+        saved_tensors={file.name for file in written if file.path in rules.saved_tensors and file.name in stored},
+        private_results={name: each for name, each in private.items() if each.precedes_checkpoint or history.leads},
     )
 
 
@@ -159,7 +175,8 @@ class _Rules:
         checkpoints = {checkpoint for path in trained if (checkpoint := self._checkpoint_of[path])}
         results = {path for path in trained if not self._checkpoint_of[path]}
         self._has_saved_model = not history.models.isdisjoint(results)
-        self.has_saved_tensors = not history.tensor_files.isdisjoint(results) or bool(checkpoints)
+        self.saved_tensors = (results & history.tensor_files) | (trained - results)
+        """The paths of the tensor files from training, and of the files in the trainer's checkpoints."""
         self._last = _last_checkpoints(history, checkpoints) if is_finished else set[str]()
 
         directories = {*map(parent_of, results | checkpoints)}
@@ -199,10 +216,8 @@ class _Rules:
         return parent_of(file.path) in self._dirs_beside_results or bool(root_of(file.path, self._result_dirs))
 
     def is_private_result(self, file: LocalFile) -> bool:
-        """Return whether a file is one of `Selection.private_results`."""
-        if not self._is_finished or file.version.num_bytes <= MAX_CREDENTIAL_BYTES:
-            return False
-        return self.reason_to_leave_out(file) is Reason.OWNER_ONLY
+        """Return whether a file is a `PrivateResult`."""
+        return file.version.num_bytes > MAX_CREDENTIAL_BYTES and self.reason_to_leave_out(file) is Reason.OWNER_ONLY
 
     def is_indispensable(self, lost_path: str) -> bool:
         """Return whether a lost file is part of the best model, or of the only one."""
@@ -231,6 +246,15 @@ def _is_private(file: LocalFile, history: History) -> bool:
     """Return whether a file's mode keeps it on this host. safetensors gives that mode to every file."""
     is_exempt = file.path in history.tensor_files or file.path in history.adopted
     return file.is_private and not is_exempt and history.sent(file.name) != file.version
+
+
+def _private_result(file: LocalFile, history: History) -> PrivateResult:
+    noted = history.step_before(file.ctime_ns)
+    time_s = max([file.version.mtime_ns / 1e9, *(sources.published_s for sources in history.published)])
+    return PrivateResult(
+        OutputVersion(time_s, noted.step, noted.rollbacks, *file.version),
+        precedes_checkpoint=any(each.has_led and each.step > noted.step for each in history.steps_since(file.ctime_ns)),
+    )
 
 
 def _is_prepared(file: LocalFile, history: History, started_ns: int) -> bool:

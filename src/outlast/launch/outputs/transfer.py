@@ -343,7 +343,8 @@ def _replacements(uploads: list[LocalFile], stored: Collection[str], index: Outp
 def _index_contents(survey: _Survey) -> object:
     """Return a value that changes if a host's file in the index has to, apart from awaited and deleted files."""
     history, selection = survey.history, survey.selection
-    return history.uploaded, history.launch.takeover, selection.left_out, selection.lost, selection.private_results
+    private = {name: each for name, each in selection.private_results.items() if each.precedes_checkpoint}
+    return history.uploaded, history.launch.takeover, selection.left_out, selection.lost, private
 
 
 @dataclass

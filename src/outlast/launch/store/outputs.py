@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import get_args
 
 from outlast.core.events import rollback_log
+from outlast.core.events.rollback_log import Rollback
 from outlast.core.lifecycle import effects
 from outlast.core.lifecycle.effects import drive
 from outlast.core.lifecycle.ending import store_outputs
@@ -306,8 +307,6 @@ class OutputCopier:
                     "checkpoint's weights with `outlast download --weights`, or repeat the step that saved the model "
                     "with an earlier --checkpoint.load_step"
                 )
-            elif names := index.private_models():
-                self.model_error = describe_private_models(names)
 
     def _copy_everything(self, is_finished: bool) -> Selection:
         """Search all of the program's directories, and copy. After a stop, the known files don't wait for that."""
@@ -347,10 +346,19 @@ class OutputCopier:
         if has_results and history.sources:
             self._note_publication(history.sources, has_trained=history.last_start.step < step)
         # The marker belongs to the last step, so a rollback to an earlier one withdraws it.
-        rollbacks = [each.machine for each in rollback_log.read_all(journal.run_dir)]
-        journal.note(Transfer(f"{FINISHED}{step}", None, uploaded=OutputVersion(time.time(), step - 1, rollbacks)))
+        rollbacks = rollback_log.read_all(journal.run_dir)
+        marker = OutputVersion(time.time(), step - 1, [each.machine for each in rollbacks])
+        journal.note(Transfer(f"{FINISHED}{step}", None, uploaded=marker))
         self._uploader.update_index(is_finished=True)
         RemoteFS(self._address).write(f"{FINISHED}{step}", b"")
+        if history.leads and not self.model_error:
+            self._check_private_models(rollbacks)
+
+    def _check_private_models(self, rollbacks: list[Rollback]) -> None:
+        """Set `model_error` if only its mode may have kept the model from the store, which this host has published."""
+        index = OutputIndex.read(self.journal.store)
+        if index.private_results and (names := index.private_models(RemoteFS(self._address).files(), rollbacks)):
+            self.model_error = describe_private_models(names)
 
     def _note_publication(self, sources: Sources, has_trained: bool) -> None:
         """Record that this launch's code has written the results, and so supersedes the code that trained the run."""

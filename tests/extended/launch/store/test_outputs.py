@@ -240,3 +240,29 @@ def test_a_stored_model_hides_no_newer_private_one_and_a_lost_host_fails_no_late
     saving = launch(tmp_path / "b", ATOMIC_PICKLE + 'torch.save(model.state_dict(), "model.pt")\n')
     assert saving.end() == 0, saving.output()
     assert "model.pt" in download(tmp_path, "result")
+
+
+def test_tensors_that_the_script_has_deleted_hide_no_private_model(tmp_path: Path) -> None:
+    saving = ATOMIC_PICKLE + 'torch.save(model.state_dict(), "draft.pt")\n'
+    assert launch(tmp_path / "a", saving).end() == 0
+    deleting = launch(tmp_path / "b", saving + 'os.remove("draft.pt")\n')
+    assert deleting.end() == 1 and "lacks model.pkl" in deleting.output(), deleting.output()
+    assert "draft.pt" not in download(tmp_path, "result", code=1)
+
+
+def test_a_private_model_is_remembered_from_a_launch_that_did_not_finish(tmp_path: Path) -> None:
+    assert launch(tmp_path / "a", ATOMIC_PICKLE + "raise SystemExit(5)\n").end() != 0
+    retry = launch(tmp_path / "b", ATOMIC_PICKLE)
+    assert retry.end() == 1 and "lacks model.pkl" in retry.output(), retry.output()
+    assert not (tmp_path / "b/model.pkl").exists()
+
+
+def test_corrected_code_after_training_supersedes_a_lost_hosts_private_model(tmp_path: Path) -> None:
+    training = ATOMIC_PICKLE.partition("    with tempfile")[0]
+    saving = training + 'open(os.open("{}", os.O_WRONLY | os.O_CREAT, {}), "wb").write(pickle.dumps(model))\n'
+    assert launch(tmp_path / "a", saving.format("model.pkl", 0o600)).end() == 1
+    download(tmp_path, "early", code=1)
+
+    corrected = launch(tmp_path / "b", saving.format("final.pkl", 0o644))
+    assert corrected.end() == 0, corrected.output()
+    assert "final.pkl" in download(tmp_path, "result")

@@ -3,10 +3,22 @@
 import pytest
 
 from outlast.launch.outputs.history import History
-from outlast.launch.outputs.records import Checkpoint, Directory, FileVersion, Finding, Launch, Record, Start, Write
+from outlast.launch.outputs.records import (
+    Checkpoint,
+    Directory,
+    FileVersion,
+    Finding,
+    Launch,
+    Leader,
+    Record,
+    Start,
+    Step,
+    Write,
+)
 from outlast.launch.outputs.selection import MAX_CREDENTIAL_BYTES, Disk, LocalFile, Reason, Selection, select_outputs
 
 VERSION = FileVersion(1, 30)
+LARGE = FileVersion(MAX_CREDENTIAL_BYTES + 1, 30)
 
 
 def select(
@@ -67,17 +79,31 @@ def test_only_saved_tensors_may_be_private(kind, in_training: bool) -> None:
 
 
 def test_a_private_file_is_a_result_if_training_wrote_it_and_it_is_too_large_for_a_credential() -> None:
-    file, large = Write("/cwd/file"), FileVersion(MAX_CREDENTIAL_BYTES + 1, 30)
-    assert select(file, private=file.path, version=large).private_results == {"file": large.mtime_ns}
+    file = Write("/cwd/file")
+    assert [*select(file, private=file.path, version=LARGE, is_finished=False).private_results] == ["file"]
     assert not select(file, private=file.path).private_results
-    assert not select(file, private=file.path, version=large, is_finished=False).private_results
-    assert not select(Write(file.path, in_training=False), private=file.path, version=large).private_results
+    assert not select(Write(file.path, in_training=False), private=file.path, version=LARGE).private_results
+
+
+@pytest.mark.parametrize(
+    ("later", "expected"),
+    [
+        ([], [False]),
+        ([Step(40, 4)], [False]),  # a resume
+        ([Step(40, 8)], [True]),
+        ([Step(40, 8), Leader("0", False)], [True]),
+        ([Step(40, 8, has_led=False), Leader("0", False)], []),
+    ],
+)
+def test_a_private_result_is_listed_by_the_leader_that_wrote_it(later: list[Record], expected: list[bool]) -> None:
+    results = select(Step(25, 4), Write("/cwd/file"), *later, private="/cwd/file", version=LARGE).private_results
+    assert [each.precedes_checkpoint for each in results.values()] == expected
 
 
 def test_only_tensor_files_and_checkpoints_are_known_to_hold_tensors() -> None:
-    assert select(Write("/cwd/model.pt", "tensors")).has_saved_tensors
-    assert select(*checkpoint(1)).has_saved_tensors
-    assert not select(Write("/cwd/file"), Write("/cwd/train.log", "log")).has_saved_tensors
+    assert select(Write("/cwd/model.pt", "tensors")).saved_tensors == {"model.pt"}
+    assert "out/checkpoint-1/model" in select(*checkpoint(1)).saved_tensors
+    assert not select(Write("/cwd/file"), Write("/cwd/train.log", "log")).saved_tensors
 
 
 def test_a_dataset_that_training_only_maps_into_memory_is_no_output() -> None:
