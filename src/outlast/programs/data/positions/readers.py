@@ -94,17 +94,28 @@ class Reader:
             (self.sizes if num_reads else self._latest_sizes).add(num_reads)
 
     def forget_old_passes(self) -> None:
-        """Forget each finished pass that is followed by more batches of its loader than the reader can hold.
-
-        A script may create its loader anew for each pass, so any with the same description counts. But two passes
-        that are read side by side don't displace each other's batches.
-        """
+        """Forget each finished pass that is followed by more batches of its loader than the reader can hold."""
         for record in self.passes[-_MAX_LOADERS:]:
-            following = self.passes[self.known[record] :]
-            num_later = sum(each.count for each in following if each.description == record.description)
             is_needed = record.is_read_again or record.has_waiting_workers or len(self.sizes) > 1 or record.is_kept()
-            if record.has_ended and num_later >= self.read_ahead and not is_needed:
+            if record.has_ended and self._count_later_batches(record) >= self.read_ahead and not is_needed:
                 record.forget()
+
+    def _count_later_batches(self, record: LoaderPass) -> int:
+        """Return how many batches have been read in the passes that succeed a given one.
+
+        A script may create its loader anew for each pass, so any loader with the same description counts. Of passes
+        that are read side by side, only one does, because they belong to different loaders.
+        """
+        count = 0
+        index = self.known[record]
+        while index < len(self.passes):
+            later = self.passes[index]
+            if later.description == record.description:
+                count += later.count
+                index = self.known[later]
+            else:
+                index += 1
+        return count
 
     def spans_steps(self) -> bool:
         """Return whether a loop's body has lately read through this generator for several of the loop's items."""
