@@ -106,7 +106,8 @@ def _download_outputs(store: str, listing: StoreListing, directory: Path) -> int
     if listing.index.damaged:
         problem = f"the files can't be verified, because {join_some(listing.index.damaged)} in the store is damaged"
         report_exit(escape_controls(f"{problem}: check them yourself, and then delete that record"))
-    if private_models := listing.index.private_models(names, listing.rollbacks):
+    private_models = listing.index.private_models(names, listing.rollbacks) if listing.is_finished else []
+    if private_models:
         report_exit(escape_controls(describe_private_models(private_models)))
     has_problem = listing.lost or listing.absent or damaged or listing.index.damaged or private_models
     return EXIT_OK if listing.is_finished and not has_problem else EXIT_FAILED

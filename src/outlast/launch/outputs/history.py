@@ -114,6 +114,8 @@ class History:
     logs: set[str] = field(default_factory=set)
     tensor_files: set[str] = field(default_factory=set)
     models: set[str] = field(default_factory=set)
+    unique_files: set[str] = field(default_factory=set)
+    """The written files whose paths `tempfile` has chosen."""
     saved_ns: dict[str, int] = field(default_factory=dict)
     """Each of the `tensor_files` -> when it was last saved."""
     first_steps: dict[str, int] = field(default_factory=dict)
@@ -210,6 +212,8 @@ class History:
     def _add_write(self, write: Write) -> None:
         self.written.add(write.path)
         self.first_steps.setdefault(write.path, self.steps[-1].step if self.steps else 0)
+        if write.is_unique:
+            self.unique_files.add(write.path)
         if write.kind == "log":
             self.logs.add(write.path)
         if write.kind in ("tensors", "model"):

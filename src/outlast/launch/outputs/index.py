@@ -123,8 +123,8 @@ class OutputIndex:
         for reason, names in host.get("left_out", {}).items():
             self.left_out |= {str(name): str(reason) for name in names}
         self.saved_tensors.update(host.get("saved_tensors", ()))
-        for name, (fields, precedes_checkpoint) in host.get("private_results", {}).items():
-            self.private_results[name].append(PrivateResult(OutputVersion(*fields), bool(precedes_checkpoint)))
+        for name, (fields, is_from_training) in host.get("private_results", {}).items():
+            self.private_results[name].append(PrivateResult(OutputVersion(*fields), bool(is_from_training)))
         for each in host.get("published", ()):
             command = dict(each["arguments"]), [*each["allow_change"]]
             self.published.append(Sources(dict(each["hashes"]), *command, float(each["published_s"])))
@@ -208,10 +208,10 @@ class OutputIndex:
         version = result.version
         if (stored := self.stored(name)) and stored.mtime_ns >= version.mtime_ns:
             return True
-        if self.deletion_time(name) >= version.mtime_ns / 1e9:
+        if max(self.upload_time(name), self.deletion_time(name)) >= version.mtime_ns / 1e9:
             return True
         # A later launch on another disk has run that code again. If it has written the file too, it lists its own.
-        return not result.precedes_checkpoint and any(each.published_s > version.time_s for each in self.published)
+        return not result.is_from_training and any(each.published_s > version.time_s for each in self.published)
 
     def directory_aliases(self, names: Iterable[str]) -> list[list[str]]:
         """Return the names of each directory on disk that hosts with different working directories have named apart.
@@ -264,8 +264,8 @@ def describe_private_models(names: list[str]) -> str:
     """Return the error about the files of `OutputIndex.private_models`."""
     return (
         f"the store lacks {join_some(names)}, which may be the only saved model, because only the owner can read it "
-        "or its directory: let the script `os.chmod` it, or do that on its host if training wrote it, and repeat the "
-        "launch; `outlast download --weights` fetches the last checkpoint's weights"
+        "or its directory: let the script `os.chmod` it, or do that or delete it on its host, and repeat the launch; "
+        "`outlast download --weights` fetches the last checkpoint's weights"
     )
 
 
@@ -305,7 +305,7 @@ def write_index(
         "left_out": by_reason(selection.left_out),
         "saved_tensors": sorted(selection.saved_tensors),
         "private_results": {
-            name: [each.version.to_list(), each.precedes_checkpoint] for name, each in selection.private_results.items()
+            name: [each.version.to_list(), each.is_from_training] for name, each in selection.private_results.items()
         },
         "published": [vars(sources) for sources in history.published],
     }

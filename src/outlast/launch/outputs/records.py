@@ -80,6 +80,7 @@ class Write:
         in_training: Whether training has begun in that process. Releases up to 0.5.0 didn't record that.
         replaces: Whether none of the file's earlier contents remain.
         time_ns: When tensors or a model are saved, which makes each save a new record.
+        is_unique: Whether `tempfile` has chosen that path.
     """
 
     path: str
@@ -87,6 +88,7 @@ class Write:
     in_training: bool | None = True
     replaces: bool = False
     time_ns: int = 0
+    is_unique: bool = False
 
 
 @dataclass(frozen=True)

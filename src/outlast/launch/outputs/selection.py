@@ -71,11 +71,11 @@ class PrivateResult(NamedTuple):
 
     Attributes:
         version: Its `time_s` is the last time at which the file is known to have been current.
-        precedes_checkpoint: Whether its host has led the run to a later checkpoint, so that no retry writes it again.
+        is_from_training: Whether the run has continued after it, or may on another host, so that no retry writes it.
     """
 
     version: OutputVersion
-    precedes_checkpoint: bool
+    is_from_training: bool
 
 
 @dataclass(frozen=True)
@@ -109,7 +109,7 @@ class Selection:
         lost: The files of the best or only model, if this host has ended training without them.
         left_out: The other files and directories.
         saved_tensors: The present and uploaded outputs with tensors from training, or in a trainer's checkpoint.
-        private_results: The private results, apart from those that this host has written as a follower.
+        private_results: The results that may be the model, and that only their mode keeps from the store.
     """
 
     outputs: dict[str, LocalFile]
@@ -143,7 +143,6 @@ def select_outputs(history: History, disk: Disk, is_finished: bool = False) -> S
     left_out |= {name: Reason.LOST for path, name in lost.items() if not rules.is_indispensable(path)}
 
     stored = outputs.keys() | history.uploaded.keys()
-    private = {file.name: _private_result(file, history) for file in written if rules.is_private_result(file)}
 
     return Selection(
         outputs=outputs,
@@ -151,7 +150,9 @@ def select_outputs(history: History, disk: Disk, is_finished: bool = False) -> S
         lost={name for path, name in lost.items() if rules.is_indispensable(path)},
         left_out=_shortened({name: reason for name, reason in left_out.items() if name not in outputs}),
         saved_tensors={file.name for file in written if file.path in rules.saved_tensors and file.name in stored},
-        private_results={name: each for name, each in private.items() if each.precedes_checkpoint or history.leads},
+        private_results={
+            each.name: _private_result(each, history) for each in written if rules.is_private_result(each)
+        },
     )
 
 
@@ -217,6 +218,8 @@ class _Rules:
 
     def is_private_result(self, file: LocalFile) -> bool:
         """Return whether a file is a `PrivateResult`."""
+        if file.path in self._history.unique_files and not (self._is_finished or self._history.published):
+            return False  # the program may yet rename or delete it, which no other host could do under that name
         return file.version.num_bytes > MAX_CREDENTIAL_BYTES and self.reason_to_leave_out(file) is Reason.OWNER_ONLY
 
     def is_indispensable(self, lost_path: str) -> bool:
@@ -251,10 +254,10 @@ def _is_private(file: LocalFile, history: History) -> bool:
 def _private_result(file: LocalFile, history: History) -> PrivateResult:
     noted = history.step_before(file.ctime_ns)
     time_s = max([file.version.mtime_ns / 1e9, *(sources.published_s for sources in history.published)])
-    return PrivateResult(
-        OutputVersion(time_s, noted.step, noted.rollbacks, *file.version),
-        precedes_checkpoint=any(each.has_led and each.step > noted.step for each in history.steps_since(file.ctime_ns)),
-    )
+    precedes_step = any(each.step > noted.step for each in history.steps_since(file.ctime_ns))
+    peers_may_continue = history.last_start.has_other_hosts and not history.launch.trained_ns
+    version = OutputVersion(time_s, noted.step, noted.rollbacks, *file.version)
+    return PrivateResult(version, is_from_training=precedes_step or peers_may_continue)
 
 
 def _is_prepared(file: LocalFile, history: History, started_ns: int) -> bool:

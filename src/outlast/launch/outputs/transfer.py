@@ -343,7 +343,7 @@ def _replacements(uploads: list[LocalFile], stored: Collection[str], index: Outp
 def _index_contents(survey: _Survey) -> object:
     """Return a value that changes if a host's file in the index has to, apart from awaited and deleted files."""
     history, selection = survey.history, survey.selection
-    private = {name: each for name, each in selection.private_results.items() if each.precedes_checkpoint}
+    private = {name: each.version.step for name, each in selection.private_results.items() if each.is_from_training}
     return history.uploaded, history.launch.takeover, selection.left_out, selection.lost, private
 
 

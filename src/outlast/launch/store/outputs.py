@@ -351,7 +351,7 @@ class OutputCopier:
         journal.note(Transfer(f"{FINISHED}{step}", None, uploaded=marker))
         self._uploader.update_index(is_finished=True)
         RemoteFS(self._address).write(f"{FINISHED}{step}", b"")
-        if history.leads and not self.model_error:
+        if (history.leads or history.published) and not self.model_error:
             self._check_private_models(rollbacks)
 
     def _check_private_models(self, rollbacks: list[Rollback]) -> None:

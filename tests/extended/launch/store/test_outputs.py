@@ -65,6 +65,22 @@ for x in torch.utils.data.DataLoader(torch.randn(8, 200), batch_size=2):
         pickle.dump(model.weight.detach().numpy(), file)
     os.replace(file.name, "model.pkl")
 """
+FINAL_PICKLE = """
+import os, pickle, torch, outlast
+
+torch.manual_seed(0)
+model = torch.nn.Linear(200, 200)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+with outlast.run("run", model, optimizer, steps=4, microbatches=1) as run:
+    for step in run:
+        for microbatch in step:
+            model(torch.randn(2, 200)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+with open(os.open("{}", os.O_WRONLY | os.O_CREAT, {}), "wb") as file:
+    pickle.dump(model, file)
+"""
+"""Saves the model once, after training. Its fields are the file's name and mode."""
 LIGHTNING = """
 import lightning as L, torch
 
@@ -258,11 +274,22 @@ def test_a_private_model_is_remembered_from_a_launch_that_did_not_finish(tmp_pat
 
 
 def test_corrected_code_after_training_supersedes_a_lost_hosts_private_model(tmp_path: Path) -> None:
-    training = ATOMIC_PICKLE.partition("    with tempfile")[0]
-    saving = training + 'open(os.open("{}", os.O_WRONLY | os.O_CREAT, {}), "wb").write(pickle.dumps(model))\n'
-    assert launch(tmp_path / "a", saving.format("model.pkl", 0o600)).end() == 1
+    assert launch(tmp_path / "a", FINAL_PICKLE.format("model.pkl", 0o600)).end() == 1
     download(tmp_path, "early", code=1)
 
-    corrected = launch(tmp_path / "b", saving.format("final.pkl", 0o644))
+    corrected = launch(tmp_path / "b", FINAL_PICKLE.format("final.pkl", 0o644))
     assert corrected.end() == 0, corrected.output()
     assert "final.pkl" in download(tmp_path, "result")
+
+
+def test_repeating_a_pools_launch_fails_until_its_private_model_may_leave_the_host(tmp_path: Path) -> None:
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a/train.py").write_text(FINAL_PICKLE.format("model.pkl", 0o600))
+    flags = f"--checkpoint.store {tmp_path}/store --with-others --fault_tolerance.interface=lo"
+    line = f"outlast launch train.py --groups 1 --page off {flags}"
+    for attempt, code in enumerate([1, 1, 0]):
+        if not code:
+            (tmp_path / "a/model.pkl").chmod(0o644)
+        host = Shell(tmp_path / f"{attempt}.out", line, tmp_path / "a", {"OUTLAST_TOKEN": "0123456789abcdef"})
+        assert host.end() == code, host.output()
+        assert ("model.pkl" in download(tmp_path, f"result-{attempt}", code=code)) == (not code)

@@ -13,6 +13,7 @@ from outlast.launch.outputs.records import (
     Record,
     Start,
     Step,
+    Trained,
     Write,
 )
 from outlast.launch.outputs.selection import MAX_CREDENTIAL_BYTES, Disk, LocalFile, Reason, Selection, select_outputs
@@ -85,19 +86,25 @@ def test_a_private_file_is_a_result_if_training_wrote_it_and_it_is_too_large_for
     assert not select(Write(file.path, in_training=False), private=file.path, version=LARGE).private_results
 
 
+def test_a_private_file_with_a_temporary_name_counts_only_once_the_run_has_finished() -> None:
+    file = Write("/cwd/tmp1234", is_unique=True)
+    assert not select(file, private=file.path, version=LARGE, is_finished=False).private_results
+    assert select(file, private=file.path, version=LARGE).private_results
+
+
 @pytest.mark.parametrize(
-    ("later", "expected"),
+    ("later", "is_from_training"),
     [
-        ([], [False]),
-        ([Step(40, 4)], [False]),  # a resume
-        ([Step(40, 8)], [True]),
-        ([Step(40, 8), Leader("0", False)], [True]),
-        ([Step(40, 8, has_led=False), Leader("0", False)], []),
+        ([], False),
+        ([Step(40, 4)], False),  # a resume
+        ([Step(40, 8)], True),
+        ([Start(26, has_other_hosts=True), Leader("0", False)], True),
+        ([Start(26, has_other_hosts=True), Trained(28)], False),
     ],
 )
-def test_a_private_result_is_listed_by_the_leader_that_wrote_it(later: list[Record], expected: list[bool]) -> None:
+def test_a_retry_writes_a_private_result_again_unless_the_run_goes_on(later: list, is_from_training: bool) -> None:
     results = select(Step(25, 4), Write("/cwd/file"), *later, private="/cwd/file", version=LARGE).private_results
-    assert [each.precedes_checkpoint for each in results.values()] == expected
+    assert results["file"].is_from_training == is_from_training
 
 
 def test_only_tensor_files_and_checkpoints_are_known_to_hold_tensors() -> None:

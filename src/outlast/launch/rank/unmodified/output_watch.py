@@ -221,7 +221,8 @@ def _note_save(file: Any, kind: WriteKind = "file") -> None:
 def _note_write(path: str, kind: WriteKind = "file", replaces: bool = True) -> None:
     if kind in ("tensors", "model"):
         _kinds[path] = kind
-    note(Write(path, kind, launch_context.has_begun, replaces), may_be_forgotten=_is_unique(path))
+    is_unique = _is_unique(path)
+    note(Write(path, kind, launch_context.has_begun, replaces, is_unique=is_unique), may_be_forgotten=is_unique)
 
 
 def _note_delete(path: str) -> None:
