@@ -264,8 +264,8 @@ def describe_private_models(names: list[str]) -> str:
     """Return the error about the files of `OutputIndex.private_models`."""
     return (
         f"the store lacks {join_some(names)}, which may be the only saved model, because only the owner can read it "
-        "or its directory: let the script `os.chmod` it, or do that or delete it on its host, and repeat the launch; "
-        "`outlast download --weights` fetches the last checkpoint's weights"
+        "or its directory: let the script `os.chmod` it, or do that on its host if training wrote it, and repeat the "
+        "launch; `outlast download --weights` fetches the last checkpoint's weights"
     )
 
 

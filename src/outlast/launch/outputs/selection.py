@@ -254,7 +254,8 @@ def _is_private(file: LocalFile, history: History) -> bool:
 def _private_result(file: LocalFile, history: History) -> PrivateResult:
     noted = history.step_before(file.ctime_ns)
     time_s = max([file.version.mtime_ns / 1e9, *(sources.published_s for sources in history.published)])
-    precedes_step = any(each.step > noted.step for each in history.steps_since(file.ctime_ns))
+    # The last checkpoint may repeat the step of a periodic one. So does a resume, but that hasn't led any step.
+    precedes_step = any(each.step > noted.step or each.has_led for each in history.steps_since(file.ctime_ns))
     peers_may_continue = history.last_start.has_other_hosts and not history.launch.trained_ns
     version = OutputVersion(time_s, noted.step, noted.rollbacks, *file.version)
     return PrivateResult(version, is_from_training=precedes_step or peers_may_continue)

@@ -351,11 +351,11 @@ class OutputCopier:
         journal.note(Transfer(f"{FINISHED}{step}", None, uploaded=marker))
         self._uploader.update_index(is_finished=True)
         RemoteFS(self._address).write(f"{FINISHED}{step}", b"")
-        if (history.leads or history.published) and not self.model_error:
+        if (history.leads or history.launch.is_superseded) and not self.model_error:
             self._check_private_models(rollbacks)
 
     def _check_private_models(self, rollbacks: list[Rollback]) -> None:
-        """Set `model_error` if only its mode may have kept the model from the store, which this host has published."""
+        """Set `model_error` if only its mode may have kept the model from the store of a finished run."""
         index = OutputIndex.read(self.journal.store)
         if index.private_results and (names := index.private_models(RemoteFS(self._address).files(), rollbacks)):
             self.model_error = describe_private_models(names)

@@ -283,13 +283,14 @@ def test_corrected_code_after_training_supersedes_a_lost_hosts_private_model(tmp
 
 
 def test_repeating_a_pools_launch_fails_until_its_private_model_may_leave_the_host(tmp_path: Path) -> None:
-    (tmp_path / "a").mkdir()
-    (tmp_path / "a/train.py").write_text(FINAL_PICKLE.format("model.pkl", 0o600))
+    for name in "ab":
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "train.py").write_text(FINAL_PICKLE.format("model.pkl", 0o600))
     flags = f"--checkpoint.store {tmp_path}/store --with-others --fault_tolerance.interface=lo"
     line = f"outlast launch train.py --groups 1 --page off {flags}"
-    for attempt, code in enumerate([1, 1, 0]):
+    for attempt, (name, code) in enumerate([("a", 1), ("a", 1), ("b", 1), ("a", 0)]):
         if not code:
             (tmp_path / "a/model.pkl").chmod(0o644)
-        host = Shell(tmp_path / f"{attempt}.out", line, tmp_path / "a", {"OUTLAST_TOKEN": "0123456789abcdef"})
+        host = Shell(tmp_path / f"{attempt}.out", line, tmp_path / name, {"OUTLAST_TOKEN": "0123456789abcdef"})
         assert host.end() == code, host.output()
         assert ("model.pkl" in download(tmp_path, f"result-{attempt}", code=code)) == (not code)

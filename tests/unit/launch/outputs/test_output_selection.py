@@ -96,7 +96,8 @@ def test_a_private_file_with_a_temporary_name_counts_only_once_the_run_has_finis
     ("later", "is_from_training"),
     [
         ([], False),
-        ([Step(40, 4)], False),  # a resume
+        ([Step(40, 4, has_led=False)], False),  # a resume
+        ([Step(40, 4)], True),  # the last checkpoint, after a periodic one of the same step
         ([Step(40, 8)], True),
         ([Start(26, has_other_hosts=True), Leader("0", False)], True),
         ([Start(26, has_other_hosts=True), Trained(28)], False),
