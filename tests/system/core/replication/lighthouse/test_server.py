@@ -38,7 +38,15 @@ from outlast.core.replication.lighthouse.membership import MembershipWatcher
 from outlast.core.replication.lighthouse.persistence import StateStore
 from outlast.errors import ConfigError
 from outlast.launch.helpers.lighthouse import choose_address
+
+CHILD = """
+import runpy
 from outlast.utils.processes.parent_death import die_with_parent
+
+die_with_parent({parent})
+runpy.run_module("outlast.cli", run_name="__main__")
+"""
+"""Runs the command line. A `preexec_fn` would run Python in a fork of gRPC's threads, which can crash."""
 
 
 class Server:
@@ -47,10 +55,9 @@ class Server:
     def __init__(self, directory: Path, *args: str, bind: str = "127.0.0.1:0") -> None:
         self.state = directory / "state.db"
         options = ["--bind", bind, "--http=127.0.0.1:0", "--state", str(self.state)]
-        command = [sys.executable, "-m", "outlast.cli", "lighthouse", *options, "--heartbeat_timeout_ms=3000", *args]
-        me = os.getpid()
+        command = [sys.executable, "-c", CHILD.format(parent=os.getpid()), "lighthouse", *options]
         self.process = subprocess.Popen(
-            command, stderr=subprocess.PIPE, text=True, preexec_fn=lambda: die_with_parent(me)
+            [*command, "--heartbeat_timeout_ms=3000", *args], stderr=subprocess.PIPE, text=True
         )
         self.output: list[str] = []
         assert self.process.stderr
