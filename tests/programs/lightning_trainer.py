@@ -9,8 +9,9 @@ from typing import Any
 import lightning as L
 import torch
 import torch.nn.functional as F
-from lightning.pytorch.callbacks import Callback, EarlyStopping, EMAWeightAveraging, ModelCheckpoint
+from lightning.pytorch.callbacks import Callback, EarlyStopping, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
+from packaging.version import Version
 from struck import inject_fault
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
@@ -78,6 +79,8 @@ x = torch.randn(530, 10, generator=rng)
 rows = TensorDataset(x, (x[:, :3] + x[:, 3:6]).argmax(1))
 train, held_out = torch.utils.data.random_split(rows, [430, 100], generator=rng)  # 27 batches: 6.75 steps
 best = ModelCheckpoint(monitor="held out", save_top_k=2)
+# Lightning has this callback since 2.6.
+averages = [L.pytorch.callbacks.EMAWeightAveraging(decay=0.9)] if Version(L.__version__) >= Version("2.6") else []
 trainer = L.Trainer(
     accelerator="cpu",
     max_epochs=int(os.environ.get("EPOCHS", 8)),
@@ -87,7 +90,7 @@ trainer = L.Trainer(
     logger=CSVLogger("."),
     enable_progress_bar=launch_context.is_launched,
     enable_model_summary=False,
-    callbacks=[best, EarlyStopping("held out", patience=30), EMAWeightAveraging(decay=0.9), FaultInjector()],
+    callbacks=[best, EarlyStopping("held out", patience=30), *averages, FaultInjector()],
 )
 trainer = outlast.lightning.survive(trainer)
 trainer.fit(
