@@ -15,7 +15,7 @@ from outlast.config.context.rank_plan import RankPlan
 from outlast.config.settings import with_values
 from outlast.config.sources.conflicts import log_conflicts
 from outlast.config.sources.parser import Sources, exit_if_settings_help, text_candidates
-from outlast.config.sources.precedence import Origin, decide
+from outlast.config.sources.precedence import Candidate, Origin, decide
 from outlast.config.sources.script_options import ScriptOptions
 from outlast.config.sources.script_settings import (
     SCRIPT_TYPES,
@@ -40,7 +40,7 @@ from outlast.launch.rank.rank_setup import (
 )
 from outlast.launch.rank.script_rank import run_script
 from outlast.launch.rank.standalone import run_standalone
-from outlast.programs.records.script_start import fix_options, stored_data_parallel
+from outlast.programs.records.script_start import ScriptStart, fix_start, read_start
 from outlast.utils.messages.log import logger
 from outlast.utils.processes.parent_death import die_with_torchrun
 from outlast.utils.processes.rank_env import GROUP_ENV, UNDER_TORCHRUN, RankEnv
@@ -81,7 +81,10 @@ def _read_plan(args: Sequence[str]) -> RankPlan:
     if number := os.environ.get(GROUP_ENV, ""):
         texts = {"fault_tolerance.enable": "true", "fault_tolerance.replica_id": number}
         sources = sources.add(text_candidates(texts, SCRIPT_TYPES, Origin.ENVIRONMENT))
-    sources = sources.add(stored_data_parallel(sources.preview(SCRIPT_TYPES).get("job.run_dir")))
+    run_dir = sources.preview(SCRIPT_TYPES).get("job.run_dir")
+    start = read_start(Path(run_dir)) if run_dir else None
+    if start and start.data_parallel:  # which decides the default accumulation
+        sources = sources.add([Candidate("data_parallel", start.data_parallel, Origin.STORED)])
     decision = decide(script_candidates(sources))
     options = ScriptOptions.from_dict(decision.explicit_values)
     if RankEnv.from_env().rank == 0:
@@ -96,10 +99,11 @@ def _read_plan(args: Sequence[str]) -> RankPlan:
 
 def _fix_options(options: ScriptOptions, config: Settings) -> ScriptOptions:
     """Return a group's options under torchrun. The default seed is 0, as groups may have separate run directories."""
-    if not config.job.run_dir:
-        return dataclasses.replace(options, default_seed=options.default_seed or 0)
-    checkpoint_files.make_run_dir(config.job.run_dir, config.checkpoint.enable)
-    return fix_options(Path(config.job.run_dir), options, 0, is_only_user=False)
+    start = ScriptStart(options.default_seed or 0, options.data_parallel)
+    if config.job.run_dir:
+        checkpoint_files.make_run_dir(config.job.run_dir, config.checkpoint.enable)
+        start = fix_start(Path(config.job.run_dir), options, start, may_replace=False)
+    return dataclasses.replace(options, default_seed=start.default_seed, data_parallel=start.data_parallel)
 
 
 def main(args: Sequence[str]) -> int:

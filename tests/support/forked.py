@@ -298,7 +298,8 @@ def _popen_without_exec(start: Callable[..., None]) -> Callable[..., None]:
     def popen(self: Any, args: Any, *more: Any, **kwargs: Any) -> None:
         words = [args] if isinstance(args, str) else [*map(str, args)]
         calls_lighthouse = any(thread.name == "others" for thread in threading.enumerate())  # so gRPC's threads stay
-        can_fork = not (_NOT_FORKED & {*words} or calls_lighthouse or is_gpu_driver_initialized())
+        must_import_torch = "OUTLAST_PRELOAD_VARIABLES" in (kwargs.get("env") or ())
+        can_fork = not (_NOT_FORKED & {*words} or calls_lighthouse or must_import_torch or is_gpu_driver_initialized())
         if words[0] == sys.executable and "-c" not in words and can_fork:
             preexec, env, keep = kwargs.get("preexec_fn"), kwargs.get("env"), {0, 1, 2, *kwargs.get("pass_fds", ())}
 

@@ -105,13 +105,15 @@ def script_command(data_parallel: int, **overrides: Any) -> list[str]:
     """Return the arguments with which `outlast launch` starts `SCRIPT`. Further options can go after the first.
 
     Args:
-        data_parallel: The value of `--data-parallel`, or 0 for exact accumulation.
+        data_parallel: The value of `--data-parallel`, or 0 for the script's own batch with exact accumulation.
         overrides: Additional settings, as for `settings`. Of the built-in trainer's, the script has `training__steps`
             and `training__min_unit_ms`. Its other arguments have a prefix, e.g. `script__width=64` for `--width=64`.
             By default, a step has `UNITS` microbatches, rounded up to a multiple of `data_parallel`.
     """
     defaults = {"training__steps": STEPS, "script__microbatches": math.ceil(UNITS / (data_parallel or 1))}
-    options: dict[str, Any] = {"data-parallel": data_parallel} if data_parallel else {}
+    options: dict[str, Any] = {"data-parallel": data_parallel or 1}
+    if not data_parallel:
+        options["training__accumulation"] = "exact"
     arguments: dict[str, Any] = {}
     for name, value in (defaults | overrides).items():
         if name in _SCRIPT_FLAGS:
@@ -569,8 +571,9 @@ class Launch(BaseLaunch):
     """Launches `SCRIPT` with `--data-parallel`, as the README does.
 
     Args:
-        data_parallel: The value of `--data-parallel`, or 0 for exact accumulation. Defaults to the number of ranks in
-            all groups. It is fixed for a run, so a resume on another number of groups must give it.
+        data_parallel: The value of `--data-parallel`, or 0 for the script's own batch with exact accumulation.
+            Defaults to the number of ranks in all groups. It is fixed for a run, so a resume on another number of
+            groups must give it.
         overrides: Additional settings; see `script_command`. The other arguments are those of `BaseLaunch`.
     """
 

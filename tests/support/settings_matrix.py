@@ -1,10 +1,9 @@
 """What each entry point decides for each combination of sources, observed just before it would start to train.
 
-To record `data/golden_settings.json`, run this file with the Python of the release whose results are to be kept.
+To record `data/golden_settings.json`, run this file, and read the differences.
 """
 
 import contextlib
-import dataclasses
 import itertools
 import json
 import os
@@ -71,7 +70,7 @@ def _product(*choices: tuple[str, ...]) -> list[str]:
 
 _FILES = ("", "--job.run_dir=stored", "--config=file.toml", "--job.run_dir=stored --config=file.toml")
 _SIZES = ("", "--groups=1", "--ranks-per-group=1", "--fault_tolerance.group_size=1", "--data-parallel=4")
-_DDP = ("", "--data-parallel=2", "--data-parallel=2 --training.accumulation=exact", "--batch-multiplier=3")
+_DDP = ("", "--data-parallel=2", "--data-parallel=2 --training.accumulation=exact")
 COMMANDS = [
     *_product((SCRIPT,), _FILES, ("", "FLAGS"), ("", "ARGUMENTS")),
     *_product((TRAINER, TRAIN), _FILES, ("", "FLAGS")),
@@ -138,9 +137,9 @@ def _start(entry: str, args: list[str]) -> tuple[RankPlan | None, dict[str, Any]
         if entry != "launch":
             return reached.args[0] if entry == "script" else RankPlan(reached.args[0]), {}
         _, options, directory, *_ = reached.args
-    plan = RankPlan(options.config, "life", program=options.program, options=options.script_options)
-    if hasattr(options, "origins"):  # not in 0.4.0
-        plan = dataclasses.replace(plan, origins=options.origins)
+    plan = RankPlan(
+        options.config, "life", program=options.program, options=options.script_options, origins=options.origins
+    )
     placement = type(options.placement).__name__
     return plan, {"launch": [options.groups, options.ranks, options.is_open, placement, directory.path.name]}
 

@@ -58,7 +58,6 @@ def first_plan(options: LaunchOptions, run_dir: Path) -> LoopPlan | None:
 
 def describe_obstacle(options: LaunchOptions) -> str:
     """Return why a launch can't run a script that has its own loops, and what to do about it, or ""."""
-    script_options = options.script_options
     origins = (options.origins.get(key, Origin.DEFAULT) for key in ("groups", "fault_tolerance.group_size"))
     if options.groups > 1 and any(origin.is_explicit for origin in origins):
         return f"only one group can run that, not {options.groups}: omit --groups, or {_PORT}"
@@ -69,8 +68,6 @@ def describe_obstacle(options: LaunchOptions) -> str:
         )
     if options.config.fault_tolerance.semi_sync_method:
         return f"that can't be semi-synchronous: {_PORT}"
-    if (script_options.batch_multiplier or 1) > 1 and not script_options.data_parallel:
-        return f"outlast can't multiply its batch: use --data-parallel for real ranks, or {_PORT}"
     return ""
 
 
@@ -94,8 +91,12 @@ class LoopWatcher:
         loop: The launcher's event loop.
         pool: Its groups.
         plan: The result of `first_plan`.
-        options: The launch's options, as the user has given them.
+        options: The launch's options, before any plan has changed them.
         start: Starts groups with other options and another plan.
+
+    Attributes:
+        plan: The plan of the current groups.
+        options: The launch's options, from which those of each plan are derived.
     """
 
     def __init__(
@@ -108,8 +109,8 @@ class LoopWatcher:
     ) -> None:
         self._loop = loop
         self._pool = pool
-        self._plan = plan
-        self._options = options
+        self.plan = plan
+        self.options = options
         self._start = start
         self._next_plan: LoopPlan | None = None
 
@@ -120,9 +121,9 @@ class LoopWatcher:
 
     def poll(self) -> None:
         """End or start the groups, if that is due."""
-        if self._plan is None or self._plan.obstacle:
+        if self.plan is None or self.plan.obstacle:
             return
-        if not self._next_plan and (plan := read_loop_plan(self._loop.run_dir)) not in (None, self._plan):
+        if not self._next_plan and (plan := read_loop_plan(self._loop.run_dir)) not in (None, self.plan):
             self._next_plan = plan
             self._pool.dismiss()
         if self._next_plan and not self._pool.is_active():
@@ -132,8 +133,8 @@ class LoopWatcher:
     def _start_again(self, plan: LoopPlan) -> None:
         run_dir = self._loop.run_dir
         store = self._pool.store
-        options = options_for(plan, self._options)
-        has_trained = bool(self._plan and self._plan.nests)
+        options = options_for(plan, self.options)
+        has_trained = bool(self.plan and self.plan.nests)
         if plan.is_warm_up:
             self._loop.log("those steps were only a warm-up, so starting again without their checkpoints")
             self._loop.log("to avoid that, pass --find-loops false")
@@ -152,8 +153,8 @@ class LoopWatcher:
             undo_created_paths(run_dir)
         elif store:  # a rank uploads the first plan, once the store has accepted its run
             read_if_usable(store, lambda: startup_files.publish(store, run_dir, LOOPS))
-        self._plan = None if plan.is_warm_up else plan
-        self._start(options, self._plan)
+        self.plan = None if plan.is_warm_up else plan
+        self._start(options, self.plan)
 
 
 def _adopt_stored_plan(store: str, run_dir: Path) -> bool:

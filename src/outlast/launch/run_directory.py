@@ -4,7 +4,7 @@ RUN/config.toml     the config, without the settings that differ between groups
 RUN/users/          the processes that use the directory: see `outlast.core.run_dir.run_lock`
 RUN/job.json        while a launcher runs: its token, lighthouse address and process id. Mode 0600
 RUN/launch.sock     while a launcher runs: the control socket for `outlast join`, `leave` and `kill`
-RUN/command.sha256  without --run-dir: a hash of the command; see `run_dir_choice`
+RUN/command.sha256  without --run-dir: hashes of the commands; see `run_dir_choice`
 RUN/numbers.json    this launcher's group numbers, if a standalone lighthouse assigned them
 RUN/machines/       multi-host discovery: see `multinode.discovery`. Each launcher then has its own job file and
                     socket, named after its host and first group: `job-HOST.g100.json`, `launch-HOST.g100.sock`.

@@ -14,9 +14,13 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any, TypeVar, cast
 
+import torch
+
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.training_context import TrainingContext
+from outlast.config.sources.script_options import MIN_RANDOM_SEED
 from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
+from outlast.frameworks.ddp_sampling import DdpSampling
 from outlast.frameworks.mixins import mix_in, remove_mixin
 from outlast.frameworks.rejection import reject_unsupported
 from outlast.frameworks.run_options import with_current_names
@@ -36,7 +40,9 @@ from outlast.lightning.ranks.multiplied_batches import (
 from outlast.lightning.ranks.rank_setup import showing_ranks, why_no_rank_loop
 from outlast.lightning.run_selection import sampling_of, select_checkpoint
 from outlast.lightning.sanity_check import SanityCheck
+from outlast.programs.api.resume.default_seed import default_seed
 from outlast.utils.messages.log import logger
+from outlast.utils.messages.startup_notices import StartupNotice
 from outlast.utils.patching import replaced
 from outlast.utils.processes.rank_env import RankEnv
 from outlast.utils.processes.signals import NOTICE_SIGNALS, program_handlers
@@ -116,16 +122,35 @@ class _FaultTolerantFit:
         context = launch_context.training_context(self.options)
         check_multiplier(trainer, model)
         sampling = sampling_of(trainer, context)
+        options = self.options
+        if "seed" not in options:
+            options = {**options, "seed": _default_seed(context, sampling)}
         if sampling.num_ranks > 1 and not why_no_rank_loop(trainer, sampling, context):
-            multiplying = showing_ranks(trainer, sampling.num_ranks, self.options.get("seed", 0))
+            multiplying = showing_ranks(trainer, sampling.num_ranks, options["seed"])
         else:
             multiplying = multiplied_accumulation(trainer)
-        with _adapted(trainer, context, self.options), multiplying:
+        with _adapted(trainer, context, options), multiplying:
             return self.__wrapped__(model, *args, **kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Give a copy or a pickle of the trainer the original `fit`."""
         return functools.partial, (self.__wrapped__,)
+
+
+def _default_seed(context: TrainingContext, sampling: DdpSampling) -> int:
+    """Return the seed of a run whose script hasn't given `seed_everything` one, and say if its own has no effect."""
+    # DDP's sampler ignores PyTorch's seed too. Without a launcher, the seed decides which stored run is resumed.
+    if context.run_dir and sampling.num_ranks == 1 and RankEnv.from_env().size == 1:
+        return default_seed(context.run_dir, context.store)
+    seed = torch.initial_seed()
+    is_chosen = seed not in (0, context.plan.options.default_seed) and seed < MIN_RANDOM_SEED
+    if is_chosen and RankEnv.from_env().rank == 0:
+        message = (
+            f"notice: shuffling and dropout use seed 0, not torch.manual_seed({seed}): to change that, call "
+            f"seed_everything({seed}) before fit, in a new run directory"
+        )
+        logger.info(StartupNotice("unused_seed", message))
+    return 0
 
 
 def _prepare(trainer: Any) -> None:

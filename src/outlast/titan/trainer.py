@@ -10,6 +10,7 @@ import torch
 from torchtitan.tools import utils
 
 import outlast
+from outlast.config.context.launch_context import launch_context
 from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
 from outlast.frameworks.run_options import with_current_names
 from outlast.frameworks.subclasses import is_from
@@ -55,6 +56,7 @@ def survive(
         options = with_current_names(options)
         _check_options(options)
         _check_class(target)
+        launch_context.count_mesh_as_one_rank()
         internals.check_private_api(target)
         _check_losses(target, data_shards or 1)
         _check_optimizers(target.config)

@@ -1,14 +1,14 @@
-"""`--data-parallel` and `--batch-multiplier`, which multiply the microbatches of a step as DDP's world size does."""
+"""`--data-parallel`, which multiplies the microbatches of a step as DDP's world size does."""
 
 import os
 
 from outlast.errors import ConfigError
 from outlast.utils.messages.startup_notices import StartupNotice
 
-BATCH_MULTIPLIER = "OUTLAST_BATCH_MULTIPLIER"
-"""Environment variable that holds the multiplier in a rank and its child processes."""
 DATA_PARALLEL = "OUTLAST_DATA_PARALLEL"
-"""The same for `--data-parallel`."""
+"""Environment variable that holds the run's `--data-parallel` in a rank and its child processes."""
+BATCH_MULTIPLIER = "OUTLAST_BATCH_MULTIPLIER"
+"""The same for `ScriptStart.batch_multiplier`, which only a stored run can have."""
 
 
 def data_parallel() -> int | None:
@@ -32,8 +32,8 @@ def batch_multiplier() -> int:
 def get_data_parallel_size() -> int:
     """Return the N of `outlast launch --data-parallel N`, which takes the place of DDP's world size.
 
-    A script can call this at any time, for example to scale its learning rate or to size its schedule. It returns the
-    value of `--batch-multiplier` if the run has that instead, and 1 if it has neither.
+    A script can call this at any time, for example to scale its learning rate or to size its schedule. Without that
+    option, it returns the number of ranks per group. Without a launcher, it returns 1.
 
     Don't use it to split data by rank. Each group must be able to read all samples, so that needs the group's own
     world size.
@@ -50,8 +50,8 @@ def get_data_parallel_size() -> int:
 
 
 def multiplier_flag() -> str:
-    """Return the option that multiplies this run's batch as the user gave it, such as `--data-parallel 4`."""
-    return f"{'--data-parallel' if data_parallel() else '--batch-multiplier'} {batch_multiplier()}"
+    """Return the option that multiplies this run's batch, such as `--data-parallel 4`."""
+    return f"--data-parallel {batch_multiplier()}"
 
 
 def _read_count(variable: str) -> int | None:

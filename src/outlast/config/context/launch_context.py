@@ -5,16 +5,18 @@ No object can be passed through a user's script. So a rank keeps its `RankPlan` 
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Protocol
 
+import outlast
 from outlast.config.context.rank_plan import RankPlan
 from outlast.config.context.training_context import TrainingContext
 from outlast.config.settings import Settings, leaf_values
 from outlast.config.sources.precedence import Candidate, Decision, Origin, decide
 from outlast.config.sources.run_arguments import argument_candidates
 from outlast.config.store_urls import training_location
+from outlast.errors import ConfigError
 from outlast.utils.batch_multiplier import data_parallel
 
 
@@ -59,6 +61,9 @@ class LaunchContext:
     """Called first by `outlast.run`, so that a rank can reject a run in its child process."""
     on_early_failure: Callable[[Exception], None] = lambda error: None
     """Called with the error that has ended a launched program before any training. It may not return."""
+    on_several_devices: Callable[[int, bool], None] = lambda count, takes_all_gpus: None
+    """Called with the number of devices of a trainer that has several, and with whether it has just taken all visible
+    GPUs. It may not return."""
     place_training: Callable[..., None] = lambda own_dir, is_custom_loop: None
     """Called with the directory that the program has chosen for a training, before its location is read from `plan`."""
     take_warnings: Callable[[], list[str]] = list
@@ -90,6 +95,22 @@ class LaunchContext:
         self.holds_run_lock = self.holds_run_lock or plan.placement is not None
         if plan.program:
             plan.options.export()
+
+    def count_mesh_as_one_rank(self) -> None:
+        """Undo the default of `--data-parallel`, because the group's ranks compute each microbatch together.
+
+        Raises:
+            ConfigError: The script has already asked for that default.
+        """
+        options = self.plan.options
+        if (options.data_parallel or 1) == 1 or self.plan.origins.get("data_parallel") is not Origin.DEFAULT:
+            return
+        if "get_data_parallel_size" in outlast._used:
+            raise ConfigError(
+                f"outlast.get_data_parallel_size() has returned {options.data_parallel}, but with a mesh it counts "
+                "groups and not ranks: pass --data-parallel 1 --groups 1 to a new run"
+            )
+        self.adopt(replace(self.plan, options=replace(options, data_parallel=1)))
 
     def decide_training(self, arguments: Mapping[str, Any]) -> Decision:
         """Decide the settings of the current training, from the plan and the arguments of `outlast.run`."""

@@ -46,6 +46,8 @@ class RankPlan:
         outputs: Where the files that the rank writes go, if the launcher copies them to a store.
         origins: Where the settings and options come from, by key. The others have their defaults.
         loops: What is known of the program's own training loops. None if the rank doesn't look for any.
+        may_request_start: Whether the launcher starts all of its groups again if the rank asks for that.
+        may_choose_ranks: Whether it can then give the groups another number of ranks.
     """
 
     config: Settings = field(default_factory=Settings)
@@ -58,6 +60,8 @@ class RankPlan:
     outputs: OutputLocation | None = None
     origins: Mapping[str, Origin] = field(default_factory=dict)
     loops: LoopPlan | None = None
+    may_request_start: bool = False
+    may_choose_ranks: bool = False
 
     @property
     def is_in_pool(self) -> bool:
@@ -68,6 +72,16 @@ class RankPlan:
     def has_single_launcher(self) -> bool:
         """Whether one launcher runs the lighthouse and all groups, which therefore have one run directory."""
         return self.placement == Local(has_own_lighthouse=True)
+
+    @property
+    def has_chosen_threads(self) -> bool:
+        """Whether the user has chosen the number of CPU threads."""
+        return self.origins.get("training.threads", Origin.DEFAULT).is_explicit
+
+    @property
+    def may_change_threads(self) -> bool:
+        """Whether the number of CPU threads may follow the host, because no user and no other host depends on it."""
+        return self.has_single_launcher and not self.has_chosen_threads
 
     @property
     def allows_several_trainings(self) -> bool:

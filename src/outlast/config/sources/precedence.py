@@ -108,7 +108,7 @@ class Decision:
 
 def decide(candidates: Iterable[Candidate]) -> Decision:
     """Choose one value for each setting."""
-    offered = _without_stale_accumulation(list(candidates))
+    offered = list(candidates)
     given = _rank(offered)
     return _rank([*_implied_by_options(given), *_implied_by_bucket(given), *offered])
 
@@ -134,14 +134,6 @@ def _is_conflict(candidate: Candidate, winner: Candidate) -> bool:
     if candidate.key == "checkpoint.store":
         return not is_same_location(candidate.value, winner.value)
     return candidate.value != winner.value
-
-
-def _without_stale_accumulation(candidates: list[Candidate]) -> list[Candidate]:
-    """Drop the stored accumulation if `--data-parallel` is new, because it is the default of a launch without that."""
-    origins = {each.origin for each in candidates if each.key == "data_parallel"}
-    if not origins or Origin.STORED in origins:
-        return candidates
-    return [each for each in candidates if (each.key, each.origin) != ("training.accumulation", Origin.STORED)]
 
 
 def _implied_by_options(given: Decision) -> Iterator[Candidate]:

@@ -160,6 +160,19 @@ def restrict_visible_gpu(local_rank: int, nccl: bool = False, count: int = 1) ->
         os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(names[first : first + count])
 
 
+def rotate_visible_gpus(local_rank: int, nccl: bool, max_count: int) -> int:
+    """Make up to `max_count` GPUs visible, beginning with this rank's own, and return how many that are."""
+    num_gpus = count_visible_gpus()
+    if not num_gpus:
+        return 0
+    names = _visible_names()[:num_gpus] or [str(number) for number in range(num_gpus)]
+    first = _gpu_index(local_rank, len(names), nccl, 1)
+    visible = [*names[first:], *names[:first]][:max_count]
+    if visible != names:  # a script may set the variable only if it is unset
+        os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(visible)
+    return len(visible)
+
+
 def _visible_names() -> list[str]:
     return [name.strip() for name in os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",") if name.strip()]
 

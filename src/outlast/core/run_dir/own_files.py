@@ -73,7 +73,10 @@ _STORE = _compile(
     {
         Part.END_MARKERS: (r"outputs/_finished/\d+",),
         Part.MANIFESTS: (rf"{_STEP}manifest\.json",),
-        Part.CHECKPOINTS: (rf"{_STEP}[0-9a-f]{{12}}-[^/]+", rf"startup/(?:{_STARTUP_FILES}|checkpoint/[0-9a-f]+)"),
+        Part.CHECKPOINTS: (
+            rf"{_STEP}[0-9a-f]{{12}}-[^/]+",
+            rf"startup/(?:{_STARTUP_FILES}|default_seed|checkpoint/[0-9a-f]+)",
+        ),
         Part.OUTPUTS: (
             r"outputs/_logs/g\d+(?:\.\d+)?\.log(?:\.[0-9a-f]{8})?",
             r"outputs/_chunks/.+/\d+",

@@ -14,6 +14,8 @@ from outlast.core.store.store_ownership import StoreClaim
 
 DIRECTORY = "startup"
 OPTIONS = "start/values.json"
+SEED = "default_seed"
+"""The one file that has no local copy, and that a launcher writes before its run is accepted."""
 HASH_SEED = "hash_seed/values.json"
 LOOPS = "loops.json"
 RANDOM_INIT = "random_init.safetensors"

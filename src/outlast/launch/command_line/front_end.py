@@ -19,12 +19,14 @@ class LauncherFrontEnd(ABC):
         settings_class: `Settings`, or a subclass with the program's own.
         shared_defaults: The settings that a bucket may hold for other sites, each with the value that it omits.
         has_mesh: Whether a group is known to compute each microbatch together, and so to count as one rank of DDP.
+        default_groups: The number of groups if nothing else determines it.
     """
 
     name: str
     settings_class: type[Settings]
     shared_defaults: Mapping[str, Any]
     has_mesh: bool = False
+    default_groups: int = 3
 
     @abstractmethod
     def candidates(self, sources: Sources, options: Types) -> list[Candidate]:

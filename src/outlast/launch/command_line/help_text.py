@@ -25,12 +25,12 @@ _USAGE = """\
 usage: outlast launch SCRIPT.py [OPTIONS] [-- SCRIPT_ARGS]
        outlast launch -m MODULE [OPTIONS] [-- SCRIPT_ARGS]
 
-Run a training script on several replica groups, and restart groups that fail.
+Run a training script, and restart it from a checkpoint or a peer if it fails.
 A script needs no changes. For several groups, its own loop needs `outlast.run`.
 Without a script, run the built-in trainer."""
 _SUMMARY = """\
   --data-parallel N        compute what DDP computes on N ranks, despite faults
-  --groups N               replica groups on this host (default: enough, or 3)
+  --groups N               replica groups on this host (default: 1, or enough)
   --ranks-per-group N      processes in each group, one per GPU (default: 1)
   --run-dir DIR            run directory; a run that it holds is resumed
   --checkpoint.store URL   bucket to upload checkpoints to, and to resume from

@@ -19,7 +19,8 @@ class LaunchConfig:
     --run-dir if it holds a run, otherwise the built-in defaults."""
     groups: int | None = None
     """Number of replica groups to run on this host. Default: fault_tolerance.group_size if it is set; as many as
-    --data-parallel needs, or one if other hosts take part; the previous number when resuming; otherwise 3."""
+    --data-parallel needs, or one if other hosts take part; the previous number when resuming; otherwise 1 for a
+    script, and 3 for the built-in trainer."""
     ranks_per_group: int | None = None
     """Number of processes in each replica group, typically one per GPU. The built-in trainer shards the model across
     them (--parallelism.data_parallel_shard_degree). Default: the previous number when resuming, otherwise 1."""
@@ -28,7 +29,8 @@ class LaunchConfig:
     --with-others. --groups and --ranks-per-group then count across all hosts, and further hosts are spares."""
     run_dir: str = ""
     """Run directory; same as --job.run_dir. It replaces the directory that a script passes to `outlast.run`. If it
-    already holds a run, that run is resumed. Default: a new directory, runs/NAME-TIME."""
+    already holds a run, that run is resumed. Default: the directory of the same command's unfinished run, or else a
+    new one, runs/NAME-TIME."""
     with_others: bool = False
     """Train across hosts: join every other `outlast launch --with-others` that has the same --run-dir on a shared file
     system or, without --run-dir, the same --checkpoint.store and OUTLAST_TOKEN. Hosts may come and go at any time."""

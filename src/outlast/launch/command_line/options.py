@@ -46,7 +46,6 @@ from outlast.utils.messages.log import logger
 from outlast.utils.processes.signals import AFTER_GRACE_S
 from outlast.utils.user_program import Program
 
-DEFAULT_GROUPS = 3
 MAX_GROUPS = 1000
 MAX_RANKS = 1000
 
@@ -194,7 +193,7 @@ def build_options(sources: Sources, front_end: LauncherFrontEnd) -> LaunchOption
         raise ConfigError(f"--nodes-per-group {nodes}: expected 1 to {MAX_RANKS}")
     ranks = _choose_ranks(parsed, decision)
     ddp_ranks = 1 if front_end.has_mesh else ranks
-    groups = _choose_groups(parsed, decision, ddp_ranks)
+    groups = _choose_groups(parsed, decision, ddp_ranks, front_end.default_groups)
     group_size, is_open = _choose_group_size(parsed, decision, groups, ddp_ranks)
     config = _build_config(parsed, front_end.settings_class, group_size, ranks)
     front_end.check(config, ranks)
@@ -276,7 +275,7 @@ def _choose_ranks(parsed: _Parsed, decision: Decision) -> int:
     return ranks
 
 
-def _choose_groups(parsed: _Parsed, decision: Decision, ddp_ranks: int) -> int:
+def _choose_groups(parsed: _Parsed, decision: Decision, ddp_ranks: int, default: int) -> int:
     """Return the number of groups to start, and reject a `fault_tolerance.group_size` that contradicts it.
 
     Each group stands for `ddp_ranks` of the ranks that `--data-parallel` counts.
@@ -295,7 +294,7 @@ def _choose_groups(parsed: _Parsed, decision: Decision, ddp_ranks: int) -> int:
     elif origin is not Origin.DEFAULT:
         groups = size
     else:
-        groups = DEFAULT_GROUPS
+        groups = default
     if not 1 <= groups <= MAX_GROUPS:
         raise ConfigError(f"--groups {groups}: expected 1 to {MAX_GROUPS}")
     if origin.is_explicit and counts_all_groups and groups != size:

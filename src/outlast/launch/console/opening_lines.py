@@ -22,8 +22,6 @@ def opening_lines(options: LaunchOptions, run_dir: Path, store: str, lighthouse:
         yield f"to follow the run: outlast watch {shlex.quote(store)}"
     elif store:
         yield f"to follow the run from any host: outlast watch {shlex.quote(store)}"
-    elif options.is_script and not (options.run_dir or options.lighthouse or options.ray):
-        yield "this is a new run, whatever directory the script names; to choose one, pass --run-dir"
 
 
 def _describe_launch(options: LaunchOptions, run_dir: Path, lighthouse: JobLighthouse) -> str:

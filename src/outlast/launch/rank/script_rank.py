@@ -21,14 +21,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import torch
-
-from outlast.config import Settings
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.rank_plan import RankPlan
+from outlast.config.settings import with_values
 from outlast.core.parallel import first_line
 from outlast.core.parallel.determinism import nondeterminism_message
-from outlast.core.parallel.devices import pick_device, restrict_visible_gpu
 from outlast.core.run_dir import checkpoint_files
 from outlast.errors import (
     EXIT_FAILED,
@@ -39,16 +36,19 @@ from outlast.errors import (
     UserError,
     report_exit,
 )
+from outlast.launch.rank import host_resources
+from outlast.launch.rank.early_variables import watch_early_variables
 from outlast.launch.rank.misplaced_options import watching_arguments
 from outlast.launch.rank.rank_setup import (
     configure_network,
     is_collective_error,
     start_heartbeat,
-    uses_nccl,
 )
 from outlast.launch.rank.unmodified.after_training import AfterTraining
 from outlast.launch.rank.unmodified.supervision import has_started, prepare_script
 from outlast.launch.rank.unmodified.torchft_scripts import describe_missing_variable
+from outlast.programs.records.script_start import ScriptStart
+from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
 from outlast.utils.host.memory import retain_freed_memory
 from outlast.utils.host.sockets import LOOPBACK, listen, serve_store
 from outlast.utils.import_hooks import when_imported
@@ -70,23 +70,30 @@ def run_script(plan: RankPlan) -> int:
 
         watch_outputs()
     start_heartbeat(plan.config.fault_tolerance, RankEnv.from_env())  # first: it forks, which is unsafe with threads
+    start = ScriptStart()
+    if plan.config.job.run_dir:
+        run_dir = Path(plan.config.job.run_dir).absolute()
+        start = host_resources.complete_start(run_dir)
+        host_resources.watch_trainer_devices(run_dir)
     try:
         with watching_arguments(launch_context):
-            return run_program(plan, functools.partial(prepare_script, plan))
+            return run_program(plan, start, functools.partial(prepare_script, plan))
     except SystemExit as e:
         if plan.placement and launch_context.has_finished and e.code == EXIT_STOPPED:
             return -signal.SIGTERM  # unless the whole launch is stopping, a restart completes the rest of the script
         raise
 
 
-def run_program(plan: RankPlan, prepare: Callable[[], AfterTraining]) -> int:
+def run_program(plan: RankPlan, start: ScriptStart, prepare: Callable[[], AfterTraining]) -> int:
     """Set up this process as a rank, call `prepare`, run the plan's program, and return the exit code."""
     config = plan.config
     program = plan.program
     assert program
-    _set_up_process(plan)
+    _set_up_process(plan, start)
     try:
-        code = _run_to_end(program, prepare(), config.checkpoint.stop_grace_s)
+        after_training = prepare()
+        watch_early_variables()
+        code = _run_to_end(program, after_training, config.checkpoint.stop_grace_s)
     except (Exception, SystemExit) as e:
         is_clean_exit = isinstance(e, SystemExit) and not e.code
         if _ended_early_on_restart(e, config.job.run_dir):
@@ -113,29 +120,19 @@ def _explain_missing_run(plan: RankPlan) -> str:
     )
 
 
-def _set_up_process(plan: RankPlan) -> None:
+def _set_up_process(plan: RankPlan, start: ScriptStart) -> None:
     """Give this process its threads and its network settings and, unless torchrun has, its GPUs and its rendezvous."""
-    config = plan.config
+    config = with_values(plan.config, {"training.threads": plan.config.training.threads or start.threads})
     rank_env = RankEnv.from_env()
     os.environ["OUTLAST_GROUP"] = str(config.fault_tolerance.replica_id or 0)
-    torch.set_num_threads(config.training.threads or 1)
+    if not start.data_parallel:
+        os.environ[BATCH_MULTIPLIER] = str(start.batch_multiplier)
+    host_resources.set_threads(config.training.threads, rank_env)
     retain_freed_memory()
     launch_context.adopt(replace(plan, config=configure_network(config, rank_env)))
     if UNDER_TORCHRUN not in os.environ:
-        _select_gpus(rank_env, config, plan.options.gpus_per_rank or 1)
+        host_resources.select_gpus(rank_env, config, plan.options.gpus_per_rank, start)
         _set_up_rendezvous(rank_env)
-
-
-def _select_gpus(rank_env: RankEnv, config: Settings, num_gpus: int) -> None:
-    """Make "cuda" refer to this rank's own GPUs, of which it has `num_gpus`."""
-    if rank_env.size == 1:
-        restrict_visible_gpu(rank_env.local_rank, uses_nccl(config.fault_tolerance), num_gpus)
-    elif config.training.device != "cpu":  # NCCL needs all GPUs visible; "cuda" means this rank's GPU
-        device = pick_device("auto", rank_env.local_rank, count=num_gpus)
-        if device.type == "cuda" and num_gpus > 1:
-            from outlast.core.parallel.torch_versions import bind_current_gpu_by_default
-
-            bind_current_gpu_by_default()
 
 
 def _ended_early_on_restart(error: BaseException, run_dir: str) -> bool:
@@ -286,8 +283,6 @@ def _set_up_rendezvous(rank_env: RankEnv) -> None:
         os.environ |= torchrun_variables(0, rank_env.size, local_rank, store.host, store.port, rank_env.nodes)
     os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "True"
     os.environ[STORE] = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
-    # Without it, accelerate changes the number of CPU threads, and with that the rounding of sums.
-    os.environ.setdefault("OMP_NUM_THREADS", str(torch.get_num_threads()))
     if rank_env.size == 1:
         when_imported("accelerate.state", _keep_accelerate_single_process)
 

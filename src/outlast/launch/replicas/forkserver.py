@@ -45,6 +45,7 @@ from outlast.core.network.keys import JobKey
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED, UserError, error_line
 from outlast.launch.helpers import ipc
 from outlast.launch.helpers.helper_process import module_command
+from outlast.launch.replicas import start_requests
 from outlast.launch.replicas.fork_safety import is_gpu_driver_initialized
 from outlast.launch.replicas.secret_announcements import announce_secrets, announce_variables
 from outlast.utils.default_env import default_env_vars
@@ -179,6 +180,7 @@ def _set_up_rank(message: dict[str, Any], fds: list[int], parent: int) -> None:
     logger.addFilter(NoticeAnnouncer(output))
     os.environ.update(message["env"])
     announce_secrets(output)
+    start_requests.connect(output)
     if store:
         os.environ[STORE_FD] = str(store[0])
     # Write complete lines, even under PYTHONUNBUFFERED, in the UTF-8 that the launcher expects.
@@ -236,8 +238,7 @@ def preload_modules(modules: Sequence[str]) -> str | None:
     Raises:
         ImportError: An outlast module can't be imported.
     """
-    # Many libraries call torch.cuda.is_available() on import. Through NVML, that leaves the driver uninitialized.
-    with default_env_vars(PYTORCH_NVML_BASED_CUDA_CHECK="1"):
+    with default_env_vars(**start_requests.PRELOAD_DEFAULTS):
         for module in modules:
             try:
                 importlib.import_module(module)
@@ -259,7 +260,8 @@ def main(args: list[str]) -> int:
     environment = dict(os.environ)
     gc.disable()  # the imports create many objects and little garbage
     try:
-        unsafe = preload_modules(modules)
+        with start_requests.script_variables():
+            unsafe = preload_modules(modules)
     except ImportError as e:
         print(f"cannot import the training modules: {e}; install outlast with its dependencies", flush=True)
         return EXIT_REFUSED

@@ -1,5 +1,6 @@
 """The launcher's side of the fork server: starts it, requests ranks, and receives their exits."""
 
+import json
 import os
 import socket
 import subprocess
@@ -10,6 +11,7 @@ from outlast.config.context.launch_context import launch_context
 from outlast.config.context.rank_plan import RankPlan
 from outlast.launch.helpers import ipc
 from outlast.launch.helpers.helper_process import start_helper
+from outlast.launch.replicas.start_requests import PRELOAD_VARIABLES, Variables
 
 RANK_MAIN = "outlast.launch.rank.main:main"
 """The entry point of the ranks."""
@@ -68,6 +70,10 @@ class ForkServerClient:
         os.close(write_end)
         self.sock = parent_end
         return self._output
+
+    def set_script_variables(self, variables: Variables) -> None:
+        """Make the server import its modules with a script's environment variables, from its next start on."""
+        self._env[PRELOAD_VARIABLES] = json.dumps(variables)
 
     def fork(self, rank: int, plan: RankPlan, env: Mapping[str, str], output: int, *store: int) -> None:
         """Ask the fork server to start the process of one rank.

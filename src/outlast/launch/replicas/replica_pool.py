@@ -29,6 +29,7 @@ from outlast.launch.replicas.forkserver_client import ForkServerClient
 from outlast.launch.replicas.replica_process import ProcessOutput, RankProcess, ReplicaGroup
 from outlast.launch.replicas.restart_count import RestartCount
 from outlast.launch.replicas.restart_policy import LaunchResult, Outcome, RestartDecision
+from outlast.launch.replicas.start_requests import Variables
 from outlast.launch.run_directory import RunDirectory
 from outlast.utils.background import DaemonThreadPool
 from outlast.utils.host.sockets import LOOPBACK, listen
@@ -104,7 +105,6 @@ class ReplicaPool:
         self._job = job
         self._fork_server = job.fork_server
         self._exit_notifier = job.exit_notifier
-        self._threads = threads_per_rank(job.options.config, job.options.local_ranks)
         self._shown_errors: list[ExceptionInfo] = []
         self._shown_notices = NoticeDeduplicator()
         self._fork_server_output = ProcessOutput(
@@ -176,10 +176,20 @@ class ReplicaPool:
     def start_over(self, options: LaunchOptions, loops: LoopPlan | None) -> None:
         """Replace the dismissed groups with those of other options, once none of them is active."""
         self.options = options
-        self._job = replace(self._job, options=options, plan=replace(self._job.plan, loops=loops))
+        plan = replace(self._job.plan, options=options.script_options, origins=options.origins, loops=loops)
+        self._job = replace(self._job, options=options, plan=plan)
         self._is_dismissing = False
         self.groups = []
         self.start()
+
+    def restart_fork_server(self, variables: Variables) -> None:
+        """Replace the fork server with one that imports torch with a script's variables. No group may be active."""
+        if self._fork_server.sock:
+            self._loop.unwatch(self._fork_server.sock.fileno())
+        self._fork_server.close()
+        self._close_output(self._fork_server_output)
+        self._fork_server.set_script_variables(variables)
+        self._fork_server_due_s = 0.0
 
     def add(self, numbers: Sequence[int]) -> None:
         """Add groups with these numbers, replacing any earlier groups that had them."""
@@ -336,12 +346,15 @@ class ReplicaPool:
                 self._loop.launch_log,
             )
             members.append(RankProcess(rank, output))
+        threads = self.options.config.training.threads
+        if not self.options.is_script:  # a script's rank finds its default in the run directory
+            threads = threads_per_rank(self.options.config, self.options.local_ranks)
         config = group_config(
             self.options.config,
             number,
             run_dir=self._run_dir.path,
             lighthouse=self._job.lighthouse,
-            threads=self._threads,
+            threads=threads,
         )
         return ReplicaGroup(number, config, members)
 
@@ -380,7 +393,10 @@ class ReplicaPool:
                     self._fork_server.fork(member.rank, self._plan_of(group), env(member.rank), pipe, *inherited)
 
     def _plan_of(self, group: ReplicaGroup) -> RankPlan:
-        return replace(self._job.plan, config=group.config, incarnation=group.incarnation)
+        plan = replace(self._job.plan, config=group.config, incarnation=group.incarnation)
+        if self._loop.progress.reached:  # starting all groups again would now lose steps
+            plan = replace(plan, may_request_start=False)
+        return plan
 
     def _open_pipe(self, output: ProcessOutput, fds: contextlib.ExitStack) -> int:
         """Create a pipe for a child process's output, and return its write end.

@@ -13,6 +13,7 @@ from outlast.launch.console.output_lines import LineSplitter
 from outlast.launch.console.traceback_dedup import ExceptionInfo, TracebackDeduplicator
 from outlast.launch.replicas.restart_policy import FailureStreak, Outcome
 from outlast.launch.replicas.secret_announcements import without_secrets
+from outlast.launch.replicas.start_requests import RequestReader
 from outlast.launch.store.launch_log import LaunchLog
 from outlast.utils.messages.credentials import redact_output, remember_process
 from outlast.utils.messages.log import split_label
@@ -53,6 +54,8 @@ class ProcessOutput:
         """The read end of the current process's pipe."""
         self.last = ""
         """The current process's last line, which after a failure is the error message."""
+        self.requests = RequestReader()
+        """Has the process's request to start the script again, if it has made one."""
         self._last_line = self._last_report = ""
         self._launch_log = launch_log
         self._print_line = print_line
@@ -113,6 +116,7 @@ class ProcessOutput:
         self._show(self._tracebacks.end())
 
     def _write(self, lines: list[str]) -> None:
+        lines = self.requests.take_requests(lines)
         lines = self._notices.take_announcements(without_secrets(lines))
         if not lines:
             return

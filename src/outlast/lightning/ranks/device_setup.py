@@ -41,13 +41,28 @@ def watch_new_trainers(root: str) -> None:
             _adapt_strategy(self.strategy)
 
     def resolve_for_group(self: Any) -> None:
+        _report_devices(self)
         _drop_devices_without_ranks(self, RankEnv.from_env().size)
-        if inherits(self.accelerator, ["CUDAAccelerator"]):
+        if inherits(self.accelerator, ["CUDAAccelerator"]) and not _names_one_visible_gpu(self._devices_flag):
             self._devices_flag = gpu_count(self._devices_flag, self._num_nodes_flag, RankEnv.from_env().size)
         resolve_auto(self)
 
     connector.__init__ = initialize_for_group
     connector._set_devices_flag_if_auto_passed = resolve_for_group
+
+
+def _report_devices(connector: Any) -> None:
+    """Let the launcher start a rank for each device that a trainer would use without outlast."""
+    takes_all = connector._devices_flag in _ALL_DEVICES
+    count = connector.accelerator.auto_device_count() if takes_all else _count_devices(connector._devices_flag)
+    if count > 1 and connector._num_nodes_flag == 1:
+        launch_context.on_several_devices(count, takes_all)
+
+
+def _names_one_visible_gpu(devices: Any) -> bool:
+    """Return whether a single process that sees several GPUs has chosen one of them, as with `devices=[1]`."""
+    is_one = devices not in _ALL_DEVICES and _count_devices(devices) == 1
+    return is_one and RankEnv.from_env().size == 1 and torch.cuda.device_count() > 1
 
 
 def _drop_devices_without_ranks(connector: Any, num_ranks: int) -> None:

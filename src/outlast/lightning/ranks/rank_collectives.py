@@ -140,7 +140,7 @@ class _Call:
         size = self._strategy.num_ranks
         raise UserError(
             f"{self._place} calls {self._original.__name__}, but the {size} ranks of --data-parallel have no process "
-            f"group: expected a gather, a reduction or a broadcast; or use --batch-multiplier {size} with devices=1"
+            f"group: expected a gather, a reduction or a broadcast; or use --data-parallel 1 with devices=1"
         )
 
     def _count_copies(self) -> int:

@@ -24,7 +24,7 @@ from outlast.programs.effects.training_watch import watch_flags
 from outlast.programs.effects.watch import ONCE, Watch, combine, watch_objects
 from outlast.programs.state.tracking.objects import Scope
 from outlast.programs.state.tracking.ownership import summarize
-from outlast.utils.batch_multiplier import data_parallel
+from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.messages.startup_notices import StartupNotice
 from outlast.utils.patching import replaced
 
@@ -38,7 +38,8 @@ def why_no_rank_loop(trainer: Any, sampling: DdpSampling, context: TrainingConte
     """
     difference = "hooks, batch_idx and the trainer's counts cover the batches of all ranks, and not only rank 0's"
     if sampling.num_ranks == 1:
-        line = f"notice: in semi-synchronous training, {difference}" if context.is_semi_sync and data_parallel() else ""
+        is_multiplied = context.is_semi_sync and batch_multiplier() > 1
+        line = f"notice: in semi-synchronous training, {difference}" if is_multiplied else ""
     elif sampling.stored_entries is not None:
         line = "" if LIGHTNING_LOOP in sampling.stored_entries else f"notice: as when this run began, {difference}"
     elif any(inherits(callback, ["BatchSizeFinder", "LearningRateFinder"]) for callback in trainer.callbacks):

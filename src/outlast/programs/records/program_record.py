@@ -20,7 +20,7 @@ import xxhash
 from outlast.config.context.launch_context import launch_context
 from outlast.config.sources.script_options import ScriptOptions
 from outlast.errors import UserError
-from outlast.utils.batch_multiplier import batch_multiplier
+from outlast.utils.batch_multiplier import data_parallel
 from outlast.utils.files import bounded_json
 from outlast.utils.files.atomic_fs import PRIVATE, write_atomic
 from outlast.utils.user_program import Program, running_program
@@ -70,7 +70,7 @@ def record_program(run_dir: Path) -> str | None:
     record = {
         "program": program and program.to_dict(),
         "directory": directory,
-        "options": replace(launch_context.plan.options, batch_multiplier=batch_multiplier()).to_dict(),
+        "options": replace(launch_context.plan.options, data_parallel=data_parallel()).to_dict(),
         "sources": {path: source.hash for path, source in sources.items()},
         "variables": {name: _hash_variable(name) for name in names if not _SET_BY_LAUNCHERS.fullmatch(name)},
         "earlier_runs": next(_runs),

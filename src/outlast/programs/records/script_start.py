@@ -1,40 +1,65 @@
 """The values with which every process of a launched script starts, in any group and after any restart.
 
-RUN/start/values.json     written by the first process of the run
+RUN/start/values.json     the run's `ScriptStart`
 RUN/hash_seed/values.json the run's PYTHONHASHSEED
 """
 
 import dataclasses
 import json
 import os
-import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from outlast.config.sources.precedence import Candidate, Origin
 from outlast.config.sources.script_options import ScriptOptions, flag_of
 from outlast.core.events import last_commit
 from outlast.core.run_dir import checkpoint_files
 from outlast.errors import ConfigError, StorageError
-from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.files import bounded_json
 from outlast.utils.files.atomic_fs import write_atomic
 from outlast.utils.files.exclusive_creation import create_with_directory
 from outlast.utils.messages.log import STDERR, logger
 
 HASH_SEED = "PYTHONHASHSEED"
-_FIXED = ("data_parallel", "batch_multiplier", "default_seed")
-"""The options that can't change once a run has trained."""
+_START = "start"
+_FIXED_OPTIONS = ("data_parallel", "default_seed")
 
 
 @dataclass(frozen=True)
 class ScriptStart:
-    """The stored values. `time_s` is the Unix time of the run's first start; the others are `ScriptOptions`."""
+    """What a run has begun with. It can't change once the run has trained.
 
-    batch_multiplier: int
-    default_seed: int
-    time_s: float
+    The defaults describe a run that has begun without a launcher, or with a release that didn't record a value.
+
+    Attributes:
+        default_seed: The value of `--default-seed`.
+        data_parallel: The value of `--data-parallel`. If None, all ranks divide the script's own microbatches.
+        follows_ranks: Whether that option wasn't given, so that `data_parallel` is the default number of ranks too.
+        threads: The number of CPU threads per rank. None until a process that has the host to itself has counted them.
+        gpus: The number of GPUs that a group with a single rank sees. None likewise.
+        batch_multiplier: The factor for the script's microbatches in a run of 0.7.0 or earlier that has no
+            `data_parallel`.
+    """
+
+    default_seed: int = 0
     data_parallel: int | None = None
+    follows_ranks: bool = False
+    threads: int | None = 1
+    gpus: int | None = 1
+    batch_multiplier: int = 1
+
+    @classmethod
+    def from_dict(cls, values: object) -> "ScriptStart":
+        """Parse a stored record.
+
+        Raises:
+            ValueError: It is damaged.
+        """
+        if not isinstance(values, dict) or "default_seed" not in values:
+            raise ValueError("a value is missing")
+        known = {field.name: values[field.name] for field in dataclasses.fields(cls) if field.name in values}
+        if not all(isinstance(value, int | None) for value in known.values()):
+            raise ValueError("a value isn't an integer")
+        return cls(**known)
 
 
 def first_value(run_dir: Path, name: str, value: object) -> object:
@@ -54,47 +79,78 @@ def first_value(run_dir: Path, name: str, value: object) -> object:
         raise StorageError(f"cannot write {file}: {e.strerror}") from None
 
 
-def fix_options(run_dir: Path, given: ScriptOptions, new_seed: int, *, is_only_user: bool) -> ScriptOptions:
-    """Return the options with the values that are fixed for a run, and store those if the run is new.
+def has_trained(run_dir: Path) -> bool:
+    """Return whether a run directory has a committed step or a checkpoint."""
+    return bool(last_commit(run_dir) or checkpoint_files.checkpoint_steps(run_dir))
+
+
+def read_start(run_dir: Path) -> ScriptStart | None:
+    """Return the record in a run directory, if it has one.
+
+    Raises:
+        UserError: The record can't be read.
+    """
+    if not os.path.exists(run_dir / _START):  # noqa: PTH110 (Path.exists may raise)
+        return None
+    return _first_start(run_dir, ScriptStart())
+
+
+def write_start(run_dir: Path, start: ScriptStart) -> None:
+    """Store a record in a run directory, in place of any other.
+
+    Raises:
+        UserError: The directory can't be used.
+    """
+    if _first_start(run_dir, start) != start:
+        write_atomic(run_dir / _START / "values.json", json.dumps(dataclasses.asdict(start)))
+
+
+def fix_start(run_dir: Path, given: ScriptOptions, new: ScriptStart, *, may_replace: bool) -> ScriptStart:
+    """Return what the run in a directory has begun with, and store that if the run is new.
 
     Args:
         run_dir: The run directory.
         given: The options on the command line.
-        new_seed: The seed of a new run, unless one is given.
-        is_only_user: Whether no other process uses the directory, so that a run that hasn't trained may be changed.
+        new: What this command begins a new run with.
+        may_replace: Whether no other process depends on the record, so that it can change until the run has trained.
 
     Raises:
         UserError: A given value differs from the run's, or the directory can't be used.
     """
-    if given.batch_multiplier is None and (given.data_parallel or batch_multiplier() > 1):
-        given = dataclasses.replace(given, batch_multiplier=given.data_parallel or batch_multiplier())
-    asked = {name: value for name, value in given.to_dict().items() if name in _FIXED}
-    has_trained = bool(last_commit(run_dir) or checkpoint_files.checkpoint_steps(run_dir))
-    new = dataclasses.replace(ScriptStart(1, new_seed, time.time()), **asked)
-    if has_trained:  # without these values: the run began in a single process, or in an earlier version
-        new = dataclasses.replace(new, batch_multiplier=1, data_parallel=None)
-    start = _parse(run_dir, first_value(run_dir, "start", dataclasses.asdict(new)))
-    if changed := [name for name, value in asked.items() if value != getattr(start, name)]:
-        # The stored settings have the float accumulation of --data-parallel, so another option can't replace it.
-        stored = "data_parallel" if changed[0] == "batch_multiplier" and start.data_parallel else changed[0]
-        if has_trained or not is_only_user or stored != changed[0]:
-            old = getattr(start, stored)
-            started = f"without {flag_of(stored)}" if old is None else f"with {flag_of(stored)} {old}"
+    if has_trained(run_dir):
+        start = _first_start(run_dir, ScriptStart(new.default_seed))  # without a record, it began under `python`
+    elif may_replace:
+        start = _with_earlier_options(new, given, _first_start(run_dir, new))
+        write_start(run_dir, start)
+    else:
+        start = _first_start(run_dir, new)
+    for name in _FIXED_OPTIONS:
+        asked = getattr(given, name)
+        stored = getattr(start, name)
+        if asked is not None and asked != stored:
+            started = f"without {flag_of(name)}" if stored is None else f"with {flag_of(name)} {stored}"
             raise ConfigError(
-                f"{flag_of(changed[0])} {asked[changed[0]]}, but the run in {run_dir} was started {started}, which is "
-                "fixed for the run: omit the flag, or start a new run in another directory"
+                f"{flag_of(name)} {asked}, but the run in {run_dir} was started {started}, which is fixed for the "
+                "run: omit the flag, or start a new run in another directory"
             )
-        start = dataclasses.replace(start, **asked)
-        write_atomic(run_dir / "start" / "values.json", json.dumps(dataclasses.asdict(start)))
-    return dataclasses.replace(given, **{name: getattr(start, name) for name in _FIXED})
+    return start
 
 
-def stored_data_parallel(run_dir: str | None) -> list[Candidate]:
-    """Return the `--data-parallel` of the run in a directory, if there is one, without writing anything."""
-    if not run_dir or not os.path.exists(Path(run_dir, "start")):  # noqa: PTH110 (Path.exists may raise)
-        return []
-    value = _parse(Path(run_dir), first_value(Path(run_dir), "start", None)).data_parallel
-    return [Candidate("data_parallel", value, Origin.STORED)] if value else []
+def _with_earlier_options(new: ScriptStart, given: ScriptOptions, earlier: ScriptStart) -> ScriptStart:
+    """Return a new run's record with the options that only an earlier launch in the same directory has chosen."""
+    if given.default_seed is None:
+        new = dataclasses.replace(new, default_seed=earlier.default_seed)
+    if given.data_parallel is None and earlier.data_parallel and not earlier.follows_ranks:
+        return dataclasses.replace(earlier, default_seed=new.default_seed)
+    return new
+
+
+def _first_start(run_dir: Path, start: ScriptStart) -> ScriptStart:
+    """Return the record that the first process has stored, storing `start` if none has."""
+    try:
+        return ScriptStart.from_dict(first_value(run_dir, _START, dataclasses.asdict(start)))
+    except ValueError as e:
+        raise _damaged(run_dir / _START / "values.json", e) from None
 
 
 def fix_hash_seed(run_dir: Path) -> dict[str, str]:
@@ -119,14 +175,6 @@ def fix_hash_seed(run_dir: Path) -> dict[str, str]:
 def stored_hash_seed(run_dir: Path) -> dict[str, str]:
     """Return the result of `fix_hash_seed` without writing anything. It is empty if no launcher has stored a value."""
     return fix_hash_seed(run_dir) if (run_dir / "hash_seed").exists() else {}
-
-
-def _parse(run_dir: Path, values: object) -> ScriptStart:
-    match values:
-        case {"batch_multiplier": int(multiplier), "default_seed": int(seed), "time_s": float(time_s), **others}:
-            return ScriptStart(multiplier, seed, time_s, multiplier if others.get("data_parallel") else None)
-        case _:
-            raise _damaged(run_dir / "start" / "values.json", "a value is missing")
 
 
 def _damaged(file: Path, reason: object) -> ConfigError:

@@ -36,7 +36,7 @@ _EXIT_CODES = {
     "inconclusive": EXIT_REFUSED,
 }
 _MULTI_HOST = ("with-others", "lighthouse", "bucket", "nodes-per-group", "ray", "ray-resources")
-_SIZES = ("data_parallel", "batch_multiplier", "ranks_per_group")
+_SIZES = ("data_parallel", "ranks_per_group")
 _ORIGINAL = {"different": "The port doesn't train like", "inconclusive": "The port can't be compared with"}
 _OVERRIDES = (
     *(f"--fault_tolerance.{each}" for each in ("lighthouse=", "bucket=", "interface=", "host=127.0.0.1")),

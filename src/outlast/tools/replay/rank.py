@@ -30,6 +30,7 @@ from outlast.core.gradients.numerics import tensor_hash
 from outlast.launch.rank.script_rank import run_program
 from outlast.launch.rank.unmodified.after_training import AfterTraining
 from outlast.launch.rank.unmodified.supervision import prepare_script
+from outlast.programs.records.script_start import ScriptStart, read_start
 from outlast.programs.state.fingerprint.random_init import first_seed
 from outlast.tools.replay.coordinator import INCARNATION, ReplayCoordinator, on_this_host, recorded_fault_tolerance
 from outlast.tools.replay.inspection import ScriptInspector
@@ -119,7 +120,8 @@ def _run_script(request: ReplayRequest) -> int:
         return prepare_script(replace(plan, config=recorded_fault_tolerance(config, request)))
 
     launch_context.holds_run_lock = True
-    return run_program(replace(plan, config=on_this_host(config, request)), prepare)
+    start = read_start(Path(request.run_dir)) or ScriptStart()
+    return run_program(replace(plan, config=on_this_host(config, request)), start, prepare)
 
 
 if __name__ == "__main__":

@@ -101,7 +101,7 @@ def _supervise(
     if config.model.name == "hf":
         preload = (*preload, *PRELOAD_HF, *(PRELOAD_LORA if config.adapter.rank else ()))
     address = choose_address(config.fault_tolerance.lighthouse, options.lighthouse)
-    run_dir = choose_run_dir(options, options.config_file, json.dumps(args), json.dumps(args))
+    run_dir = choose_run_dir(options, options.config_file, json.dumps(args))
     with contextlib.closing(RunDirectory(run_dir, address.port, options.with_others)) as directory:
         check_stored_config(config, directory.path)
         directory.write_config(config)

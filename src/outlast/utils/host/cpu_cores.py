@@ -8,6 +8,9 @@ from pathlib import Path
 
 from outlast.errors import ConfigError
 
+THREADS = "OUTLAST_THREADS"
+"""Environment variable with a script's number of CPU threads."""
+
 
 def usable_cores(root: Path = Path("/")) -> int:
     """Return the number of cores that this process can use, at least 1.
@@ -24,14 +27,14 @@ def usable_cores(root: Path = Path("/")) -> int:
 def standalone_thread_count() -> int:
     """Return the CPU thread count of a program that runs without the launcher: OUTLAST_THREADS, default 1.
 
-    The default matches that of replica groups, because the thread count affects rounding.
+    The default matches that of several replica groups, because the thread count affects rounding.
 
     Raises:
         ConfigError: OUTLAST_THREADS is invalid.
     """
-    given = os.environ.get("OUTLAST_THREADS", "1")
+    given = os.environ.get(THREADS, "1")
     if not given.isdecimal() or not 0 < int(given) <= 1024:
-        raise ConfigError(f"OUTLAST_THREADS is {given!r}: expected a number of threads from 1 to 1024")
+        raise ConfigError(f"{THREADS} is {given!r}: expected a number of threads from 1 to 1024")
     return int(given)
 
 

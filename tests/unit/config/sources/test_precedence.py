@@ -15,12 +15,12 @@ from outlast.config.sources.precedence import Candidate, Origin
 from outlast.config.sources.script_options import SURVIVE_ARGUMENTS
 from outlast.programs.api.run_settings import run_settings
 
-RELEASED = json.loads(GOLDEN.read_text())
+RECORDED = json.loads(GOLDEN.read_text())
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_each_entry_point_decides_as_the_release_did(command: str) -> None:
-    assert observe(command) == RELEASED[command]
+def test_each_entry_point_decides_as_recorded(command: str) -> None:
+    assert observe(command) == RECORDED[command]
 
 
 def test_each_flag_that_the_script_overrides_gets_a_warning(capsys: pytest.CaptureFixture[str]) -> None:

@@ -5,8 +5,6 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from launch_options import read_script_options
-from remote_stores import write_checkpoint
 
 from outlast.config.context.placement import Local, RayCluster, SharedDirectory, SharedStore, StandaloneLighthouse
 from outlast.config.context.rank_plan import OutputLocation, RankPlan
@@ -18,9 +16,7 @@ from outlast.core.checkpoint.schedule import CheckpointSchedule
 from outlast.core.events import SILENCE_S
 from outlast.core.events.rollback_log import Rollback
 from outlast.core.lifecycle.ending import EndMarker, LastTraining
-from outlast.core.run_dir import checkpoint_files
 from outlast.core.store.store_ownership import is_abandoned
-from outlast.launch.command_line.run_dir_choice import choose_run_dir
 from outlast.launch.outputs.index import OutputIndex, OutputVersion
 from outlast.utils.files.file_lock import file_lock
 from outlast.utils.user_program import Program
@@ -112,26 +108,6 @@ def test_the_wait_for_a_lock_has_a_limit(tmp_path: Path) -> None:
         assert first and not second
     with file_lock(tmp_path / "lock", 0) as third:
         assert third
-
-
-def test_a_new_run_points_to_an_unfinished_one_of_the_same_program(tmp_path, caplog, monkeypatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    options = read_script_options(["--groups=1"])
-
-    def warning(program: str) -> str:
-        caplog.clear()
-        choose_run_dir(options, "train.py", program, program)
-        return caplog.text
-
-    first = choose_run_dir(options, "train.py", "--lr 1", "--lr 1")
-    assert not warning("--lr 1")
-    write_checkpoint(first, 7)
-    assert not warning("--lr 2")
-    assert f"step 7: to resume that, add --run-dir {first}" in warning("--lr 1")
-    choose_run_dir(options, "train.py", "<secret>", "<secret>", with_secrets=("--lr 1", "--lr 1"))
-    assert caplog.text.count(f"--run-dir {first}") == 2, "earlier releases hashed a command with its secrets"
-    checkpoint_files.mark_done(first, step=7)
-    assert not warning("--lr 1")
 
 
 def last_training(marker, number=1, has_reported_end=False, may_exit_silently=True) -> LastTraining:

@@ -17,8 +17,8 @@ from outlast.errors import ConfigError, StorageError
 from outlast.frameworks import starting_checkpoint as choice
 from outlast.frameworks.starting_checkpoint import starting_checkpoint
 from outlast.launch.outputs.finished import finished_step
-from outlast.launch.store.stored_seeds import adopt_stored_seeds
-from outlast.programs.records.script_start import first_value, fix_options, stored_hash_seed
+from outlast.launch.store.stored_start import adopt_stored_start
+from outlast.programs.records.script_start import ScriptStart, first_value, read_start, stored_hash_seed, write_start
 
 
 def checkpoint(directory: Path, text: str) -> str:
@@ -92,10 +92,13 @@ def test_the_directory_of_an_earlier_release_keeps_its_starting_point(first: str
 
 def test_a_new_run_directory_has_the_stored_seeds(tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
-    fix_options(tmp_path / "first", ScriptOptions(), 5, is_only_user=True)
+    start = ScriptStart(default_seed=5, data_parallel=2, threads=3)
+    write_start(tmp_path / "first", start)
     first_value(tmp_path / "first", "hash_seed", "7")
     (tmp_path / "first" / RANDOM_INIT).write_text("samples")
-    assert adopt_stored_seeds(tmp_path / "next", stored_run(tmp_path, None), 0) == 5
+    store = stored_run(tmp_path, None)
+    assert adopt_stored_start(tmp_path / "next", store, ScriptOptions(), ScriptStart()) == (start, True)
+    assert read_start(tmp_path / "next") == start
     assert stored_hash_seed(tmp_path / "next") == {"PYTHONHASHSEED": "7"}
     assert (tmp_path / "next" / RANDOM_INIT).read_text() == "samples"
 
@@ -104,7 +107,7 @@ def test_an_outage_doesnt_give_a_new_run_directory_other_seeds(tmp_path: Path, m
     monkeypatch.setattr("outlast.core.store.client.read_retries.RETRY_DELAYS_S", ())
     monkeypatch.setattr("outlast.core.store.client.remote_fs.RemoteFS.files", Mock(side_effect=TimeoutError))
     with pytest.raises(StorageError, match="can't be read"):
-        adopt_stored_seeds(tmp_path, str(tmp_path / "store"), 0)
+        adopt_stored_start(tmp_path, str(tmp_path / "store"), ScriptOptions(), ScriptStart())
 
 
 @pytest.mark.parametrize(("checkpoints", "expected"), [([10, 12], 12), ([10], 12), ([], 12), ([12, 15], None)])

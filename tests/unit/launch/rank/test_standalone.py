@@ -43,13 +43,6 @@ def test_two_trainings_never_share_the_store() -> None:
         assert launch_context.store_for({}) == expected
 
 
-def test_a_run_in_the_scripts_own_directory_continues(capsys: pytest.CaptureFixture[str]) -> None:
-    train("own")
-    start("--job.run_dir=named")
-    train("own", check_data=False)
-    assert "to continue the run in own" in capsys.readouterr().out and not Path("named").exists()
-
-
 def test_settings_that_need_a_group_or_a_launcher_are_named(capsys: pytest.CaptureFixture[str]) -> None:
     start("--training.accumulation=float", "--alerts.to=true")
     output = capsys.readouterr().out

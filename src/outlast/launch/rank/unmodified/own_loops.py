@@ -5,7 +5,6 @@
 
 import os
 import sys
-import time
 import traceback
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -18,10 +17,11 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.loop_plan import LoopPlan
 from outlast.core.parallel import first_line
-from outlast.errors import EXIT_FAILED, UserError, report_exit
+from outlast.errors import UserError
 from outlast.launch.rank.unmodified.detection import imports_outlast
 from outlast.launch.rank.unmodified.plain_loop import TRAINER_MODULES, reject
 from outlast.launch.rank.unmodified.rank_lookups import RankLookups, names_torchrun_variable
+from outlast.launch.replicas.start_requests import wait_for_restart
 from outlast.programs.loops import source
 from outlast.programs.loops.discovery import FoundLoop, LoopFinder
 from outlast.programs.loops.instrumentation import instrumenting
@@ -35,8 +35,6 @@ if TYPE_CHECKING:
 
 MAX_WARM_UP_STEPS = 100
 """After this many steps in a loop that the launch can't resume, no trainer is expected any more."""
-RESTART_WAIT_S = 60.0
-"""How long a rank waits for its launcher to end it."""
 
 
 class OwnLoops:
@@ -143,12 +141,10 @@ class OwnLoops:
         self._start_again(LoopPlan(nests, hides_rank=hides_rank))
 
     def _start_again(self, plan: LoopPlan) -> NoReturn:
-        """Give the launcher another plan, and wait until it kills this process. An exit would count as a failure."""
+        """Give the launcher another plan, and wait until it kills this process."""
         with own_writes():
             write_loop_plan(self._run_dir, plan)
-        time.sleep(RESTART_WAIT_S)
-        report_exit("the launcher hasn't started the script again")
-        os._exit(EXIT_FAILED)
+        wait_for_restart()
 
     def _note_file_operation(self, event: str, args: tuple[Any, ...]) -> None:
         """Record what the script creates and removes, so that the launcher can undo this start. It is an audit hook."""

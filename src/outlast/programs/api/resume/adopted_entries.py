@@ -1,10 +1,14 @@
 """Lets a process continue a run whose fingerprint differs harmlessly from its own; see `harmless_changes`."""
 
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from outlast.config import Settings
+from outlast.config.context.launch_context import launch_context
 from outlast.core.engine.run_context import RunContext
 from outlast.core.events import event_files, first_event, newest_event
 from outlast.core.run_dir.run_identity import ROUNDED_BATCHES, describe_differences
@@ -21,7 +25,24 @@ def adopt_harmless_entries(context: RunContext, fingerprint: Mapping[str, Any]) 
     stored = context.ranks.first(_run_fingerprint(context.config) if context.ranks.rank == 0 else None) or {}
     found = harmless_differences(stored, fingerprint, context.config.checkpoint.allow_change)
     shown = {key: values for key, values in found.items() if key != ROUNDED_BATCHES}
+    if _follow_threads(stored.get("threads"), context.config):
+        found["threads"] = [stored["threads"], fingerprint.get("threads")]
     return adopted(stored, fingerprint, found), describe_differences(shown)
+
+
+def _follow_threads(run_threads: int | None, config: Settings) -> bool:
+    """Use as many of a run's threads as this host can, and return whether this process had another number.
+
+    It has if its host has fewer cores, or if its launcher didn't know of the run, as when the script names the store.
+    A number that the user or the script has chosen stays.
+    """
+    cores = len(os.sched_getaffinity(0))
+    threads = torch.get_num_threads()
+    is_from_launcher = launch_context.plan.may_change_threads and threads == min(config.training.threads, cores)
+    if not is_from_launcher or run_threads is None or run_threads == threads:
+        return False
+    torch.set_num_threads(min(run_threads, cores))
+    return True
 
 
 def stored_fingerprint(run_dir: Path) -> Mapping[str, Any] | None:

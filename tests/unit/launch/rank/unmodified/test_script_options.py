@@ -5,16 +5,15 @@ from pathlib import Path
 import pytest
 from launch_options import read_script_options
 
-from outlast.config.sources.script_options import ScriptOptions
 from outlast.errors import ConfigError
 from outlast.launch.script import launch_command
-from outlast.programs.records.script_start import fix_hash_seed, fix_options, stored_hash_seed
+from outlast.programs.records.script_start import fix_hash_seed, stored_hash_seed
 
 
 def test_options_are_taken_from_among_the_settings() -> None:
-    args = ["--groups", "2", "--batch-multiplier", "3", "--survive=check=false,digest_every=0", "--page=off"]
+    args = ["--groups", "2", "--data-parallel", "3", "--survive=check=false,digest_every=0", "--page=off"]
     options = read_script_options(args).script_options
-    assert options.batch_multiplier == 3
+    assert options.data_parallel == 3
     assert options.survive_arguments() == {"check": False, "digest_every": 0}
     for_trl = read_script_options(["--survive=reproducible=false,prompts_per_item=4"]).script_options
     assert for_trl.survive_arguments() == {"reproducible": False, "prompts_per_item": 4}
@@ -22,7 +21,7 @@ def test_options_are_taken_from_among_the_settings() -> None:
 
 
 @pytest.mark.parametrize(
-    "args", [["--batch-multiplier"], ["--batch-multiplier=0"], ["--default-seed", "-1"], ["--survive", "check=maybe"]]
+    "args", [["--data-parallel"], ["--data-parallel=0"], ["--default-seed", "-1"], ["--survive", "check=maybe"]]
 )
 def test_invalid_value_is_rejected_with_its_flag(args: list[str]) -> None:
     with pytest.raises(ConfigError, match=args[0].partition("=")[0]):
@@ -31,7 +30,7 @@ def test_invalid_value_is_rejected_with_its_flag(args: list[str]) -> None:
 
 def test_built_in_trainer_is_told_its_own_batch_size_setting() -> None:
     with pytest.raises(ConfigError, match=r"--training\.global_batch_size"):
-        launch_command(["--batch-multiplier", "2"])
+        launch_command(["--data-parallel", "2"])
 
 
 @pytest.mark.parametrize("flag", ["--run-dir", "--job.run_dir"])
@@ -45,18 +44,7 @@ def test_a_script_file_in_the_working_directory_is_not_resumed(tmp_path: Path, m
     monkeypatch.chdir(tmp_path)
     (tmp_path / "script.json").write_text("{}")
     with pytest.raises(ConfigError, match="applies only to a script"):
-        launch_command(["--batch-multiplier", "2"])
-
-
-def test_later_starts_reuse_the_values_and_may_change_them_only_before_training(tmp_path: Path) -> None:
-    first = fix_options(tmp_path, ScriptOptions(batch_multiplier=2), 11, is_only_user=True)
-    assert first == fix_options(tmp_path, ScriptOptions(), 22, is_only_user=False) == ScriptOptions(2, 11)
-    with pytest.raises(ConfigError, match="was started with --batch-multiplier 2"):
-        fix_options(tmp_path, ScriptOptions(batch_multiplier=3), 22, is_only_user=False)
-    assert fix_options(tmp_path, ScriptOptions(batch_multiplier=3), 22, is_only_user=True) == ScriptOptions(3, 11)
-    (tmp_path / "start/values.json").write_text("{}")
-    with pytest.raises(ConfigError, match="is damaged"):
-        fix_options(tmp_path, ScriptOptions(), 22, is_only_user=True)
+        launch_command(["--data-parallel", "2"])
 
 
 def test_first_hash_seed_applies_unless_the_user_sets_another(
