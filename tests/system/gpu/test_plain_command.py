@@ -89,8 +89,17 @@ def test_a_run_sees_all_gpus_of_its_first_host_and_no_more_on_another(gpu: Runne
     assert (tmp_path / "second/result").read_text() == expected and json.loads(expected)[0] == 8
 
 
-@pytest.mark.parametrize("library", ["transformers", *in_release("lightning", "fabric")])
-@pytest.mark.parametrize(("flags", "ranks"), [((), 2), (("--data-parallel=1",), 1)], ids=["default", "chosen"])
+@pytest.mark.parametrize(
+    ("library", "flags", "ranks"),
+    [
+        ("transformers", (), 2),
+        ("transformers", ("--data-parallel=1",), 1),
+        # Fabric's default would need DDP, which the simulator can't run.
+        *in_release(
+            ("lightning", (), 2), ("lightning", ("--data-parallel=1",), 1), ("fabric", ("--data-parallel=1",), 1)
+        ),
+    ],
+)
 def test_a_trainer_that_takes_all_gpus_has_their_batch_unless_another_is_chosen(
     library: str, flags: tuple[str, ...], ranks: int, gpu: Runner, tmp_path: Path
 ) -> None:

@@ -42,6 +42,7 @@ for step, x in enumerate(DataLoader(rows, 2, shuffle=True)):
     print("step", step)
     stop_if_asked(step)
 """
+THREADS_LOOP = OWN_LOOP + "report(digest(model), torch.get_num_threads())"
 PRETRAINED_LOOP = """
 import outlast
 
@@ -82,6 +83,41 @@ trainer.fit(module := Module(), DataLoader(rows, 2, shuffle=True))
 if trainer.is_global_zero:
     report(trainer.global_step, *(round(value, 5) for value in module.layer.weight.flatten().tolist()))
 """
+FABRIC = """
+import lightning
+
+torch.manual_seed(0)
+fabric = lightning.Fabric(accelerator="cpu", devices=2)
+fabric.launch()
+model = nn.Linear(4, 1)
+model, optimizer = fabric.setup(model, torch.optim.SGD(model.parameters(), 0.1))
+for step, x in enumerate(fabric.setup_dataloaders(DataLoader(rows, 2, shuffle=True)), 1):
+    optimizer.zero_grad()
+    fabric.backward(model(x).sin().mean())
+    optimizer.step()
+if fabric.is_global_zero:
+    report(step, digest(model))
+"""
+MESH = """
+import outlast
+from torch.distributed.device_mesh import init_device_mesh
+
+torch.distributed.init_process_group("gloo")
+model = nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+mesh = init_device_mesh("cpu", (2,), mesh_dim_names=("dp",)) if "MESH" in os.environ else None
+with outlast.run("own", model, optimizer, steps=1, microbatches=3, mesh=mesh) as run:
+    for step in run:
+        for microbatch in step:
+            microbatch.backward(model(rows).mean(), 1)
+        optimizer.step()
+    if run.is_leader:
+        report(run.microbatches)
+"""
+
+
+def _name(script: str) -> str:
+    return next(name.lower() for name, value in globals().items() if value is script)
 
 
 def host(directory: Path, script: str) -> Path:
@@ -151,9 +187,7 @@ report(digest(model), logs_recompiles, torch.get_num_threads(), len(os.environ["
     assert not any(secret in stored for secret in (b"hunter2", b"hunter2".hex().encode()))
 
 
-@pytest.mark.parametrize(
-    "script", [PRETRAINED_LOOP, *in_release(OWN_LOOP + "report(digest(model), torch.get_num_threads())")]
-)
+@pytest.mark.parametrize("script", [PRETRAINED_LOOP, *in_release(THREADS_LOOP)], ids=_name)
 def test_a_run_keeps_the_threads_of_python_as_far_as_each_host_has_cores(tmp_path: Path, script: str) -> None:
     threads = int(run_python(tmp_path, "-c", "import torch; print(torch.get_num_threads())").split()[-1])
     if threads == 1:
@@ -189,10 +223,32 @@ def test_lightning_shuffles_by_the_seed_of_the_run(tmp_path: Path) -> None:
     assert results[0] == results[2] != results[1]
 
 
-def test_a_trainer_with_several_devices_gets_a_rank_for_each(tmp_path: Path) -> None:
-    plain = host(tmp_path / "plain", PRELUDE + LIGHTNING)
+@pytest.mark.parametrize("script", [LIGHTNING, *in_release(FABRIC)], ids=_name)
+def test_a_trainer_with_several_devices_gets_a_rank_for_each(tmp_path: Path, script: str) -> None:
+    plain = host(tmp_path / "plain", PRELUDE + script)
     run_python(plain, "train.py", DEVICES="2", OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME="lo")
-    output = launch(launched := host(tmp_path / "launched", PRELUDE + LIGHTNING), server=FRAMEWORKS, DEVICES="2")
+    output = launch(launched := host(tmp_path / "launched", PRELUDE + script), server=FRAMEWORKS, DEVICES="2")
     assert result(launched) == result(plain) and result(plain).startswith("(6, ") and "warning" not in output, output
     (run_dir,) = launched.glob("runs/*")
     assert {event["ranks"] for event in read_events(run_dir) if event["kind"] == "start"} == {2}
+
+
+@pytest.mark.parametrize(("env", "expected"), [({}, 6), ({"MESH": "1"}, 3)], ids=["ddp", "mesh"])
+def test_ranks_multiply_the_microbatches_unless_they_compute_them_together(
+    tmp_path: Path, env: dict[str, str], expected: int
+) -> None:
+    launch(directory := host(tmp_path / "host", PRELUDE + MESH), "--ranks-per-group=2", **env)
+    assert result(directory) == f"({expected},)"
+
+
+def test_a_second_launch_of_a_live_command_starts_another_run(tmp_path: Path) -> None:
+    """The first launch's script runs the second, after a checkpoint."""
+    second_launch = """
+    if step == 5 and os.environ.pop("LAUNCHES_ANOTHER", ""):
+        variables = {name: os.environ[name] for name in ("PATH", "PYTHONPATH", "OMP_NUM_THREADS") if name in os.environ}
+        subprocess.run([sys.executable, *%r], env=variables, check=True)
+"""
+    flags = ("--checkpoint.interval=2", "--checkpoint.async_mode=disabled")
+    script = "import subprocess, sys" + PRELUDE + OWN_LOOP + second_launch % ((*LAUNCH, *flags),)
+    output = run_python(directory := host(tmp_path / "host", script), *LAUNCH, *flags, LAUNCHES_ANOTHER="1")
+    assert len([*directory.glob("runs/*")]) == 2 and "continuing" not in output, output

@@ -12,7 +12,6 @@ from outlast.core.events import EventLog
 from outlast.core.run_dir import checkpoint_files
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.launch.command_line.run_dir_choice import COMMAND_FILE, choose_run_dir
-from outlast.launch.run_directory import RunDirectory
 
 ALLOW = "--allow-change=steps"
 
@@ -51,12 +50,6 @@ def test_a_finished_run_is_repeated_even_after_a_rejected_change() -> None:
     assert choose("") != first
     record_launch(first, EXIT_REFUSED)
     assert choose("") != first
-
-
-def test_a_live_run_is_left_alone() -> None:
-    first = record_launch(choose(""), None)
-    with closing(RunDirectory(first)):
-        assert first not in (choose(""), choose("", ALLOW))
 
 
 def test_an_allowed_change_continues_the_newest_run_of_the_script() -> None:
