@@ -1,7 +1,7 @@
 #!/bin/bash
 # The start command of a rented container, as on Vast.ai and RunPod. Its arguments are those of `outlast launch`:
 #
-#   bash /workspace/mine/container.sh train.py --data-parallel 1 --checkpoint.store s3://bucket/mine --with-others
+#   bash /workspace/mine/container.sh train.py --checkpoint.store s3://bucket/mine --with-others
 #
 # 1. Rent a container whose `python3` is 3.11 or newer. Give it OUTLAST_TOKEN and the bucket's credentials as
 #    environment variables, and the ports that docs/guides/machines.md names.

@@ -46,9 +46,9 @@ setup: |
   ~/outlast-env/bin/pip install "$wheel[s3]" -r requirements.txt
 run: |
   source ~/outlast-env/bin/activate
-  # Name your script here. --data-parallel sets the batch, and any number of machines trains the same weights.
+  # Name your script here. It keeps its batch, and any number of machines trains the same weights.
   # Remove --with-others if only one machine can train at a time, as with an unchanged script that has its own loop.
-  outlast launch train.py --data-parallel 1 --checkpoint.store "$STORE" --with-others \
+  outlast launch train.py --checkpoint.store "$STORE" --with-others \
     --preemption-notice "$PROVIDER" ${ALERT_URL:+--alerts.to '$ALERT_URL'} $OPTIONS -- $ARGS &
   launcher=$!
   trap 'kill $launcher' TERM INT

@@ -96,8 +96,8 @@ def measure(case: str, width: int) -> float:
     command = [sys.executable, *torchrun * ("fsdp" in case or "two" in case), script, *args]
     if "two" in case and "plain" not in case:
         flags = [
-            "--groups=2",
-            "--batch-multiplier=2",
+            "--data-parallel=2",
+            f"--training.accumulation={'exact' if 'exact' in case else 'float'}",
             "--fault_tolerance.min_replica_size=2",
             "--run-dir=run",
             "--page=off",

@@ -11,7 +11,7 @@ entries for each variant:
     ratio             the launches relative to those of `plain`
     waits_in          the waits per step outside the model, by the innermost function of outlast
 
-The variants are `plain` (no launcher), `float` (`--data-parallel 1`) and `exact` (`--groups 1`). The simulator has no
+The variants are `plain` (no launcher), `float` and `exact`, which are kinds of accumulation. The simulator has no
 Triton, so exact accumulation and hashes take more launches than on a real GPU.
 """
 
@@ -27,7 +27,7 @@ from typing import Any
 
 from bench import ROOT
 
-FLAGS = {"plain": None, "float": "--data-parallel=1", "exact": "--groups=1"}
+FLAGS = {"plain": None, "float": "--training.accumulation=float", "exact": "--training.accumulation=exact"}
 OFFLINE = {"HF_HUB_OFFLINE": "1", "USE_HUB_KERNELS": "0"}
 COUNTED_STEPS = 10
 

@@ -37,7 +37,7 @@ SIZE_HELP = {
 EXACT = {"float": False, "exact": True}
 LAUNCHERS = {
     "ddp": ["-m", "torch.distributed.run", "--nproc-per-node=2", "--standalone", "--local-addr=127.0.0.1"],
-    "groups": ["-m", "outlast.cli", "launch", "--groups=2", "--run-dir"],
+    "groups": ["-m", "outlast.cli", "launch", "--groups=2", "--training.accumulation=exact", "--run-dir"],
     "data_parallel": ["-m", "outlast.cli", "launch", "--data-parallel=2", "--run-dir"],
 }
 

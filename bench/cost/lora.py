@@ -7,7 +7,7 @@ thread. The layers are so narrow that a step is almost all Python, which is the 
 variants' processes take turns step by step, because a shared machine's speed varies within seconds. Prints one line:
 
     plain, float, exact        median CPU time of a step in milliseconds: `python`, and `outlast launch` with
-                               `--data-parallel 1` or with exact accumulation
+                               float or exact accumulation
     float_ratio, exact_ratio   relative to the plain step of the same turn: median, first and third quartile
 """
 
@@ -16,7 +16,7 @@ import json
 
 from bench.common.cpu_time_comparison import measure_turns, summarize_turns
 
-FLAGS = {"plain": None, "float": ["--data-parallel=1"], "exact": ["--groups=1"]}
+FLAGS = {"plain": None, "float": [], "exact": ["--training.accumulation=exact"]}
 """The launcher's flags for each variant."""
 
 SCRIPT = """

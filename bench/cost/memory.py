@@ -88,11 +88,12 @@ def command(features: Sequence[str], args: argparse.Namespace, directory: Path) 
         }
         how = ["launch", *launch] if groups * ranks > 1 else ["train", f"--job.run_dir={directory / 'run'}"]
         return ["-m", "outlast.cli", *how, *(f"--{key}={value}" for key, value in settings.items())]
-    run_options = {"steps": steps, "microbatches": 2 * groups * ranks, "checkpoint_every": INTERVAL}
+    microbatches = 2 if groups > 1 else 2 * ranks  # --data-parallel multiplies them
+    run_options = {"steps": steps, "microbatches": microbatches, "checkpoint_every": INTERVAL}
     sizes = {"dim": args.dim, "layers": args.layers, "vocab": vocab, "pad_s": PAD_MS / 1000}
     script, argument = "memory_training.py", json.dumps({"features": features, **sizes, "run_options": run_options})
     if groups > 1:
-        return ["-m", "outlast.cli", "launch", *launch, script, "--", argument]
+        return ["-m", "outlast.cli", "launch", *launch, f"--data-parallel={groups * ranks}", script, "--", argument]
     torchrun = ["-m", "torch.distributed.run", f"--nproc-per-node={ranks}", "--standalone", "--local-addr=127.0.0.1"]
     return [*torchrun * (ranks > 1), script, argument]
 

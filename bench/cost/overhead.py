@@ -5,7 +5,7 @@
 Each group is one process on loopback, and computes one microbatch per step, which sleeps. The model is tiny, so what
 remains is the protocol: the quorum, the step counters, the messages of the all-reduce, hashing and the event log.
 DDP runs over Gloo with as many processes. Prints one JSON line per number of groups, with these for `ddp`,
-`data_parallel` (`outlast launch --data-parallel`) and `exact` (`outlast launch --groups`):
+`data_parallel` (`outlast launch --data-parallel`) and `exact` (`--groups`, exact accumulation):
 
     overhead_ms   median step time minus the sleep. With more groups than cores, it is mostly waiting for a core
     cpu_ms        CPU time per group and step, including the group's watchdog process and the tiny model's own work.
@@ -124,6 +124,7 @@ def launch_outlast(setting: Setting) -> None:
     """Run all groups with `outlast launch`, which forks them from one process."""
     flags = {
         "groups" if setting.variant == "exact" else "data-parallel": setting.groups,
+        "training.accumulation": "exact" if setting.variant == "exact" else "float",
         "run-dir": f"{setting.directory}/run",
         "checkpoint.enable": "false",
         "fault_tolerance.min_replica_size": setting.groups,

@@ -48,7 +48,9 @@ if "lengths" in sys.argv:
     model.compile(backend="inductor" if DEVICE == "cuda" else "aot_eager")
 optimizer = torch.optim.AdamW(model.parameters())
 
-with outlast.run("runs/gpu_kernels", model, optimizer, steps=12, microbatches=MICROBATCHES, digest_every=0) as run:
+with outlast.run(
+    "runs/gpu_kernels", model, optimizer, steps=12, microbatches=MICROBATCHES, digest_every=0, exact=True
+) as run:
     for step in run:
         for microbatch in step:
             varies = "lengths" in sys.argv and microbatch.number >= 6 * MICROBATCHES

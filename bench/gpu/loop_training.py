@@ -28,7 +28,14 @@ if "OVERWRITE_FREED_MEMORY" in os.environ:
         parameter.register_hook(overwrite_freed_memory)
 
 with outlast.run(
-    "runs/gpu_loop", model, optimizer, steps=12, microbatches=4, digest_every=0, accumulate_in_backward=folds
+    "runs/gpu_loop",
+    model,
+    optimizer,
+    steps=12,
+    microbatches=4,
+    digest_every=0,
+    exact=True,
+    accumulate_in_backward=folds,
 ) as run:
     for step in run:
         for microbatch in step:

@@ -32,6 +32,7 @@ def measure(variant: str, working: int, spares: int, per_group: int, microbatch_
         flags.append(f"--data-parallel={working}")
         microbatches = per_group  # that flag multiplies them
     else:
+        flags.append("--training.accumulation=exact")
         microbatches = working * per_group
     events = launch(flags, STEPS, microbatches, [microbatch_s] * (working + spares))
     commits = [event for event in events if event["kind"] == "commit"]

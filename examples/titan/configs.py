@@ -1,6 +1,6 @@
 """Two layers of torchtitan's Llama 3 debug model on a CPU, with a page of outlast's manual as the text.
 
-    outlast launch -m torchtitan.train --data-parallel 1 --groups 2 -- \\
+    outlast launch -m torchtitan.train --groups 2 -- \\
         --module outlast.examples.titan.configs --config llama
 
 Nothing here is about fault tolerance. It works with torchtitan 0.3 to 0.5.

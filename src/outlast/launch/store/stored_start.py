@@ -40,9 +40,14 @@ def adopt_stored_start(run_dir: Path, store: str, given: ScriptOptions, new: Scr
             start = ScriptStart.from_dict(bounded_json.loads(files[OPTIONS]))
         elif CheckpointStore(store).steps() and RemoteFS(store).size(f"{DIRECTORY}/{SEED}") is None:
             # The run has begun under `python`, or with a release that stored no record.
-            start = ScriptStart(given.default_seed or 0, given.data_parallel)
+            start = ScriptStart()
         else:
             return _with_shared_seed(store, given, new), False
+        # The fingerprint decides whether the run can continue with another batch or seed.
+        if given.data_parallel not in (None, start.data_parallel):
+            start = replace(start, data_parallel=given.data_parallel, follows_ranks=False)
+        if given.default_seed is not None:
+            start = replace(start, default_seed=given.default_seed)
         write_start(run_dir, start)
         if HASH_SEED in files:
             first_value(run_dir, Path(HASH_SEED).parent.name, bounded_json.loads(files[HASH_SEED]))

@@ -113,8 +113,8 @@ def test_a_new_host_begins_as_the_stored_run_has() -> None:
     options = begin("--checkpoint.store store", "second")
     assert batch_of(options) == (1, 2, 2, "float") and options.config.training.threads == 5
     assert read_start(Path("second")) == start
-    with pytest.raises(ConfigError, match="was started with --default-seed 7"):
-        begin("--checkpoint.store store --default-seed 8", "third")
+    changed = begin("--checkpoint.store store --data-parallel 3", "third")  # which a custom loop may allow
+    assert batch_of(changed) == (3, 1, 3, "float") and changed.script_options.default_seed == 7
 
 
 def test_a_stored_run_of_0_7_0_keeps_its_batch_its_sums_and_its_thread() -> None:
