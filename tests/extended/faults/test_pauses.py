@@ -8,14 +8,14 @@ import pytest
 from cases import in_full
 from hosts import ip
 from runs import Shell, TrainerLaunch, eventually, groups_of, reference, same_bits, settings
+from sim.faults import crash, cut
+from sim.replica import SimReplica
+from sim.replica_io import SimCoroutine
+from sim.runner import first_violation, simulate
+from sim.semisync import SemiSyncReplica
+from sim.world import World
 
 from outlast.core.events import EventTail
-from outlast.sim.faults import crash, cut
-from outlast.sim.replica import SimReplica
-from outlast.sim.replica_io import SimCoroutine
-from outlast.sim.runner import first_violation, simulate
-from outlast.sim.semisync import SemiSyncReplica
-from outlast.sim.world import World
 from tests.extended.faults.test_partitions import LIGHTHOUSE, Star
 
 CALM: dict[str, Any] = {

@@ -4,10 +4,10 @@ from collections import Counter
 
 import pytest
 from cases import by_check
+from sim.replica import SimReplica
+from sim.runner import first_violation, simulate
 
 from outlast.core.replication.protocol.effects import Failed
-from outlast.sim.replica import SimReplica
-from outlast.sim.runner import first_violation, simulate
 from tests.unit.sim.test_chunked_all_reduce import BASE, MAX_SEEDS, WORLDS
 
 

@@ -2,9 +2,9 @@
 
 import pytest
 from cases import by_check, in_full
+from sim.items import ItemReplica
+from sim.runner import first_violation
 
-from outlast.sim.items import ItemReplica
-from outlast.sim.runner import first_violation
 from tests.unit.sim.test_simulator import WORLDS
 
 

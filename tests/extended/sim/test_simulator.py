@@ -8,16 +8,16 @@ from typing import Any
 
 import pytest
 from cases import by_check, in_full
+from sim.custom_loop import CustomLoopReplica
+from sim.faults import crash, cut, inject_fault
+from sim.model import Snapshot
+from sim.process import SimProcess
+from sim.replica import SimReplica
+from sim.runner import first_violation, simulate
+from sim.semisync import BucketReplica, SemiSyncReplica
+from sim.world import World
 
 from outlast.core.replication.protocol import effects
-from outlast.sim.custom_loop import CustomLoopReplica
-from outlast.sim.faults import crash, cut, inject_fault
-from outlast.sim.model import Snapshot
-from outlast.sim.process import SimProcess
-from outlast.sim.replica import SimReplica
-from outlast.sim.runner import first_violation, simulate
-from outlast.sim.semisync import BucketReplica, SemiSyncReplica
-from outlast.sim.world import World
 from tests.unit.sim.test_simulator import DEATHS, INTERMITTENT, MODES, TERMS, WORLDS
 
 # --- The healthy protocol --------------------------------------------------------------------------

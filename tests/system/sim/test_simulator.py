@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 from cases import by_check, in_full
+from sim.runner import first_violation, simulate
+from sim.semisync import SemiSyncReplica
 
 from outlast.core.replication.protocol import effects, replica
 from outlast.core.replication.protocol.state_machine import Action
-from outlast.sim.runner import first_violation, simulate
-from outlast.sim.semisync import SemiSyncReplica
 from tests.unit.sim.test_simulator import BUGS, DEATHS, EVEN, NO_SHARES, WORLDS
 
 # Bugs in how `Replica` performs actions: some corrupt gradients, others only cost time.

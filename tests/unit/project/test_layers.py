@@ -29,7 +29,7 @@ LAYERS = (
     ("frameworks",),
     ("launch", "hf", "lightning", "titan"),
     ("launch.rank",),
-    ("script", "torchrun", "sim", "audit"),
+    ("script", "torchrun", "audit"),
     ("tools",),
     ("trainer",),
     ("cli", "train", "config.reference"),

@@ -4,10 +4,10 @@ from collections import Counter
 
 import pytest
 from cases import by_check
+from sim.replica import SimReplica
+from sim.runner import first_violation, simulate
 
 from outlast.core.replication.protocol.effects import Failed
-from outlast.sim.replica import SimReplica
-from outlast.sim.runner import first_violation, simulate
 
 UNEVEN = {"size_sigma": 0.7, "num_microbatches": 12, "groups": 3, "min_groups": 1, "speed": (1.0, 1.0, 1.3), "steps": 8}
 SHARES = {"shares": 3, "other_shares": None, "per_term": 1, "piece_s": 0.0}

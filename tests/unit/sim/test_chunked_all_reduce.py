@@ -7,19 +7,19 @@ from typing import Any
 
 import pytest
 from cases import by_check
+from sim import all_reduce
+from sim.all_reduce import SimAllReduce
+from sim.faults import crash
+from sim.microbatches import MicrobatchRunner
+from sim.model import PartialSum, SimAccumulator, StepCounters
+from sim.process import ProcessExit, SimCoroutine, SimProcess
+from sim.replica import SimReplica
+from sim.runner import first_violation, simulate
+from sim.world import World
 
 from outlast.core.gradients.exact.chunk_plan import ChunkPlan
 from outlast.core.replication.protocol.effects import Failed
 from outlast.core.replication.protocol.state_machine import StepStateMachine
-from outlast.sim import all_reduce
-from outlast.sim.all_reduce import SimAllReduce
-from outlast.sim.faults import crash
-from outlast.sim.microbatches import MicrobatchRunner
-from outlast.sim.model import PartialSum, SimAccumulator, StepCounters
-from outlast.sim.process import ProcessExit, SimCoroutine, SimProcess
-from outlast.sim.replica import SimReplica
-from outlast.sim.runner import first_violation, simulate
-from outlast.sim.world import World
 
 
 class FailsWhileInvalid(SimReplica):

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 from cases import by_check
+from sim.evaluation import EvaluatingReplica
+from sim.items import Key
+from sim.runner import first_violation, simulate
 
 from outlast.core.replication.protocol import evaluation
 from outlast.core.replication.protocol.evaluation import BlockResult, EvaluationWindows
-from outlast.sim.evaluation import EvaluatingReplica
-from outlast.sim.items import Key
-from outlast.sim.runner import first_violation, simulate
 from tests.unit.sim.test_items import HostIsKilled
 from tests.unit.sim.test_simulator import EVEN, NO_SHARES, WORLDS
 

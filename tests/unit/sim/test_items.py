@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 from cases import in_release
+from sim.all_reduce import SimAllReduce
+from sim.faults import crash, inject_fault
+from sim.items import ItemReplica
+from sim.model import Snapshot, StepCounters
+from sim.runner import first_violation, simulate
+from sim.world import World
 
 from outlast.core.replication.protocol import effects
 from outlast.core.replication.protocol.state_machine import Action, StepStateMachine
-from outlast.sim.all_reduce import SimAllReduce
-from outlast.sim.faults import crash, inject_fault
-from outlast.sim.items import ItemReplica
-from outlast.sim.model import Snapshot, StepCounters
-from outlast.sim.runner import first_violation, simulate
-from outlast.sim.world import World
 from tests.unit.sim.test_simulator import EVEN, NO_SHARES, WORLDS
 
 UNREPRODUCIBLE: dict[str, Any] = {"replica_type": ItemReplica, "exact": False, "is_reproducible": False}
@@ -61,7 +61,7 @@ MAX_SEEDS = 30
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_violates_the_expected_invariant(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     kind, options, all_reduce = BUGS[name]
-    monkeypatch.setattr("outlast.sim.replica.SimAllReduce", all_reduce)
+    monkeypatch.setattr("sim.replica.SimAllReduce", all_reduce)
     found = first_violation(range(MAX_SEEDS), **{**FORKS, "exact": True, "mixed_hardware": False, **options})
     assert found and found.violation and found.violation.kind == kind, found
 

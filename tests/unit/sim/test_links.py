@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 from cases import by_check
+from sim.faults import crash
+from sim.links import BlockedPair, LinkChange, SimLinks
+from sim.replica import LinkedReplica
+from sim.runner import simulate
+from sim.scenario import BUSY
+from sim.world import World
 
 from outlast.core.replication.protocol import planning
 from outlast.core.replication.protocol.links.measurements import PayloadSizes
-from outlast.sim.faults import crash
-from outlast.sim.links import BlockedPair, LinkChange, SimLinks
-from outlast.sim.replica import LinkedReplica
-from outlast.sim.runner import simulate
-from outlast.sim.scenario import BUSY
-from outlast.sim.world import World
 from tests.unit.sim.test_simulator import WORLDS
 
 RATE = 1e7

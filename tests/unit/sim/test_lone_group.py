@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 from cases import by_check
+from sim.custom_loop import CustomLoopReplica
+from sim.replica import SimReplica
+from sim.runner import simulate
+from sim.world import World
 
 from outlast.core.replication.protocol import replica
-from outlast.sim.custom_loop import CustomLoopReplica
-from outlast.sim.replica import SimReplica
-from outlast.sim.runner import simulate
-from outlast.sim.world import World
 from tests.unit.sim.test_simulator import WORLDS
 
 SHORT_STEPS: dict[str, Any] = {

@@ -4,10 +4,10 @@ from collections import Counter
 
 import pytest
 from cases import by_check
+from sim.main_process import MainProcessReplica
+from sim.runner import Result, simulate
 
 from outlast.core.replication.protocol import quorum
-from outlast.sim.main_process import MainProcessReplica
-from outlast.sim.runner import Result, simulate
 
 
 def run(num_seeds: int) -> list[Result]:

@@ -9,19 +9,10 @@ from typing import Any
 
 import pytest
 from cases import by_check, in_release
-
-from outlast.core.replication.lighthouse.quorum import QuorumRules, decide
-from outlast.core.replication.protocol import divergence, planning, state_machine
-from outlast.core.replication.protocol.division import splitting
-from outlast.core.replication.protocol.division.assignment import assign_microbatches
-from outlast.core.replication.protocol.effects import Failed, FetchState, Participant, QuorumResult
-from outlast.core.replication.protocol.leases import LeaseTable as WorkLedger
-from outlast.core.replication.protocol.member_info import MemberInfo, ProtocolRules
-from outlast.core.replication.protocol.state_machine import Action, StepStateMachine
-from outlast.sim import all_reduce, model
-from outlast.sim.faults import crash, cut, freeze, inject_fault
-from outlast.sim.lighthouse import SimLighthouse, Waiter
-from outlast.sim.model import (
+from sim import all_reduce, model
+from sim.faults import crash, cut, freeze, inject_fault
+from sim.lighthouse import SimLighthouse, Waiter
+from sim.model import (
     INITIAL,
     PartialSum,
     SimAccumulator,
@@ -32,13 +23,22 @@ from outlast.sim.model import (
     is_bad,
     mix,
 )
-from outlast.sim.process import ProcessExit, SimCoroutine, SimProcess
-from outlast.sim.replica import SimReplica
-from outlast.sim.round_history import Delta
-from outlast.sim.runner import first_violation, simulate
-from outlast.sim.scenario import draw
-from outlast.sim.semisync import RoundReport, SemiSyncReplica
-from outlast.sim.world import World
+from sim.process import ProcessExit, SimCoroutine, SimProcess
+from sim.replica import SimReplica
+from sim.round_history import Delta
+from sim.runner import first_violation, simulate
+from sim.scenario import draw
+from sim.semisync import RoundReport, SemiSyncReplica
+from sim.world import World
+
+from outlast.core.replication.lighthouse.quorum import QuorumRules, decide
+from outlast.core.replication.protocol import divergence, planning, state_machine
+from outlast.core.replication.protocol.division import splitting
+from outlast.core.replication.protocol.division.assignment import assign_microbatches
+from outlast.core.replication.protocol.effects import Failed, FetchState, Participant, QuorumResult
+from outlast.core.replication.protocol.leases import LeaseTable as WorkLedger
+from outlast.core.replication.protocol.member_info import MemberInfo, ProtocolRules
+from outlast.core.replication.protocol.state_machine import Action, StepStateMachine
 
 # --- Planted bugs ----------------------------------------------------------------------------------
 

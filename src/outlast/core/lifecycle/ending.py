@@ -1,6 +1,6 @@
 """What happens when a run ends, because it is finished, is stopped or has failed. Imports no torch.
 
-The stages are generators without I/O, so the simulator (`sim/ending.py`) drives the same code as a real run:
+The stages are generators without I/O, so the tests' simulator drives the same code as a real run:
 
 1. **Verify.** The groups compare the hashes and digests of their last state in a quorum of the step protocol, and roll
    back if those differ (`core/replication/protocol/divergence.py`).

@@ -5,9 +5,7 @@ from types import ModuleType
 
 import pytest
 from cases import by_check
-
-from outlast.core.lifecycle import ending, takeover
-from outlast.sim.ending import (
+from sim.ending import (
     EndingFault,
     EndingScenario,
     EndingViolation,
@@ -15,6 +13,8 @@ from outlast.sim.ending import (
     ending_scenarios,
     simulate_endings,
 )
+
+from outlast.core.lifecycle import ending, takeover
 
 SCENARIOS = [*ending_scenarios()]
 

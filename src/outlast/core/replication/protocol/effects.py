@@ -1,8 +1,8 @@
 """Effects that the step protocol requests, and their results.
 
 `Replica.run` yields an effect and is sent its result. `replication/effect_handler.py` and the drivers execute effects
-in a real run, and `sim/replica.py` in the simulator. All ranks of a group must send the same result. An effect has no
-result unless its docstring names one.
+in a real run, and `tests/support/sim/replica.py` in the simulator. All ranks of a group must send the same result. An
+effect has no result unless its docstring names one.
 """
 
 from collections.abc import Mapping, Sequence

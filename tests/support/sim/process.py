@@ -9,8 +9,8 @@ from typing import Any, Protocol
 
 from outlast.core.gradients.float.shares import Shares
 from outlast.core.replication.protocol import effects, state_machine
-from outlast.sim.lighthouse import NumberedQuorum
-from outlast.sim.model import CachedUpdate, Snapshot
+from sim.lighthouse import NumberedQuorum
+from sim.model import CachedUpdate, Snapshot
 
 SimCoroutine = Generator[float, Any, Any]
 TIMEOUT = effects.Failed("timeout")

@@ -20,11 +20,11 @@ from dataclasses import dataclass, replace
 from outlast.core.replication.protocol import effects
 from outlast.core.replication.protocol.effects import Failed
 from outlast.core.replication.protocol.leases import LeaseTable
-from outlast.sim.model import CachedUpdate, Snapshot, mix
-from outlast.sim.process import SimCoroutine
-from outlast.sim.replica import SimReplica
-from outlast.sim.round_history import Delta, TrainingHistory
-from outlast.sim.scenario import draw_semi_sync
+from sim.model import CachedUpdate, Snapshot, mix
+from sim.process import SimCoroutine
+from sim.replica import SimReplica
+from sim.round_history import Delta, TrainingHistory
+from sim.scenario import draw_semi_sync
 
 _PARTIAL_MICROBATCH = -1
 """Stands for the half of a microbatch that an exception leaves in the weights. No round commits this number."""

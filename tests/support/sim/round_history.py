@@ -7,7 +7,7 @@ exactly that each microbatch is committed once, and enters each fragment of the 
 from collections.abc import Sequence, Set
 from dataclasses import dataclass
 
-from outlast.sim.world import Violation
+from sim.world import Violation
 
 
 @dataclass(frozen=True)

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 from outlast.core.replication.protocol.evaluation import BlockResult, EvaluationWindows
 from outlast.core.replication.protocol.items import ItemClient
-from outlast.sim.items import Key, QueueReplica
-from outlast.sim.model import mix
-from outlast.sim.process import SimCoroutine
-from outlast.sim.scenario import Scenario, draw
+from sim.items import Key, QueueReplica
+from sim.model import mix
+from sim.process import SimCoroutine
+from sim.scenario import Scenario, draw
 
 
 class EvaluatingReplica(QueueReplica):

@@ -16,11 +16,11 @@ from outlast.core.replication.protocol import effects
 from outlast.core.replication.protocol.division.piece_ranges import pieces_in_order
 from outlast.core.replication.protocol.effects import Failed
 from outlast.core.replication.protocol.links.measurements import ExchangeTraffic, ProbeResult
-from outlast.sim.lighthouse import NumberedQuorum
-from outlast.sim.model import Snapshot
-from outlast.sim.process import SimCoroutine, SimProcess
-from outlast.sim.transport import Rendezvous, SimProcessGroup, Slot
-from outlast.sim.world import World
+from sim.lighthouse import NumberedQuorum
+from sim.model import Snapshot
+from sim.process import SimCoroutine, SimProcess
+from sim.transport import Rendezvous, SimProcessGroup, Slot
+from sim.world import World
 
 MAX_UNASKED_S = 1.0
 """How long after its last request to the lighthouse a group may begin a step, and so keep a joiner waiting."""

@@ -15,12 +15,12 @@ from outlast.core.replication.protocol.member_info import ProtocolRules
 from outlast.core.replication.protocol.quorum import next_lineage
 from outlast.core.replication.protocol.replica import Replica
 from outlast.errors import StorageError, UserError
-from outlast.sim.all_reduce import SimAllReduce
-from outlast.sim.group import SimGroup
-from outlast.sim.microbatches import MicrobatchRunner
-from outlast.sim.model import FRESH, CachedUpdate, Snapshot, add_partial_sums, mix
-from outlast.sim.process import ProcessExit, SimCoroutine
-from outlast.sim.scenario import TYPICAL_SIZE, draw, draw_with_links
+from sim.all_reduce import SimAllReduce
+from sim.group import SimGroup
+from sim.microbatches import MicrobatchRunner
+from sim.model import FRESH, CachedUpdate, Snapshot, add_partial_sums, mix
+from sim.process import ProcessExit, SimCoroutine
+from sim.scenario import TYPICAL_SIZE, draw, draw_with_links
 
 
 class SimReplica(SimGroup):

@@ -4,11 +4,11 @@ from collections.abc import Callable, Iterator
 
 from outlast.core.replication.protocol import effects
 from outlast.core.replication.protocol.items import ItemClient, ItemQueue, ItemReply, ItemRequest
-from outlast.sim.custom_loop import CustomLoopReplica
-from outlast.sim.model import Snapshot, mix
-from outlast.sim.process import SimCoroutine
-from outlast.sim.scenario import draw_with_items
-from outlast.sim.world import World
+from sim.custom_loop import CustomLoopReplica
+from sim.model import Snapshot, mix
+from sim.process import SimCoroutine
+from sim.scenario import draw_with_items
+from sim.world import World
 
 Key = tuple[int, str, int]
 """The step of a queue, a name that identifies its items and the weights, and the number of items."""

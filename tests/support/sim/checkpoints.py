@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from outlast.core.checkpoint.retention import superseded
 from outlast.core.events.rollback_log import Rollback, discarded_by
-from outlast.sim.model import Snapshot
+from sim.model import Snapshot
 
 
 class SimCheckpoints:

@@ -10,11 +10,11 @@ from typing import Any, NoReturn
 
 from outlast.core.events.suspect_steps import StepRange
 from outlast.core.replication.protocol.effects import ApplyUpdate, Failed, Participant
-from outlast.sim.checkpoints import SimCheckpoints
-from outlast.sim.lighthouse import NumberedQuorum, SimLighthouse, Waiter
-from outlast.sim.model import INITIAL, Snapshot, expected_sum, is_bad
-from outlast.sim.process import TIMEOUT, ProcessExit, SimProcess
-from outlast.sim.scenario import Scenario
+from sim.checkpoints import SimCheckpoints
+from sim.lighthouse import NumberedQuorum, SimLighthouse, Waiter
+from sim.model import INITIAL, Snapshot, expected_sum, is_bad
+from sim.process import TIMEOUT, ProcessExit, SimProcess
+from sim.scenario import Scenario
 
 
 class Violation(Exception):

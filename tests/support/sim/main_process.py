@@ -8,10 +8,10 @@ import random
 from dataclasses import replace
 
 from outlast.core.replication.protocol import effects
-from outlast.sim.model import Snapshot
-from outlast.sim.process import SimCoroutine
-from outlast.sim.replica import SimReplica
-from outlast.sim.scenario import Scenario, draw
+from sim.model import Snapshot
+from sim.process import SimCoroutine
+from sim.replica import SimReplica
+from sim.scenario import Scenario, draw
 
 
 def _draw_with_checkpoints(rng: random.Random, exact: bool) -> Scenario:

@@ -4,10 +4,10 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 
 from outlast.core.replication.protocol import effects
-from outlast.sim.early_pieces import SimEarlyPieces
-from outlast.sim.group import SimGroup
-from outlast.sim.model import ADDS_TWICE, Gradient, SimTerm, gradient, is_bad, mix, split
-from outlast.sim.process import SimCoroutine
+from sim.early_pieces import SimEarlyPieces
+from sim.group import SimGroup
+from sim.model import ADDS_TWICE, Gradient, SimTerm, gradient, is_bad, mix, split
+from sim.process import SimCoroutine
 
 
 @dataclass(frozen=True)

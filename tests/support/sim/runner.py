@@ -5,9 +5,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from outlast.sim.faults import inject_fault
-from outlast.sim.replica import SimReplica
-from outlast.sim.world import Violation, World
+from sim.faults import inject_fault
+from sim.replica import SimReplica
+from sim.world import Violation, World
 
 
 @dataclass(frozen=True)

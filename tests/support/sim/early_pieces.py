@@ -5,10 +5,10 @@ from collections.abc import Sequence
 
 from outlast.core.gradients.float.shares import Transfer
 from outlast.core.replication.protocol.effects import Failed
-from outlast.sim.group import SimGroup
-from outlast.sim.model import SimTerm
-from outlast.sim.process import SimCoroutine
-from outlast.sim.transport import Collective
+from sim.group import SimGroup
+from sim.model import SimTerm
+from sim.process import SimCoroutine
+from sim.transport import Collective
 
 
 class SimEarlyPieces:

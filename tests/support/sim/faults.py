@@ -1,8 +1,8 @@
 """The faults that the simulator injects."""
 
 from outlast.core.replication.protocol.effects import Failed
-from outlast.sim.process import SimProcess
-from outlast.sim.world import World
+from sim.process import SimProcess
+from sim.world import World
 
 
 def inject_fault(world: World, victim: SimProcess | None) -> None:

@@ -4,8 +4,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from outlast.core.replication.protocol.effects import Failed
-from outlast.sim.process import SimProcess
-from outlast.sim.world import World
+from sim.process import SimProcess
+from sim.world import World
 
 _RETRY_S = 0.25  # retransmission interval while two members are partitioned
 _SILENT_S = 1.4  # time for the kernel to retransmit three times

@@ -12,10 +12,10 @@ from functools import reduce
 from outlast.core.gradients.exact.chunk_plan import ChunkPlan, plan_chunks, recompute_after_overlap
 from outlast.core.replication.protocol import effects
 from outlast.core.replication.protocol.effects import Failed
-from outlast.sim.early_pieces import SimEarlyPieces
-from outlast.sim.group import SimGroup
-from outlast.sim.model import ADDS_TWICE, PartialSum, SimTerm, StepCounters, add_counters, add_terms
-from outlast.sim.process import SimCoroutine
+from sim.early_pieces import SimEarlyPieces
+from sim.group import SimGroup
+from sim.model import ADDS_TWICE, PartialSum, SimTerm, StepCounters, add_counters, add_terms
+from sim.process import SimCoroutine
 
 Backward = Callable[[int], SimCoroutine]
 """Advances a backward pass until it has produced the given chunk. Returns `Failed` after an exception."""

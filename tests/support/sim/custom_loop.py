@@ -13,9 +13,9 @@ from dataclasses import replace
 
 from outlast.core.replication.protocol import effects
 from outlast.core.replication.protocol.effects import Failed
-from outlast.sim.model import CachedUpdate, mix
-from outlast.sim.process import SimCoroutine
-from outlast.sim.replica import SimReplica
+from sim.model import CachedUpdate, mix
+from sim.process import SimCoroutine
+from sim.replica import SimReplica
 
 
 class CustomLoopReplica(SimReplica):

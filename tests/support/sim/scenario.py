@@ -9,7 +9,7 @@ from outlast.core.gradients.float.shares import Shares, divide
 from outlast.core.replication.protocol.leases import LeaseTable
 from outlast.core.replication.protocol.links.measurements import PayloadSizes
 from outlast.core.replication.protocol.state_machine import StepStateMachine
-from outlast.sim.links import BlockedPair, LinkChange, SimLinks
+from sim.links import BlockedPair, LinkChange, SimLinks
 
 FAULTS: Mapping[str, float] = {
     "crash": 4.0,  # a process dies without notice and is restarted later

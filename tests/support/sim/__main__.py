@@ -1,22 +1,22 @@
-"""The simulator's command line: `python -m outlast.sim --seeds 0:1000 [--mode MODE] [--items] [--trace SEED]`."""
+"""The simulator's command line: `scripts/simulate --seeds 0:1000 [--mode MODE] [--items] [--trace SEED]`."""
 
 import argparse
 import time
 from functools import partial
 
-from outlast.sim.ending import ending_scenarios, simulate_endings
-from outlast.sim.evaluation import EvaluatingReplica
-from outlast.sim.items import ItemReplica
-from outlast.sim.main_process import MainProcessReplica
-from outlast.sim.replica import LinkedReplica, SimReplica
-from outlast.sim.runner import simulate
-from outlast.sim.semisync import BucketReplica, SemiSyncReplica
+from sim.ending import ending_scenarios, simulate_endings
+from sim.evaluation import EvaluatingReplica
+from sim.items import ItemReplica
+from sim.main_process import MainProcessReplica
+from sim.replica import LinkedReplica, SimReplica
+from sim.runner import simulate
+from sim.semisync import BucketReplica, SemiSyncReplica
 
 
 def main() -> int:
     """Simulate one run per seed, print any violated invariants, and return the exit code."""
     parser = argparse.ArgumentParser(
-        prog="python -m outlast.sim", description="Simulate the step protocol under seeded random faults."
+        prog="scripts/simulate", description="Simulate the step protocol under seeded random faults."
     )
     parser.add_argument("--seeds", default="0:1000", help="range of seeds to simulate, as FIRST:END")
     parser.add_argument("--mode", choices=("exact", "float", "rounds", "bucket", "ending"), default="exact")

@@ -3,10 +3,10 @@
 from typing import Any
 
 from outlast.core.replication.protocol.effects import Failed
-from outlast.sim.model import SimAccumulator, gradient
-from outlast.sim.process import ProcessExit
-from outlast.sim.replica_io import ReplicaIO
-from outlast.sim.scenario import TYPICAL_SIZE
+from sim.model import SimAccumulator, gradient
+from sim.process import ProcessExit
+from sim.replica_io import ReplicaIO
+from sim.scenario import TYPICAL_SIZE
 
 
 class SimGroup(ReplicaIO):
