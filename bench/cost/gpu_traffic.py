@@ -40,8 +40,9 @@ from torch.utils._pytree import tree_leaves
 
 from bench.common.workloads import Workload, make_corpus, settings
 from outlast.core.events import NullEventLog
-from outlast.core.gradients.exact.accumulator import ExactAccumulator, Exchange, Wait
+from outlast.core.gradients.exact.accumulator import ExactAccumulator
 from outlast.core.gradients.exchange.chunk_pipeline import ChunkPipeline
+from outlast.core.gradients.exchange.interface import Exchange, Wait
 from outlast.core.gradients.exchange.overlap import Background
 from outlast.core.gradients.float.float_accumulator import make_accumulator
 from outlast.core.gradients.float.share_accumulator import ShareAccumulator
@@ -247,7 +248,7 @@ def count(
             trainer.commit(totals)
         peer.result()
         with meter.during("digest"), patch("outlast.core.checkpoint.state_dict.state_inputs", state_inputs_as_on_gpu):
-            trainer.digest()
+            trainer._outlast_engine.digest()
     c, both = meter.counts, meter.counts + background_meter.counts
     return {
         "parameters": size,

@@ -36,15 +36,21 @@ class SlowEvalTrainer(Trainer):
     microbatch_s = 0.0
     """The duration of the last training microbatch."""
 
+    def begin(self) -> None:
+        accumulate = self.evaluator.accumulate
+
+        def accumulate_slowly(unit: int) -> None:
+            time.sleep(SLOWDOWN * self.microbatch_s)
+            accumulate(unit)
+
+        self.evaluator.accumulate = accumulate_slowly
+        super().begin()
+
     def run_unit(self, unit: int) -> None:
         started = time.perf_counter()
         super().run_unit(unit)
-        if not self.is_validation(unit):
+        if not self._outlast_engine.schedule.is_validation(unit):
             self.microbatch_s = time.perf_counter() - started
-
-    def run_validation_unit(self, unit: int) -> None:
-        time.sleep(SLOWDOWN * self.microbatch_s)
-        super().run_validation_unit(unit)
 
     def evaluate(self) -> dict[str, float]:
         time.sleep(SLOWDOWN * self.microbatch_s * self.units / self.config.fault_tolerance.group_size)

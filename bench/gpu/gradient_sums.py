@@ -12,7 +12,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.core.gradients.exact.accumulator import ExactAccumulator, Exchange, IncompleteStepError, Wait
+from outlast.core.gradients.exact.accumulator import ExactAccumulator
+from outlast.core.gradients.exchange.interface import Exchange, Wait
+from outlast.core.gradients.exchange.microbatch_stats import IncompleteStepError
 from outlast.core.gradients.exchange.overlap import Background
 from outlast.core.gradients.numerics import sum_codec
 from outlast.core.gradients.numerics.sum_codec import Encoding

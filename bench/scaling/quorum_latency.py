@@ -31,7 +31,7 @@ from typing import Any
 
 from outlast.core.network.keys import job_key
 from outlast.core.replication.lighthouse import messages
-from outlast.core.replication.lighthouse.http2_frames import (
+from tests.support.http2_frames import (
     DATA,
     END_HEADERS,
     END_STREAM,

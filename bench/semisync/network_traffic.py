@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from outlast.core.events import read_events
-from outlast.core.gradients.exact.accumulator import Totals
+from outlast.core.gradients.interface import Totals
 from outlast.trainer import Trainer
 from outlast.trainer.corpus import prepare
 

@@ -40,7 +40,8 @@ def measure(file: Path | None, directory: Path) -> dict[str, float]:
         resolve_config_file(str(file)) if file else None, [*args, "--metrics.enable_tensorboard=false"]
     )
     trainer = Trainer(config, NullEventLog(group=0, life="digest", rank=0))
-    rounds = [(timeit(trainer.train_step, number=1), timeit(trainer.digest, number=1)) for _ in range(ROUNDS)]
+    engine = trainer._outlast_engine
+    rounds = [(timeit(trainer.train_step, number=1), timeit(engine.digest, number=1)) for _ in range(ROUNDS)]
     step_s, digest_s = map(median, zip(*rounds, strict=True))
     every = config.metrics.digest_every or config.training.steps
     percent = 100 * digest_s / (digest_s + every * step_s)

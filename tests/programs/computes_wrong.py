@@ -6,6 +6,8 @@ Each line of the file `RUN.wrong` holds a faulty group, the first affected step 
 
 import functools
 import random
+from collections.abc import Callable
+from typing import Any
 
 from torch import Tensor
 
@@ -21,10 +23,15 @@ class ComputesWrong(Trainer):
 
     is_probing = False
 
-    def probe(self) -> str:
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        workload = self._outlast_engine.workload
+        workload.probe = functools.partial(self.probe_correctly, workload.probe)
+
+    def probe_correctly(self, probe: Callable[[], str]) -> str:
         """Compute the test gradient correctly. Otherwise a run on GPUs would reject this group before it trains."""
         self.is_probing = True
-        result = super().probe()
+        result = probe()
         self.is_probing = False
         return result
 

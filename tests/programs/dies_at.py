@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from scripted import OddTrainer
 
-from outlast.core.gradients.exact.accumulator import IncompleteStepError, Wait
-from outlast.core.gradients.exchange.interface import LocalExchange
+from outlast.core.gradients.exchange.interface import LocalExchange, Wait
+from outlast.core.gradients.exchange.microbatch_stats import IncompleteStepError
 from outlast.core.semisync.fragment_sync import FragmentExchanger, RoundTotals
 from outlast.core.semisync.strategy import SemiSync
 from outlast.trainer import Trainer

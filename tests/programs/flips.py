@@ -26,7 +26,7 @@ class Flips(Trainer):
             group, step, name, *extra = fault_file.read_text().split()
         except FileNotFoundError:  # a peer may delete it at any moment
             return super().batch(samples)
-        due = self.current is not None and self.step == int(step) and not getattr(self, "flipped", False)
+        due = self._outlast_engine.plan is not None and self.step == int(step) and not getattr(self, "flipped", False)
         if due and self.config.fault_tolerance.replica_id == int(group):
             self.flipped = True
             if extra != ["always"]:

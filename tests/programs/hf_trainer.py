@@ -284,7 +284,7 @@ def late_leader() -> Trainer:
     from outlast.programs.api.run import Run
 
     run_class: Any = Run
-    run_class.is_leader = run_class.leads = property(lambda run: run._leads_after_end is not None)
+    run_class.is_leader = property(lambda run: run._leads_after_end is not None)
     return causal(disable_tqdm=False, max_steps=3)
 
 

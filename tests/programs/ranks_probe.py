@@ -70,13 +70,13 @@ def train_one_step(config: Config, ranks: Ranks, cls: type[Trainer] = Trainer) -
     """Train one step, and return the digest and the sum of squares of all weights."""
     trainer = cls(config, NullEventLog(group=0, life="probe", rank=ranks.rank), ranks)
     trainer.train_step()
-    return [trainer.digest(), sum(float(unsharded(p).double().square().sum()) for p in trainer.params)]
+    return [trainer._outlast_engine.digest(), sum(float(unsharded(p).double().square().sum()) for p in trainer.params)]
 
 
 def saved_after_a_stall(config: Config, ranks: Ranks) -> list[int]:
     """Save two steps and return those on disk. In the first, the last rank's disk hangs until the others time out."""
     trainer = Trainer(config, NullEventLog(group=0, life="probe", rank=ranks.rank), ranks)
-    impatient = trainer.keeper.writer._writer_ranks = ranks.apart()
+    impatient = trainer._outlast_engine.checkpoints.writer._writer_ranks = ranks.apart()
     distributed_c10d._set_pg_timeout(timedelta(seconds=0.5), impatient.group)
     manifest_entry = checkpoint_files.manifest_entry
 
@@ -86,9 +86,9 @@ def saved_after_a_stall(config: Config, ranks: Ranks) -> list[int]:
         return manifest_entry(path)
 
     checkpoint_files.manifest_entry = stuck
-    trainer.keeper.maybe_save(1, True, trainer.generation)
+    trainer._outlast_engine.checkpoints.maybe_save(1, True, trainer._outlast_engine.checkpoint_state)
     checkpoint_files.manifest_entry = manifest_entry
-    trainer.keeper.maybe_save(2, True, trainer.generation)
+    trainer._outlast_engine.checkpoints.maybe_save(2, True, trainer._outlast_engine.checkpoint_state)
     return checkpoint_files.checkpoint_steps(config.job.run_dir)
 
 

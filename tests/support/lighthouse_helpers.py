@@ -2,10 +2,7 @@
 
 from collections.abc import Collection, Mapping
 
-from hypothesis import strategies as st
-
-from outlast.core.replication.lighthouse import messages
-from outlast.core.replication.lighthouse.http2_frames import (
+from http2_frames import (
     DATA,
     END_HEADERS,
     HEADERS,
@@ -15,6 +12,9 @@ from outlast.core.replication.lighthouse.http2_frames import (
     header,
     message,
 )
+from hypothesis import strategies as st
+
+from outlast.core.replication.lighthouse import messages
 from outlast.core.replication.lighthouse.quorum import QuorumRules
 
 NAMES = st.sampled_from("abcdef")

@@ -99,12 +99,12 @@ def _without_training() -> Iterator[None]:
         "launch.supervisor.Supervisor.__init__",
         "script.run_script",
         "trainer.launching.worker.run_rank",
-        "api.run.CustomLoop",
+        "programs.api.run.CustomLoop",
     )
     skipped = [
         "trainer.corpus.build.check_inputs",
         "trainer.commands.launch.check_stored_config",
-        "api.run.open_events",
+        "programs.api.run.open_events",
     ]
     for module in ("script", "launch.script", "trainer.commands.launch", "trainer.commands.train"):
         skipped += [f"{module}.exit_on_stop_signal", f"{module}.ignore_output_errors"]

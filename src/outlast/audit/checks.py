@@ -1,7 +1,7 @@
 """Invariant checks for a synchronous run's events."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, pairwise
 from typing import Any, Literal, TypeVar
@@ -85,11 +85,6 @@ def allowed_differences(run: RecordedRun) -> list[Finding]:
                 notes.append(Finding(step, "bits", text))
                 break
     return notes
-
-
-def digests_by_step(run: RecordedRun) -> Mapping[int, list[Digest]]:
-    """Return the logged training state hashes, grouped by ascending step and in time order within a step."""
-    return run.digests
 
 
 def first_difference(a: dict[str, Any], b: dict[str, Any]) -> str | None:

@@ -71,11 +71,6 @@ class RedoneWork:
         return any(change.step < commit.step and _started_before(writer, change.t) for change in self._changes)
 
 
-def lost_units(run: RecordedRun, incarnation: Incarnation, step: int) -> int:
-    """Return how many microbatches a group process computed for a step but didn't contribute to its commit."""
-    return _count_unused(run, incarnation.name, step, run.final_commits.get(step))
-
-
 def _count_unused(run: RecordedRun, name: str, step: int, commit: Commit | None) -> int:
     computed = sum(member == name for member, _ in run.computed(step))
     return max(0, computed - len(commit.holders.get(name, ()))) if commit else computed

@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from outlast.audit.event_source import fetch_event_files, open_run, stream_events
+from outlast.audit.event_source import open_run
 from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.verdict import Audit, Comparison, audit_run, compare
 from outlast.core.events import known_steps
@@ -61,15 +61,6 @@ def audit_command(args: list[str]) -> int:
 def _audit(run: str, other_hosts: Sequence[str] = ()) -> Audit:
     with open_run(run, other_hosts) as recorded:
         return audit_run(recorded)
-
-
-def load_run_events(run: str) -> list[dict[str, Any]]:
-    """Return all events of a run in time order, given its directory or checkpoint store URL.
-
-    Raises:
-        UserError: The run has no readable events.
-    """
-    return sorted(stream_events(run, fetch_event_files(run)), key=lambda e: e["t"])
 
 
 # --- JSON ------------------------------------------------------------------------------------------

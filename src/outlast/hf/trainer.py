@@ -25,7 +25,7 @@ from outlast.core.parallel.shards import reshard
 from outlast.errors import ConfigError, UserError, exit_for_error, exit_on_user_error
 from outlast.frameworks.mixins import mix_in, remove_mixin
 from outlast.frameworks.rejection import reject_unsupported
-from outlast.frameworks.run_options import with_current_names
+from outlast.frameworks.run_options import normalize_options
 from outlast.frameworks.starting_point import run_dir_in
 from outlast.hf import evaluation
 from outlast.hf.batches.ddp_loader import grouping_by_length
@@ -66,7 +66,7 @@ def survive(trainer: T, **options: Any) -> T:
         trl.check_supported(trainer, options)
         embedding_trainers.check_supported(trainer)
         sharding = FsdpSharding.of(trainer)
-    attributes = {"_run_options": with_current_names(options), "_sharding": sharding, "_num_runs": 0}
+    attributes = {"_run_options": normalize_options(options), "_sharding": sharding, "_num_runs": 0}
     _attach(trainer, attributes | {"_evaluator_metrics": embedding_trainers.EvaluatorMetrics()})
     return trainer
 

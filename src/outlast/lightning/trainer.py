@@ -23,7 +23,7 @@ from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
 from outlast.frameworks.ddp_sampling import DdpSampling
 from outlast.frameworks.mixins import mix_in, remove_mixin
 from outlast.frameworks.rejection import reject_unsupported
-from outlast.frameworks.run_options import with_current_names
+from outlast.frameworks.run_options import normalize_options
 from outlast.frameworks.starting_point import run_dir_in
 from outlast.lightning.fit_loop import FitLoop
 from outlast.lightning.internals import check_private_api, package_of
@@ -73,7 +73,7 @@ def survive(trainer: T, *, sequential: bool | None = None, **options: Any) -> T:
                 multiply_evaluation_limits(trainer)
         strategy = cast(Any, trainer).strategy
         seed = strategy.seed if isinstance(strategy, DeviceStrategy) else int(os.environ.get("PL_GLOBAL_SEED", 0))
-        options = with_current_names(options)
+        options = normalize_options(options)
         if ignored := [name for name in ("steps", "microbatches", "check_data") if options.get(name)]:
             logger.warning(f"warning: survive ignores {', '.join(ignored)} for a Lightning trainer")
         fixed = {"sequential": sequential, "allow_change": ["steps", *options.get("allow_change", ())]}

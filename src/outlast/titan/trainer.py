@@ -12,7 +12,7 @@ from torchtitan.tools import utils
 import outlast
 from outlast.config.context.launch_context import launch_context
 from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
-from outlast.frameworks.run_options import with_current_names
+from outlast.frameworks.run_options import normalize_options
 from outlast.frameworks.subclasses import is_from
 from outlast.titan import internals, logger_internals
 from outlast.titan.session import Session
@@ -53,7 +53,7 @@ def survive(
     """
     target: Any = trainer
     with exit_on_user_error():
-        options = with_current_names(options)
+        options = normalize_options(options)
         _check_options(options)
         _check_class(target)
         launch_context.count_mesh_as_one_rank()
@@ -97,7 +97,7 @@ def _disable_cuda_graphs(config: Any) -> bool:
 
 
 def _check_options(options: dict[str, Any]) -> None:
-    known = inspect.signature(outlast.run).parameters.keys() - _SET_BY_CONFIG - {"save_every"}
+    known = inspect.signature(outlast.run).parameters.keys() - _SET_BY_CONFIG
     for name in sorted(options.keys() - known)[:1]:
         raise ConfigError(
             f"survive(…, {name}=…): expected data_shards or one of {', '.join(sorted(known))}; the model, steps, batch "

@@ -11,7 +11,6 @@ from contextlib import ExitStack, contextmanager
 import torch
 from torch import Tensor
 
-from outlast.core.engine.engine import Engine
 from outlast.core.events import seconds_since
 from outlast.core.events.phase_clock import timed_as
 from outlast.core.parallel.shards import reshard
@@ -20,6 +19,7 @@ from outlast.trainer.callbacks import Evaluation, preserve_global_state
 from outlast.trainer.corpus.sampler import hash_samples
 from outlast.trainer.generation import continue_text
 from outlast.trainer.marks import as_non_target
+from outlast.trainer.step.trainer_engine import TrainerEngine
 from outlast.trainer.step.trainer_type import AnyTrainer
 
 KEPT_LOSSES = 8
@@ -39,7 +39,7 @@ class Evaluator:
         fixed_shape: Whether to pad the last validation batch, so that a compiled model sees only one shape.
     """
 
-    def __init__(self, trainer: AnyTrainer, engine: Engine, has_custom_metrics: bool, fixed_shape: bool) -> None:
+    def __init__(self, trainer: AnyTrainer, engine: TrainerEngine, has_custom_metrics: bool, fixed_shape: bool) -> None:
         self._trainer = trainer
         self._engine = engine
         self._has_custom_metrics = has_custom_metrics
@@ -79,12 +79,17 @@ class Evaluator:
             loss, num_targets = trainer.loss_of(batch)
         return (loss, num_targets) if samples else (torch.zeros(()), 0)
 
+    def accumulate(self, unit: int) -> None:
+        """Add a validation microbatch's loss to the sums. Its index `unit` follows those of the training ones."""
+        trainer = self._trainer
+        trainer.sums.add_validation(unit, *self.microbatch_loss(unit - trainer.units))
+
     def validate(self) -> None:
         """Compute the whole validation loss in this group, and report it."""
         trainer = self._trainer
         for index in range(trainer.units, trainer.units + self.num_microbatches):
             with self._engine.coordinator.busy():
-                trainer.run_validation_unit(index)
+                self.accumulate(index)
         loss = trainer.sums.settle_validation()
         trainer.sums.clear()
         self.report_validation(math.nan if loss is None else loss)
@@ -101,7 +106,7 @@ class Evaluator:
             best = [step for step, _ in sorted(self.losses, key=lambda entry: entry[1])[:KEPT_LOSSES]]
             kept = {*checkpoint_files.checkpoint_steps(engine.run_dir), *best}
             self.losses = [*(entry for entry in self.losses if entry[0] in kept), (engine.step, loss)]
-        if trainer.speaks():
+        if engine.is_leader_rank():
             trainer.metrics.validation(engine.step, loss)
 
     def _is_checkpoint_step(self) -> bool:
@@ -167,9 +172,9 @@ class Evaluator:
         with self._leader_only(), self.evaluating():
             texts = {p: continue_text(trainer.model, trainer.corpus, p, *limits) for p in config.validation.prompts}
         engine.events.emit("prompts", step=engine.step, texts=texts)
-        if trainer.speaks():
+        if engine.is_leader_rank():
             trainer.metrics.samples(engine.step, texts)
-        trainer.restart_clock()
+        trainer.metrics.restart_clock()
 
     @timed_as("evaluating")
     def _compute_custom_metrics(self) -> None:
@@ -181,8 +186,8 @@ class Evaluator:
         values = engine.ranks.first(values)
         as_json = {name: value if math.isfinite(value) else None for name, value in values.items()}
         engine.events.emit("evaluation", step=engine.step, values=as_json, seconds=seconds_since(started_at))
-        if trainer.speaks():
+        if engine.is_leader_rank():
             trainer.metrics.evaluation(engine.step, values)
             if trainer.callbacks:
                 trainer.callbacks.on_evaluation(Evaluation(engine.step, values))
-        trainer.restart_clock()
+        trainer.metrics.restart_clock()

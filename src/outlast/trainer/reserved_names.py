@@ -16,20 +16,15 @@ HOOKS = frozenset(
 )
 """The members of `Trainer` that subclasses are meant to override."""
 METHODS = (HOOKS - {"config_class"}) | {
-    *("_loss", "after_commit", "catch_up", "come_to", "compare", "digest", "forget", "generation", "gradients_of"),
-    *("has_to_end", "hash_of_gradients", "is_done", "is_validation", "judge", "last_samples", "loss_of", "move"),
-    *("norm", "probe", "reached", "read_ahead", "rehearse", "repeats", "restart_clock", "resume", "room"),
-    *("run_validation_unit", "samples_of", "save_facts", "shared_state", "speaks", "steps", "take_facts"),
-    *("tell_callbacks", "timed", "train", "train_step", "trajectory", "units_due", "unsettle", "update", "validates"),
-    *("validation_hash", "validation_units", "why_skip", "write_config", "writes"),
+    *("_loss", "after_commit", "config", "gradients_of", "judge", "loss_of", "move", "norm", "step"),
+    *("tell_callbacks", "train", "train_step", "update", "writes"),
 }
 """The methods and properties of `Trainer`. Adding one would break the subclasses that use its name."""
 ATTRIBUTES = frozenset(
     {
-        *("_data_facts", "_has_our_loss", "_lead", "_outlast_engine", "ahead", "before", "callbacks", "changes"),
-        *("company", "config", "current", "device", "digests", "evaluator", "events", "keeper", "last_norm"),
-        *("metrics", "model", "optimizer", "params", "profiler", "ranks", "rounds", "run_dir", "skipped_in_a_row"),
-        *("step", "stop_by", "stopping", "sums", "unit_size", "units"),
+        *("_data_facts", "_has_our_loss", "_lead", "_outlast_engine", "ahead", "callbacks", "device", "evaluator"),
+        *("events", "last_norm", "metrics", "model", "optimizer", "params", "profiler", "ranks", "run_dir", "sums"),
+        *("unit_size", "units"),
     }
 )
 """The instance attributes of `Trainer`, except those that `open_data` sets."""
@@ -50,7 +45,7 @@ def reject_shadowed_methods(cls: Any) -> None:
         where = f"{type(self).__name__} sets self.{name} ({caller.f_code.co_filename}:{caller.f_lineno})"
         if name in METHODS and (not callable(value) or hasattr(value, "state_dict")):
             raise ConfigError(
-                f"{where}, and {name} is a method of outlast's trainer: choose another name, like "
+                f"{where}, and {name} is a method or property of outlast's trainer: choose another name, like "
                 f"self.my_{name.lstrip('_')}"
             )
         if name in unreported and not caller.f_globals.get("__name__", "").startswith("outlast."):

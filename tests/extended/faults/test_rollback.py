@@ -52,7 +52,7 @@ def test_a_rollback_reaches_the_store(tmp_path: Path):
     """A new host must not resume from a step that a faulty host contributed to, even if the run directory is lost."""
     rules = {"store": str(tmp_path / "store")}
     first = trained(tiny_config(tmp_path / "first", checkpoint=rules))
-    first.keeper.record_rollback(rollback_log.Rollback("faulty host", 3, 1.0))
+    first._outlast_engine.checkpoints.record_rollback(rollback_log.Rollback("faulty host", 3, 1.0))
     assert checkpoint_files.checkpoint_steps(tmp_path / "first") == CheckpointStore(rules["store"]).valid_steps() == [2]
     second = tiny_config(tmp_path / "second", checkpoint=rules)
     trained(second)

@@ -100,8 +100,9 @@ def test_the_best_checkpoint_survives_a_change_of_leader(
     monkeypatch.setattr(first, "more", lambda: first.step < 4)
     first.train()
     second = tiny_trainer(config("first" if shared_directory else "second"))
-    take_facts = second.take_facts
-    monkeypatch.setattr(second, "take_facts", lambda metadata: take_facts({**metadata, "losses": []}))
+    engine = second._outlast_engine
+    load_metadata = engine.load_metadata
+    monkeypatch.setattr(engine, "load_metadata", lambda metadata: load_metadata({**metadata, "losses": []}))
     second.train()
     assert CheckpointStore(str(tmp_path / "store")).valid_steps() == [10, 2]
     assert 2 in checkpoint_files.checkpoint_steps(tmp_path / "first")

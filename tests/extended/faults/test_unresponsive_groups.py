@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 from hosts import Network
+from http2_frames import ACK, INITIAL_WINDOW, PING, SETTINGS, frame
 from runs import Launch, Shell, eventually
 
 from outlast.core.replication.lighthouse import client as client_module
 from outlast.core.replication.lighthouse.client import LighthouseClient, LighthouseError
-from outlast.core.replication.lighthouse.http2_frames import ACK, INITIAL_WINDOW, PING, SETTINGS, frame
 
 
 @pytest.mark.timing

@@ -75,7 +75,7 @@ def test_the_report_and_the_saved_checkpoint_agree_with_plain_pytorch(spiked, tm
     assert {layer["name"]: layer["grad_norm"] for layer in step["layers"]} == pytest.approx(expected, rel=1e-4)
     assert step["layers"][0]["name"] == max(expected, key=expected.get)
     resumed = trained(planted_config(tmp_path / "saved"))
-    assert resumed.digest() == audit(read_events(spiked)).final_digest
+    assert resumed._outlast_engine.digest() == audit(read_events(spiked)).final_digest
 
 
 @pytest.mark.parametrize("value", ["gradient", *in_full("loss")])

@@ -35,7 +35,7 @@ class ShuffledWithDropout(WithDropout, Shuffled):
 def test_dropout_is_independent_of_microbatch_order_and_activation_checkpointing(tmp_path: Path, mode: str):
     _, dropped = run(tmp_path / "a", WithDropout)
     _, shuffled = run(tmp_path / "b", ShuffledWithDropout, activation_checkpoint={"mode": mode})
-    assert dropped.digests == shuffled.digests != {}
+    assert dropped._outlast_engine.digests == shuffled._outlast_engine.digests != {}
 
 
 def test_the_seed_is_the_only_source_of_randomness(tmp_path: Path, baseline: tuple[Config, Trainer]):

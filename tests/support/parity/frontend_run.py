@@ -14,7 +14,7 @@ from parity.workload import Workload, count_targets
 def train(program: Program, recorder: Recorder, folder: Path) -> None:
     """Train under `outlast.run`."""
     workload = Workload(program, recorder)
-    options = {"steps": STEPS, "units": program.microbatches, **program.run_options}
+    options = {"steps": STEPS, "microbatches": program.microbatches, **program.run_options}
     with outlast.run(str(folder), *workload.stateful_objects(), **options) as run:
         for step in run:
             begin_step(workload, int(step))

@@ -12,7 +12,7 @@ from outlast.core.gradients.float.term_reduction import TermReduction
 from outlast.core.gradients.float.terms import add_in_order
 from outlast.core.gradients.numerics.fixed_point_ranges import GradientRanges
 from outlast.programs.api.state.gradients import GradientManager
-from outlast.programs.api.step import Unit
+from outlast.programs.api.step import Microbatch
 from outlast.programs.effects.buffers.recorder import BufferRecorder
 
 
@@ -60,12 +60,12 @@ def _fix_the_range() -> None:
 
 
 def _scale_the_backward() -> None:
-    def backward(self: Unit, loss: torch.Tensor, weight: int = 1) -> None:
+    def backward(self: Microbatch, loss: torch.Tensor, weight: int = 1) -> None:
         if weight:
             (loss * weight * self.scale).backward()
         self.count(loss, weight)
 
-    Unit.backward = backward
+    Microbatch.backward = backward
 
 
 def _keep_the_last_statistics() -> None:

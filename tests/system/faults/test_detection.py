@@ -19,7 +19,7 @@ from runs import BaseLaunch, Launch, eventually, groups_of
 from torch import Tensor
 
 from outlast.config.timeouts import Timeouts
-from outlast.core.gradients.exact.accumulator import Wait
+from outlast.core.gradients.exchange.interface import Wait
 from outlast.core.replication.lighthouse.heartbeat import watchdog_action
 from outlast.core.replication.lighthouse.messages import LATE, STOPPED
 from outlast.core.replication.transport.cross_group import CrossGroupTransport, TransportError

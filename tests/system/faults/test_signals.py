@@ -65,7 +65,7 @@ class Signalled(Trainer):
     numbers: tuple[signal.Signals, ...] = ()
 
     def loss(self, batch: Tensor) -> tuple[Tensor, int]:
-        if self.step == 1 and not self.stopping:
+        if self.step == 1 and not self._outlast_engine.stop.requested:
             for number in self.numbers:
                 os.kill(os.getpid(), number)
         return super().loss(batch)
@@ -98,7 +98,7 @@ class WithDataWorker(Trainer):
         self.reader = multiprocessing.get_context("fork").Pool(1)
 
     def batch(self, samples: range) -> Tensor:
-        if self.step == 1 and not self.stopping:
+        if self.step == 1 and not self._outlast_engine.stop.requested:
             pids = (self.reader.apply(os.getpid), os.getpid())
             subprocess.run(["bash", "-c", "kill -TERM $0 $1", *map(str, pids)], check=True)
         return super().batch(self.reader.apply(range, (samples.start, samples.stop)))

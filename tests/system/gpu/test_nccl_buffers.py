@@ -11,10 +11,10 @@ from listeners import connect_all, open_network
 from simgpu.runner import Runner
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from outlast.config.fault_tolerance import FaultTolerance
 from outlast.config.timeouts import Timeouts
-from outlast.core.gradients.exact.accumulator import Wait
+from outlast.core.gradients.exchange.interface import Wait
 from outlast.core.replication.transport.cross_group import CrossGroupTransport, TransportError
+from outlast.trainer.config import FaultTolerance
 
 TIMEOUT_S = 60.0
 

@@ -23,7 +23,7 @@ def train(on_step=lambda step: None, steps=6):
     torch.manual_seed(0)
     model = torch.nn.Linear(4, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    with outlast.run("run", model, optimizer, steps=steps, units=4) as run:
+    with outlast.run("run", model, optimizer, steps=steps, microbatches=4) as run:
         for step in run:
             on_step(step)
             for unit in step:

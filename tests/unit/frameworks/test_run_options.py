@@ -1,13 +1,8 @@
-"""`survive` accepts the old and the current argument names of `outlast.run`."""
+"""The options that `survive` forwards to `outlast.run`."""
 
-from outlast.frameworks.run_options import with_current_names
-
-
-def test_an_old_name_overrides_the_default_of_an_integration() -> None:
-    merged = {"checkpoint_every": 500} | with_current_names({"save_every": 3, "recheck": 0.5})
-    assert merged == {"checkpoint_every": 3, "recheck": 0.5}
+from outlast.frameworks.run_options import normalize_options
 
 
-def test_both_names_are_passed_on_for_the_run_to_reject() -> None:
-    options = {"save_every": 3, "checkpoint_every": 4}
-    assert with_current_names(options) == options
+def test_a_single_allowed_change_becomes_a_list() -> None:
+    assert normalize_options({"allow_change": "steps", "recheck": 0.5}) == {"allow_change": ["steps"], "recheck": 0.5}
+    assert normalize_options({"allow_change": ["steps", "seed"]}) == {"allow_change": ["steps", "seed"]}

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from manual import page_text
-from paths import DATA_DIR, ROOT
+from paths import ROOT
 
 from outlast.tools.docs import docs_command
 
@@ -48,12 +48,6 @@ def test_index_navigation_and_command_list_each_page_in_one_order(capsys: pytest
 
 def test_page_names_are_unique_across_folders() -> None:
     assert len({page.stem for page in PAGES}) == len(PAGES)
-
-
-def test_every_released_page_name_opens(capsys: pytest.CaptureFixture[str]) -> None:
-    for name in (DATA_DIR / "released_pages.txt").read_text().split():
-        assert docs_command([f"docs/{name}.md"]) == 0
-        assert capsys.readouterr().out.startswith("# ")
 
 
 @pytest.mark.parametrize("path", ["spot", "guides/spot", "docs/guides/spot.md", "../guides/spot.md#a-section"])

@@ -51,8 +51,3 @@ def test_docs_command_prints_a_page_and_rejects_a_typo(capsys: pytest.CaptureFix
     assert capsys.readouterr().out == page_text("launch")
     assert main(["docs", "lanch"]) == 2
     assert "did you mean launch?" in capsys.readouterr().err
-
-
-def test_docs_command_accepts_the_name_of_a_merged_page(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["docs", "buffers"]) == 0
-    assert "\n### Buffers\n" in capsys.readouterr().out

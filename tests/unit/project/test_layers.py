@@ -40,8 +40,6 @@ LAYERS = (
 A part of a package is listed where it belongs to another layer than the rest.
 """
 LEVELS = {name: i for i, layer in enumerate(LAYERS) for name in layer}
-COMPATIBILITY_MODULES = ("_compat",)
-"""It redirects old import paths to every layer."""
 LAZY_PUBLIC_IMPORTS = {
     ("outlast", f"outlast.{name}")
     for name in (
@@ -77,7 +75,7 @@ PATCHED_BY_CORE = {
 @cache
 def sources() -> dict[Path, ast.Module]:
     """Return the syntax tree of each of the library's files."""
-    skipped = ("configs", "docs", "examples", *COMPATIBILITY_MODULES)
+    skipped = ("configs", "docs", "examples")
     files = [file for file in SOURCE.rglob("*.py") if component(file) not in skipped]
     assert len(files) > 150
     return {file: ast.parse(file.read_text(encoding="utf-8")) for file in sorted(files)}
@@ -117,11 +115,10 @@ def import_graph() -> dict[str, set[str]]:
     for module, file in files.items():
         graph[module] = set()
         for name in imported_names(sources()[file]):
-            package, _, rest = name.partition(".")
-            if package != "outlast" or rest.partition(".")[0] in COMPATIBILITY_MODULES:
+            if name.partition(".")[0] != "outlast":
                 continue
             target = name if name in files else name.rpartition(".")[0]
-            assert target in files, f"{module} imports {name}, which is an alias or doesn't exist"
+            assert target in files, f"{module} imports {name}, which doesn't exist"
             if target != module and (module, target) not in LAZY_PUBLIC_IMPORTS | ENTRY_POINT_IMPORTS:
                 graph[module].add(target)
     return graph

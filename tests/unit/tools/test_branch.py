@@ -19,13 +19,13 @@ from outlast.cli import main
 from outlast.config import Alerts, kept_toml, with_run_dir
 from outlast.core.events import EventLog, last_commit, read_events, to_line
 from outlast.errors import ConfigError
+from outlast.launch.rank.rank_setup import new_incarnation_id
 from outlast.tools.dashboard.event_reader import EventChunkReader
 from outlast.tools.dashboard.run_model import RunState
 from outlast.tools.dashboard.status import run_status
 from outlast.tools.plot import plot_data
 from outlast.trainer.config import Config
 from outlast.trainer.launching.loader import load_run_config, load_trainer
-from outlast.trainer.launching.worker import new_incarnation_id
 
 Capture = pytest.CaptureFixture[str]
 

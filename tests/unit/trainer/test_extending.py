@@ -62,9 +62,11 @@ def test_an_unusable_trainer_is_rejected_in_one_line(
 )
 def test_a_hook_that_others_rely_on_must_call_the_default(tmp_path: Path, hook: str, missing: str) -> None:
     config = tiny_config(tmp_path)
-    tiny_trainer(config, type("Extends", (Trainer,), {hook: lambda self: getattr(Trainer, hook)(self)})).trajectory()
+    tiny_trainer(
+        config, type("Extends", (Trainer,), {hook: lambda self: getattr(Trainer, hook)(self)})
+    )._outlast_engine.fingerprint()
     with pytest.raises(ConfigError, match=f"is missing {missing}:"):
-        tiny_trainer(config, type("Replaces", (Trainer,), {hook: lambda self: {}})).trajectory()
+        tiny_trainer(config, type("Replaces", (Trainer,), {hook: lambda self: {}}))._outlast_engine.fingerprint()
 
 
 def test_callbacks_are_a_list_in_toml_and_flags(tmp_path: Path) -> None:
@@ -123,4 +125,4 @@ def test_documented_trainers_resume_bitwise_identically(tmp_path: Path, spec: st
     for _ in range(3):
         interrupted.train_step()
     interrupted.finish()
-    assert trained(config("interrupted", 6), cls).digest() == uninterrupted.digest()
+    assert trained(config("interrupted", 6), cls)._outlast_engine.digest() == uninterrupted._outlast_engine.digest()

@@ -114,10 +114,17 @@ def _read_source(file: Path, version: tuple[int, ...]) -> _Source:
     return _Source(_hash(text), frozenset(name.decode() for name in _VARIABLE_READ.findall(text)))
 
 
+def migrate_survive(text: str) -> str:
+    """Return a stored `--survive` with today's names. Up to 0.7.0, `save_every` stood for `checkpoint_every`."""
+    return re.sub(r"\bsave_every(?=\s*=)", "checkpoint_every", text, flags=re.IGNORECASE)
+
+
 def read_program(run_dir: Path, record_id: str) -> ProgramRecord | None:
     """Return a stored record, or None if it is missing or damaged."""
     with suppress(OSError, ValueError, KeyError, TypeError, AttributeError, UserError):
         stored = bounded_json.load(_file(run_dir, Path(record_id).name))
+        if survive := stored["options"].get("survive"):
+            stored["options"]["survive"] = migrate_survive(survive)
         return ProgramRecord(
             Program.from_dict(stored["program"]) if stored["program"] else None,
             str(stored["directory"]),

@@ -83,7 +83,8 @@ def train_command(args: Sequence[str]) -> int:
                 logger.info(batch_notice)
 
         with lock.heartbeat if lock else nullcontext():  # importing torch from a network disk can take a minute
-            from outlast.trainer.launching.worker import new_incarnation_id, run_rank
+            from outlast.launch.rank.rank_setup import new_incarnation_id
+            from outlast.trainer.launching.worker import run_rank
 
         code = run_rank(config, new_incarnation_id(), lock.start_heartbeat if lock else lambda: None)
         ignore_stop_signals()

@@ -26,8 +26,12 @@ from outlast.errors import (
     UserError,
     report_exit,
 )
-from outlast.launch.rank.rank_setup import configure_network, is_collective_error, start_heartbeat, uses_nccl
-from outlast.launch.rank.rank_setup import new_incarnation_id as new_incarnation_id
+from outlast.launch.rank.rank_setup import (
+    configure_network,
+    is_collective_error,
+    start_heartbeat,
+    uses_nccl,
+)
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config
 from outlast.trainer.launching.loader import load_trainer
@@ -70,7 +74,7 @@ def run_rank(config: Config, incarnation: str, may_have_threads: Callable[[], No
         reason = str(e)
         report_exit(reason, code)
     except KeyboardInterrupt:
-        if trainer is None or not trainer.stopping:
+        if trainer is None or not trainer._outlast_engine.stop.requested:
             raise
         hurried = HurriedError(trainer.step, checkpoint_files.newest_unverified_step(trainer.run_dir))
         code = hurried.exit_code
@@ -135,7 +139,7 @@ def _report_finished(trainer: Trainer, ranks: Ranks, run_dir: str, step: int) ->
 def _train(trainer: Trainer, ranks: Ranks, config: Config) -> tuple[int, str]:
     """Train until the run finishes or is asked to stop. Return the exit code and its reason."""
     trainer.train()
-    finished = trainer.step == config.training.steps or ranks.first(trainer.is_done())
+    finished = trainer.step == config.training.steps or ranks.first(trainer._outlast_engine.is_done())
     code, reason = (EXIT_OK, "finished") if finished else (EXIT_STOPPED, "stopped as asked")
     if UNDER_TORCHRUN in os.environ:  # no launcher prints a summary
         trainer.say(f"{reason}: step {trainer.step}/{config.training.steps}")
@@ -151,11 +155,12 @@ def _should_continue(trainer: Trainer, done: dict[str, Any]) -> bool:
     config = trainer.config
     if done["step"] != config.training.steps and config.checkpoint.enable:
         return True  # the settings are compared when the checkpoint is loaded
+    engine = trainer._outlast_engine
     checkpoint_files.check_changes(
-        done["trajectory"], trainer.trajectory(), config.checkpoint.allow_change, trainer.run_dir, step=done["step"]
+        done["trajectory"], engine.fingerprint(), config.checkpoint.allow_change, trainer.run_dir, step=done["step"]
     )
     if done["step"] == config.training.steps:
-        trainer._outlast_engine.code_check.check(done, str(trainer.run_dir))
+        engine.code_check.check(done, str(trainer.run_dir))
         return False
     raise UserError(
         f"{trainer.run_dir} finished at step {done['step']} and has no checkpoint to resume from: "

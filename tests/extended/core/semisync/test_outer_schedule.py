@@ -102,7 +102,7 @@ def test_a_joining_group_gets_the_choice_of_its_donor(tmp_path: Path) -> None:
     groups.heal(1, 0)
     groups.train()
     assert outer_state(groups, 1).schedule == automatic_schedule(10, 2)
-    assert groups.trainers[0].digest() == groups.trainers[1].digest()
+    assert groups.trainers[0]._outlast_engine.digest() == groups.trainers[1]._outlast_engine.digest()
 
 
 def test_a_checkpoint_without_a_stored_choice_continues_with_the_former_default(

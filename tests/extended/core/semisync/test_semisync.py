@@ -45,13 +45,13 @@ def test_plain_averaging_sets_the_outer_weights_to_the_mean_of_the_groups(
         before = outer(cluster)
         cluster.round()
         assert_outer_states_equal(cluster)
-        fragment = cluster.trainers[0].rounds.outer.fragments[number % 2]
+        fragment = cluster.trainers[0]._outlast_engine.sync.outer.fragments[number % 2]
         for name, now in outer(cluster).items():
             latest_weights = [t.latest_weights[name] for t in cluster.trainers if isinstance(t, RandomWeightsTrainer)]
             expected = torch.stack(latest_weights).mean(0) if name in fragment else before[name]
             assert torch.equal(now, expected), name
             assert name not in fragment or all(
-                torch.equal(t.rounds.outer.inner_weights[name], now) for t in cluster.trainers
+                torch.equal(t._outlast_engine.sync.outer.inner_weights[name], now) for t in cluster.trainers
             )
 
 
@@ -63,11 +63,17 @@ def test_nesterov_by_hand(tmp_path: Path) -> None:
         for trainer in groups.trainers:
             assert all(
                 (t == expected).all()
-                for t in [*trainer.rounds.outer.weights.values(), *trainer.rounds.outer.inner_weights.values()]
+                for t in [
+                    *trainer._outlast_engine.sync.outer.weights.values(),
+                    *trainer._outlast_engine.sync.outer.inner_weights.values(),
+                ]
             )
             assert all(
                 (t == momentum).all()
-                for t in (method_state["momentum"] for method_state in trainer.rounds.outer.method_state.values())
+                for t in (
+                    method_state["momentum"]
+                    for method_state in trainer._outlast_engine.sync.outer.method_state.values()
+                )
             )
 
 
@@ -81,7 +87,7 @@ def test_one_step_per_round_equals_data_parallel_training(tmp_path: Path) -> Non
     groups = run(tmp_path / "groups", 2, QuadraticTrainer, outer_optimizer=AVERAGING, **settings)
     plain = trained(tiny_config(tmp_path / "plain", **settings), QuadraticTrainer)
     for name, p in plain.model.named_parameters():
-        assert torch.equal(groups.trainers[1].rounds.outer.weights[name], p), name
+        assert torch.equal(groups.trainers[1]._outlast_engine.sync.outer.weights[name], p), name
     assert [e["loss"] for e in commits(groups)] == [e["loss"] for e in events_of(plain.config, "commit")]
 
 
@@ -97,7 +103,9 @@ def test_groups_are_weighted_by_their_token_counts(tmp_path: Path) -> None:
     plain = trained(tiny_config(tmp_path / "plain", **settings), Uneven)
     assert {tuple(e["weights"].values()) for e in commits(groups)} == {(1, 9)}
     for name, p in plain.model.named_parameters():
-        torch.testing.assert_close(groups.trainers[1].rounds.outer.weights[name], p.detach(), rtol=1e-5, atol=1e-6)
+        torch.testing.assert_close(
+            groups.trainers[1]._outlast_engine.sync.outer.weights[name], p.detach(), rtol=1e-5, atol=1e-6
+        )
     for actual, reference in zip(commits(groups), events_of(plain.config, "commit"), strict=True):
         assert actual["loss"] == pytest.approx(reference["loss"], rel=1e-5), "the mean over tokens"
 
@@ -109,12 +117,12 @@ def test_diloco_is_streaming_with_one_fragment_and_no_delay(tmp_path: Path) -> N
     unfragmented = run(tmp_path / "unfragmented", **settings)
     named = ("tok_embeddings layers norm output",)
     streaming = run(tmp_path / "streaming", module_fqns_per_model_fragment=named, **settings)
-    assert streaming.trainers[0].digests == unfragmented.trainers[0].digests
+    assert streaming.trainers[0]._outlast_engine.digests == unfragmented.trainers[0]._outlast_engine.digests
 
     trainer = trained(tiny_config(tmp_path / "plain", training={"steps": 1}))  # for its model, data and loss
     params = dict(trainer.model.named_parameters())
     start = InProcessGroups(semi_config(tmp_path / "start", **settings)).trainers[0]
-    theta = {name: t.clone() for name, t in start.rounds.outer.weights.items()}
+    theta = {name: t.clone() for name, t in start._outlast_engine.sync.outer.weights.items()}
     momentum = {name: torch.zeros_like(t) for name, t in theta.items()}
     inner = [start.build_optimizer().state_dict() for _ in range(2)]
     for number in range(2):
@@ -137,7 +145,7 @@ def test_diloco_is_streaming_with_one_fragment_and_no_delay(tmp_path: Path) -> N
             gradient = (deltas[0][name] + deltas[1][name]) / 2
             momentum[name] = 0.9 * momentum[name] + gradient
             t -= 0.7 * (gradient + 0.9 * momentum[name])
-    for name, t in unfragmented.trainers[0].rounds.outer.weights.items():
+    for name, t in unfragmented.trainers[0]._outlast_engine.sync.outer.weights.items():
         torch.testing.assert_close(t, theta[name], rtol=1e-3, atol=2e-5)
 
 
@@ -199,7 +207,7 @@ def test_frozen_tied_bfloat16_and_buffer_tensors(tmp_path: Path) -> None:
             rounding = 2**-8 if start[name].dtype == torch.bfloat16 else 1e-6
             torch.testing.assert_close(t.float(), torch.stack(latest_weights).mean(0), rtol=rounding, atol=rounding)
             assert all(
-                torch.equal(trainer.rounds.outer.inner_weights[name], t.to(start[name].dtype))
+                torch.equal(trainer._outlast_engine.sync.outer.inner_weights[name], t.to(start[name].dtype))
                 for trainer in groups.trainers
             )
         assert now["norm.num_batches_tracked"] == 2 * number
@@ -222,23 +230,23 @@ def test_any_number_of_groups_resumes_from_a_checkpoint(tmp_path: Path) -> None:
     for _ in range(4):
         two.round()
     original = two.trainers[0]
-    assert original.step == 4 and original.rounds.work.returned
+    assert original.step == 4 and original._outlast_engine.sync.work.returned
     assert any(
-        not torch.equal(original.rounds.outer.inner_weights[name], t)
-        for name, t in original.rounds.outer.weights.items()
+        not torch.equal(original._outlast_engine.sync.outer.inner_weights[name], t)
+        for name, t in original._outlast_engine.sync.outer.weights.items()
     )
 
     four = InProcessGroups(semi_config(tmp_path, 4, **settings))
     for trainer in four.trainers:
-        assert (trainer.step, trainer.rounds.round, trainer.rounds.work.state_dict()) == (
+        assert (trainer.step, trainer._outlast_engine.sync.round, trainer._outlast_engine.sync.work.state_dict()) == (
             4,
             4,
-            original.rounds.work.state_dict(),
+            original._outlast_engine.sync.work.state_dict(),
         )
-        assert trainer.digest() == original.digest()
+        assert trainer._outlast_engine.digest() == original._outlast_engine.digest()
         assert all(
-            torch.equal(trainer.rounds.outer.inner_weights[name], t)
-            for name, t in original.rounds.outer.weights.items()
+            torch.equal(trainer._outlast_engine.sync.outer.inner_weights[name], t)
+            for name, t in original._outlast_engine.sync.outer.weights.items()
         )
     four.train()
     assert_outer_states_equal(four)
@@ -248,7 +256,7 @@ def test_any_number_of_groups_resumes_from_a_checkpoint(tmp_path: Path) -> None:
     run = RunModel(tmp_path)
     assert run.step == 8
     for name, p in run.model.named_parameters():
-        assert torch.equal(p, four.trainers[0].rounds.outer.weights[name])
+        assert torch.equal(p, four.trainers[0]._outlast_engine.sync.outer.weights[name])
 
 
 # --- Memory ----------------------------------------------------------------------------------------

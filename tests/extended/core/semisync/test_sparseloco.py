@@ -17,7 +17,7 @@ def test_batch_norm_statistics_are_averaged_in_full(tmp_path: Path) -> None:
         config = sparse_config(tmp_path / method, semi_sync_method=method, sync_steps=6, **settings)
         cluster = InProcessGroups(config, OddTrainer)
         cluster.train()
-        results.append(cluster.trainers[0].rounds.outer.weights)
+        results.append(cluster.trainers[0]._outlast_engine.sync.outer.weights)
     exact, sparse = results
     assert sparse["norm.num_batches_tracked"] == exact["norm.num_batches_tracked"] == 6
     for name in ("norm.running_mean", "norm.running_var"):

@@ -94,7 +94,13 @@ def test_temporary_store_outage_loses_nothing(
     while trainer.more():
         trainer.train_step()
         if trainer.step == 3:
-            eventually(lambda: trainer.keeper.maybe_save(3, True, trainer.generation) or failures(), "an upload failed")
+            eventually(
+                lambda: (
+                    trainer._outlast_engine.checkpoints.maybe_save(3, True, trainer._outlast_engine.checkpoint_state)
+                    or failures()
+                ),
+                "an upload failed",
+            )
     with pytest.raises(
         UnsavedError,
         match=r"the checkpoint of step 6 is in .*run, but not in .*store.* repeat the command on this disk",

@@ -14,7 +14,8 @@ def test_concurrent_processes_download_only_the_needed_files_once(hub: FakeHub, 
 
 
 def test_run_is_pinned_to_a_revision_and_resumes_offline(hub: FakeHub, tmp_path: Path) -> None:
-    bind = "from outlast.config import *\nfrom dataclasses import replace\nm = Model(name='hf', path='owner/tiny')\n"
+    bind = "from outlast.trainer.config import *\nfrom dataclasses import replace\n"
+    bind += "m = Model(name='hf', path='owner/tiny')\n"
     bind += "print(with_downloads(replace(Config(), model=m)).model.path)"
     assert run_code(bind, hub, tmp_path) == f"owner/tiny@{NEW}"
     hub.main = OLD

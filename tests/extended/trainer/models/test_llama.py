@@ -69,7 +69,7 @@ def test_sample_command_rejects_invalid_input_in_one_line(tmp_path: Path, corpus
         return str(e.value)
 
     assert "no run here" in error_message(tmp_path / "nothing", "--prompt", "a")
-    tiny_trainer(tiny_config(tmp_path, checkpoint={"interval": 7})).write_config()
+    tiny_trainer(tiny_config(tmp_path, checkpoint={"interval": 7}))._outlast_engine.write_config()
     none = error_message(tmp_path, "--prompt", "a")
     assert "no complete checkpoint yet; this run checkpoints every 7 steps, and on Ctrl-C" in none
     assert "--prompt" in error_message(tmp_path)

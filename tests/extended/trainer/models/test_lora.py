@@ -105,7 +105,7 @@ def test_semi_sync_exchanges_and_checkpoints_only_the_adapter(base: Path, tmp_pa
         config(tmp_path, **lora_settings(base), **{f"fault_tolerance__{k}": v for k, v in rounds.items()})
     )
     groups.train()
-    one, other = (trainer.rounds.outer.state() for trainer in groups.trainers)
+    one, other = (trainer._outlast_engine.sync.outer.state() for trainer in groups.trainers)
     assert one.keys() == other.keys() and all("lora_" in name for name in one)
     assert all(torch.equal(t, other[name]) for name, t in one.items())
     assert bytes_of(checkpoint_files.checkpoint_path(tmp_path, 8)) < 0.03 * bytes_of(base), "includes the outer weights"

@@ -32,7 +32,7 @@ def test_training_continues_from_imported_weights_on_another_corpus(tmp_path: Pa
 
     trainer = trained(start("run", tmp_path / "corpus"))
     assert trainer.step == 6
-    weights_hash = trainer.trajectory()["model.weights"]
+    weights_hash = trainer._outlast_engine.fingerprint()["model.weights"]
     export(tmp_path / "run", tmp_path / "out")
     assert AutoTokenizer.from_pretrained(tmp_path / "out").model_max_length == 64, "not the 16 of this run"
     with pytest.raises(UserError, match=r"prepare --tokenizer \S+/hub/tokenizer.json"):
@@ -44,7 +44,9 @@ def test_training_continues_from_imported_weights_on_another_corpus(tmp_path: Pa
         tiny_trainer(start("run", tmp_path / "corpus"))
     shutil.move(tmp_path / "moved", tmp_path / "hub")
     save_hf_llama(tmp_path / "hub", initializer_range=0.1)
-    assert tiny_trainer(start("run", tmp_path / "corpus")).trajectory()["model.weights"] != weights_hash
+    assert (
+        tiny_trainer(start("run", tmp_path / "corpus"))._outlast_engine.fingerprint()["model.weights"] != weights_hash
+    )
 
 
 LLAMA_SETTINGS = ("flavor", "dim", "n_layers", "n_heads", "n_kv_heads", "ffn_dim")

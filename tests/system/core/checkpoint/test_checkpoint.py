@@ -51,7 +51,7 @@ def test_stop_saves_within_the_grace_period_or_reports_the_loss(
 @pytest.mark.parametrize("dies", [True, *in_release(False)])
 def test_another_group_writes_the_final_checkpoint_only_if_the_writer_dies(tmp_path: Path, dies: bool):
     trainer = tiny_trainer(tiny_config(tmp_path))
-    trainer.step = 3
+    trainer._outlast_engine.step = 3
     begun = threading.Event()
 
     def other() -> None:

@@ -15,7 +15,7 @@ def test_only_the_newest_interim_checkpoint_is_kept_on_disk_and_in_the_store(tmp
     for _ in range(14):
         trainer.train_step()
         wait_for_writes()
-        eventually(lambda: not trainer.keeper.store.poll(), "the upload has ended")
+        eventually(lambda: not trainer._outlast_engine.checkpoints.store.poll(), "the upload has ended")
     assert checkpoint_files.checkpoint_steps(trainer.run_dir) == store.valid_steps() == [14, 12, 8]
     trainer.events.close()
 

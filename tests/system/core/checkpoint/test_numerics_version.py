@@ -40,7 +40,7 @@ def measure() -> dict[str, Any]:
             trainer = tiny_trainer(tiny_config(directory, checkpoint={"enable": False}, **settings))
             for _ in range(3):
                 trainer.train_step()
-            digests[name], trajectory = trainer.digest()[:16], trainer.trajectory()
+            digests[name], trajectory = trainer._outlast_engine.digest()[:16], trainer._outlast_engine.fingerprint()
     return {"bits": digests, "trajectory": trajectory}
 
 
@@ -63,7 +63,7 @@ def test_changed_results_require_a_new_numerics_version(next_release: dict[str, 
 
 
 def test_upgrading_outlast_keeps_the_fingerprint(next_release: dict[str, Any], tmp_path: Path) -> None:
-    before = tiny_trainer(tiny_config(tmp_path)).trajectory()
+    before = tiny_trainer(tiny_config(tmp_path))._outlast_engine.fingerprint()
     assert [before[key] for key in ("outlast", "grain")] == ["0.1.0", REFERENCE_DATA_ORDER[0]], (
         "as the first release wrote them"
     )

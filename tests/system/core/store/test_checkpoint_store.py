@@ -22,7 +22,7 @@ from runs import eventually
 from tiny_runs import trained
 
 from outlast.audit import audit, audit_command
-from outlast.audit.report import load_run_events as events_of_run
+from outlast.audit.event_source import fetch_event_files, stream_events
 from outlast.config import is_folder
 from outlast.core.checkpoint.sync import store_sync
 from outlast.core.run_dir import checkpoint_files
@@ -39,6 +39,10 @@ from tests.unit.core.store.test_checkpoint_store import download_newest, stop_at
 
 class KilledError(Exception):
     """The writer was killed."""
+
+
+def events_of_run(run: str) -> list[dict]:
+    return sorted(stream_events(run, fetch_event_files(run)), key=lambda e: e["t"])
 
 
 def test_writer_killed_at_any_operation_leaves_a_complete_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

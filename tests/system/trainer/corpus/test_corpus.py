@@ -61,7 +61,11 @@ def test_a_tokenizer_is_trained_on_the_sources(text: Path, tmp_path: Path):
     assert prepare([text], tmp_path / "c", vocab_size=300) == m  # The existing corpus is kept.
 
 
-DEFAULT = "from outlast.trainer.corpus import *; from outlast.config import Data; print(open_corpus(Data()).hash)"
+DEFAULT = """
+from outlast.trainer.config import Data
+from outlast.trainer.corpus import open_corpus
+print(open_corpus(Data()).hash)
+"""
 
 
 def test_concurrent_processes_prepare_one_default_corpus(

@@ -75,11 +75,8 @@ def test_a_trainers_interval_is_only_a_default(flags: list[str], expected: int) 
 
 def test_survive_takes_every_argument_that_can_be_typed() -> None:
     objects = {"model", "others", "data", "variables", "mesh", "accelerator"}
-    from_trainer, old_names = {"steps", "epochs", "microbatches"}, {"units", "save_every"}
-    assert (
-        inspect.signature(outlast.run).parameters.keys() - SURVIVE_ARGUMENTS.keys()
-        == objects | from_trainer | old_names
-    )
+    from_trainer = {"steps", "epochs", "microbatches"}
+    assert inspect.signature(outlast.run).parameters.keys() - SURVIVE_ARGUMENTS.keys() == objects | from_trainer
 
 
 def test_an_argument_in_survive_acts_like_its_flag() -> None:

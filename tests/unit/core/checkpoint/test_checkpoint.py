@@ -21,6 +21,7 @@ from torch import Tensor
 
 from outlast.core.checkpoint import manager, retention, state_dict
 from outlast.core.checkpoint.writer import write_checkpoint_files
+from outlast.core.engine.engine import Engine
 from outlast.core.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.core.lifecycle import takeover
 from outlast.core.parallel import Ranks
@@ -69,7 +70,7 @@ def stop_after(config: Config, step: int) -> str:
     trainer = tiny_trainer(config)
     trainer.begin()
     while trainer.more():
-        trainer.stopping = trainer.step + 1 == step
+        trainer._outlast_engine.stop.requested = trainer.step + 1 == step
         trainer.train_step()
     trainer.finish()
     assert trainer.step == step
@@ -192,11 +193,11 @@ def test_stopped_and_resumed_run_matches_the_uninterrupted_run(
 def test_consecutive_skipped_updates_survive_a_resume(tmp_path: Path):
     config = tiny_config(tmp_path, training={"max_skipped_steps": 3})
     trainer = tiny_trainer(config)
-    trainer.skipped_in_a_row, trainer.step = 2, 2
+    trainer._outlast_engine.consecutive_skips = trainer._outlast_engine.step = 2
     trainer.finish()
     again = tiny_trainer(config)
     again.begin()
-    assert (again.step, again.skipped_in_a_row) == (2, 2)
+    assert (again.step, again._outlast_engine.consecutive_skips) == (2, 2)
 
 
 @pytest.fixture
@@ -214,7 +215,7 @@ class Signalled(Trainer):
     numbers: Sequence[signal.Signals] = (signal.SIGTERM,)
 
     def loss(self, batch: Tensor) -> tuple[Tensor, int]:
-        if self.step == 1 and not self.stopping:
+        if self.step == 1 and not self._outlast_engine.stop.requested:
             for number in self.numbers:
                 os.kill(os.getpid(), number)
         return super().loss(batch)
@@ -370,7 +371,8 @@ def test_staging_directory_of_a_live_writer_is_kept(tmp_path: Path):
 def test_non_leader_that_leaves_mid_run_writes_no_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(takeover, "LAST_CHECKPOINT", replace(takeover.LAST_CHECKPOINT, head_start_s=0.0))
     trainer = tiny_trainer(tiny_config(tmp_path))
-    trainer.step, trainer._outlast_engine.coordinator.is_leader = 3, False
+    trainer._outlast_engine.step = 3
+    trainer._outlast_engine.coordinator.is_leader = False
     trainer.finish()
     assert checkpoint_files.checkpoint_steps(tmp_path) == []
 
@@ -414,16 +416,16 @@ def test_best_checkpoint_is_kept_until_a_better_one_is_written(tmp_path: Path, m
 
     monkeypatch.setattr(Evaluator, "report_validation", grade)
 
-    class Graded(Trainer):
-        def generation(self) -> manager.StateSnapshot:
-            if self.step == 4:
-                return {"model.bad": torch.zeros(1).to_sparse()}, super().generation()[1]
-            return super().generation()
+    def checkpoint_state(self: Engine, export: Any = Engine.checkpoint_state) -> manager.StateSnapshot:
+        if self.step == 4:
+            return {"model.bad": torch.zeros(1).to_sparse()}, export(self)[1]
+        return export(self)
 
+    monkeypatch.setattr(Engine, "checkpoint_state", checkpoint_state)
     saving = {"interval": 2, "keep_latest_k": 1, "keep_best": True}
     validation = {"enable": True, "interval": 2, "samples": 2}
     config = tiny_config(tmp_path, checkpoint=saving, validation=validation, training={"steps": 8})
-    trained(config, Graded)
+    trained(config)
     assert [e["step"] for e in events_of(config, "checkpoint") if e["action"] == "fail"] == [4]
     assert checkpoint_files.checkpoint_steps(tmp_path) == [8, 2]
 

@@ -99,7 +99,7 @@ def test_a_slow_interim_checkpoint_does_not_move_one_by_step(tmp_path, always_la
 def test_only_checkpoints_by_step_are_written_if_disabled_or_space_is_short(tmp_path, always_late, monkeypatch, cause):
     config, trainer = start(tmp_path, interval_s=0.0 if cause == "setting" else 120.0)
     if cause == "disk":
-        monkeypatch.setattr(interim, "free_bytes", lambda _: 1.5 * trainer.keeper.cost.num_bytes)
+        monkeypatch.setattr(interim, "free_bytes", lambda _: 1.5 * trainer._outlast_engine.checkpoints.cost.num_bytes)
     for _ in range(9):
         trainer.train_step()
         wait_for_writes()
@@ -109,10 +109,10 @@ def test_only_checkpoints_by_step_are_written_if_disabled_or_space_is_short(tmp_
 def test_the_built_in_trainer_abandons_a_step_that_leaves_no_time(tmp_path):
     config, trainer = start(tmp_path)
     trainer.train_step()
-    digest, stop = trainer.digest(), trainer._outlast_engine.stop
+    digest, stop = trainer._outlast_engine.digest(), trainer._outlast_engine.stop
     stop.request()
     stop.deadline -= 0.6 * stop.grace_s
     trainer.train_step()
     trainer.finish()
     (resumed := tiny_trainer(config)).begin()
-    assert (resumed.step, resumed.digest()) == (1, digest)
+    assert (resumed.step, resumed._outlast_engine.digest()) == (1, digest)

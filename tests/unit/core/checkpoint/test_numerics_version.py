@@ -39,9 +39,9 @@ def test_gradient_probe_depends_on_the_kernels_but_not_on_the_step(
 ) -> None:
     """A group that joins late has different weights than a new one, but their probes must be comparable."""
     new, late = tiny_trainer(tiny_config(tmp_path / "new")), trained(tiny_config(tmp_path / "late"))
-    before, found = late.digest(), probe_gradients(new)
-    assert probe_gradients(late) == found and late.digest() == before
-    assert not new.probe(), "on a CPU the small probe model is as informative, and cheaper"
+    before, found = late._outlast_engine.digest(), probe_gradients(new)
+    assert probe_gradients(late) == found and late._outlast_engine.digest() == before
+    assert not new._outlast_engine.workload.probe(), "on a CPU the small probe model is as informative, and cheaper"
     monkeypatch.setattr(torch.nn.functional, "silu", lambda x: x / (1 + torch.exp(-x)))  # another kernel
     assert probe_gradients(new) != found
 

@@ -28,7 +28,7 @@ from outlast.core.parallel.devices import (
 )
 from outlast.errors import ConfigError
 from outlast.launch.command_line.options import check_gpus
-from outlast.programs.api.step import Unit
+from outlast.programs.api.step import Microbatch
 from outlast.trainer.commands.launch import read_options
 from outlast.trainer.config import Training
 
@@ -255,7 +255,7 @@ def test_a_script_waits_for_its_loss_and_not_for_the_backward(monkeypatch: pytes
     event = SimpleNamespace(record=lambda _: order.append("marked"), synchronize=lambda: order.append("waited"))
     monkeypatch.setattr(torch.cuda, "Event", lambda blocking: event)
     monkeypatch.setattr(torch.cuda, "current_stream", lambda _: None)
-    weight, unit = torch.tensor(3.0, requires_grad=True), Unit(0, 1.0)
+    weight, unit = torch.tensor(3.0, requires_grad=True), Microbatch(0, 1.0)
     weight.register_hook(lambda _: order.append("backward"))
     unit.backward(weight.square().as_subclass(OnGpu), 2)
     assert order == ["marked", "backward", "waited"] and (unit.loss, weight.grad) == (18.0, 6.0)

@@ -50,12 +50,12 @@ def run(run_dir: Path, groups: int = 2, base: type[Trainer] = Trainer, **overrid
 
 def assert_outer_states_equal(groups: InProcessGroups) -> None:
     """Assert that all groups have the same outer weights and outer optimizer state."""
-    assert len({trainer.digest() for trainer in groups.trainers}) == 1
+    assert len({trainer._outlast_engine.digest() for trainer in groups.trainers}) == 1
 
 
 def outer(groups: InProcessGroups) -> dict[str, Tensor]:
     """Return a copy of the outer weights."""
-    return {name: t.clone() for name, t in groups.trainers[0].rounds.outer.weights.items()}
+    return {name: t.clone() for name, t in groups.trainers[0]._outlast_engine.sync.outer.weights.items()}
 
 
 def commits(groups: InProcessGroups) -> list[dict[str, Any]]:
@@ -105,7 +105,10 @@ def test_a_delayed_fragment_is_mixed_into_the_newer_inner_weights(tmp_path: Path
     for expected, inner_weights in ((-2, (-2, -3)), (-4.5, (-4.375, -5.625))):
         groups.round()
         for trainer, mixed in zip(groups.trainers, inner_weights, strict=True):
-            assert (trainer.rounds.outer.weights["last"], trainer.rounds.outer.inner_weights["last"]) == (
+            assert (
+                trainer._outlast_engine.sync.outer.weights["last"],
+                trainer._outlast_engine.sync.outer.inner_weights["last"],
+            ) == (
                 expected,
                 mixed,
             )
@@ -148,7 +151,9 @@ def test_a_non_finite_group_gets_zero_weight_and_resets_to_the_outer_weights(tmp
 
     class Overflowing(ConstantStepTrainer):
         def stride(self, p: Tensor) -> Tensor:
-            broken = self.rounds.round == 1 and self.config.fault_tolerance.replica_id == 1 and p.numel() == 5
+            broken = (
+                self._outlast_engine.sync.round == 1 and self.config.fault_tolerance.replica_id == 1 and p.numel() == 5
+            )
             return super().stride(p) * (torch.inf if broken else 1)
 
     settings: dict[str, Any] = {"semi_sync_method": "local_sgd", "sync_steps": 2, "num_fragments": 2}
@@ -158,7 +163,8 @@ def test_a_non_finite_group_gets_zero_weight_and_resets_to_the_outer_weights(tmp
         assert_outer_states_equal(groups)
         if number == 2:
             assert all(
-                torch.equal(t, groups.trainers[1].rounds.outer.inner_weights[name]) for name, t in outer(groups).items()
+                torch.equal(t, groups.trainers[1]._outlast_engine.sync.outer.inner_weights[name])
+                for name, t in outer(groups).items()
             )
     assert [[*e["weights"].values()] for e in commits(groups)] == [[4, 4], [8, 8], [8, 0], [8, 4]]
     assert all(t.isfinite().all() for t in outer(groups).values())
@@ -185,7 +191,7 @@ class Masked(ConstantStepTrainer):
         return model
 
     def stride(self, p: Tensor) -> Tensor:
-        if p.numel() == 5 and self.rounds.round == 2:
+        if p.numel() == 5 and self._outlast_engine.sync.round == 2:
             self.model.counter += 1
         return super().stride(p)
 
@@ -199,7 +205,7 @@ def test_a_buffer_is_sent_only_when_it_has_changed_and_stays_exact(tmp_path: Pat
 
 
 def test_a_missed_round_is_replayed_with_its_buffers(tmp_path: Path) -> None:
-    sync = InProcessGroups(semi_config(tmp_path, 1), Masked).trainers[0].rounds
+    sync = InProcessGroups(semi_config(tmp_path, 1), Masked).trainers[0]._outlast_engine.sync
     sync.outer.inner_weights["counter"] += 7
     mean = sync.exchanger.average(sync.exchanger.prepare(0, tokens=1), LocalExchange())
     replays = UpdateReplay(sync._engine, sync)
@@ -244,7 +250,11 @@ class MemoryTracker(TorchDispatchMode):
 def test_an_exchange_takes_the_memory_of_one_fragment(tmp_path: Path, codec: str, monkeypatch: pytest.MonkeyPatch):
     for module in (average, diloco):
         monkeypatch.setattr(module, "CHUNK_NUMEL", 64)  # keeps chunks small relative to the model, as in a large one
-    rounds = InProcessGroups(semi_config(tmp_path, 1, sync_steps=2, num_fragments=2, codec=codec)).trainers[0].rounds
+    rounds = (
+        InProcessGroups(semi_config(tmp_path, 1, sync_steps=2, num_fragments=2, codec=codec))
+        .trainers[0]
+        ._outlast_engine.sync
+    )
     fragment, model = (4 * sum(map(rounds.outer.numel, which)) for which in ((0,), (0, 1)))
     with MemoryTracker() as tracker:
         mean = rounds.exchanger.average(rounds.exchanger.prepare(0, tokens=1), LocalExchange())

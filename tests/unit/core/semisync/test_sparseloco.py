@@ -43,7 +43,7 @@ class DriftingTrainer(ConstantStepTrainer):
 
     def stride(self, p: Tensor) -> Tensor:
         scale = 1.0 if p.dim() > 1 else 1e-3
-        return drift(p.shape, self.config.fault_tolerance.replica_id, self.rounds.round) * scale
+        return drift(p.shape, self.config.fault_tolerance.replica_id, self._outlast_engine.sync.round) * scale
 
 
 @pytest.mark.parametrize(("groups", "absent_in"), [(2, None), (8, None), (3, 2)])
@@ -66,8 +66,11 @@ def test_it_follows_the_algorithm_of_the_paper(tmp_path: Path, groups: int, abse
             total += sent
             senders += sent != 0
         theta -= lr * total / senders.clamp(min=1)
-        assert len({trainer.digest() for trainer in cluster.trainers}) == 1
-        for weights in (cluster.trainers[0].rounds.outer.weights, cluster.trainers[-1].model.state_dict()):
+        assert len({trainer._outlast_engine.digest() for trainer in cluster.trainers}) == 1
+        for weights in (
+            cluster.trainers[0]._outlast_engine.sync.outer.weights,
+            cluster.trainers[-1].model.state_dict(),
+        ):
             torch.testing.assert_close(weights["blocks.1.0"], theta, rtol=1e-4, atol=1e-4)
 
 
@@ -78,7 +81,9 @@ def test_vectors_next_to_matrices_are_sent_in_full(tmp_path: Path, fragments: in
     cluster.train()
     numbers = range(2) if fragments == 2 else (0, 0)
     expected = sum(drift(torch.Size([128]), group, number) for group in range(2) for number in numbers) * -0.5e-3
-    torch.testing.assert_close(cluster.trainers[0].rounds.outer.weights["blocks.1.1"], expected, rtol=0, atol=4e-5)
+    torch.testing.assert_close(
+        cluster.trainers[0]._outlast_engine.sync.outer.weights["blocks.1.1"], expected, rtol=0, atol=4e-5
+    )
     assert events_of(config, "commit")[0]["sent_bytes"] == (4 * 105 + 4 * 66) // fragments
 
 
@@ -87,7 +92,7 @@ def test_eight_groups_gather_the_encodings_and_replay_them_bitwise(
 ) -> None:
     """With int8 alone, they would reduce-scatter and replay in float32."""
     monkeypatch.setattr(average, "CHUNK_NUMEL", 64)
-    sync = InProcessGroups(sparse_config(tmp_path, 1), DriftingTrainer).trainers[0].rounds
+    sync = InProcessGroups(sparse_config(tmp_path, 1), DriftingTrainer).trainers[0]._outlast_engine.sync
     update = sync.local_update()
     sync.exchanger.records = True
 
@@ -125,6 +130,6 @@ def test_settings_that_cannot_apply_are_rejected(
 
 def test_a_short_run_gets_a_warning(tmp_path: Path) -> None:
     config = sparse_config(tmp_path, 1)
-    outer = InProcessGroups(config, DriftingTrainer).trainers[0].rounds.outer
+    outer = InProcessGroups(config, DriftingTrainer).trainers[0]._outlast_engine.sync.outer
     *_, setting, warning = startup_lines(outer, config.fault_tolerance)
     assert setting.endswith("from round 2; 0.041 bytes per parameter") and "only 6 rounds" in warning

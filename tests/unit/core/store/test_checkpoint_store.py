@@ -39,7 +39,7 @@ def stop_at(config: Config, step: int) -> None:
     trainer.begin()
     while trainer.step < step:
         trainer.train_step()
-    trainer.stopping = True
+    trainer._outlast_engine.stop.requested = True
     trainer.finish()
 
 

@@ -22,24 +22,23 @@ def train(run_dir, torch_seed=0, **arguments):
             for unit in step:
                 unit.backward(model(torch.randn(2)).square().sum())
             optimizer.step()
-            with run.without_waiting(), run.aside():
-                assert run.is_leader is run.leads is run.is_leader_group is run.group_leads is True
-            assert step.grad_norm == step.norm > 0
+            with run.without_waiting():
+                assert run.is_leader is run.is_leader_group is True
+            assert step.grad_norm > 0
     return checkpoint_files.done_marker(run_dir)
 
 
-def test_both_spellings_give_the_same_run(tmp_path):
-    assert train(tmp_path / "a", microbatches=3, checkpoint_every=2) == train(tmp_path / "b", units=3, save_every=2)
-    assert [sorted(checkpoint_files.checkpoint_steps(tmp_path / name)) for name in "ab"] == [[2, 3]] * 2
+def test_checkpoints_are_written_at_the_interval_and_at_the_end(tmp_path):
+    assert train(tmp_path, microbatches=3, checkpoint_every=2)["step"] == 3
+    assert sorted(checkpoint_files.checkpoint_steps(tmp_path)) == [2, 3]
 
 
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"units": 2, "microbatches": 2}, "pass only microbatches"),
         ({"checkpoint_every": 0}, "expected at least 1"),
         ({"recheck": 2}, "a fraction from 0 to 1"),
-        ({"units": 10**9}, "expected at most 1,000,000"),
+        ({"microbatches": 10**9}, "expected at most 1,000,000"),
     ],
 )
 def test_bad_arguments_get_one_line(tmp_path, capsys, arguments, message):
@@ -89,8 +88,8 @@ def test_allow_change_takes_one_name_and_an_evaluation_takes_microbatches(tmp_pa
             for step in run:
                 for _ in step:
                     model(torch.ones(1)).sum().backward()
-                evaluations = run.evaluation(3), run.evaluation(microbatches=3), run.evaluation(units=3)
+                evaluations = run.evaluation(3), run.evaluation(microbatches=3)
                 for evaluation in evaluations:
                     for microbatch in evaluation:
                         microbatch.count(float(microbatch.number), 1)
-        assert run.step == steps and [evaluation.loss for evaluation in evaluations] == [1.0] * 3
+        assert run.step == steps and [evaluation.loss for evaluation in evaluations] == [1.0] * 2

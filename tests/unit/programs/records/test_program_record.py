@@ -1,5 +1,6 @@
 """The record of a program's source files."""
 
+import json
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -23,3 +24,11 @@ def test_a_source_file_is_read_again_only_after_an_edit(tmp_path: Path, monkeypa
     second = read_program(tmp_path, record_program(tmp_path))
     assert str(script) in first.changed_sources() and str(script) not in second.changed_sources()
     assert second.variables.keys() - first.variables.keys() == {"RATE_OF_THE_EDIT"}
+
+
+def test_a_record_with_an_earlier_name_in_survive_is_read(tmp_path: Path) -> None:
+    record_id = record_program(tmp_path)
+    (file,) = tmp_path.rglob(f"{record_id}*")
+    stored = json.loads(file.read_text()) | {"options": {"survive": "save_every=5,untracked=save_every"}}
+    file.write_text(json.dumps(stored))
+    assert read_program(tmp_path, record_id).options.survive == "checkpoint_every=5,untracked=save_every"

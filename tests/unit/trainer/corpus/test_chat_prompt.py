@@ -70,7 +70,7 @@ def test_prompt_uses_the_training_template_and_date(
         (tmp_path / "text").write_text("Tea and milk. " * 50)
         prepare([tmp_path / "text"], tmp_path / "texts", tmp_path / "words" / "tokenizer.json")
         data = {"path": "", "mix": [f"{tmp_path / 'texts'}=1", f"{tmp_path / 'corpus'}=1"]}
-    tiny_trainer(tiny_config(tmp_path / "run", data=data, training={"seq_len": 64})).write_config()
+    tiny_trainer(tiny_config(tmp_path / "run", data=data, training={"seq_len": 64}))._outlast_engine.write_config()
     run = RunModel(tmp_path / "run", trained=False)
     run.model = model = ScriptedModel(generated)
     assert run.answer("Milk?", len(generated), temperature=0) == "No."
@@ -97,6 +97,6 @@ def test_sample_command_supports_chat(tmp_path: Path, capsys: pytest.CaptureFixt
 
 
 def test_chat_without_a_template_is_rejected(tmp_path: Path) -> None:
-    tiny_trainer(tiny_config(tmp_path)).write_config()
+    tiny_trainer(tiny_config(tmp_path))._outlast_engine.write_config()
     with pytest.raises(UserError, match=r"no chat template, .*; use --prompt to continue plain text"):
         RunModel(tmp_path, trained=False).answer("Milk?", 3)

@@ -43,7 +43,7 @@ def test_block_attention_changes_rounding_but_recomputation_does_not(dtype: str,
             tiny_config(tmp_path / f"{blocks}{mode}", model=model, training=training, activation_checkpoint=recomputed)
         )
         trainer.train_step()
-        return trainer.digest()
+        return trainer._outlast_engine.digest()
 
     assert digest(True, "none") == digest(True, "selective") == digest(True, "full") != digest(False, "none")
 
@@ -51,7 +51,7 @@ def test_block_attention_changes_rounding_but_recomputation_does_not(dtype: str,
 @pytest.mark.parametrize("before", [False, True])
 def test_block_attention_is_fingerprinted_only_when_enabled_and_fixed_on_resume(before: bool, tmp_path: Path) -> None:
     run = trained(tiny_config(tmp_path, model={"block_attention": before}, training={"steps": 2}))
-    assert ("model.block_attention" in run.trajectory()) is before
+    assert ("model.block_attention" in run._outlast_engine.fingerprint()) is before
     with pytest.raises(UserError, match=f"model.block_attention = {before}, this run has {not before}"):
         trained(tiny_config(tmp_path, model={"block_attention": not before}, training={"steps": 2}))
 

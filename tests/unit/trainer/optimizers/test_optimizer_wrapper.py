@@ -84,23 +84,26 @@ def test_python_state_aliases_and_noise_survive_a_resume_and_another_microbatch_
             return [*reversed(super().begin_step())]
 
     assert train(tmp_path / "resumed", subclass(build, stop_after=2)).step == 2
-    assert train(tmp_path / "resumed", Reversed).digest() == train(tmp_path / "straight", subclass(build)).digest()
+    assert (
+        train(tmp_path / "resumed", Reversed)._outlast_engine.digest()
+        == train(tmp_path / "straight", subclass(build))._outlast_engine.digest()
+    )
 
 
 def test_the_digest_covers_python_state(tmp_path: Path) -> None:
     trainer = train(tmp_path, subclass(Optimistic))
-    digests = [trainer.digest()]
+    digests = [trainer._outlast_engine.digest()]
     trainer.optimizer.param_groups[0]["count"] += 1
-    digests.append(trainer.digest())
+    digests.append(trainer._outlast_engine.digest())
     trainer.optimizer.state[trainer.params[0]]["norms"][0] += 1
-    assert len({*digests, trainer.digest()}) == 3
+    assert len({*digests, trainer._outlast_engine.digest()}) == 3
 
 
 def test_the_digest_of_an_optimizer_without_python_state_is_that_of_its_tensors(tmp_path: Path) -> None:
     """Stored runs have logged digests of this form."""
     trainer = train(tmp_path, subclass(torch.optim.NAdam))
     trainer.optimizer.param_groups[0]["weight_decay"] = 0.5  # as a subclass may schedule it
-    assert trainer.digest() == digest(named_state(trainer.model, trainer.optimizer))
+    assert trainer._outlast_engine.digest() == digest(named_state(trainer.model, trainer.optimizer))
 
 
 def test_a_checkpoint_with_only_the_optimizers_tensors_loads(tmp_path: Path) -> None:

@@ -95,7 +95,11 @@ def test_an_equivalent_edit_resumes_bitwise_identically() -> None:
     uninterrupted = train(edited(), 4, "straight")
     train(edited(), 2)
     resumed = train(edited("import os", "import os  # a comment"), 4)
-    assert (resumed.digest(), resumed.calls, uninterrupted.calls) == (uninterrupted.digest(), 2 * 4 + 1, 4 * 4)
+    assert (resumed._outlast_engine.digest(), resumed.calls, uninterrupted.calls) == (
+        uninterrupted._outlast_engine.digest(),
+        2 * 4 + 1,
+        4 * 4,
+    )
 
 
 def test_the_same_code_resumes_even_if_it_is_not_deterministic() -> None:

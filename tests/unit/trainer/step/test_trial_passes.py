@@ -21,13 +21,13 @@ class WithRunningMean(Trainer):
 
 def test_the_warm_up_leaves_buffers_unchanged(tmp_path):
     trainer = tiny_trainer(tiny_config(tmp_path), WithRunningMean)
-    trainer.rehearse(1)
+    trainer._outlast_engine.workload.warm_up(1)
     assert trainer.model.running_mean == 0
 
 
 def test_synchronous_groups_reject_different_writes_to_a_buffer(tmp_path):
     trainer = tiny_trainer(tiny_config(tmp_path, fault_tolerance={"enable": True, "group_size": 2}), WithRunningMean)
-    trainer.rehearse(1)
+    trainer._outlast_engine.workload.warm_up(1)
     for unit in range(trainer.units):
         trainer.run_unit(unit)
     with pytest.raises(UserError, match=r"different values to the buffer model\.running_mean"):
@@ -36,7 +36,8 @@ def test_synchronous_groups_reject_different_writes_to_a_buffer(tmp_path):
 
 def test_a_single_group_writes_them_in_sequence(tmp_path):
     trainer = trained(tiny_config(tmp_path), WithRunningMean)
-    samples = (trainer.samples_of(step + 1, unit)[1] for step in range(trainer.steps) for unit in range(trainer.units))
+    sync, steps = trainer._outlast_engine.sync, trainer.config.training.steps
+    samples = (sync.samples(step + 1, unit)[1] for step in range(steps) for unit in range(trainer.units))
     assert trainer.model.running_mean == sum(trainer.batch(each).float().mean() for each in samples)
 
 
@@ -53,5 +54,5 @@ def test_the_warm_up_keeps_a_cache_that_the_forward_pass_builds(tmp_path, initia
             return super().loss(batch)
 
     trainer = tiny_trainer(tiny_config(tmp_path, fault_tolerance={"enable": True, "group_size": 2}), WithCache)
-    trainer.rehearse(1)
+    trainer._outlast_engine.workload.warm_up(1)
     assert trainer.model.cache.tolist() == [0, 1, 2]

@@ -15,12 +15,8 @@ from torch import Tensor
 from outlast.core.gradients.exact.folding import Folder
 from outlast.core.gradients.exact.sum_buffer import SumBuffer
 from outlast.core.gradients.exact.sum_reduction import SumReduction
-from outlast.core.gradients.exchange.interface import Exchange as Exchange
-from outlast.core.gradients.exchange.interface import Wait as Wait
 from outlast.core.gradients.exchange.microbatch_stats import BAD, COUNT, DATA, DENSE, TOKENS
-from outlast.core.gradients.exchange.microbatch_stats import IncompleteStepError as IncompleteStepError
 from outlast.core.gradients.interface import Accumulator
-from outlast.core.gradients.interface import Totals as Totals
 from outlast.core.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges, peak_exponents
 from outlast.core.gradients.numerics.flat_gradients import flatten_bucket, shaped_like
 from outlast.core.parallel import Ranks

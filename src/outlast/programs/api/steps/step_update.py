@@ -92,7 +92,7 @@ class StepUpdate:
         step.weight = totals.tokens
         self._assign_gradient(step, totals, cleared, factor)
 
-        result = StepResult(step.loss, step.weight, step.norm, totals.details["values"], num_computed)
+        result = StepResult(step.loss, step.weight, step.grad_norm, totals.details["values"], num_computed)
         if self._engine.plan:
             self._keep(step, result)
         else:  # the check of the data, which computes only some of a step's microbatches
@@ -118,7 +118,7 @@ class StepUpdate:
             if self._feed and not self._runner.is_skipping:
                 span = self._feed.span
                 fields["batches"] = [span.epoch, span.start, span.start + span.count]
-            engine.emit_commit(totals, self._loop.learning_rate(step), step.norm, skipped, fields)
+            engine.emit_commit(totals, self._loop.learning_rate(step), step.grad_norm, skipped, fields)
         is_routine = (self._overflowed_scale or 0.0) > 1  # the scaler has yet to find a scale that fits
         engine.count_skip(None if is_routine else skipped)
 
@@ -137,17 +137,17 @@ class StepUpdate:
         unapplied.collect(objects, bool(step.skipped))
 
     def _assign_gradient(self, step: Step, totals: Totals, cleared: dict[str, bool], factor: float) -> None:
-        """Set each `p.grad` and `step.norm`, or `step.skipped` if the gradient can't be applied."""
+        """Set each `p.grad` and `step.grad_norm`, or `step.skipped` if the gradient can't be applied."""
         loop = self._loop
         engine = self._engine
         scaling = self._runner.loss_scaling
-        step.norm = math.nan
+        step.grad_norm = math.nan
         if not totals.bad_microbatches:
             loop.accumulator.spread()
-            step.norm = loop.gradients.assign(cleared, factor) / scaling.scale
-        step.skipped = engine.skip_reason(totals, step.norm)
+            step.grad_norm = loop.gradients.assign(cleared, factor) / scaling.scale
+        step.skipped = engine.skip_reason(totals, step.grad_norm)
         if scaling.assign_overflows(is_flagged=bool(totals.bad_microbatches)) or (step.skipped and scaling.is_enabled):
-            step.norm = math.inf
+            step.grad_norm = math.inf
             self._overflowed_scale = scaling.scale
             step.skipped = None
         if step.skipped:
@@ -178,7 +178,7 @@ class StepUpdate:
             self._last_results[phase] = result
         elif last := self._last_results.get(phase):  # other groups have all batches of an epoch's short last step
             step.loss = last.loss
-            step.norm = last.norm
+            step.grad_norm = last.norm
 
     def _enter_update(self, step: Step) -> None:
         """Mark the step as settled, and set up the missing gradients, the loss scaler and the RNGs for the update."""
@@ -265,7 +265,7 @@ class StepUpdate:
         count = self._loop.spec.microbatches
         step.loss = result.loss
         step.weight = result.weight * count // result.num_computed
-        step.norm = result.norm
+        step.grad_norm = result.norm
         step.values = self._script_values(result.side_values(count), applied)
 
 

@@ -11,15 +11,15 @@ from pathlib import Path
 
 import pytest
 from forked import Forked
+from http2_frames import (
+    DATA,
+    frame,
+)
 from lighthouse_helpers import HELLO, request
 
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
 from outlast.core.replication.lighthouse import messages
 from outlast.core.replication.lighthouse.client import LighthouseClient, LighthouseError
-from outlast.core.replication.lighthouse.http2_frames import (
-    DATA,
-    frame,
-)
 from outlast.errors import ConfigError
 from outlast.launch.helpers.lighthouse import choose_address
 from tests.system.core.replication.lighthouse.test_server import Make, Members, Server, eventually, members, page

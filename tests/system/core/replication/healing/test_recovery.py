@@ -29,8 +29,8 @@ def test_replayed_updates_give_a_bitwise_identical_state(
     source.train_to(2)
     source.coordinator.behind = ("g1:b",)
     source.train_to(5)
-    window = {int(s): h for s, h in source.save_facts()["window"].items()}
-    source_metadata = source.save_facts()
+    window = {int(s): h for s, h in source._outlast_engine.metadata()["window"].items()}
+    source_metadata = source._outlast_engine.metadata()
     source.train_to(6)
 
     class HealingMember(Replica):
@@ -45,10 +45,15 @@ def test_replayed_updates_give_a_bitwise_identical_state(
     recipient.coordinator.build_member = lambda protocol: HealingMember(protocol, 60.0)
     for step in range(2, 5):  # the sixth update is cached only when the trainer asks for its next step
         missed = next(recipient.plans)
-        assert missed.is_replay and (recipient.step, recipient.digest()) == (step, digests_of(source.config)[step])
+        assert missed.is_replay and (recipient.step, recipient._outlast_engine.digest()) == (
+            step,
+            digests_of(source.config)[step],
+        )
         recipient.run_step(missed)
     assert next(recipient.plans, None) is None
-    assert (recipient.step, recipient.digest()) == (5, digests_of(source.config)[5])
-    assert json.dumps({**recipient.save_facts(), "window": 0}) == json.dumps({**source_metadata, "window": 0})
+    assert (recipient.step, recipient._outlast_engine.digest()) == (5, digests_of(source.config)[5])
+    assert json.dumps({**recipient._outlast_engine.metadata(), "window": 0}) == json.dumps(
+        {**source_metadata, "window": 0}
+    )
     assert [e["step"] for e in events_of(recipient.config, "commit")] == [], "a replayed step emits no commit event"
     assert [e["step"] for e in events_of(source.config, "commit") if e["skipped"]] == [4]

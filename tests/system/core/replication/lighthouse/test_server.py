@@ -23,17 +23,17 @@ from typing import Any
 import pytest
 from h2.connection import H2Connection
 from h2.events import TrailersReceived
+from http2_frames import (
+    DATA,
+    frame,
+    message,
+)
 from lighthouse_helpers import HELLO, request
 
 from outlast.cli import main
 from outlast.core.network.keys import job_key
 from outlast.core.replication.lighthouse import messages
 from outlast.core.replication.lighthouse.client import LighthouseClient, LighthouseError
-from outlast.core.replication.lighthouse.http2_frames import (
-    DATA,
-    frame,
-    message,
-)
 from outlast.core.replication.lighthouse.membership import MembershipWatcher
 from outlast.core.replication.lighthouse.persistence import StateStore
 from outlast.errors import ConfigError

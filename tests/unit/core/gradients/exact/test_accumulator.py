@@ -15,14 +15,12 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from outlast.core.gradients.exact import sum_buffer
-from outlast.core.gradients.exact.accumulator import (
-    ExactAccumulator,
-    IncompleteStepError,
-    Totals,
-)
+from outlast.core.gradients.exact.accumulator import ExactAccumulator
 from outlast.core.gradients.exchange.microbatch_stats import BAD as BAD_COLUMN
+from outlast.core.gradients.exchange.microbatch_stats import IncompleteStepError
 from outlast.core.gradients.float import terms
 from outlast.core.gradients.float.float_accumulator import FloatAccumulator
+from outlast.core.gradients.interface import Totals
 from outlast.core.gradients.numerics.fixed_point_ranges import DEFAULT_LIMIT, OutOfRangeError
 from outlast.trainer.models import token_loss
 

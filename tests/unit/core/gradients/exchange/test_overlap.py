@@ -14,9 +14,10 @@ from fake_network import FakeExchange, FakeNetwork
 from torch import Tensor, nn
 
 from outlast.core.gradients.exact import sum_buffer
-from outlast.core.gradients.exact.accumulator import ExactAccumulator, Totals, Wait
-from outlast.core.gradients.exchange.interface import AttemptInfo
+from outlast.core.gradients.exact.accumulator import ExactAccumulator
+from outlast.core.gradients.exchange.interface import AttemptInfo, Wait
 from outlast.core.gradients.exchange.overlap import Background
+from outlast.core.gradients.interface import Totals
 from outlast.core.gradients.numerics.fixed_point_ranges import GradientRanges, OutOfRangeError
 from outlast.core.gradients.watcher import Expected
 

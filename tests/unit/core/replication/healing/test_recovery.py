@@ -60,7 +60,7 @@ class SkippingTrainer(Trainer):
             self.run_step(next(self.plans))
 
     def run_step(self, step: StepPlan) -> None:
-        self.current = step
+        self._outlast_engine.plan = step
         self.train_step()
 
 
@@ -174,10 +174,10 @@ class TestSharedHostBuffer:
 
     def assert_heals(self, source: SkippingTrainer, step: int) -> None:
         recipient = started_trainer(source.run_dir.parent / "joiner")
-        lineage = source.save_facts()["window"][str(step)]
+        lineage = source._outlast_engine.metadata()["window"][str(step)]
         result = recipient.coordinator.recovery.heal(effects.FetchState(donor(source), step, lineage))
         assert isinstance(result, effects.FetchResult), result
-        assert recipient.digest() == digests_of(source.config)[step]
+        assert recipient._outlast_engine.digest() == digests_of(source.config)[step]
         buffer = recipient._outlast_engine.checkpoints.writer.buffer
         buffer.wait_until_free(30.0)
         assert buffer._loan() is None, "the joiner downloads into its own buffer, and frees it"

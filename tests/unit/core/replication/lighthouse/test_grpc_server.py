@@ -8,11 +8,7 @@ import tracemalloc
 from collections.abc import Callable
 
 import pytest
-from lighthouse_helpers import request
-
-from outlast.core.replication.lighthouse import grpc_server
-from outlast.core.replication.lighthouse.grpc_server import Call
-from outlast.core.replication.lighthouse.http2_frames import (
+from http2_frames import (
     DATA,
     END_HEADERS,
     END_STREAM,
@@ -27,6 +23,10 @@ from outlast.core.replication.lighthouse.http2_frames import (
     header,
     message,
 )
+from lighthouse_helpers import request
+
+from outlast.core.replication.lighthouse import grpc_server
+from outlast.core.replication.lighthouse.grpc_server import Call
 
 TRAILERS = frame(HEADERS, END_HEADERS | END_STREAM, 1)[3:]
 """The type, flags and stream of the frame that ends the first call."""

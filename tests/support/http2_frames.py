@@ -1,7 +1,4 @@
-"""Encoders of HTTP/2 frames (RFC 9113), with which tests and benchmarks write raw clients.
-
-The lighthouse doesn't use them. They are in the package because the released path `outlast.lighthouse.frames` is.
-"""
+"""Encoders of HTTP/2 frames (RFC 9113), with which tests and benchmarks write raw clients."""
 
 import struct
 
