@@ -18,7 +18,7 @@ WORKDIR /outlast
 COPY constraints.txt .
 RUN pip install --no-cache-dir -c constraints.txt --no-deps ${TORCH_INDEX_URL:+--index-url "$TORCH_INDEX_URL"} torch
 COPY . .
-RUN pip install --no-cache-dir -c constraints.txt ".[hf,s3,ray]"
+RUN pip install --no-cache-dir -c constraints.txt ".[trainer,hf,s3,ray]"
 
 # GKE mounts the driver's libraries and nvidia-smi here, and leaves it to the image to find them.
 ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64 PATH=$PATH:/usr/local/nvidia/bin

@@ -17,7 +17,8 @@ jobs:
       - name: Install the wheel, and train through kills
         working-directory: ${{ runner.temp }}
         run: |
-          pip install "$GITHUB_WORKSPACE"/dist/outlast-*.whl
+          wheel=$(ls "$GITHUB_WORKSPACE"/dist/outlast-*.whl)
+          pip install "${wheel}[trainer]"
           outlast demo
       - name: Compare the tag with the version
         if: github.ref_type == 'tag'

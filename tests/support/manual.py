@@ -1,7 +1,6 @@
 """The code and commands of the manual's pages, for tests that run them."""
 
 import re
-import shlex
 
 from paths import ROOT
 
@@ -22,8 +21,3 @@ def command(page: str, marker: str) -> str:
     """Return the first command of a page that contains `marker`, as one line without its comment or `-- ARGS`."""
     lines = code_block(page, marker).replace("\\\n", "").splitlines()
     return next(line for line in lines if marker in line).partition(" #")[0].strip().removesuffix(" -- ARGS")
-
-
-def minimal_requirements() -> list[str]:
-    """Return the requirements that the manual's minimal installation names."""
-    return shlex.split(command("supported", "torch>="))[2:]

@@ -1,24 +1,35 @@
-"""Checks of the libraries that only some features need. They run on first use, so that installing moves no version."""
+"""Checks of the libraries that only some features need. They run when such a feature is first used."""
 
 import importlib.metadata
 import importlib.util
+from dataclasses import dataclass
 
 from outlast.errors import ConfigError
 from outlast.utils.tested_versions import release_numbers
 
-OLDEST_TESTED = {
-    "datasets": "4.0",
-    "grain": "0.2.13",
-    "huggingface_hub": "0.25",
-    "matplotlib": "3.6",
-    "plotly": "6.0",
-    "pyarrow": "15.0",
-    "tensorboard": "2.14",
-    "tokenizers": "0.20",
-    "werkzeug": "2.2.2",
+
+@dataclass(frozen=True)
+class OptionalLibrary:
+    """A library's extra and its bounds in `pyproject.toml`.
+
+    pip applies the bounds only with that extra, and a user who lacks the extra may have any release of the library.
+    """
+
+    extra: str
+    oldest: str
+    first_unsupported: str = ""
+
+
+OPTIONAL_LIBRARIES = {
+    "datasets": OptionalLibrary("trainer", "4.0"),
+    "grain": OptionalLibrary("trainer", "0.2.13"),
+    "huggingface_hub": OptionalLibrary("trainer", "0.25"),
+    "matplotlib": OptionalLibrary("plot", "3.6"),
+    "pandas": OptionalLibrary("trainer", "2.2.2"),
+    "pyarrow": OptionalLibrary("trainer", "15.0"),
+    "tensorboard": OptionalLibrary("trainer", "2.14"),
+    "tokenizers": OptionalLibrary("trainer", "0.20", first_unsupported="1"),
 }
-"""The dependencies that have no lower bound in `pyproject.toml`. `scripts/oldest` installs these releases."""
-FIRST_UNSUPPORTED = {"tokenizers": "1"}
 
 
 def require_library(name: str, feature: str, oldest: str = "") -> None:
@@ -27,17 +38,24 @@ def require_library(name: str, feature: str, oldest: str = "") -> None:
     Args:
         name: The name of both the module and its package.
         feature: What needs the library, as the subject of the message.
-        oldest: The first release that has the feature. Default: the library's entry in `OLDEST_TESTED`, if any.
+        oldest: The first release that has the feature, for a library that isn't in `OPTIONAL_LIBRARIES`.
 
     Raises:
         ConfigError: The library is missing, too old or too new.
     """
-    oldest = oldest or OLDEST_TESTED.get(name, "")
-    unsupported = FIRST_UNSUPPORTED.get(name, "")
-    requirement = f"{name}>={oldest}" if oldest else name
-    if unsupported:
-        requirement += f",<{unsupported}"
-    remedy = f"pip install '{requirement}'" if oldest else f"pip install {name}"
+    library = OPTIONAL_LIBRARIES.get(name, OptionalLibrary(extra="", oldest=oldest))
+    requirement = f"{name}>={library.oldest}" if library.oldest else name
+    if library.first_unsupported:
+        requirement += f",<{library.first_unsupported}"
+
+    if library.extra:
+        # outlast isn't on PyPI, so pip finds its extras only by a path.
+        remedy = f"in outlast's clone, run pip install '.[{library.extra}]'"
+    elif library.oldest:
+        remedy = f"pip install '{requirement}'"
+    else:
+        remedy = f"pip install {name}"
+
     spec = importlib.util.find_spec(name)
     if spec is None or spec.origin is None:  # a plain directory of that name has no origin
         raise ConfigError(f"{feature} needs {name}, which isn't installed: {remedy}")
@@ -46,5 +64,6 @@ def require_library(name: str, feature: str, oldest: str = "") -> None:
     except importlib.metadata.PackageNotFoundError:  # a package of another name has the module, such as tb-nightly
         return
     found = release_numbers(version)
-    if found < release_numbers(oldest) or (unsupported and found >= release_numbers(unsupported)):
+    is_too_new = library.first_unsupported and found >= release_numbers(library.first_unsupported)
+    if found < release_numbers(library.oldest) or is_too_new:
         raise ConfigError(f"{feature} needs {requirement}, but {version} is installed: {remedy}")

@@ -1,4 +1,4 @@
-"""In a minimal installation, other commands say in one line what is missing."""
+"""Without extras, other commands say in one line what is missing."""
 
 import re
 import subprocess
@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.system.project.test_core_imports import minimal_python
 
 
-def test_other_commands_say_in_one_line_what_a_minimal_installation_lacks(tmp_path: Path) -> None:
+def test_other_commands_say_in_one_line_which_extra_they_lack(tmp_path: Path) -> None:
     python = minimal_python(tmp_path / "venv")
     (tmp_path / "run/events").mkdir(parents=True)
     (tmp_path / "text.txt").write_text("Some text. " * 100)
@@ -23,9 +23,9 @@ def test_other_commands_say_in_one_line_what_a_minimal_installation_lacks(tmp_pa
         "import some/model --to config.toml": "huggingface_hub",
         "export run --to model": "huggingface_hub",
         "plot run": "matplotlib",
-        "watch run": "plotly",
     }.items():
         command = [python, "-m", "outlast.cli", *words.split()]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
-        expected = rf"outlast: .* needs {library}, which isn't installed: pip install '{library}>=.*'\n"
+        extra = "plot" if library == "matplotlib" else "trainer"
+        expected = rf"outlast: .* needs {library}, which isn't installed: .* pip install '\.\[{extra}\]'\n"
         assert done.returncode == 2 and re.fullmatch(expected, done.stderr), (words, done.stdout + done.stderr)

@@ -11,14 +11,15 @@ from pathlib import Path
 
 import pytest
 from cases import in_full
-from manual import minimal_requirements, page_text
+from manual import page_text
+from packaging.requirements import Requirement
 from paths import ROOT
 from pins import PINS, parse_pins
 from runs import Shell, reference, same_bits, settings
 
 from outlast.audit import audit, compare
 from outlast.core.events import read_events
-from tests.unit.project.test_packaging import BASE, lower_bound
+from tests.unit.project.test_packaging import BASE, EXTRAS, lower_bound
 
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 
@@ -48,22 +49,21 @@ def test_pins_resolve_with_the_default_torch_wheel_and_all_are_needed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("framework", "extra", "moved"),
+    ("framework", "extra"),
     [
-        ("llamafactory", "[hf]", set()),
+        ("llamafactory", "[hf]"),
         *in_full(
-            ("axolotl", "[trl]", set()),
-            ("ms-swift", "[hf]", set()),
-            ("unsloth", "[trl]", set()),
-            ("lerobot", "", set()),
-            ("ultralytics", "", set()),
-            # It admits tokenizers 1.0, and only a huggingface_hub for which datasets needs an older fsspec.
-            ("litgpt", "[lightning]", {"tokenizers", "fsspec"}),
+            ("axolotl", "[trl]"),
+            ("ms-swift", "[hf]"),
+            ("unsloth", "[trl]"),
+            ("lerobot", ""),
+            ("ultralytics", ""),
+            ("litgpt", "[lightning]"),
         ),
     ],
 )
 def test_outlast_keeps_the_versions_that_a_frameworks_current_release_chose(
-    framework: str, extra: str, moved: set[str], tmp_path: Path
+    framework: str, extra: str, tmp_path: Path
 ) -> None:
     uv = pytest.importorskip("uv").find_uv_bin()
 
@@ -74,8 +74,7 @@ def test_outlast_keeps_the_versions_that_a_frameworks_current_release_chose(
         return parse_pins(run(uv, *f"pip compile in.txt -o out.txt {flags}".split(), cwd=tmp_path))
 
     chosen = resolve().items()
-    assert chosen <= resolve(*minimal_requirements()).items()
-    assert {name for name, _ in chosen - resolve(f"{ROOT}{extra}").items()} <= moved
+    assert chosen <= resolve(f"{ROOT}{extra}").items()
 
 
 def test_groups_survive_a_kill_without_torchft(tmp_path: Path) -> None:
@@ -112,9 +111,11 @@ def test_the_wheel_prepares_survives_a_kill_and_exports(versions: str, venv: Pat
     if versions == "lower-bounds":
         if not platform.python_version().startswith(f"{PYTHONS[0]}."):
             pytest.skip("old releases have no wheels for new Python versions")
-        pins = [f"{r.name}=={lower_bound(r)}" for r in BASE if lower_bound(r)]
+        requirements = [*BASE, *map(Requirement, EXTRAS["trainer"] + EXTRAS["plot"])]
+        pins = [f"{r.name}=={lower_bound(r)}" for r in requirements if r.name != "absl-py"]  # grain chooses that
         pins = [pin for pin in pins if not pin.startswith("protobuf")]  # grain needs a newer one
-    run(venv / "pip", "install", "--quiet", "--no-compile", build_wheel(venv / "pip", tmp_path), *pins, cwd=tmp_path)
+    wheel = build_wheel(venv / "pip", tmp_path)
+    run(venv / "pip", "install", "--quiet", "--no-compile", f"{wheel}[trainer,plot]", *pins, cwd=tmp_path)
 
     def outlast(*args: str) -> str:
         return run(venv / "outlast", *args, cwd=tmp_path)

@@ -1,4 +1,4 @@
-"""The README's loop survives a kill with few libraries installed, and its ranks import only a part of outlast."""
+"""The README's loop survives a kill without any extra, and its ranks import only a part of outlast."""
 
 import json
 import re
@@ -8,17 +8,17 @@ import venv
 from importlib.metadata import distribution
 from pathlib import Path
 
-from manual import minimal_requirements
 from packaging.requirements import Requirement
 from paths import ROOT
 from readme import converted_loop
 
 from outlast.audit import audit
 from outlast.core.events import read_events
+from tests.unit.project.test_packaging import BASE
 
-LIBRARIES = [Requirement(line).name for line in minimal_requirements()]
+LIBRARIES = [requirement.name for requirement in BASE]
 UNUSED = re.compile(
-    r"outlast\.(trainer|core\.semisync|hf|lightning|titan\.trainer|tools|audit|sim)\b"
+    r"outlast\.(trainer|core\.semisync|hf|lightning|titan\.trainer|tools|audit)\b"
     r"|outlast\.core\.replication\.(healing\.(bucket_recovery|round_log)|transport\.bucket|lighthouse\.server)"
 )
 """The modules that a synchronous custom loop with direct links has no use for."""
@@ -60,7 +60,7 @@ def minimal_python(directory: Path) -> Path:
     return directory / "bin/python"
 
 
-def test_the_readmes_loop_survives_a_kill_in_a_minimal_installation(tmp_path: Path) -> None:
+def test_the_readmes_loop_survives_a_kill_without_extras(tmp_path: Path) -> None:
     python = minimal_python(tmp_path / "venv")
     assert subprocess.run([python, "-c", "import pyarrow"], capture_output=True).returncode
     (tmp_path / "train.py").write_text(SCRIPT.format(loop=converted_loop()))
@@ -68,7 +68,7 @@ def test_the_readmes_loop_survives_a_kill_in_a_minimal_installation(tmp_path: Pa
     for words in (["train.py"], [*launch, "--fault_tolerance.min_replica_size=2"]):  # so the killed group must heal
         done = subprocess.run([python, *words], cwd=tmp_path, capture_output=True, text=True, timeout=300)
         assert done.returncode == 0, done.stdout + done.stderr
-    assert "the dashboard needs plotly, which isn't installed" in done.stdout and "Traceback" not in done.stdout
+    assert "dashboard: http" in done.stdout and not re.search("Traceback|isn't installed", done.stdout + done.stderr)
     plain, launched = (audit(read_events(tmp_path / name)) for name in ("runs/mine", "launched"))
     assert (tmp_path / "killed").exists() and launched.finished and launched.final_digest == plain.final_digest
 

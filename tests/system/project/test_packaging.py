@@ -7,8 +7,6 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from manual import minimal_requirements
-from packaging.requirements import Requirement
 from paths import ROOT
 
 
@@ -48,9 +46,8 @@ def run_script(clone: Path, *args: str) -> tuple[subprocess.CompletedProcess[str
 
 
 def test_the_demo_installs_what_it_needs_and_the_other_scripts_add_the_rest(clone: Path) -> None:
-    needed = {Requirement(line).name for line in minimal_requirements()} | {"grain", "tensorboard", "."}
     result, installed = run_script(clone, "scripts/demo", "--run-dir", "here")
-    assert installed == needed and result.stdout.endswith("outlast demo --run-dir here\n")
+    assert installed == {".", "grain", "tensorboard"} and result.stdout.endswith("outlast demo --run-dir here\n")
     assert run_script(clone, "scripts/demo")[1] == set()
     assert run_script(clone, "scripts/_venv")[1] == {".[dev]"}
     assert run_script(clone, "scripts/_venv")[1] == run_script(clone, "scripts/demo")[1] == set()

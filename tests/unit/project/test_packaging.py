@@ -5,14 +5,12 @@ import re
 import sys
 import tomllib
 
-from manual import minimal_requirements
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
-from packaging.version import Version
 from paths import ROOT
 from pins import PINS, parse_pins
 
-from outlast.utils.libraries import FIRST_UNSUPPORTED, OLDEST_TESTED
+from outlast.utils.libraries import OPTIONAL_LIBRARIES
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 EXTRAS: dict[str, list[str]] = PROJECT["optional-dependencies"]
@@ -25,25 +23,24 @@ SOURCES = [
 
 
 def lower_bound(requirement: Requirement) -> str | None:
-    """Return the oldest release that either the installer or `require_library` accepts."""
-    declared = (clause.version for clause in requirement.specifier if clause.operator == ">=")
-    return next(declared, OLDEST_TESTED.get(requirement.name))
+    """Return the oldest release that a requirement accepts."""
+    return next((clause.version for clause in requirement.specifier if clause.operator == ">="), None)
 
 
 def test_every_dependency_has_a_lower_bound_and_a_pin_that_satisfies_it() -> None:
-    assert [r.name for r in RUNTIME if not lower_bound(r)] == ["absl-py"]  # any that grain accepts
+    assert not [r.name for r in RUNTIME if not lower_bound(r)]
     pins = parse_pins((ROOT / "scripts/titan-0.3.txt").read_text()) | PINS
     assert not [r.name for r in RUNTIME if pins[canonicalize_name(r.name)] not in r.specifier]
-    assert not [
-        name for name, oldest in OLDEST_TESTED.items() if Version(pins[canonicalize_name(name)]) < Version(oldest)
-    ]
 
 
-def test_only_the_minimal_installation_has_lower_bounds_that_move_a_users_versions() -> None:
-    minimal = [*map(Requirement, minimal_requirements())]
-    assert minimal == [r for r in BASE if r.name not in (*OLDEST_TESTED, "absl-py")]
-    others = {r.name: str(r.specifier) for r in BASE if r not in minimal and r.specifier}
-    assert others == {name: f"<{version}" for name, version in FIRST_UNSUPPORTED.items()}
+def test_the_checks_on_first_use_have_the_extras_and_their_bounds() -> None:
+    declared = {(extra, Requirement(line)) for extra in ("trainer", "plot") for line in EXTRAS[extra]}
+    checked = {("trainer", Requirement("absl-py>=1"))}  # grain brings it
+    for name, library in OPTIONAL_LIBRARIES.items():
+        upper_bound = f",<{library.first_unsupported}" if library.first_unsupported else ""
+        checked.add((library.extra, Requirement(f"{name}>={library.oldest}{upper_bound}")))
+    assert checked == declared
+    assert not OPTIONAL_LIBRARIES.keys() & {r.name for r in BASE}
 
 
 def test_imported_packages_are_declared_and_torchft_is_not_among_them() -> None:
@@ -80,4 +77,4 @@ def test_install_commands_work_as_typed() -> None:
         assert not re.search(r"""(^|[\s"'])outlast\b|git\+|\bURL\b""", command), (name, command)
         for quote, extras in re.findall(r"""(["']?)\.\[([^]]*)\]""", command):
             assert quote, f"zsh expands unquoted brackets: {name}: {command}"
-            assert set(extras.split(",")) <= EXTRAS.keys(), (name, command)
+            assert set(extras.split(",")) <= {*EXTRAS, "{library.extra}"}, (name, command)  # see `require_library`

@@ -5,14 +5,13 @@ from pathlib import Path
 import pytest
 
 from outlast.errors import ConfigError
-from outlast.utils.libraries import FIRST_UNSUPPORTED, OLDEST_TESTED, require_library
+from outlast.utils.libraries import OPTIONAL_LIBRARIES, OptionalLibrary, require_library
 
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return a directory of installed packages, with an empty one for a library of which 0.9 to 0.x are supported."""
-    monkeypatch.setitem(OLDEST_TESTED, "library", "0.9")
-    monkeypatch.setitem(FIRST_UNSUPPORTED, "library", "1")
+    monkeypatch.setitem(OPTIONAL_LIBRARIES, "library", OptionalLibrary("trainer", "0.9", "1"))
     (tmp_path / "library").mkdir()
     monkeypatch.syspath_prepend(tmp_path)
     return tmp_path
@@ -35,19 +34,20 @@ def test_another_release_is_named_with_the_remedy(version: str, site: Path) -> N
     install(site, "library", version)
     with pytest.raises(ConfigError) as raised:
         require_library("library", "the feature")
-    expected = f"the feature needs library>=0.9,<1, but {version} is installed: pip install 'library>=0.9,<1'"
-    assert str(raised.value) == expected
+    remedy = "in outlast's clone, run pip install '.[trainer]'"
+    assert str(raised.value) == f"the feature needs library>=0.9,<1, but {version} is installed: {remedy}"
 
 
-def test_a_feature_may_need_a_later_release(site: Path) -> None:
+def test_a_feature_may_need_a_later_release(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(OPTIONAL_LIBRARIES, "library")
     install(site, "library", "0.9.1")
-    with pytest.raises(ConfigError, match=r"needs library>=0.10,<1, but 0.9.1 is installed"):
+    with pytest.raises(ConfigError, match=r"needs library>=0.10, but 0.9.1 is installed: pip install 'library>=0.10'"):
         require_library("library", "the feature", oldest="0.10")
 
 
 @pytest.mark.usefixtures("site")
 def test_a_directory_of_the_same_name_is_not_the_library() -> None:
-    with pytest.raises(ConfigError, match="the feature needs library, which isn't installed: pip install 'library>="):
+    with pytest.raises(ConfigError, match=r"the feature needs library, which isn't installed: .*\[trainer\]"):
         require_library("library", "the feature")
 
 

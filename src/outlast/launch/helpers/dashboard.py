@@ -15,7 +15,6 @@ from outlast.launch.event_loop import EventLoop
 from outlast.launch.helpers.helper_process import start_helper
 from outlast.launch.replicas.restart_policy import MAX_FAILURES
 from outlast.utils.host.sockets import family_of, is_loopback
-from outlast.utils.libraries import require_library
 from outlast.utils.processes.process_handle import ProcessHandle
 
 TOKEN_ENV = "OUTLAST_PAGE_TOKEN"
@@ -47,10 +46,8 @@ def listen_at(at: str) -> tuple[socket.socket, str, str]:
 
     Raises:
         OSError: The address doesn't belong to this host.
-        ConfigError: A library of the dashboard is missing or too old.
+        ConfigError: The address is malformed.
     """
-    for library in ("plotly", "werkzeug"):
-        require_library(library, "the dashboard")
     host, port = parse_address(at)
     try:
         listener = socket.create_server((host, port), family=family_of(host))
@@ -91,9 +88,6 @@ class DashboardListener:
             return
         try:
             self._listener, self._token, address = listen_at(self._at)
-        except ConfigError as e:
-            self._loop.log(str(e))
-            return
         except OSError as e:
             self._loop.log(f"the dashboard is disabled: cannot listen at {self._at}: {e.strerror or e}")
             return

@@ -18,6 +18,7 @@ from outlast.launch.console.throughput import format_groups, format_hosts, forma
 from outlast.launch.helpers.dashboard import DEFAULT_ADDRESS, listen_at
 from outlast.tools.dashboard.other_sites import remove_stale_copies
 from outlast.tools.dashboard.run_model import POLL_INTERVAL_S, RunFollower
+from outlast.tools.dashboard.server import DashboardApp, serve
 from outlast.tools.dashboard.status import describe_at_risk, run_status
 from outlast.utils.messages.cli_args import Parser
 from outlast.utils.messages.formatting import format_duration, join_some
@@ -131,8 +132,6 @@ def watch_command(args: Sequence[str]) -> int:
         listener, token, address = listen_at(options.at)
     except OSError as e:
         raise ConfigError(f"--at {options.at}: {e.strerror or e}; expected an address of this host") from None
-    from outlast.tools.dashboard.server import DashboardApp, serve  # `listen_at` has checked its libraries
-
     app = DashboardApp(run_dir, token, store)
     server = serve(app, listener)
     threading.Thread(target=server.serve_forever, name="page", daemon=True).start()

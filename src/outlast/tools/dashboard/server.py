@@ -1,4 +1,4 @@
-"""The dashboard's read-only HTTP server. It uses werkzeug, which TensorBoard already depends on.
+"""The dashboard's read-only HTTP server.
 
 On loopback it accepts only loopback host names, which prevents DNS rebinding attacks from other web pages. On any other
 address it requires a token. To prevent script injection, strings from a run are only ever inserted as text, and the

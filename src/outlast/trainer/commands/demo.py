@@ -3,7 +3,6 @@
 The two runs train at the same time. The checks read both runs' events, and the exit code is 0 only if all pass.
 """
 
-import importlib.util
 import subprocess
 import sys
 import tempfile
@@ -64,8 +63,6 @@ def demo_command(args: Sequence[str]) -> int:
     console.print(f"[bold]1. Three replica groups; two are killed without warning[/bold]  ({CHAOS})")
     launch_args = ["launch", *common, "--groups", str(GROUPS), "--run-dir", str(demo_dir / "groups"), "--chaos", CHAOS]
     launch_args.append(f"--training.min_unit_ms={MIN_MICROBATCH_MS}")
-    if not importlib.util.find_spec("plotly"):  # scripts/demo doesn't install the dashboard
-        launch_args.append("--page=off")
     with (
         tempfile.TemporaryFile("w+", errors="replace") as plain_output,
         _running(["train", *common, "--job.run_dir", str(demo_dir / "plain")], plain_output) as plain_run,
