@@ -8,14 +8,11 @@ from pathlib import Path
 
 import pytest
 from fake_run import Event, FakeRun, killed_run, pick, plain_run
-from hypothesis import given, settings
-from hypothesis import strategies as st
 from rich.console import Console
 
 from outlast.audit import Difference, Incident, audit, audit_command, compare, incident_table
 from outlast.core.events import OPEN_ENDED_STEPS
 from outlast.tools.docs import docs_command
-from outlast.trainer.commands.terminal_plot import loss_curve
 
 # --- Valid runs ------------------------------------------------------------------------------------
 
@@ -364,30 +361,6 @@ def test_the_incident_table_shows_every_incident() -> None:
     console = Console(width=120, record=True, file=io.StringIO())
     console.print(incident_table(audit(killed_run())))
     assert console.export_text().splitlines()[-1].split() == ["4", "kill", "g2", "2.50", "0.50", "5.00", "1.00", "1"]
-
-
-def test_loss_curve_falls_from_the_top_left_to_the_bottom_right() -> None:
-    lines = loss_curve([1, 2, 3], [3.0, 2.0, 1.0], width=30, height=10, marks=[2, 99]).splitlines()
-    assert len(lines) == 10 and max(map(len, lines)) == 30
-    assert lines[0].startswith("3 ┤⠑") and lines[3].startswith("2 ┤") and lines[6].startswith("1 ┤")
-    assert lines[6].endswith("⠤⣀") and lines[0].endswith("⠀⠀")
-    assert lines[7] == "  └" + "─" * 27
-    assert lines[8].index("▲") == 3 + 13 and lines[8].count("▲") == 1
-    assert lines[9].split() == ["1", "step", "3"]
-
-
-@settings(max_examples=50, deadline=None)
-@given(st.lists(st.floats(allow_nan=True, allow_infinity=True), max_size=40), st.integers(20, 90), st.integers(5, 30))
-def test_loss_curve_fits_its_size_for_any_losses(losses: list[float], width: int, height: int) -> None:
-    text = loss_curve(list(range(1, len(losses) + 1)), losses, width, height, marks=[1, 3])
-    lines = text.splitlines()
-    assert max(map(len, lines)) <= width
-    assert len(lines) == (height if any(map(math.isfinite, losses)) else 1)
-
-
-def test_loss_curve_rejects_a_size_that_is_too_small() -> None:
-    with pytest.raises(ValueError, match="at least 20 x 5"):
-        loss_curve([1], [1.0], 10, 10)
 
 
 def test_the_manual_explains_the_reported_metrics(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -19,7 +19,6 @@ from outlast.audit import Audit, audit, compare, incident_table
 from outlast.config.sources.parser import new_run_dir
 from outlast.core.events import read_events
 from outlast.errors import EXIT_FAILED, EXIT_OK, ConfigError
-from outlast.trainer.commands.terminal_plot import loss_curve
 from outlast.utils.host.cpu_cores import usable_cores
 from outlast.utils.libraries import require_library
 from outlast.utils.messages.cli_args import Parser
@@ -159,9 +158,3 @@ def _print_results(console: Console, groups: Audit, checks: list[Check]) -> None
     if groups.incidents:
         console.print()
         console.print(incident_table(groups))
-    if len(groups.history) > 1:
-        steps = [s.step for s in groups.history]
-        losses = [s.loss for s in groups.history]
-        marks = [i.step for i in groups.incidents if i.step is not None]
-        console.print("Loss in nats per byte (▲ marks a kill)")
-        console.print(loss_curve(steps, losses, min(console.width, 90), 14, marks), markup=False)

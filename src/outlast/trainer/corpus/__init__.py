@@ -451,7 +451,7 @@ def prepare_command(args: Sequence[str]) -> int:
         "--encoding",
         default="",
         metavar="NAME",
-        help="text encoding of source files that aren't Unicode, such as cp1252",
+        help="text encoding of source files that aren't UTF-8, such as cp1252 or utf-16",
     )
     parser.add_argument(
         "--date",

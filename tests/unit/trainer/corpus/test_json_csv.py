@@ -10,11 +10,10 @@ import pyarrow as pa
 import pytest
 from cases import by_check, in_release
 from pyarrow import feather, parquet
-from zip_archives import zipped
 
 from outlast.errors import DataError
 from outlast.trainer.corpus import Corpus, prepare, prepare_command
-from outlast.trainer.corpus.readers import json_csv, sources
+from outlast.trainer.corpus.readers import csv_file, json_file, sources
 from outlast.trainer.corpus.tokenizer.vocabulary import ByteVocabulary, HFVocabulary, train_tokenizer
 
 TEXTS = ["The café opens.", 'Two\nlines, a "quote"; and\ta tab.']
@@ -52,29 +51,21 @@ def write(file: Path, content: str | bytes) -> Path:
     ("name", "content"),
     [
         ("a.jsonl", LINES),
+        ("a.JSONL", LINES),
+        ("a.CSV.GZ", gzip.compress(("\ufeff" + CSV).encode(), mtime=0)),
         *in_release(
-            ("a.JSONL", LINES),
             ("a.ndjson", "\ufeff" + LINES.replace("\n", "\r\n")),
             ("a.json", LINES),
             ("a.json", ARRAY),
-            ("a.json", json.dumps({"version": 1, "data": ROWS})),
-            ("a.json", json.dumps({"version": 1, "train": ROWS, "labels": [{"id": 1}]})),
-            ("a.json", json.dumps({"documents": ROWS})),
             ("a.json", json.dumps(TEXTS)),
             ("a.json", "\n".join(json.dumps(row, indent=2) for row in ROWS)),
             ("a.csv", CSV),
             ("a.CSV", "\ufeff" + CSV),
-            ("a.csv", CSV.encode("utf-16")),
             ("a.csv", CSV.replace("id,text", "id; Text ").replace("1,", "1;").replace("2,", "2;") + ";\r\n\r\n"),
             ("a.csv", CSV.replace("id,", "id, ").replace("1,", "1, ").replace("2,", "2, ")),
-            ("a.csv", "sep=,\r\n" + CSV),
-            ("a.csv", "Our texts,\r\n,\r\n" + CSV),
+            ("a.csv", "\r\n,\r\n" + CSV),
             ("a.tsv", CSV.replace("id,text", "id\ttext").replace("1,", "1\t").replace("2,", "2\t")),
             ("a.jsonl.gz", gzip.compress(LINES.encode(), mtime=0)),
-            ("my.zip", zipped(LINES.encode(), "a/data.jsonl", "__MACOSX/a/._data.jsonl", "a/.DS_Store")),
-            ("my.zip", zipped(ARRAY.encode(), "data.JSON")),
-            ("my.v2.zip", zipped(CSV.encode(), "data.csv")),
-            ("a.CSV.GZ", gzip.compress(CSV.encode(), mtime=0)),
         ),
     ],
 )
@@ -85,16 +76,44 @@ def test_rows_are_read_from_every_supported_format(tmp_path: Path, name: str, co
     assert documents(write(tmp_path / "mixed" / "z.txt", "more").parent) == [*TEXTS, "more"]
 
 
-@pytest.mark.parametrize("name", sorted(json_csv.WRAPPER_KEYS))
-@pytest.mark.parametrize("inner", [["E1"], [], [{"text": "E1"}]])
-def test_row_with_a_wrapper_key_is_not_unwrapped(
-    tmp_path: Path, name: str, inner: list[object], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("name", ["a.jsonl", "a.json", "a.csv", "a.tsv"])
+@pytest.mark.parametrize(
+    "texts", [["NA", "null", "None", "nan"], ["007", "1e3", "1.50"], ["2024-01-02"], ["True"], ["a; b|c", "#d", " e "]]
+)
+def test_text_that_looks_like_another_type_stays_text(tmp_path: Path, name: str, texts: list[str]):
+    lines = [json.dumps({"text": text}) for text in texts] if "json" in name else ["text", *texts]
+    assert documents(write(tmp_path / name, "\n".join(lines))) == texts
+
+
+def test_a_single_tsv_column_may_contain_commas(tmp_path: Path):
+    assert documents(write(tmp_path / "a.tsv", "text\none, two\nthree,\n")) == ["one, two", "three,"]
+
+
+@pytest.mark.parametrize("row", ["1,a,b", "1", '1,"a"b'])
+@pytest.mark.parametrize("position", range(5))
+def test_a_malformed_csv_row_is_rejected_anywhere_in_a_batch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, row: str, position: int
 ):
-    first = json.dumps({"id": 1, name: inner, "text": "one"})
+    monkeypatch.setattr(csv_file, "_BATCH_ROWS", 2)
+    rows = ["1,a"] * 4
+    rows.insert(position, row)
+    assert "a.csv" in error_message(write(tmp_path / "a.csv", "\n".join(["id,text", *rows])))
+
+
+@pytest.mark.parametrize("inner", [["E1"], [], [{"text": "E1"}]])
+def test_row_that_has_a_list_is_still_a_row(tmp_path: Path, inner: list[object]):
+    first = json.dumps({"id": 1, "data": inner, "text": "one"})
     assert documents(write(tmp_path / "a.json", first)) == ["one"]
     assert documents(write(tmp_path / "a.jsonl", first + '\n{"text": "two"}\n')) == ["one", "two"]
-    monkeypatch.setattr(json_csv, "_BUFFER_CHARS", 7)
-    assert "must have its text before the list" in error_message(tmp_path / "a.jsonl")
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [("a.json", json.dumps({"train": ROWS})), ("a.csv", "Our texts\n" + CSV), ("a.jsonl.zip", "PK\3\4")],
+)
+def test_unreadable_rows_beside_a_script_are_not_taken_for_code(tmp_path: Path, name: str, content: str):
+    write(tmp_path / "set" / "load.py", "x = 1\n")
+    assert name in error_message(write(tmp_path / "set" / name, content).parent)
 
 
 @pytest.mark.parametrize(
@@ -173,27 +192,27 @@ def test_single_json_object_without_known_columns_is_plain_text(tmp_path: Path, 
         ("a.json", '[{"body": "x"}]', ["row 1: found body; expected", "--column"]),
         ("a.json", ARRAY[:-9], ["not JSON"]),
         ("a.json", '[{"text": "a"}, 5]', ["row 2: not a JSON object"]),
-        ("a.json", '[{"text": "a"}] x', ["line 1: extra data after the array"]),
+        ("a.json", '[{"text": "a"}] x', ["line 1: not JSON (expected , after this row)"]),
         ("a.jsonl", '{"text": "a"}\n{"text": "b\n{"text": "c"}\n', ["line 2: not JSON"]),
-        ("a.jsonl", '{"text": "a"}\n{"text": "b"\n{"text": "c"}\n', ["line 2: not JSON", "in line 3"]),
-        ("a.jsonl", '{"text": "b"\n{"text": "c"}\n', ["line 1: not JSON", "in line 2"]),
-        ("a.json", json.dumps({"train": ROWS, "test": ROWS}), ["rows under train and test in one object; move"]),
-        ("a.json", '[{"text": "a"},\n]', ["line 2: not JSON", "remove the comma before the closing bracket"]),
-        ("a.json", '[{"text": "a",}]', ["line 1: not JSON", "remove the comma before the closing bracket"]),
-        ("a.json", '// Ours\n[{"text": "a"}]', ["line 1: not JSON", "doesn't allow comments"]),
-        ("a.json", '[{"text": "a"}, // Ours\n{"text": "b"}]', ["line 1: not JSON", "doesn't allow comments"]),
-        ("a.json", '{"text": "a", # Ours\n "id": 1}', ["line 1: not JSON", "doesn't allow comments"]),
-        ("a.csv", "Ours, 2024\nid,text\n1,x\n", ["line 1: found columns Ours, 2024", "if line 2 is the header"]),
+        ("a.jsonl", '{"text": "a"}\n{"text": "b"\n{"text": "c"}\n', ["line 2: not JSON"]),
+        ("a.jsonl", '{"text": "b"\n{"text": "c"}\n', ["line 1: not JSON"]),
+        ("a.json", json.dumps({"train": ROWS, "test": ROWS}), ["found a list under 'train' in one object"]),
+        ("a.json", json.dumps({"data": TEXTS}), ["found a list under 'data' in one object"]),
+        ("a.json", '[{"text": "a"},\n{"text": "b"}', ["line 2: not JSON", "truncated"]),
+        ("a.jsonl", json.dumps(ROWS), ["line 1: not a JSON object", "must be named .json"]),
+        ("a.json", '[{"text": "a"},\n]', ["line 2: not JSON"]),
+        ("a.json", '[{"text": "a"}, // Ours\n{"text": "b"}]', ["line 1: not JSON", "at '// Ours"]),
+        ("a.csv", "Ours, 2024\nid,text\n1,x\n", ["line 1: found columns 'Ours, 2024'", "if line 2 is the header"]),
         ("a.parquet", b"version https://git-lfs.github.com/spec/v1\noid sha256:4d7a\nsize 9\n", ["a git-lfs pointer"]),
-        ("a.csv", "id;body\n1;x\n", ["line 1: found columns id, body; expected"]),
-        ("a.csv", "id,text\n1,a\n2,b, c\n", ["line 3: 3 values for 2 columns", "quotes"]),
-        ("a.csv", "id,text\n1\n", ["line 2: 1 values for 2 columns"]),
-        ("a.csv", 'id,text\n1,"a\n2,b\n', ["line 2", "in quotes"]),
-        ("a.csv", "text,Text\na,b\n", ["line 1: two columns are named text"]),
+        ("a.csv", "id;body\n1;x\n", ["line 1: found columns 'id;body'; expected"]),
+        ("a.csv", "id,text\n1,a\n2,b, c\n", ["Expected 2 fields in line 3, saw 3", "quotes"]),
+        ("a.csv", "id,text\n1\n", ["row 2: 1 values for 2 columns"]),
+        ("a.csv", 'id,text\n1,"a\n2,b\n', ["rows 1 to 256", "unexpected end of data", "in quotes"]),
+        ("a.csv", "text,Text\na,b\n", ["two columns are named text"]),
         (
             "a.csv",
             "id,text\n1,café\n".encode("cp1252"),
-            ["0xE9", "as UTF-8, or specify its encoding", "--encoding cp1252"],
+            ["0xE9", "as UTF-8, specify its encoding", "--encoding cp1252"],
         ),
         ("a.jsonl.gz", gzip.compress(LINES.encode(), mtime=0)[:-9], ["a.jsonl.gz: can't be decompressed"]),
     ],
@@ -213,7 +232,7 @@ def test_legacy_encodings_are_read_only_when_specified(tmp_path: Path, capsys: p
     assert documents(tmp_path / "s", encoding="cp1252") == ["café", "café", "naïf"]
     (tmp_path / "s" / "c.csv").unlink()
     assert documents(tmp_path / "s") == ["café"]
-    assert "a.txt: skipped: not UTF-8 text (invalid byte 0xE9 after 'caf')" in capsys.readouterr().err
+    assert "a.txt: skipped: not UTF-8 text; save it as UTF-8, specify its encoding" in capsys.readouterr().err
     for name in ("cp9999", "utf-7", "base64"):
         assert f"encoding {name}: expected" in error_message(tmp_path / "s", encoding=name)
     assert prepare_command(["--out", str(tmp_path / "c"), "--encoding=cp1252", str(tmp_path / "s" / "a.txt")]) == 0
@@ -222,13 +241,18 @@ def test_legacy_encodings_are_read_only_when_specified(tmp_path: Path, capsys: p
 def test_long_row_is_tokenized_in_pieces_up_to_the_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     text = "A line.\n  And more of it, in words.\n" * 40 + "x" * 200
     monkeypatch.setattr(sources, "PIECE_CHARS", 50)
-    monkeypatch.setattr(json_csv, "_BUFFER_CHARS", 7)
+    monkeypatch.setattr(json_file, "BLOCK_CHARS", 7)
     rows = json.dumps([{"text": text}, {"text": "b", "n": -12.5e3}, {"text": text}])
     assert documents(write(tmp_path / "a.json", rows)) == [text, "b", text]
     assert max(map(len, sources.split_text(text))) <= 50
-    monkeypatch.setattr(json_csv, "MAX_ROW_CHARS", 1000)
-    for name, content in (("a.json", rows), ("b.csv", f'text\n"{text}"\n'), ("c.jsonl", '{"text": "' + "x" * 5000)):
-        assert "move the text to a separate .txt file" in error_message(write(tmp_path / name, content)), name
+    monkeypatch.setattr(json_file, "MAX_ROW_CHARS", 1000)
+    for name, content in (("a.json", rows), ("c.jsonl", '{"text": "' + "x" * 5000)):
+        assert "move such a text to a separate .txt file" in error_message(write(tmp_path / name, content)), name
+
+
+def test_a_csv_value_may_be_longer_than_the_default_limit_of_csv(tmp_path: Path):
+    text = "word " * 30_000
+    assert documents(write(tmp_path / "a.csv", f"text\n{text}\n")) == [text]
 
 
 def test_long_example_is_tokenized_in_pieces(monkeypatch: pytest.MonkeyPatch):

@@ -1,27 +1,26 @@
 """The row readers agree with the standard library's parsers, and reject input beyond their limits with one line."""
 
 import csv
-import gzip
 import io
 import json
 import random
 from pathlib import Path
 from typing import Any
 
-import pyarrow as pa
 import pytest
-from pyarrow import parquet
 from random_json import random_string, random_value
 
 from outlast.errors import DataError
 from outlast.trainer.corpus import chat_messages, prepare
-from outlast.trainer.corpus.readers import expansion, json_csv
+from outlast.trainer.corpus.readers import csv_file, json_file
+from outlast.trainer.corpus.readers.source_file import SourceFile
 from outlast.trainer.corpus.readers.sources import Sources
-from outlast.utils.files import bounded_json
 
 
-def rows_of(text: str, name: str = "a.json") -> list[Any]:
-    return [row for row, _ in json_csv.read_rows(Path(name), io.StringIO(text, newline=""), "")]
+def rows_of(text: str, file: Path) -> list[Any]:
+    file.write_bytes(text.encode())
+    read_rows = csv_file.csv_rows if file.suffix == ".csv" else json_file.json_rows
+    return [row for row, _ in read_rows(SourceFile(file), "")]
 
 
 def random_document(rng: random.Random) -> tuple[str, list[Any]]:
@@ -30,28 +29,21 @@ def random_document(rng: random.Random) -> tuple[str, list[Any]]:
     options: dict[str, Any] = {"indent": rng.choice([None, 0, 2]), "ensure_ascii": rng.random() < 0.5}
     if rng.random() < 0.3:
         return rng.choice(["\n", "\r\n", " ", ""]).join(json.dumps(row, **options) for row in rows), rows
-    wrapper = {
-        "a": rng.gauss() * 1e-9,
-        "b": [random_value(rng, 2)],
-        "c": [],
-        rng.choice(["data", "ours"]): rows,
-        "d": 1.5,
-    }
-    return json.dumps(rng.choice([rows, wrapper]), **options), rows
+    return json.dumps(rows, **options), rows
 
 
-def test_json_rows_equal_those_of_json_wherever_the_buffer_ends(monkeypatch: pytest.MonkeyPatch):
+def test_json_rows_equal_those_of_json_wherever_the_buffer_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     rng = random.Random(0)
     for _ in range(600):
-        monkeypatch.setattr(json_csv, "_BUFFER_CHARS", rng.choice([rng.randint(1, 40), 1 << 20]))
+        monkeypatch.setattr(json_file, "BLOCK_CHARS", rng.choice([rng.randint(1, 40), 1 << 20]))
         text, rows = random_document(rng)
-        assert rows_of(text) == rows, text
+        assert rows_of(text, tmp_path / "a.json") == rows, text
 
 
-def test_a_damaged_json_array_is_rejected_exactly_if_json_rejects_it(monkeypatch: pytest.MonkeyPatch):
+def test_a_damaged_json_array_is_rejected_exactly_if_json_rejects_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     rng = random.Random(1)
     for _ in range(1500):
-        monkeypatch.setattr(json_csv, "_BUFFER_CHARS", rng.randint(1, 40))
+        monkeypatch.setattr(json_file, "BLOCK_CHARS", rng.randint(1, 40))
         text = json.dumps([{"text": random_string(rng), "x": random_value(rng, 2)} for _ in range(2)])
         at = rng.randrange(1, len(text))
         text = text[:at] + rng.choice(["", *'[]{}",:\\1e.']) + text[at + rng.choice([0, 1, 5, 1000]) :]
@@ -60,45 +52,39 @@ def test_a_damaged_json_array_is_rejected_exactly_if_json_rejects_it(monkeypatch
         except ValueError:
             expected = [None]
         if all(isinstance(row, dict) for row in expected):
-            assert rows_of(text) == expected, text
+            assert rows_of(text, tmp_path / "a.json") == expected, text
         else:
             with pytest.raises(DataError):
-                rows_of(text)
+                rows_of(text, tmp_path / "a.json")
 
 
-def test_csv_rows_equal_those_that_csv_wrote():
+def test_csv_rows_equal_those_that_csv_wrote(tmp_path: Path):
     rng = random.Random(2)
     for _ in range(200):
         rows = [{"id": str(number), "text": random_string(rng)} for number in range(4)]
         writer = csv.DictWriter(out := io.StringIO(newline=""), ["id", "text"], delimiter=rng.choice(",;|"))
         writer.writeheader()
         writer.writerows(rows)
-        assert rows_of(out.getvalue(), "a.csv") == rows
+        assert rows_of(out.getvalue(), tmp_path / "a.csv") == rows
 
 
-ROW, MANY = '{"text": "a"}\n', "[" + "[]," * 2000 + "0]"
+ROW = '{"text": "a"}\n'
 EXTREME = {
-    "deep.jsonl": (ROW + '{"text": "a", "x": ' + "[" * 100_000, "nested too deeply"),
+    "deep.jsonl": (ROW + '{"text": "a", "x": ' + "[" * 100_000, "levels of nesting"),
+    "deep.json": (ROW + '{"text": "a", "x": ' + "[" * 100_000, "recursion depth"),
     "nested.jsonl": ('{"text": "a", "x": ' + "[" * 500 + "]" * 500 + "}", "levels of nesting"),
-    "digits.jsonl": (ROW + '{"text": "a", "x": ' + "9" * 5000 + "}", "line 2: found a number of more than"),
-    "values.jsonl": (f'{ROW}{{"text": "a", "x": {MANY}}}', "1,000 values"),
-    "keys.json": (json.dumps({str(i): [] for i in range(2000)}), "1,000 values"),
-    "list.json": (f'{{"x": {MANY}, "data": []}}', "1,000 values"),
+    "digits.jsonl": (ROW + '{"text": "a", "x": ' + "9" * 5000 + "}", "line 2: .*a number of more than"),
     "deep-chat.jsonl": (json.dumps({"messages": "[" * 500}), "levels of nesting"),
-    "wide-chat.jsonl": (json.dumps({"messages": MANY}), "1,000 values"),
     "long-chat.jsonl": (json.dumps({"messages": [{"role": "user", "content": "a"}] * 11}), "11 messages"),
     "tools.jsonl": (json.dumps({"messages": [{"role": "user", "content": "a"}], "tools": "9" * 5000}), "digits"),
-    "wide.csv": ("text\n" + "," * 2000, "1,000 values"),
-    "tall.csv": ("id,text\n" + '"\n",' * 2000, "1,000 values"),
     "header.csv": ("x" * 200_000 + "\n", "found columns"),
 }
 
 
 @pytest.mark.parametrize("name", EXTREME)
 def test_an_extreme_row_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str):
-    monkeypatch.setattr(bounded_json, "MAX_VALUES", 1000)
     monkeypatch.setattr(chat_messages, "MAX_MESSAGES", 10)
-    monkeypatch.setattr(json_csv, "_BUFFER_CHARS", 100)
+    monkeypatch.setattr(json_file, "BLOCK_CHARS", 100)
     text, words = EXTREME[name]
     (tmp_path / name).write_text(text)
     with pytest.raises(DataError, match=words) as e:
@@ -106,18 +92,18 @@ def test_an_extreme_row_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert len(str(e.value)) < 2000
 
 
-def test_a_small_file_that_expands_too_far_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    text = "a" * (2 << 20)
-    (tmp_path / "a.txt.gz").write_bytes(gzip.compress(text.encode()))
-    parquet.write_table(pa.table({"text": [text]}), tmp_path / "a.parquet", compression="zstd")
-    for file in tmp_path.iterdir():
-        assert "".join(filter(None, Sources([file]).pieces())) == text  # type: ignore[arg-type]
-    monkeypatch.setattr(expansion, "MAX_UNCHECKED_BYTES", 1 << 20)
-    for file in tmp_path.iterdir():
-        with pytest.raises(DataError, match="compressed bytes expand to"):
-            list(Sources([file]).pieces())
-    (tmp_path / "b.txt.gz").write_bytes(gzip.compress(random.Random(0).randbytes(1 << 20).hex().encode(), 1))
-    assert list(Sources([tmp_path / "b.txt.gz"]).pieces())
+@pytest.mark.parametrize("name", ["a.json", "a.jsonl", "a.csv"])
+def test_the_first_row_is_yielded_long_before_the_file_has_been_read(tmp_path: Path, name: str):
+    rows = [json.dumps({"text": "word " * 100})] * 20_000
+    contents = {
+        "a.json": f"[{','.join(rows)}]",
+        "a.jsonl": "\n".join(rows),
+        "a.csv": "text" + f"\n{'a' * 500}" * 20_000,
+    }
+    (tmp_path / name).write_text(contents[name])
+    sources = Sources([tmp_path / name])
+    assert next(sources.pieces())
+    assert 0 < sources.done_bytes < sources.total_bytes() / 5
 
 
 @pytest.mark.parametrize(

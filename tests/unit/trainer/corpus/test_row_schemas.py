@@ -19,6 +19,7 @@ from outlast.trainer.corpus.readers.row_schemas import (
     parse_row,
     wanted_columns,
 )
+from outlast.trainer.corpus.readers.source_file import SourceFile
 
 QUESTION, ANSWER = {"role": "user", "content": "Tea?"}, {"role": "assistant", "content": "Yes."}
 CHAT = [QUESTION, ANSWER]
@@ -235,7 +236,7 @@ def test_null_struct_fields_are_removed_from_messages(tmp_path: Path):
     parts: Any = [{"type": "text", "text": "Tea?"}, {"type": "text", "text": " Now?", "image": None}]
     messages = [{"role": "user", "content": parts}, {"role": "user", "content": [], "name": "Ann"}]
     parquet.write_table(pa.table({"messages": [messages], "id": [1]}), tmp_path / "a.parquet")
-    ((row, where),) = table_rows(tmp_path / "a.parquet", "")
+    ((row, where),) = table_rows(SourceFile(tmp_path / "a.parquet"), "")
     assert where.endswith("a.parquet, row 1")
     assert chat(row) == [{"role": "user", "content": "Tea? Now?"}, {"role": "user", "content": "", "name": "Ann"}]
 

@@ -38,16 +38,3 @@ def test_a_file_is_not_read_beyond_the_limit(tmp_path):
     for large in (file, Path("/dev/zero")):
         with pytest.raises(LimitError):
             bounded_json.load(large, max_bytes=2)
-
-
-def test_values_are_counted_outside_strings():
-    def count(value) -> int:
-        if not isinstance(value, list | dict):
-            return 1
-        return 1 + (sum(map(count, value.values() if isinstance(value, dict) else value)) or 1)
-
-    rng = random.Random(1)
-    for value in (random_value(rng) for _ in range(500)):
-        assert bounded_json.count_values(json.dumps(value)) == count(value)
-    with pytest.raises(LimitError, match="3 values"):
-        bounded_json.loads("[1, 2, 3]", max_values=3)

@@ -8,10 +8,8 @@ from pathlib import Path
 from typing import IO, Any
 
 from outlast.errors import DataError
-from outlast.trainer.corpus.readers.expansion import MAX_RATIO, check_ratio
-from outlast.trainer.corpus.readers.json_csv import format_extension
 from outlast.trainer.corpus.readers.row_schemas import EXPECTED_COLUMNS, Row, wanted_columns
-from outlast.utils.files.text_io import open_bytes
+from outlast.trainer.corpus.readers.source_file import ARROW_EXTENSIONS, SourceFile, format_extension
 from outlast.utils.libraries import require_library
 from outlast.utils.messages.credentials import excerpt
 
@@ -20,21 +18,22 @@ _BATCH_LIMITS = 256, 1 << 25
 """Maximum number of rows and bytes converted to Python objects at a time."""
 
 
-def table_rows(file: Path, column: str) -> Iterator[tuple[Row, str]]:
+def table_rows(source: SourceFile, column: str) -> Iterator[tuple[Row, str]]:
     """Yield each row of a Parquet or Arrow file with its source location, using bounded memory.
 
     Args:
-        file: The file to read.
+        source: The file to read.
         column: The text column, or "" to detect standard columns.
 
     Raises:
         DataError: The file is corrupt, has none of the columns, or contains invalid UTF-8.
     """
+    file = source.path
     require_library("pyarrow", f"reading {file}")
     import pyarrow
 
     try:
-        with _open_seekable(file) as data:
+        with _open_seekable(source) as data:
             names, batches = _batches(file, data, column)
             number = 0
             for batch in batches:
@@ -52,10 +51,10 @@ def table_rows(file: Path, column: str) -> Iterator[tuple[Row, str]]:
 
 
 @contextlib.contextmanager
-def _open_seekable(file: Path) -> Iterator[IO[bytes]]:
+def _open_seekable(source: SourceFile) -> Iterator[IO[bytes]]:
     """Open a file for random access, decompressing it into a temporary file if necessary."""
-    with open_bytes(file) as data:
-        if data.seekable():
+    with source.open_bytes() as data:
+        if source.path.suffix.lower() in ARROW_EXTENSIONS:
             yield data
             return
         with tempfile.TemporaryFile() as decompressed:
@@ -76,7 +75,7 @@ def _batches(file: Path, data: IO[bytes], column: str) -> tuple[list[str], Itera
         group_rows = max((groups.row_group(i).num_rows for i in range(groups.num_row_groups)), default=0)
         names = wanted_columns(all_names, column)
         rows = max(1, min(_BATCH_LIMITS[0], _BATCH_LIMITS[1] * group_rows // max(group_bytes, 1)))
-        batches = reader.iter_batches(1 if _is_highly_compressed(file, groups, names) else rows, columns=names)
+        batches = reader.iter_batches(rows, columns=names)
     else:
         head = data.read(6)
         data.seek(0)
@@ -93,23 +92,6 @@ def _batches(file: Path, data: IO[bytes], column: str) -> tuple[list[str], Itera
             f"source {file}: found columns {', '.join(all_names[:12])}; expected {column or EXPECTED_COLUMNS}"
         )
     return names, batches
-
-
-def _is_highly_compressed(file: Path, metadata: Any, names: list[str]) -> bool:
-    """Return whether a Parquet file's columns may hide huge values, which a batch of rows could repeat.
-
-    Raises:
-        DataError: A column of a row group expands too much; see `check_ratio`.
-    """
-    found = False
-    for group in map(metadata.row_group, range(metadata.num_row_groups)):
-        for chunk in map(group.column, range(group.num_columns)):
-            if any(f"{chunk.path_in_schema}.".startswith(f"{name}.") for name in names):
-                stored = chunk.total_compressed_size
-                expanded = chunk.total_uncompressed_size
-                check_ratio(file, stored, expanded)
-                found |= expanded > max(_BUFFER_BYTES, MAX_RATIO * stored)
-    return found
 
 
 def _without_nulls(value: Any) -> Any:

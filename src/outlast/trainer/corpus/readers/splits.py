@@ -9,7 +9,7 @@ from pathlib import Path
 from types import ModuleType
 
 from outlast.errors import DataError
-from outlast.trainer.corpus.readers.json_csv import ARROW_EXTENSIONS, ROW_EXTENSIONS, format_extension
+from outlast.trainer.corpus.readers.source_file import ARROW_EXTENSIONS, ROW_EXTENSIONS, format_extension
 from outlast.utils.libraries import require_library
 
 CODE_EXTENSION = re.compile(
@@ -93,6 +93,7 @@ def find_split(
     splits = splits or {"train": tables}
     read = {file for part in splits.values() for file in part}
     unread = [file for file in [*texts, *tables] if file not in read]
+    unread += [file for file in others if file.suffix.lower() == ".zip"]
     # `datasets` selects files by name, so it would silently drop a part1.jsonl next to a train.jsonl.
     lost = [file for file in tables if file not in read and is_trainable(file)]
     if lost and not card_lists_files:
