@@ -184,4 +184,7 @@ def _invalid_json_error(where: str, error: object) -> DataError:
     if isinstance(error, json.JSONDecodeError):
         # The error's own line and column count from the start of the row or the block.
         error = f"{error.msg.removesuffix(' at')} at {error.doc[error.pos : error.pos + 20]!r}"
-    return DataError(f"{where}: not JSON ({error}); fix or remove this row, or check whether the file was truncated")
+    return DataError(
+        f"{where}: not JSON ({error}); expected one object per line, or an array in a .json file: fix this row, or "
+        "check whether the file was truncated"
+    )
