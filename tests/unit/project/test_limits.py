@@ -19,6 +19,7 @@ CONSTANTS = {
     "`--groups`": "launch/command_line/options.py:MAX_GROUPS",
     "`--ranks-per-group`, `--nodes-per-group`": "launch/command_line/options.py:MAX_RANKS",
     "Nesting of JSON": "utils/files/bounded_json.py:MAX_DEPTH",
+    "Characters in a JSON array, which is read whole": "trainer/corpus/readers/json_file.py:MAX_DOCUMENT_CHARS",
     "Characters in a JSON row or a CSV value": "trainer/corpus/readers/source_file.py:MAX_ROW_CHARS",
     "A model's or a tokenizer's config file": "utils/files/bounded_json.py:MAX_BYTES",
     "Messages in a chat": "trainer/corpus/chat_messages.py:MAX_MESSAGES",

@@ -115,17 +115,3 @@ def hash_samples(batch: np.ndarray, first: int) -> int:
 def microbatch_seed(samples: range, seed: int) -> int:
     """Return the RNG seed for training on a range of samples, derived from the run's seed."""
     return xxhash.xxh3_64_intdigest(samples.start.to_bytes(8, "little"), seed=seed)
-
-
-def microbatch_indices(step: int, unit: int, *, units: int, unit_size: int) -> range:
-    """Return the indices of a microbatch's samples in the run's global sample order.
-
-    Args:
-        step: The step number, starting at 1.
-        unit: Index of the microbatch within the step, starting at 0.
-        units: Number of microbatches per step.
-        unit_size: Number of samples per microbatch.
-    """
-    assert step >= 1 and 0 <= unit < units, (step, unit, units)
-    first = ((step - 1) * units + unit) * unit_size
-    return range(first, first + unit_size)

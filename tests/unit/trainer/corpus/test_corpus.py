@@ -21,7 +21,7 @@ from outlast.trainer.config import Config, Data, Training, Validation
 from outlast.trainer.corpus import Corpus, open_corpus, prepare, prepare_command, token_store, token_writer
 from outlast.trainer.corpus.build import RunData, open_data
 from outlast.trainer.corpus.readers import sources
-from outlast.trainer.corpus.sampler import Samples, microbatch_indices, stack_samples
+from outlast.trainer.corpus.sampler import Samples, stack_samples
 from outlast.trainer.corpus.sequences import RemainingSequences, TokenWindows, apportion, evenly_spaced
 from outlast.trainer.corpus.tokenizer.vocabulary import ByteVocabulary
 
@@ -133,18 +133,6 @@ def test_sample_order_matches_earlier_releases():
         samples = Samples([TokenWindows(counting_corpus(windows * 10 + 1), 10)], seed=7)
         read = [int(samples[i][0]) // 10 for i in (0, 1, 2, windows - 1, windows, 10**12)]
         assert read == expected
-
-
-@given(units=st.integers(1, 20), unit_size=st.integers(1, 5), step=st.integers(1, 1000))
-def test_microbatches_of_successive_steps_have_no_gap_or_overlap(units: int, unit_size: int, step: int):
-    read = [
-        i
-        for s in (step, step + 1)
-        for unit in range(units)
-        for i in microbatch_indices(s, unit, units=units, unit_size=unit_size)
-    ]
-    batch = units * unit_size
-    assert read == list(range((step - 1) * batch, (step + 1) * batch))
 
 
 def test_microbatch_stacks_its_samples_in_order():

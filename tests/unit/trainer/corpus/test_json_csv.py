@@ -58,7 +58,6 @@ def write(file: Path, content: str | bytes) -> Path:
             ("a.json", LINES),
             ("a.json", ARRAY),
             ("a.json", json.dumps(TEXTS)),
-            ("a.json", "\n".join(json.dumps(row, indent=2) for row in ROWS)),
             ("a.csv", CSV),
             ("a.CSV", "\ufeff" + CSV),
             ("a.csv", CSV.replace("id,text", "id; Text ").replace("1,", "1;").replace("2,", "2;") + ";\r\n\r\n"),
@@ -192,7 +191,8 @@ def test_single_json_object_without_known_columns_is_plain_text(tmp_path: Path, 
         ("a.json", '[{"body": "x"}]', ["row 1: found body; expected", "--column"]),
         ("a.json", ARRAY[:-9], ["not JSON"]),
         ("a.json", '[{"text": "a"}, 5]', ["row 2: not a JSON object"]),
-        ("a.json", '[{"text": "a"}] x', ["line 1: not JSON (expected , after this row)"]),
+        ("a.json", '[{"text": "a"}] x', ["line 1: not JSON (Extra data at 'x')"]),
+        ("a.json", "\n".join(json.dumps(row, indent=2) for row in ROWS), ["line 5: not JSON", "one object per line"]),
         ("a.jsonl", '{"text": "a"}\n{"text": "b\n{"text": "c"}\n', ["line 2: not JSON"]),
         ("a.jsonl", '{"text": "a"}\n{"text": "b"\n{"text": "c"}\n', ["line 2: not JSON"]),
         ("a.jsonl", '{"text": "b"\n{"text": "c"}\n', ["line 1: not JSON"]),
@@ -241,13 +241,14 @@ def test_legacy_encodings_are_read_only_when_specified(tmp_path: Path, capsys: p
 def test_long_row_is_tokenized_in_pieces_up_to_the_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     text = "A line.\n  And more of it, in words.\n" * 40 + "x" * 200
     monkeypatch.setattr(sources, "PIECE_CHARS", 50)
-    monkeypatch.setattr(json_file, "BLOCK_CHARS", 7)
     rows = json.dumps([{"text": text}, {"text": "b", "n": -12.5e3}, {"text": text}])
     assert documents(write(tmp_path / "a.json", rows)) == [text, "b", text]
     assert max(map(len, sources.split_text(text))) <= 50
     monkeypatch.setattr(json_file, "MAX_ROW_CHARS", 1000)
-    for name, content in (("a.json", rows), ("c.jsonl", '{"text": "' + "x" * 5000)):
-        assert "move such a text to a separate .txt file" in error_message(write(tmp_path / name, content)), name
+    monkeypatch.setattr(json_file, "MAX_DOCUMENT_CHARS", 1000)
+    assert "write one object per line" in error_message(tmp_path / "a.json")
+    long_row = write(tmp_path / "c.jsonl", '{"text": "' + "x" * 5000)
+    assert "move such a text to a separate .txt file" in error_message(long_row)
 
 
 def test_a_csv_value_may_be_longer_than_the_default_limit_of_csv(tmp_path: Path):

@@ -20,7 +20,7 @@ from outlast.trainer.config import Config, Data, Training, check_config
 from outlast.trainer.corpus import Corpus, token_store
 from outlast.trainer.corpus.build import RunData, open_data
 from outlast.trainer.corpus.prefetch import Prefetcher
-from outlast.trainer.corpus.sampler import microbatch_indices, stack_samples
+from outlast.trainer.corpus.sampler import stack_samples
 from outlast.trainer.corpus.sequences import PackedDocuments, TokenWindows
 from outlast.trainer.corpus.tokenizer.vocabulary import ByteVocabulary, train_tokenizer
 from outlast.trainer.marks import LAST, is_last
@@ -141,8 +141,7 @@ def test_samples_are_identical_after_resuming_with_other_group_counts(tmp_path: 
 
     def read(step: int, units: Sequence[int]) -> dict[int, list[list[int]]]:
         samples = open_with(seq_len=6, **data_settings).samples
-        numbers = {unit: microbatch_indices(step, unit, units=3, unit_size=2) for unit in units}
-        return {unit: stack_samples(samples, r.start, len(r)).tolist() for unit, r in numbers.items()}
+        return {unit: stack_samples(samples, 6 * (step - 1) + 2 * unit, 2).tolist() for unit in units}
 
     straight = open_with(seq_len=6, **data_settings).samples
     for step, groups in [(1, 1), (2, 3), (3, 2), (4, 1), (5, 3)]:

@@ -1,19 +1,17 @@
-"""Rows of JSON files, parsed one at a time by `json`.
+"""Rows of JSON files, parsed by `json`.
 
 `datasets` and pandas would change the text. The first turns "2024-01-02" into a timestamp and gives all rows the same
-fields and types, the second drops invalid characters, and both load an array as a whole.
+fields and types, and the second drops invalid characters.
 """
 
 import itertools
 import json
-import re
 from collections.abc import Iterator
 from typing import Any, TextIO
 
 from outlast.errors import DataError
 from outlast.trainer.corpus.readers.row_schemas import EXPECTED_COLUMNS, Row, has_known_schema
 from outlast.trainer.corpus.readers.source_file import (
-    BLOCK_CHARS,
     JSONL_EXTENSIONS,
     MAX_ROW_CHARS,
     SourceFile,
@@ -21,28 +19,21 @@ from outlast.trainer.corpus.readers.source_file import (
 )
 from outlast.utils.files import bounded_json
 
+MAX_DOCUMENT_CHARS = 1 << 30
+"""Maximum length of a file that is one JSON value, because that is read into memory as a whole."""
 _WRAPPER_KEYS = {"data", "rows", "examples", "instances", "records"}
 """Keys under which an object usually holds a list of rows."""
-_NO_VALUES = re.compile(r"\s*(\[\s*]\s*)?")
-_PUNCTUATION = re.compile(r"\s*([],]?)\s*")
-"""Matches what follows a value."""
 
 
-class _LongRowError(DataError):
-    """A row is longer than `MAX_ROW_CHARS`."""
-
-    def __init__(self, where: str) -> None:
-        super().__init__(
-            f"{where}: row is longer than {MAX_ROW_CHARS >> 20} million characters; write one object per line, and "
-            "move such a text to a separate .txt file"
-        )
+class _TooLongError(DataError):
+    """A line or a document exceeds its limit."""
 
 
 def json_rows(source: SourceFile, column: str) -> Iterator[tuple[Row, str]]:
     """Yield each row of a JSON file with its source location.
 
     Args:
-        source: One object per line. A `.json` file may also hold indented objects, or an array of objects or strings.
+        source: One object per line. A `.json` file may also hold one object, or an array of objects or strings.
         column: The text column, or "" to detect standard columns.
 
     Raises:
@@ -74,7 +65,7 @@ def has_known_json_rows(source: SourceFile, column: str) -> bool:
     """Return whether a JSON file starts with a row to train on, even if `json_rows` rejects its layout."""
     try:
         first, _ = next(_values(source, column), (None, ""))
-    except _LongRowError:
+    except _TooLongError:
         return True
     except DataError:
         return False
@@ -98,18 +89,30 @@ def _check_no_inner_rows(row: Row, where: str, column: str) -> None:
 
 
 def _values(source: SourceFile, column: str) -> Iterator[tuple[Any, str]]:
+    is_json_lines = format_extension(source.path) in JSONL_EXTENSIONS or _starts_with_one_line_object(source)
     with source.open_text() as text:
-        if format_extension(source.path) in JSONL_EXTENSIONS:
+        if is_json_lines:
             yield from _line_values(source, text)
         else:
-            yield from _consecutive_values(source, text, column)
+            yield from _document_values(source, text, column)
+
+
+def _starts_with_one_line_object(source: SourceFile) -> bool:
+    """Return whether a `.json` file has an object on each line, as those that `datasets` writes do."""
+    with source.open_text() as text:
+        lines = iter(lambda: text.readline(MAX_ROW_CHARS), "")
+        first = next((line.strip() for line in lines if not line.isspace()), "")
+    return first.startswith("{") and first.endswith("}")
 
 
 def _line_values(source: SourceFile, text: TextIO) -> Iterator[tuple[Any, str]]:
     for number, line in enumerate(iter(lambda: text.readline(MAX_ROW_CHARS + 1), ""), 1):
         where = f"source {source.path}, line {number}"
         if len(line) > MAX_ROW_CHARS:
-            raise _LongRowError(where)
+            raise _TooLongError(
+                f"{where}: row is longer than {MAX_ROW_CHARS:,} characters; write one object per line, and move such "
+                "a text to a separate .txt file"
+            )
         if line.isspace():
             continue
         try:
@@ -120,71 +123,35 @@ def _line_values(source: SourceFile, text: TextIO) -> Iterator[tuple[Any, str]]:
         yield value, where
 
 
-def _consecutive_values(source: SourceFile, text: TextIO, column: str) -> Iterator[tuple[Any, str]]:
-    """Yield the items of a file's array, or else its top-level values, without holding the entire file in memory."""
-    block = ""
-    for more in iter(lambda: text.read(BLOCK_CHARS), ""):
-        block += more
-        if block.strip("[] \t\r\n"):
-            break
-    source.check_no_nul(block)
-    if _NO_VALUES.fullmatch(block):
+def _document_values(source: SourceFile, text: TextIO, column: str) -> Iterator[tuple[Any, str]]:
+    """Yield the items of a file's array, or else its only value."""
+    document = text.read(MAX_DOCUMENT_CHARS + 1)
+    where = f"source {source.path}"
+    if len(document) > MAX_DOCUMENT_CHARS:
+        raise _TooLongError(
+            f"{where}: one JSON value of more than {MAX_DOCUMENT_CHARS:,} characters; write one object per line"
+        )
+    if not document or document.isspace():
         return
-    is_array = block.lstrip().startswith("[")
-    start = len(block) - len(block.lstrip().removeprefix("[").lstrip())
-    line = 1 + block.count("\n", 0, start)
-    decoder = json.JSONDecoder()
-    for number in itertools.count(1):
-        where = f"source {source.path}, line {line}"
-        # A row is complete once it parses and something follows it, or the file has ended.
-        while True:
-            error = value = after = None
-            try:
-                value, end = decoder.raw_decode(block, start)
-                bounded_json.check_depth(block[start:end])
-                after = _PUNCTUATION.match(block, end)
-            except (ValueError, RecursionError) as e:
-                error = e
-            if after and after.end() < len(block):
-                break
-            if len(block) - start > MAX_ROW_CHARS:
-                raise _LongRowError(where)
-            if error and not _may_be_incomplete(error):
-                break
-            more = text.read(max(BLOCK_CHARS, len(block) - start))
-            if not more:
-                break
-            block = block[start:] + more
-            start = 0
-        if after is None:
-            raise _invalid_json_error(where, error)
-        is_last = after.end() == len(block)
-        expected = ("]" if is_last else ",") if is_array else ""
-        if after[1] != expected:
-            raise _invalid_json_error(where, f"expected {expected or 'an object'} after this row")
-        if is_array:
-            row = {column or "text": value} if isinstance(value, str) else value
-            yield row, f"source {source.path}, row {number}"
-        else:
-            yield value, where
-        if is_last:
-            return
-        line += block.count("\n", start, after.end())
-        start = after.end()
+    try:
+        value = bounded_json.loads(document, max_bytes=MAX_DOCUMENT_CHARS)
+    except ValueError as e:
+        source.check_no_nul(document)
+        line = f", line {e.lineno}" if isinstance(e, json.JSONDecodeError) else ""
+        raise _invalid_json_error(where + line, e) from None
+    if not isinstance(value, list):
+        yield value, where
+        return
+    for number, item in enumerate(value, 1):
+        row = {column or "text": item} if isinstance(item, str) else item
+        yield row, f"{where}, row {number}"
 
 
-def _may_be_incomplete(error: Exception) -> bool:
-    """Return whether the end of a block may have caused an error, by cutting off a string, a number or a word."""
-    if not isinstance(error, json.JSONDecodeError):
-        return False
-    return error.msg.startswith("Unterminated") or error.pos > len(error.doc) - 16
-
-
-def _invalid_json_error(where: str, error: object) -> DataError:
-    if isinstance(error, json.JSONDecodeError):
-        # The error's own line and column count from the start of the row or the block.
-        error = f"{error.msg.removesuffix(' at')} at {error.doc[error.pos : error.pos + 20]!r}"
+def _invalid_json_error(where: str, error: ValueError) -> DataError:
+    found = str(error)
+    if isinstance(error, json.JSONDecodeError):  # its own line number may count from the start of a row
+        found = f"{error.msg.removesuffix(' at')} at {error.doc[error.pos : error.pos + 20]!r}"
     return DataError(
-        f"{where}: not JSON ({error}); expected one object per line, or an array in a .json file: fix this row, or "
+        f"{where}: not JSON ({found}); expected one object per line, or an array in a .json file: fix this row, or "
         "check whether the file was truncated"
     )
