@@ -23,7 +23,6 @@ from shared_session import begin_session
 from tiny_runs import tiny_corpus
 
 from outlast.config.context.launch_context import launch_context
-from outlast.programs.data.private_generators import PrivateGenerators
 
 pytest_plugins = ["cases", "results", "retries", "shards", "titan_servers"]
 
@@ -128,6 +127,5 @@ def forget_earlier_runs() -> None:
     """Reset what torch, outlast and accelerate keep from a process's earlier runs."""
     torch.set_num_threads(1)
     launch_context.finished_dirs.clear()
-    PrivateGenerators.were_found = False
     if (module := sys.modules.get("accelerate.state")) and module.GradientState._shared_state:
         module.GradientState().plugin_kwargs = {}

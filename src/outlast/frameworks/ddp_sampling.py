@@ -1,6 +1,7 @@
 """Whether a framework's trainer gives each of `--data-parallel`'s ranks the samples that DDP would give it.
 
 A run of release 0.3.0 took consecutive batches of the script's own loader instead, and keeps doing so to its end.
+Its position counts batches in that order, so another order would skip and repeat samples of the open epoch.
 """
 
 from dataclasses import dataclass, field

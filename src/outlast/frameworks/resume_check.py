@@ -42,7 +42,7 @@ class Experiment:
         decision = launch_context.decide_training({"steps": steps, "exact": exact, "allow_change": allow_change})
         config = with_values(launch_context.config, decision.values)
         model = model.module if isinstance(model, DistributedDataParallel) else model
-        make = partial(experiment_fingerprint, config, microbatches, seed, model, others, INTEGRATION)
+        make = partial(experiment_fingerprint, config, microbatches, seed, model, others)
         self._fingerprint = make()
         self._rehashed = cache(make)
         for on_gpu in (False, True) if is_sharded(model) else ():  # a single rank may call `differences`

@@ -7,7 +7,7 @@ from transformers import PretrainedConfig, PreTrainedModel, Trainer, TrainerCont
 
 from outlast.frameworks.subclasses import is_tracked_attribute
 from outlast.hf.subclasses.trl import generates_completions
-from outlast.programs.state.earlier_attributes import EarlierFormat
+from outlast.programs.migrations.attributes import EarlierFormat
 from outlast.programs.state.object_keys import unique_labels
 from outlast.programs.state.tracking.tracker import StateTracker
 

@@ -1,7 +1,6 @@
 """The attributes of the module, the data module and the callbacks, as training state."""
 
 import sys
-from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache
@@ -12,16 +11,12 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from outlast.frameworks.subclasses import assigned_in_module
 from outlast.lightning.hooks import inherits, is_builtin
 from outlast.lightning.internals import import_for, package_of
+from outlast.lightning.migrations import assign_earlier_attributes
 from outlast.lightning.state import DeferredState
 from outlast.lightning.step.metric_calls import METRICS, is_metric_state
 from outlast.programs.effects.batch_watch import BatchScope, BatchWatcher
-from outlast.programs.effects.record import Write, describe
-from outlast.programs.state.tracking.migration import TRANSFORMERS_HOOK_FLAG
-from outlast.programs.state.tracking.objects import (
-    MISSING,
-    Scope,
-    resolve,
-)
+from outlast.programs.effects.record import describe
+from outlast.programs.state.tracking.objects import Scope
 from outlast.programs.state.tracking.tracker import StateTracker
 from outlast.programs.state.value_encoding import decode, encode
 from outlast.utils.user_sources import is_user_module
@@ -149,7 +144,7 @@ class UserAttributes(DeferredState):
 
     def epochs_to_replay(self) -> set[int]:
         """Return the epochs whose start hooks must run again, to recreate values that a checkpoint can't hold."""
-        return set(self._decode(self.loaded["created in"]).values()) if self.loaded else set()
+        return set(decode((self.loaded["created in"], ())).values()) if self.loaded else set()
 
     def read(self) -> dict[str, Any]:
         """Return the epochs in which hooks have created such values."""
@@ -157,31 +152,11 @@ class UserAttributes(DeferredState):
 
     def write(self, values: Mapping[str, Any], epoch: int | None = None) -> None:
         """Assign the loaded attributes, or those with which an epoch began."""
-        self._created_in = self._decode(values["created in"])
+        self._created_in = decode((values["created in"], ()))
         for key in self._created_in:  # a name, a name and an epoch, or an earlier release's path
             self.tracker.recreated |= {key} if isinstance(key, str) else {key[0], describe(key)}
         self.tracker.restore(epoch)
         if "changes" in values:
-            self._write_earlier_format(values, epoch)
-
-    def _write_earlier_format(self, values: Mapping[str, Any], epoch: int | None) -> None:
-        roots = self.roots | {"schedulers": [config.scheduler for config in self._trainer.lr_scheduler_configs]}
-        roots |= {name: getattr(self._loader, name, self._loader) for name in ("dataset", "collate_fn", "sampler")}
-        changes = [*self._decode(*values["changes"]), *(self._decode(*encoded) for _, encoded in values["data"])]
-        changes += [change for number, text in values["epochs"] if number == epoch for change in self._decode(text)]
-        incomplete = {
-            path[:-1]
-            for path in self._decode(values["unencoded"])
-            if any(resolve(roots, path) is v for v in (None, MISSING))
-        }
-        for path, action, value in changes:
-            if path[-1] == TRANSFORMERS_HOOK_FLAG:
-                continue
-            if action == "append" and isinstance(present := resolve(roots, path), list | deque):
-                action = "fill"
-                value = [*getattr(self.tracker.program.initial.entries.get(id(present)), "contents", ()), *value]
-            if not (isinstance(value, bool) and path[:-1] in incomplete):  # it may mean that the missing object exists
-                Write(path, action, value).apply(roots)
-
-    def _decode(self, text: str, tensors: Any = ()) -> Any:
-        return decode((text, tensors))
+            schedulers = [config.scheduler for config in self._trainer.lr_scheduler_configs]
+            roots = self.roots | {"schedulers": schedulers}
+            assign_earlier_attributes(values, epoch, roots, self._loader, self.tracker)

@@ -17,7 +17,6 @@ from outlast.core.parallel import Ranks
 from outlast.core.run_dir.run_identity import FROZEN, INITIAL_STATE, differences, rehashed_like
 from outlast.programs.state.constant_tensors import content_hashes
 from outlast.programs.state.fingerprint.custom_loop import experiment_fingerprint
-from outlast.programs.state.front_end import INTEGRATION
 
 
 def compare_devices() -> None:
@@ -45,7 +44,7 @@ def compare_fingerprints() -> None:
     model = nn.Sequential(nn.Linear(512, 512).requires_grad_(False), nn.Linear(512, 512))
 
     def fingerprint(on_gpu: bool | None = None) -> dict[str, object]:
-        return experiment_fingerprint(Settings(), 1, 0, model, [], INTEGRATION, on_gpu)
+        return experiment_fingerprint(Settings(), 1, 0, model, [], on_gpu)
 
     stored = [fingerprint()]
     model.cuda()

@@ -9,7 +9,7 @@ from torch import nn
 
 from outlast.hf.attributes import TrainerAttributes
 from outlast.lightning.attributes import UserAttributes
-from outlast.programs.state.earlier_attributes import earlier_formats
+from outlast.programs.migrations.attributes import earlier_formats
 from outlast.programs.state.tracking.objects import Scope
 from outlast.programs.state.tracking.snapshot import Snapshot
 

@@ -11,6 +11,7 @@ from outlast.config.skipped_batches import check_skip_change
 from outlast.core.events import EventLog, rollback_log
 from outlast.core.gradients.numerics.host_description import gpu_differences
 from outlast.core.launcher import Launcher
+from outlast.core.migrations.upgrade_notice import upgrade_notice
 from outlast.core.run_dir import checkpoint_files, rollback
 from outlast.core.run_dir.run_identity import (
     BATCH_SIZE_ENTRIES,
@@ -62,16 +63,13 @@ class ResumeRequest:
         Log a notice if the checkpoint comes from an older version of outlast whose results may differ.
         """
         changed = self._check(metadata, where)
-        is_older = numerics_version(metadata["trajectory"]) < numerics_version(self.fingerprint)
-        if is_older and metadata["step"] < self.config.total_steps:
-            step = metadata["step"]
+        step = metadata["step"]
+        is_finished = step >= self.config.total_steps
+        if not is_finished and numerics_version(metadata["trajectory"]) < numerics_version(self.fingerprint):
             old = metadata["trajectory"].get(NUMERICS_KEY)
-            new = self.fingerprint[NUMERICS_KEY]
-            self.events.emit("numerics", step=step, old=old, new=new)
-            self.log(
-                f"notice: this run was trained with outlast's numerics {old} up to step {step}, and this version of "
-                f"outlast has numerics {new}: further steps may compute different weights than the older version would"
-            )
+            self.events.emit("numerics", step=step, old=old, new=self.fingerprint[NUMERICS_KEY])
+        if notice := upgrade_notice(metadata, self.fingerprint, is_finished):
+            self.log(notice)
         return changed
 
     def _check(self, metadata: Metadata, where: str | Path, elsewhere: str = "") -> dict[str, list[Any]]:

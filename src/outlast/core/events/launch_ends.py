@@ -5,7 +5,8 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from outlast.core.events.reason_codes import ReasonCode, reason_code
+from outlast.core.events.reason_codes import ReasonCode
+from outlast.core.migrations.event_reasons import reason_code
 from outlast.errors import EXIT_HALTED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 
 CLEAN_EXITS = (EXIT_OK, EXIT_STOPPED, EXIT_HALTED)

@@ -49,10 +49,8 @@ def load_step_key(step: int, trajectory: Mapping[str, Any], known: Collection[Ro
 
     shared = shared_entries(trajectory)  # nor must another GPU
     earlier = ({k: v for k, v in each.items() if k not in DATASET_ENTRIES} for each in (shared, trajectory))
-    secrets = getattr(trajectory.get(NUMERICS_KEY), "with_secrets", {})
-    with_secrets = {name: value for name, value in {**shared, **secrets}.items() if value is not None}
     # As this release logs it, and as earlier ones did.
-    applied = [key(latest, each) for each in (shared, with_secrets, *earlier)]
+    applied = [key(latest, each) for each in (shared, *earlier)]
     return None if any(u.machine in applied for u in known) else key(latest + 1, shared)
 
 

@@ -141,7 +141,7 @@ class RunLock:
         self.heartbeat = file_heartbeat.Heartbeat(self._file, self._register_again)
         """Keeps the lock file fresh after `start_heartbeat`. As a context manager, covers slow work before a fork."""
         try:
-            with _registration_lock(run_dir, me):
+            with _registration_lock(run_dir):
                 self._register()
                 unconfirmed = self._check_conflicts(run_dir, me)
             with self.heartbeat:  # a process on another host may be entering too, and watching this one
@@ -263,23 +263,16 @@ class RunLock:
 
 
 @contextlib.contextmanager
-def _registration_lock(run_dir: Path, me: LockHolder) -> Iterator[None]:
-    """Let one process at a time register in a run directory, so that the second always sees the first.
-
-    A launcher of outlast 0.1.0 holds this lock for as long as it runs, and its process id is in the file.
-    """
+def _registration_lock(run_dir: Path) -> Iterator[None]:
+    """Let one process at a time register in a run directory, so that the second always sees the first."""
     fd = os.open(run_dir / "launch.lock", os.O_RDWR | os.O_CREAT, 0o644)
     deadline = time.monotonic() + _REGISTRATION_TIMEOUT_S
     try:
         while True:
             try:
                 fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                os.ftruncate(fd, 0)
                 break
             except BlockingIOError:
-                holder = os.pread(fd, 20, 0).decode(errors="replace").strip()
-                if holder.isdigit():
-                    raise UnavailableError(conflict(me, LockHolder("launch", pid=int(holder)), run_dir)) from None
                 if time.monotonic() > deadline:  # the holder is stuck, but its own file still reveals it
                     break
                 time.sleep(0.05)
@@ -305,8 +298,8 @@ def _read(file: Path) -> LockHolder | None:
 
 def _is_alive(file: Path, holder: LockHolder) -> bool | None:
     """Return whether the process that owns a lock file is alive, or None if only its heartbeat can show that."""
-    domain = file.stem.rpartition("-")[0]  # earlier releases recorded only the boot id
-    local = holder.boot == _boot_id() and domain in ("", file_heartbeat.lock_domain(file.parent))
+    domain = file.stem.rpartition("-")[0]
+    local = holder.boot == _boot_id() and domain == file_heartbeat.lock_domain(file.parent)
     return is_alive_by_lock(_is_locked(file), is_same_domain=local)
 
 

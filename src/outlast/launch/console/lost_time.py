@@ -16,7 +16,8 @@ from outlast.core.events import kinds
 from outlast.core.events.checks import group_number
 from outlast.core.events.launch_ends import CLEAN_EXITS
 from outlast.core.events.left_out import LeftOutGroups
-from outlast.core.events.reason_codes import ReasonCode, reason_code
+from outlast.core.events.reason_codes import ReasonCode
+from outlast.core.migrations.event_reasons import reason_code
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.utils.messages.formatting import format_duration
 

@@ -50,12 +50,7 @@ class StepShape:
         if event["t"] < self._max_groups_at:
             return
         self._max_groups_at = event["t"]
-        if "max_groups" in event:
-            self.max_groups = event["max_groups"]
-        elif shares := event.get("shares"):  # earlier releases gave each term to one group
-            self.max_groups = shares[0]
-        else:
-            self.max_groups = self._num_microbatches
+        self.max_groups = event.get("max_groups", self._num_microbatches)
 
     def measure(self, tokens: Amount, steps: Amount) -> tuple[Amount, str]:
         """Return an amount of training in the unit in which rates are shown, and that unit.

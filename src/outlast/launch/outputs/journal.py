@@ -22,7 +22,7 @@ import xxhash
 
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.rank_plan import OutputLocation
-from outlast.launch.outputs import legacy_records
+from outlast.launch.outputs import migrations
 from outlast.launch.outputs.history import History, compact
 from outlast.launch.outputs.names import SHARED_MEMORY
 from outlast.launch.outputs.records import (
@@ -271,7 +271,7 @@ class _Reader:
                     legacy_lines.append(values)
                 else:
                     records.append(decode(values))
-        for record in (*legacy_records.convert(legacy_lines), *records):
+        for record in (*migrations.convert(legacy_lines), *records):
             self.records.append(record)
             self.history.add(record)
         return len(data)

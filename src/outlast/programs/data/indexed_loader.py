@@ -120,7 +120,6 @@ class Batches(Wrapper):
         self._applies_iter = False
         self._applies_iter = overrides(loader) and is_per_batch(loader, self.peek)
         self.bypasses_iter = overrides(loader) and not self._applies_iter
-        PrivateGenerators.were_found |= self._applies_iter  # older numerics gave such a loader other batches too
 
     def __len__(self) -> int:
         return self._orders.first_length
@@ -252,7 +251,6 @@ class BatchLoader(Dataset[Any]):
             with isolated_rng():
                 self[None]
         self._generators.user_seeds = ranks.first(self._generators.user_seeds)
-        PrivateGenerators.were_found |= bool(self._generators.user_seeds)
 
     def set_collate_fn(self, collate_fn: Callable[[Any], Any]) -> None:
         """Follow a script that replaces its loader's collate function."""

@@ -13,7 +13,7 @@ and its mask must.
 import random
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, ClassVar, TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -38,9 +38,6 @@ class PrivateGenerators:
         user_seeds: A hash of each generator's seed, or None if it has none, by its path from the roots. They are
             recorded once, because a later seed or state may depend on the worker, or on what the process has drawn.
     """
-
-    were_found: ClassVar[bool] = False
-    """Whether a dataset in this process has private generators, so that older numerics gave it other batches."""
 
     def __init__(self, *roots: Any) -> None:
         self._roots = roots

@@ -21,7 +21,7 @@ from outlast.core.checkpoint.serialization import flatten, unflatten
 from outlast.core.checkpoint.state_dict import StoredState
 from outlast.core.checkpoint.tensor_specs import Allocator, describe
 from outlast.core.engine.engine import Engine
-from outlast.core.run_dir.run_identity import FROZEN, NUMERICS_KEY, ScriptVersion, display_name, is_allowed
+from outlast.core.run_dir.run_identity import FROZEN, NUMERICS_KEY, display_name, is_allowed
 from outlast.errors import UserError
 from outlast.programs.loops.cursor import LoopPosition
 from outlast.programs.loops.data_parallel import DataParallelState
@@ -214,4 +214,4 @@ class ScriptState:
         }
         for label, optimizer in zip(labels, optimizers, strict=True):
             entries |= {f"{label}.{key}": repr(v) for key, v in optimizer.defaults.items() if type(v) in (int, float)}
-        return self._engine.ranks.first(entries) | {NUMERICS_KEY: ScriptVersion(SCRIPT_NUMERICS)}
+        return self._engine.ranks.first(entries) | {NUMERICS_KEY: SCRIPT_NUMERICS}

@@ -50,12 +50,9 @@ def describe_arguments(args: Sequence[str]) -> dict[str, Any]:
 
 def differing_arguments(args: Sequence[str], stored: Mapping[str, Any]) -> list[str]:
     """Return the options in which a script's arguments differ from a result of `describe_arguments`."""
-    public_args = redact_arguments(args)
     old: Mapping[str, str] = dict(stored["hashes"])
-    new = hash_arguments(public_args, str(stored["salt"]))
-    # Releases up to 0.5.0 hashed the secrets too.
-    earlier = new if public_args == [*args] else hash_arguments(args, str(stored["salt"]))
-    return sorted(n[:60] for n in old.keys() | new.keys() if old.get(n) not in (new.get(n), earlier.get(n)))
+    new = hash_arguments(redact_arguments(args), str(stored["salt"]))
+    return sorted(n[:60] for n in old.keys() | new.keys() if old.get(n) != new.get(n))
 
 
 def warn_of_other_arguments(address: str, args: Sequence[str], step: int, is_meant: bool) -> None:

@@ -16,7 +16,7 @@ class Launch:
         started_at: When its process started.
         last_event_at: The time of its latest event.
         host: The name of its host. Releases up to 0.5.0 didn't report that.
-        checkpoint_store: Its `checkpoint.store`, or None for those releases.
+        checkpoint_store: Its `checkpoint.store`, which those releases didn't report either.
         alive_at: The time of its latest heartbeat, which only a run with a store has.
         end: How it has ended, if it has reported that.
     """
@@ -25,7 +25,7 @@ class Launch:
     started_at: float
     last_event_at: float
     host: str = ""
-    checkpoint_store: str | None = None
+    checkpoint_store: str = ""
     alive_at: float = -math.inf
     end: LaunchEnd | None = None
 
@@ -49,7 +49,7 @@ class Launchers:
         t = event["t"]
         if event["kind"] == "launch":
             started_at = min(t, event.get("started", t))
-            self.launches[source] = Launch(t, started_at, t, event.get("host", ""), event.get("checkpoint_store"))
+            self.launches[source] = Launch(t, started_at, t, event.get("host", ""), event.get("checkpoint_store", ""))
         elif event["kind"] == "lost":
             self._lost.add(event["launch"])
         if launch := self.launches.get(source):
@@ -77,12 +77,7 @@ class Launchers:
     @property
     def checkpoint_store(self) -> str:
         """The store of the latest launch, or ""."""
-        return (self.latest and self.latest.checkpoint_store) or ""
-
-    @property
-    def obey_stop(self) -> bool:
-        """Whether the latest launcher is of a release that knows `outlast stop`."""
-        return bool(self.latest and self.latest.checkpoint_store is not None)
+        return self.latest.checkpoint_store if self.latest else ""
 
     def reporting(self, now: float) -> list[Launch]:
         """Return the launchers that haven't ended, and whose last heartbeat is recent at a Unix time."""

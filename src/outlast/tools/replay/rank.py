@@ -26,7 +26,6 @@ from outlast.config.settings import Settings
 from outlast.config.sources.script_options import ScriptOptions
 from outlast.config.sources.script_settings import load_script_settings
 from outlast.config.trainer_entry_points import REPLAY_RANK
-from outlast.core.gradients.numerics import tensor_hash
 from outlast.launch.rank.script_rank import run_program
 from outlast.launch.rank.unmodified.after_training import AfterTraining
 from outlast.launch.rank.unmodified.supervision import prepare_script
@@ -51,7 +50,6 @@ def main(args: list[str]) -> int:
     die_with_parent(int(args[1]))
     request = ReplayRequest.read(args[0])
     launch_context.shares = (request.shares[0], request.shares[1]) if request.shares else None
-    tensor_hash.digest_version = request.digest_version
     if not request.allows_network:
         sys.addaudithook(partial(_note_connection, request))
     mirror = Mirror(request.mirror_dir, Path(request.run_dir), request.writable)

@@ -40,7 +40,7 @@ class ReplayRequest:
         writable: The directories that the program may change.
         allows_network: Whether it may connect to anything but its own processes.
         shares: The terms and the shares per term of float accumulation, if their order was fixed.
-        digest_version: The version of the recorded digests.
+        digest_version: The version of the recorded digests that are compared.
         descriptors: The open files of the checkpoint that is loaded.
         allow_change: The entries in which the fingerprint differs from that of the checkpoint that is loaded.
         checks_start: Whether the loaded state must have its recorded digest, which other settings or ranks change.

@@ -78,7 +78,7 @@ def make_request(run_dir: Path, segment: Segment, options: ReplayOptions, scratc
         ranks=options.ranks or process.start.ranks,
         threads=threads if type(threads) is int and not has_own_threads else 0,
         deterministic=process.start.platform.get("deterministic") is not False,
-        digest_version=process.start.digest_version,
+        digest_version=max(2, process.start.digest_version),  # those of version 1 can't be computed any more
         trained_at=process.start.t,
         replayed_at=time.time(),
         directory=directory if directory and Path(directory).is_dir() else str(Path.cwd()),

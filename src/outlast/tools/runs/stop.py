@@ -32,10 +32,10 @@ def stop_command(args: Sequence[str]) -> int:
         return EXIT_OK
 
     is_running = status["state"] in RUNNING_STATES
-    if is_running and state.last_event_at and not state.launchers.obey_stop:
+    if is_running and state.last_event_at and not state.launchers.latest:
         raise UserError(
-            f"the run in {location.address} doesn't look for a stop, because it has no launcher, or one of release "
-            "0.5.0 or earlier: send SIGTERM to its processes instead"
+            f"the run in {location.address} doesn't look for a stop, because it has no launcher: send SIGTERM to its "
+            "processes instead"
         )
     address = store or location.address
     try:

@@ -18,9 +18,6 @@ protocols need different timeouts, because a mistake costs them different things
   limited time for each read. The lease counts the reads themselves.
 - A new launcher judges a store's group numbers and its `run.json` by age alone, because it would otherwise wait at
   every start. A mistake there only makes the logs ambiguous, or replaces a run that has committed no step.
-
-The owners of locks keep their kinds of lock, `lockf` in `RUN/users` and `flock` on a staging directory. One kind
-doesn't see the other, and processes of earlier releases may hold them.
 """
 
 from dataclasses import dataclass

@@ -15,7 +15,6 @@ from outlast.utils.messages.plain_text import escape_controls
 NoticeCode = Literal[
     "already_finished",
     "default_seed",
-    "earlier_accumulation",
     "earlier_sampling",
     "edited_since_finished",
     "fewer_gpus",

@@ -27,12 +27,10 @@ from torch._dynamo import convert_frame
 from torch.distributed import all_gather, get_rank
 from torch.utils.data import DataLoader, Subset, WeightedRandomSampler
 
-from outlast.core.gradients.numerics.mismatch_message import describe_difference
 from outlast.errors import EXIT_OK, EXIT_STOPPED
 from outlast.lightning import survive
 from outlast.lightning.trainer import detach
 from outlast.programs.api.checks import collectives
-from outlast.programs.api.resume.adopted_entries import stored_fingerprint
 from outlast.utils.batch_multiplier import BATCH_MULTIPLIER, DATA_PARALLEL
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -239,20 +237,6 @@ def test_effects_that_are_too_large_to_send_cover_all_ranks(tmp_path: Path, monk
     monkeypatch.setattr("outlast.lightning.step.batch_effects.MAX_BYTES", -1)
     monkeypatch.setattr("outlast.lightning.ranks.rank_gradients.MAX_SEPARATE_BYTES", 0)
     assert_close(train_case("UsesMetrics-2", tmp_path, with_outlast), under_ddp("UsesMetrics-2", 2))
-
-
-def test_a_stored_run_keeps_its_loop(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    fit = partial(train_case, "on_train_batch_end-1", wrap=with_outlast)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("outlast.lightning.trainer.why_no_rank_loop", lambda *_: "an earlier release")
-        expected = fit(tmp_path / "once")["weights"]
-        with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
-            fit(tmp_path / "stopped", stop_at=3)
-    assert_identical(fit(tmp_path / "stopped")["weights"], expected)
-    assert expected["num_updates"] == 21 and "as when this run began, hooks" in capfd.readouterr().out
-    fit(tmp_path / "new", max_steps=1)
-    new, stored = (stored_fingerprint(tmp_path / name / "_outlast") or {} for name in ("new", "stopped"))
-    assert "a copy of its run directory" in describe_difference(new, stored)
 
 
 def test_a_tuners_callback_gets_the_other_loop(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:

@@ -3,8 +3,8 @@
 import torch
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
+from outlast.programs.state.adaptation import adapt
 from outlast.programs.state.export_restore import restore_state
-from outlast.programs.state.migration import migrate
 from outlast.programs.state.stateful_objects import StatefulObjects
 from tests.unit.programs.state.test_extra_state import exported, make_model
 
@@ -16,4 +16,4 @@ def test_a_state_is_loaded_into_other_wrappers() -> None:
     for donor, joiner in ((model, make_model()), (make_model(), model)):
         objects, stored = StatefulObjects(joiner, []), exported(StatefulObjects(donor, []))
         assert not [name for name in stored.layout() if "scales" in name]
-        restore_state(objects, migrate(objects, stored, {}))
+        restore_state(objects, adapt(objects, stored, {}))

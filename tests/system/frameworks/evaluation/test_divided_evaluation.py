@@ -14,7 +14,6 @@ from paths import PROGRAMS_DIR
 from transformers import Trainer, TrainingArguments
 
 from outlast.hf import survive
-from outlast.programs.state.release_behavior import ReleaseBehavior
 
 
 def launch(
@@ -68,13 +67,8 @@ def test_each_batch_is_read_and_computed_once(framework: str, tmp_path: Path) ->
     assert len(notes("read", "plain", directory=tmp_path)) == (NUM_EVALUATIONS + 1) * NUM_SAMPLES + BATCH_SIZE
 
 
-@pytest.mark.parametrize("is_earlier_release", [False, True])
-def test_a_stored_run_keeps_its_random_draws(
-    is_earlier_release: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_each_batch_has_its_own_seed_also_after_a_resume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    if is_earlier_release:
-        monkeypatch.setattr(ReleaseBehavior, "metadata", lambda _: {"omits_cleared_losses": True})
 
     def count_seeds(steps: int) -> int:
         torch.manual_seed(0)
@@ -90,4 +84,4 @@ def test_a_stored_run_keeps_its_random_draws(
         survive(trainer).train(resume_from_checkpoint=steps > 1)
         return trainer.state.log_history[-2]["eval_seeds"]
 
-    assert [count_seeds(1), count_seeds(2)] == [3, 1 if is_earlier_release else 3]
+    assert [count_seeds(1), count_seeds(2)] == [3, 3]

@@ -13,9 +13,7 @@ from torch.utils.data import DataLoader
 from transformers import TrainerCallback
 
 from outlast.hf import survive
-from outlast.hf.batches.trainer_data import TrainerData
 from outlast.programs.api.checks import collectives
-from outlast.programs.state.release_behavior import ReleaseBehavior
 from outlast.utils.batch_multiplier import DATA_PARALLEL
 from tests.system.hf.test_parity import assert_weights
 
@@ -65,28 +63,13 @@ def test_the_length_omits_a_batch_that_not_every_rank_has(tmp_path: Path) -> Non
     assert len(trainer.pop_callback(GrowingPenalty).loader) == 3
 
 
-@pytest.mark.parametrize("is_earlier_release", [False, True])
-def test_a_resumed_run_keeps_its_counts(tmp_path: Path, capfd: Any, is_earlier_release: bool) -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        if is_earlier_release:
-            patch.setattr(TrainerData, "_num_viewed_ranks", lambda _: 1)
-            patch.setattr(ReleaseBehavior, "metadata", lambda _: {"omits_cleared_losses": True})
-        whole = trained(tmp_path / "whole")
-        with pytest.raises(SystemExit):
-            trained(tmp_path / "parts", terminate(3))
+def test_a_resumed_run_keeps_its_counts(tmp_path: Path, capfd: Any) -> None:
+    whole = trained(tmp_path / "whole")
+    with pytest.raises(SystemExit):
+        trained(tmp_path / "parts", terminate(3))
     capfd.readouterr()
     assert_weights(trained(tmp_path / "parts"), whole, tolerance=0)
-    output = "".join(capfd.readouterr())
-    assert "warning:" not in output and ("as when this run began" in output) == is_earlier_release
-
-
-def test_a_process_that_learns_of_an_earlier_release_too_late_warns(tmp_path: Path, capfd: Any, monkeypatch: Any):
-    monkeypatch.setattr(ReleaseBehavior, "metadata", lambda _: {"omits_cleared_losses": True})
-    with pytest.raises(SystemExit):
-        trained(tmp_path, terminate(1), max_steps=2)
-    monkeypatch.setattr("outlast.hf.batches.trainer_data.stored_metadata", lambda *_: None)
-    trained(tmp_path, max_steps=2)
-    assert "found no checkpoint at its start" in "".join(capfd.readouterr())
+    assert "warning:" not in "".join(capfd.readouterr())
 
 
 def test_a_callbacks_loop_over_the_loader_gets_all_samples_and_a_warning(tmp_path: Path, capfd: Any) -> None:

@@ -1,13 +1,12 @@
 """The run directory lock: which processes may share a directory, and that dead ones don't block it."""
 
 import dataclasses
-import fcntl
 import os
 from pathlib import Path
 
 import pytest
 
-from outlast.core.run_dir.run_lock import LockHolder, RunLock, conflict
+from outlast.core.run_dir.run_lock import LockHolder, conflict
 from outlast.errors import ConfigError
 from outlast.launch.run_directory import make_run_dir
 from outlast.utils.processes.rank_env import SchedulerTask
@@ -50,15 +49,6 @@ REMOTE_HOLDER = LockHolder("train", pid=8, host="node7", boot="another")
 def test_one_job_can_share_a_directory_but_two_runs_cannot(me: LockHolder, other: LockHolder, why: str) -> None:
     found = conflict(me, other, Path("r"))
     assert why in found and bool(why) == bool(found)
-
-
-def test_launcher_of_release_0_1_0_is_detected(tmp_path: Path) -> None:
-    with (tmp_path / "launch.lock").open("w") as held:
-        fcntl.flock(held, fcntl.LOCK_EX)
-        held.write("123\n")
-        held.flush()
-        with pytest.raises(ConfigError, match=r"in use by another launch \(process 123\)"):
-            RunLock(tmp_path, LockHolder("launch"))
 
 
 @pytest.fixture

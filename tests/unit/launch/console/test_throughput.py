@@ -11,7 +11,6 @@ from outlast.launch.console.throughput import StepShape, format_groups, format_h
     ("fields", "expected"),
     [
         ({"shares": [2, 1], "max_groups": 8}, 8),
-        ({"shares": [2, 1]}, 2),
         ({}, 8),
         ({"trajectory": {"fault_tolerance.semi_sync_method": "diloco"}}, 0),
     ],

@@ -4,8 +4,6 @@ import pytest
 import torch
 
 import outlast
-from outlast.programs.api.microbatches.plain_backward import BackwardWatcher
-from outlast.programs.api.state.loop_state import CustomLoopState
 
 CLEARS = {
     "to None": lambda optimizer: optimizer.zero_grad(),
@@ -41,18 +39,3 @@ def train(run_dir, clears, steps=3, **options):
 def test_a_backward_pass_counts_unless_its_gradients_are_cleared(tmp_path, clears, options):
     for loss, attack, trained in train(tmp_path, clears, **options):
         assert loss == pytest.approx(attack + trained if clears == "not at all" else trained)
-
-
-def test_a_stored_run_that_has_counted_cleared_passes_keeps_counting_them(tmp_path, monkeypatch):
-    current_metadata = CustomLoopState.metadata
-
-    def released_metadata(state):
-        return {key: value for key, value in current_metadata(state).items() if key != "omits_cleared_losses"}
-
-    with monkeypatch.context() as release:  # act as 0.3.0 did
-        release.setattr(BackwardWatcher, "_has_cleared_gradients", lambda watcher: False)
-        release.setattr(CustomLoopState, "metadata", released_metadata)
-        train(tmp_path, "to None", steps=2)
-    for steps in (4, 6):  # the second resume loads a checkpoint of this release
-        for loss, attack, trained in train(tmp_path, "to None", steps=steps, allow_change=["steps"]):
-            assert loss == pytest.approx(attack + trained)

@@ -12,11 +12,7 @@ import torch
 from torch import nn
 from torch.utils.data import ConcatDataset, Subset, get_worker_info
 
-from outlast.config import Settings
-from outlast.core.run_dir.run_identity import differences
 from outlast.programs.data.indexed_loader import batches
-from outlast.programs.state.fingerprint.custom_loop import experiment_fingerprint
-from outlast.programs.state.fingerprint.entries import FingerprintEntries
 
 KINDS: dict[str, Callable[..., Any]] = {
     "python": random.Random,
@@ -117,18 +113,6 @@ def test_each_of_many_datasets_is_seeded() -> None:
     parts: list[Any] = [Samples(partial(draw, random.Random(seed))) for seed in range(100)]
     loader = batches(ConcatDataset(parts), batch_size=8)
     assert read(loader) == read(loader)
-
-
-def test_an_older_run_resumes_with_another_first_batch_only_if_generators_explain_it() -> None:
-    model = nn.Linear(1, 1)
-
-    def conflicts() -> list[str]:
-        new = experiment_fingerprint(Settings(), 1, 0, model, [FingerprintEntries({"the first batch": 1})])
-        return [*differences(new | {"outlast": "0.2.0", "the first batch": "#0"}, new)]
-
-    assert conflicts() == ["the first batch"]
-    build("global", random.Random, 1)
-    assert not conflicts()
 
 
 def test_an_unchanged_dataset_is_searched_once() -> None:

@@ -7,12 +7,13 @@ import re
 from pathlib import Path
 
 import pytest
+from paths import DATA_DIR
 from tracked_scripts import train, train_until
 
 import outlast
 from outlast.config import kept_toml
-from outlast.core.run_dir.checkpoint_files import check_changes
-from outlast.core.run_dir.run_identity import NOTES, differences
+from outlast.core.run_dir.checkpoint_files import check_changes, read_metadata
+from outlast.core.run_dir.run_identity import NOTES
 from outlast.core.store.store_ownership import ForeignStoreError, StoreClaim
 from outlast.errors import EXIT_REFUSED, UserError
 from outlast.programs.state.fingerprint.entries import FingerprintEntries
@@ -81,19 +82,19 @@ def with_token(token: str | None) -> dict:
     return fingerprint([*build(), FingerprintEntries({}, {"hparams": {"hf_token": token}})])
 
 
-def test_an_earlier_releases_secret_is_compared_but_never_shown_or_stored_again(monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(credentials, "is_credential_setting", lambda *_: False)
-        earlier = {key: value for key, value in with_token("MARK_first").items() if key != NOTES}
-    assert "MARK_first" in json.dumps(earlier)
-    same = with_token("MARK_first")
-    assert not differences(earlier, same) and "MARK" not in json.dumps(same)
-    assert not differences(earlier, json.loads(json.dumps(same))), "the store's claim matches the new checkpoints"
-    for token in ("MARK_second", None):
-        with pytest.raises(UserError, match=r"different contents of hparams\.hf_token") as error:
-            check_changes(earlier, with_token(token), (), "run", flags=False)
-        changes = check_changes(earlier, with_token(token), ["hparams.hf_token"], "run", flags=False)
-        assert "MARK" not in f"{error.value}{changes}"
+def fingerprint_of_release_0_5_0() -> dict:
+    """Return that of a stored run, whose `Linear.hf_token` is `MARK_made_up_1`."""
+    return read_metadata(DATA_DIR / "stored_runs/release-0.5.0-loop/run", 3)["trajectory"]
+
+
+@pytest.mark.parametrize("value", ["'MARK_first'", "['a', 'postgres://user:MARK_w3Yv8J@host/db']"])
+def test_a_secret_that_the_script_no_longer_has_is_never_shown_or_stored_again(value):
+    earlier = fingerprint_of_release_0_5_0() | {"Linear.hf_token": value}
+    current = earlier | {"Linear.hf_token": "None", NOTES: {}}
+    with pytest.raises(UserError, match=r"different contents of Linear\.hf_token") as error:
+        check_changes(earlier, current, (), "run", flags=False)
+    changes = check_changes(earlier, current, ["Linear.hf_token"], "run", flags=False)
+    assert changes and "MARK" not in f"{error.value}{changes}"
 
 
 def test_an_earlier_releases_store_stays_the_runs_own_once_its_secret_is_replaced(tmp_path, monkeypatch):
@@ -236,7 +237,7 @@ if step < 4:
     assert all(name in warning for name in ("api_key", "history", "session")) and not files_with(tmp_path, "MARK")
 
 
-def test_a_run_resumes_whose_release_did_not_recognize_a_token(tmp_path, monkeypatch):
+def test_a_run_resumes_whose_release_did_not_recognize_a_token(tmp_path, monkeypatch, capsys):
     lines = {"setup": "model.headers = ['a', 'hf_' + 'NotARealToken' * 3]"}
     with monkeypatch.context() as patch:
         patch.setattr(credentials, "_FORMS", re.compile("(?!)"))
@@ -245,3 +246,6 @@ def test_a_run_resumes_whose_release_did_not_recognize_a_token(tmp_path, monkeyp
     assert files_with(tmp_path / "earlier", "NotARealToken")
     assert train(tmp_path / "earlier", lines) == train(tmp_path / "new", lines)
     assert not files_with(tmp_path / "new", "NotARealToken")
+    assert not files_with(max((tmp_path / "earlier").glob("checkpoints/step-*")), "NotARealToken")
+    out = capsys.readouterr().out
+    assert len(re.findall(r"would go unnoticed: \w+\.headers", out)) == 1 and "NotARealToken" not in out

@@ -265,11 +265,7 @@ class StoreSync:
             for step in checkpoint_files.checkpoint_steps(self.run_dir)
         )
         same = (metadata for metadata in stored.values() if not differences(metadata["trajectory"], self.fingerprint))
-        metadata = next(filter(None, on_disk), None) or next(same, {"step": 0, "trajectory": self.fingerprint})
-        if metadata["trajectory"] == self.fingerprint and not metadata.get("changes"):
-            # only this process's fingerprint object can verify an older version's hashes
-            return {**metadata, "trajectory": self.fingerprint}
-        return metadata
+        return next(filter(None, on_disk), None) or next(same, {"step": 0, "trajectory": self.fingerprint})
 
     def _acquire(self, steps: Mapping[int, Metadata | None]) -> list[rollback_log.Rollback]:
         """Mark the remote store as this run's, upload the local rollback log, and return the store's rollback log."""

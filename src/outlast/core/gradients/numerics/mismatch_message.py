@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
-from outlast.core.run_dir.run_identity import FROZEN, INITIAL_STATE, LIGHTNING_LOOP, describe_differences, display_name
+from outlast.core.run_dir.run_identity import FROZEN, INITIAL_STATE, describe_differences, display_name
 
 ALL_REDUCE_PROBE = "all-reduce probe"
 IMPURE_UPDATE_MESSAGE = (
@@ -19,11 +19,6 @@ def difference_suffix(local: Mapping[str, str], remote: Mapping[str, str]) -> st
 
 def describe_difference(local: Mapping[str, str], remote: Mapping[str, str]) -> str:
     """Describe the first value on which two mappings differ. A setting comes before the probe that it may change."""
-    if LIGHTNING_LOOP in map(display_name, local.keys() - remote.keys()):
-        return (
-            "this group has the Lightning loop of a new run, but its peers have another: if an earlier release has "
-            "begun the run, give this host its --checkpoint.store or a copy of its run directory"
-        )
     keys = sorted({*local, *remote}, key=lambda k: (k == ALL_REDUCE_PROBE, k == "numerics probe", k))
     key = next(k for k in keys if local.get(k) != remote.get(k))
     if key in (INITIAL_STATE, FROZEN):

@@ -58,10 +58,7 @@ class Health:
 
 
 def _exchange_full_packets(sock: socket.socket) -> Health:
-    try:
-        receive_message(sock)
-    except ConnectionError:  # an earlier release ends here, and its groups must get to reject this one's
-        return Health()
+    receive_message(sock)
     send_full_packet(sock)
     source, num_launchers = json.loads(receive_message(sock))
     return Health(source, num_launchers, has_small_segments(sock))

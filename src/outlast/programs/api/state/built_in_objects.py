@@ -8,7 +8,7 @@ from torch import nn
 from outlast.programs.api.resume.resume_verification import DATA
 from outlast.programs.api.state.batch_feed import BatchFeed
 from outlast.programs.api.state.variables import ScriptVariables
-from outlast.programs.state.earlier_attributes import earlier_formats
+from outlast.programs.migrations.attributes import earlier_formats
 from outlast.programs.state.fingerprint.dataset import digest_datasets
 from outlast.programs.state.fingerprint.entries import FingerprintEntries
 from outlast.programs.state.front_end import FrontEnd

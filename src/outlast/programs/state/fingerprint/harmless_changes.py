@@ -1,14 +1,15 @@
 """The differences between two fingerprints of a script that are harmless if the run's losses are reproduced.
 
 They are a field that only one side has, with its default value; the same names in another order; data that has
-moved; a secret that only one side has, if that is the whole entry; and one that only this release recognizes. A process
-with such differences adopts the run's entries, so peers and stores see one fingerprint for the run.
+moved; and a secret that only one side has, if that is the whole entry. A process with such differences adopts the run's
+entries, so peers and stores see one fingerprint for the run.
 """
 
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from outlast.core.run_dir.run_identity import NOTES, NUMERICS_KEY, EntryNotes, is_allowed, numerics_version
+from outlast.core.migrations.fingerprints import uncompared_entries
+from outlast.core.run_dir.run_identity import NOTES, EntryNotes, is_allowed, numerics_version
 from outlast.utils.messages.credentials import HIDDEN
 
 
@@ -21,10 +22,11 @@ def harmless_differences(
     """
     if numerics_version(stored) != numerics_version(current):  # `differences` has its own rules for that
         return {}
+    skipped = (NOTES, *uncompared_entries(stored, current))  # adopting such an entry would store its secret again
     return {
         key: [stored.get(key), current.get(key)]
         for key in {**current, **stored}
-        if key != NOTES and stored.get(key) != current.get(key) and not is_allowed(key, allow_change)
+        if key not in skipped and stored.get(key) != current.get(key) and not is_allowed(key, allow_change)
         if _is_harmless(key, stored, current)
     }
 
@@ -43,10 +45,9 @@ def _is_harmless(key: str, stored: Mapping[str, Any], current: Mapping[str, Any]
     old = EntryNotes.of(stored)
     new = EntryNotes.of(current)
     if key in old.secret | new.secret and repr(HIDDEN) in (stored.get(key), current.get(key)):
-        return NOTES in stored  # as when a host has no token, and needs none
-    if (key in old.secret) != (key in new.secret):  # 0.6.0 recognized fewer secrets
-        with_secrets = getattr(current.get(NUMERICS_KEY), "with_secrets", {})
-        return NOTES in stored and key in with_secrets and with_secrets[key] == stored.get(key)
+        return True  # as when a host has no token, and needs none
+    if (key in old.secret) != (key in new.secret):
+        return False
     if old.loose.get(key, stored.get(key)) == new.loose.get(key, current.get(key)):
         return True
     return _is_new_default(key, stored, current) or _is_new_default(key, current, stored)

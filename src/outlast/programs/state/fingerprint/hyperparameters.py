@@ -118,8 +118,8 @@ def is_path(text: str) -> bool:
     return bool(directory) and os.path.isdir(directory[1])  # noqa: PTH112  (`Path` raises for some texts)
 
 
-def with_secrets(name: str, value: Any) -> Any:
-    """Return a value as it is, and take note of its secrets. Releases up to 0.5.0 stored this `View`."""
+def unredacted(name: str, value: Any) -> Any:
+    """Return a value as it is, and take note of its secrets. This `View` is never stored."""
     for item in value if type(value) in _COLLECTIONS else [value]:
         credentials.remember(name, item)
     return value

@@ -13,13 +13,13 @@ from outlast.core.checkpoint.serialization import flatten, unflatten
 from outlast.core.checkpoint.state_dict import StoredState
 from outlast.core.checkpoint.tensor_specs import Allocator, describe
 from outlast.core.gradients.numerics.tensor_hash import tensor_from_bytes
-from outlast.programs.state.tracking.migration import without_launcher_frames, without_transformers_flag
+from outlast.programs.migrations.tracked_values import without_launcher_frames, without_transformers_flag
 from outlast.programs.state.tracking.records import Record
 
 KEY = "tracked"
 """The entry of a state's `plain` metadata, and the prefix of its tensors."""
 _VERSION = 3
-"""The version of that entry, by which `migration.py` is applied. 0.4.0 wrote 2, and earlier releases none."""
+"""The version of that entry, by which `programs/migrations/` is applied. 0.4.0 wrote 2, and earlier ones none."""
 
 
 @dataclass(frozen=True)

@@ -29,7 +29,7 @@ from torch import Tensor, nn
 
 from outlast.config.context import remedies
 from outlast.core.checkpoint.state_dict import StoredState
-from outlast.programs.state.earlier_attributes import EarlierFormat
+from outlast.programs.migrations.attributes import EarlierFormat
 from outlast.programs.state.stateful_objects import StatefulObjects, display_name
 from outlast.programs.state.tracking.derived_tensors import DerivedTensors
 from outlast.programs.state.tracking.early_changes import EarlyChanges

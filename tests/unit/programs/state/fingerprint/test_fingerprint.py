@@ -25,6 +25,7 @@ from outlast.audit import audit, compare
 from outlast.config import FaultToleranceSettings, Settings
 from outlast.config.settings import TrainingSettings
 from outlast.core.events import read_events
+from outlast.core.migrations.upgrade_notice import upgrade_notice
 from outlast.core.run_dir import checkpoint_files
 from outlast.core.run_dir.run_identity import FROZEN, INITIAL_STATE, differences
 from outlast.frameworks.resume_check import Experiment
@@ -90,7 +91,7 @@ class _Integration(Run):
 
 def fingerprint(objects: list[Any], **fault_tolerance: Any) -> dict[str, Any]:
     config = Settings(training=TrainingSettings(steps=6), fault_tolerance=FaultToleranceSettings(**fault_tolerance))
-    return experiment_fingerprint(config, 2, 0, objects[0], objects[1:], run_class(objects).front_end)
+    return experiment_fingerprint(config, 2, 0, objects[0], objects[1:])
 
 
 def train(run_dir: Path, objects: list[Any], **options: Any) -> None:
@@ -215,14 +216,22 @@ def test_a_batch_of_any_structure_is_hashed_by_its_contents(wrap: Callable[[int]
 
 
 @pytest.mark.parametrize(("stored", "base"), [(RELEASED, {}), (RELEASED_INTEGRATION, {"batch": 4})])
-def test_a_released_fingerprint_still_distinguishes_experiments(stored: dict[str, Any], base: dict[str, Any]) -> None:
+def test_a_released_fingerprint_is_compared_by_its_settings(stored: dict[str, Any], base: dict[str, Any]) -> None:
     current = fingerprint(build(**base))
     assert not differences(stored, current)
     assert not differences(json.loads(json.dumps(current)), stored), "as a store compares two checkpoints"
-    others: list[dict[str, Any]] = [{"divisor": 8}, {"lr": 0.1}, {"optimizer": torch.optim.RMSprop}]
-    others += [{"schedule": lambda optimizer: lr_scheduler.StepLR(optimizer, 2)}]
-    others += [{"batch": 5}, {"p": 0.2}] if base else []
-    assert all(differences(stored, fingerprint(build(**base | change))) for change in others)
+    assert [*differences(stored, fingerprint(build(**base, lr=0.1)))] == ["SGD.param_groups.0.lr"]
+    other_weights = fingerprint(build(**base, divisor=8))
+    assert not differences(stored, other_weights)
+    notice = upgrade_notice({"step": 3, "trajectory": stored}, other_weights, is_finished=True)
+    assert "would go unnoticed: initial_state, frozen_parameters" in notice
+
+
+@pytest.mark.parametrize("keeps_accumulation_steps", [False, True])
+def test_a_run_that_has_imitated_its_first_release_gets_a_notice(keeps_accumulation_steps: bool) -> None:
+    current = fingerprint(build())
+    metadata = {"step": 3, "trajectory": current, "keeps_accumulation_steps": keeps_accumulation_steps}
+    assert bool(upgrade_notice(metadata, current, is_finished=False)) != keeps_accumulation_steps
 
 
 def test_a_rejection_names_the_differences(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -267,9 +276,9 @@ def test_a_released_run_continues_with_one_notice(
 def test_a_released_store_is_usable_only_by_its_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options: dict[str, Any] = {"store": str(tmp_path / "store"), "allow_change": ["steps"]}
     train_as_released(tmp_path / "first", RELEASED_INTEGRATION, build(batch=4), **options)
-    train(tmp_path / "other", build(batch=5))
+    train(tmp_path / "other", build(batch=4, lr=0.1))
     with pytest.raises(SystemExit):
-        train(tmp_path / "other", build(batch=5), **options)
+        train(tmp_path / "other", build(batch=4, lr=0.1), **options)
     assert "belongs to another run" in capsys.readouterr().err
     for name, steps in (("second", 9), ("first", 12)):
         train(tmp_path / name, build(batch=4), steps=steps, **options)

@@ -1,4 +1,4 @@
-"""Adapting a stored state to this process: objects at other positions or in other wrappers, and older checkpoints."""
+"""Adapting a stored state to this process: objects at other positions or in other wrappers, and another method."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -12,7 +12,7 @@ from outlast.programs.state.stateful_objects import StatefulObjects, display_nam
 from outlast.programs.state.tensor_inventory import wrappers
 
 
-def migrate(objects: StatefulObjects, stored: StoredState, outer: Mapping[str, Tensor]) -> StoredState:
+def adapt(objects: StatefulObjects, stored: StoredState, outer: Mapping[str, Tensor]) -> StoredState:
     """Return a stored state in the format and with the keys that `restore_state` expects.
 
     Args:
@@ -35,10 +35,9 @@ def migrate(objects: StatefulObjects, stored: StoredState, outer: Mapping[str, T
     if "layout" in metadata:
         groups = {keys[key]: groups for key, groups in metadata["layout"]["groups"].items() if key in keys}
         return replace(stored, facts={**metadata, "layout": {**metadata["layout"], "groups": groups}})
-    from outlast.programs.state.stored_names import infer_layout, without_wrapper  # only for the first release
+    from outlast.programs.migrations.first_layout import with_layout  # only for the first release
 
-    stored = without_wrapper(objects, replace(stored, facts=metadata))
-    return replace(stored, facts={**metadata, "layout": infer_layout(objects, stored, outer)})
+    return with_layout(objects, replace(stored, facts=metadata), outer)
 
 
 def _matching_keys(stored: Mapping[str, Any], live: Mapping[str, Any]) -> dict[str, str]:

@@ -11,8 +11,8 @@ from typing import Any
 from torch import Tensor
 
 from outlast.core.gradients.numerics.rng import GENERATORS
+from outlast.programs.migrations.tracked_values import TRANSFORMERS_HOOK_FLAG
 from outlast.programs.state.object_keys import named_objects
-from outlast.programs.state.tracking.migration import TRANSFORMERS_HOOK_FLAG
 from outlast.programs.state.tracking.objects import MISSING, assign, fill, resolve
 
 

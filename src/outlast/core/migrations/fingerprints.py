@@ -1,0 +1,60 @@
+"""The run fingerprints of earlier releases. Their keys are spelled out here, because those formats can't change."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from outlast.utils.messages.credentials import is_secret, redact
+
+_INITIAL_STATE = "the model and all else that was given, at the beginning"
+_NOTES = "notes on the entries"
+_NUMERICS_WITH_OTHER_HASHES = ("0.1.0", "0.2.0")
+_REDEFINED_HASHES = (
+    _INITIAL_STATE,
+    "the frozen parameters, at the beginning",
+    "parameter groups",
+    *("the model", "Given.the model, hashed", "the module", "Given.the module, hashed"),
+    *("data", "the first batch", "Given.the first batch, hashed", "the last batch"),
+)
+"""The hashes of a script that those numerics computed differently, for example with the wrappers of its modules."""
+
+
+def with_exchange_settings(old: Mapping[str, Any], new: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a script's older fingerprint with the semi-synchronous settings that it lacks, taken from a newer one.
+
+    With numerics 0.1.0, such a run recorded neither its method nor its codec. It only omitted its initial state.
+    """
+    if old.get("outlast") != "0.1.0" or _INITIAL_STATE in old:
+        return old
+    method = "fault_tolerance.semi_sync_method"
+    codec = "fault_tolerance.codec"
+    return {method: new.get(method) or "semi-sync", codec: new.get(codec, ""), **old}
+
+
+def uncompared_entries(*fingerprints: Mapping[str, Any]) -> list[str]:
+    """Return the entries that differ between a script's fingerprints, and that an earlier release made differently."""
+    keys = list[str]()
+    versions = {each.get("outlast") for each in fingerprints if "units" in each}  # the built-in trainer has no "units"
+    if len(versions) > 1 and not versions.isdisjoint(_NUMERICS_WITH_OTHER_HASHES):
+        oldest = next(each for each in fingerprints if each.get("outlast") in _NUMERICS_WITH_OTHER_HASHES)
+        keys += [key for key in _REDEFINED_HASHES if key in oldest]
+    for key in sorted({key for each in fingerprints for key in _redacted_entries(each)}):
+        if any(_is_unredacted(key, each) for each in fingerprints):
+            keys.append(key)
+    return [key for key in keys if len({each.get(key) for each in fingerprints}) > 1]
+
+
+def holds_secret(key: str, value: Any) -> bool:
+    """Return whether an entry has a secret. Releases up to 0.5.0 stored all secrets, and 0.6.0 some of them."""
+    if not isinstance(value, str) or not value.startswith(("'", '"', "[")):  # a script's values are `repr` strings
+        return False
+    return is_secret(key, value[1:-1]) or redact(value, keeps_words=True) != value
+
+
+def _redacted_entries(fingerprint: Mapping[str, Any]) -> list[str]:
+    return (fingerprint.get(_NOTES) or {}).get("secret", [])
+
+
+def _is_unredacted(key: str, fingerprint: Mapping[str, Any]) -> bool:
+    if _NOTES not in fingerprint:  # as up to 0.5.0
+        return True
+    return key not in _redacted_entries(fingerprint) and holds_secret(key, fingerprint.get(key))
