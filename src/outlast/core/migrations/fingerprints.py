@@ -7,6 +7,8 @@ from outlast.utils.messages.credentials import is_secret, redact
 
 _INITIAL_STATE = "the model and all else that was given, at the beginning"
 _NOTES = "notes on the entries"
+_METHOD = "fault_tolerance.semi_sync_method"
+_CODEC = "fault_tolerance.codec"
 _NUMERICS_WITH_OTHER_HASHES = ("0.1.0", "0.2.0")
 _REDEFINED_HASHES = (
     _INITIAL_STATE,
@@ -18,16 +20,20 @@ _REDEFINED_HASHES = (
 """The hashes of a script that those numerics computed differently, for example with the wrappers of its modules."""
 
 
-def with_exchange_settings(old: Mapping[str, Any], new: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return a script's older fingerprint with the semi-synchronous settings that it lacks, taken from a newer one.
-
-    With numerics 0.1.0, such a run recorded neither its method nor its codec. It only omitted its initial state.
-    """
-    if old.get("outlast") != "0.1.0" or _INITIAL_STATE in old:
-        return old
-    method = "fault_tolerance.semi_sync_method"
-    codec = "fault_tolerance.codec"
-    return {method: new.get(method) or "semi-sync", codec: new.get(codec, ""), **old}
+def with_common_entries(old: Mapping[str, Any], new: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return a script's older and newer fingerprint, completed so that the entries which both have can be compared."""
+    old, new = dict(old), dict(new)
+    if old.get("outlast") != "0.1.0":
+        return old, new
+    # Those numerics didn't record an optimizer's class, so only the absence of its options shows that it was replaced.
+    for key in old:
+        if ".param_groups." in key:
+            new.setdefault(key, None)
+    # Nor did they record the settings of semi-synchronous training. Such a run only omitted its initial state.
+    if _INITIAL_STATE not in old:
+        old.setdefault(_METHOD, new.get(_METHOD) or "semi-sync")
+        old.setdefault(_CODEC, new.get(_CODEC, ""))
+    return old, new
 
 
 def uncompared_entries(*fingerprints: Mapping[str, Any]) -> list[str]:

@@ -221,6 +221,7 @@ def test_a_released_fingerprint_is_compared_by_its_settings(stored: dict[str, An
     assert not differences(stored, current)
     assert not differences(json.loads(json.dumps(current)), stored), "as a store compares two checkpoints"
     assert [*differences(stored, fingerprint(build(**base, lr=0.1)))] == ["SGD.param_groups.0.lr"]
+    assert differences(stored, fingerprint(build(**base, optimizer=torch.optim.RMSprop)))
     other_weights = fingerprint(build(**base, divisor=8))
     assert not differences(stored, other_weights)
     notice = upgrade_notice({"step": 3, "trajectory": stored}, other_weights, is_finished=True)
