@@ -83,8 +83,15 @@ def test_a_stored_secret_may_be_rotated_and_is_neither_shown_nor_stored_again(tm
         assert (tmp_path / file).read_bytes() == (SAMPLES / "release-0.5.0-loop" / file).read_bytes()
 
 
-def test_a_run_with_todays_numerics_continues_without_a_notice(tmp_path: Path) -> None:
-    output = resume("release-0.7.0-loop", tmp_path)
+def test_a_run_that_has_stored_the_names_of_enum_members_continues_with_one_notice(tmp_path: Path) -> None:
+    output = resume("release-0.6.0-transformers", tmp_path)
+    (notice,) = re.findall("notice.*", output)
+    assert notice.endswith("would go unnoticed: args.lr_scheduler_type, args.optim") and "verified the resume" in output
+
+
+@pytest.mark.parametrize("program", ["loop", "transformers"])
+def test_a_run_with_todays_formats_continues_without_a_notice(tmp_path: Path, program: str) -> None:
+    output = resume(f"release-0.7.0-{program}", tmp_path)
     assert "notice" not in output and "verified the resume" in output
 
 

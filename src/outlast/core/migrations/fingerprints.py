@@ -1,5 +1,6 @@
 """The run fingerprints of earlier releases. Their keys are spelled out here, because those formats can't change."""
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -18,6 +19,8 @@ _REDEFINED_HASHES = (
     *("data", "the first batch", "Given.the first batch, hashed", "the last batch"),
 )
 """The hashes of a script that those numerics computed differently, for example with the wrappers of its modules."""
+_ENUM_MEMBER = re.compile(r"(^\[?|, )[A-Za-z_]\w*\.\w+(\]?$|, )")
+"""Matches an entry such as `SchedulerType.LINEAR`, or a list that contains one."""
 
 
 def with_common_entries(old: Mapping[str, Any], new: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -44,7 +47,7 @@ def uncompared_entries(*fingerprints: Mapping[str, Any]) -> list[str]:
         oldest = next(each for each in fingerprints if each.get("outlast") in _NUMERICS_WITH_OTHER_HASHES)
         keys += [key for key in _REDEFINED_HASHES if key in oldest]
     for key in sorted({key for each in fingerprints for key in _redacted_entries(each)}):
-        if any(_is_unredacted(key, each) for each in fingerprints):
+        if any(_has_earlier_form(key, each) for each in fingerprints):
             keys.append(key)
     return [key for key in keys if len({each.get(key) for each in fingerprints}) > 1]
 
@@ -60,7 +63,12 @@ def _redacted_entries(fingerprint: Mapping[str, Any]) -> list[str]:
     return (fingerprint.get(_NOTES) or {}).get("secret", [])
 
 
-def _is_unredacted(key: str, fingerprint: Mapping[str, Any]) -> bool:
+def _has_earlier_form(key: str, fingerprint: Mapping[str, Any]) -> bool:
+    """Return whether a fingerprint has an entry, which another one has redacted, as an earlier release made it."""
     if _NOTES not in fingerprint:  # as up to 0.5.0
         return True
-    return key not in _redacted_entries(fingerprint) and holds_secret(key, fingerprint.get(key))
+    if key in _redacted_entries(fingerprint):
+        return False
+    # Redaction turns the member of an enum of strings into its value, whereas 0.6.0 stored its name.
+    value = fingerprint.get(key)
+    return holds_secret(key, value) or bool(_ENUM_MEMBER.search(str(value)))
