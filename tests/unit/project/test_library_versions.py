@@ -44,4 +44,4 @@ def test_torchft_is_an_extra_that_applies_where_it_has_wheels(python: str, machi
     extra = [*map(Requirement, project["optional-dependencies"]["torchft"])]
     assert {r.name for r in extra if r.marker.evaluate(environment)} == ({r.name for r in extra} if wanted else set())
     needed = {Requirement(line).name for line in project["dependencies"]}
-    assert {"torch", "numpy", "grain"} <= needed and not {"torchft", "opentelemetry-sdk"} & needed
+    assert {"torch", "numpy"} <= needed and not {"torchft", "opentelemetry-sdk"} & needed

@@ -55,7 +55,7 @@ def scale_generation_batch(trainer: Any, stored: Mapping[str, Any], stack: ExitS
     is_unscaled = changed and all(stored.get(f"args.{name}") == repr(getattr(args, name)) for name in changed)
     if is_unscaled and stored.get("args.steps_per_generation") == "1":  # the run is from an earlier release
         if multiplier > 1:
-            logger.info("warning: as when this run began, --batch-multiplier doesn't multiply its generation batch")
+            logger.info("warning: as when this run began, its generation batch isn't multiplied like its batch")
         return
     if changed and trainer.is_world_process_zero():
         logger.info(f"notice: training with {', '.join(f'{name}={size}' for name, size in changed.items())}")
