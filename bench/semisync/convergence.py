@@ -38,7 +38,7 @@ from outlast.core.semisync.outer_schedule import automatic_schedule
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config, load_config
 from outlast.trainer.optimizers import muon
-from outlast.trainer.testing import InProcessGroups
+from tests.support.in_process_groups import InProcessGroups
 
 SETTINGS = {
     "model.n_layers": 2,

@@ -11,6 +11,7 @@ import pytest
 import torch
 import xxhash
 from cases import in_full
+from in_process_groups import ThreadExchange, ThreadWorld
 from runs import Shell, eventually, settings
 from torch import Tensor
 
@@ -22,7 +23,6 @@ from outlast.core.semisync import average
 from outlast.core.semisync.diloco import DiLoCo
 from outlast.core.semisync.sparse_codec import TopKCodec
 from outlast.trainer.config import Config
-from outlast.trainer.testing import ThreadExchange, ThreadWorld
 
 OLD_CPU_ENV = {"ATEN_CPU_CAPABILITY": "default", "OMP_NUM_THREADS": "3"}
 """Makes torch use no vector instructions, and a different number of threads than this process."""

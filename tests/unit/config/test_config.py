@@ -11,10 +11,10 @@ import pytest
 from cases import in_release
 from paths import ROOT
 from runs import corpus
+from settings_page import render_reference
 
 from outlast import cli
 from outlast.config import MAX_UNITS, host_and_port, kept_toml, lighthouse_address, to_toml, with_run_dir
-from outlast.config.reference import render_reference
 from outlast.config.sources.parser import new_run_dir, take_config_file, with_long_names
 from outlast.errors import ConfigError
 from outlast.trainer.config import (
@@ -404,7 +404,7 @@ def test_cli_without_a_command_lists_the_commands(capsys: pytest.CaptureFixture[
 
 def test_config_reference_is_up_to_date():
     page = ROOT / "docs/reference/config.md"
-    command = "python -m outlast.config.reference docs/reference/config.md"
+    command = "python tests/support/settings_page.py docs/reference/config.md"
     assert page.read_text() == render_reference(), f"the settings have changed: run `{command}` and commit the page"
 
 

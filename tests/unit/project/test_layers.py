@@ -32,7 +32,7 @@ LAYERS = (
     ("script", "torchrun", "audit"),
     ("tools",),
     ("trainer",),
-    ("cli", "train", "config.reference"),
+    ("cli", "train"),
     ("ft",),
 )
 """Packages and modules, lowest layer first. Each may import only itself and strictly lower layers.
@@ -187,7 +187,7 @@ def test_the_core_inspects_no_frame_and_patches_no_object_of_the_user() -> None:
 
 
 def test_only_entry_points_import_or_name_the_built_in_trainer() -> None:
-    entry_points = {"cli", "train", "config.reference", "config.trainer_entry_points"}
+    entry_points = {"cli", "train", "config.trainer_entry_points"}
     outside = {module: file for module, file in module_files().items() if component(file) != "trainer"}
     found = {
         module.removeprefix("outlast.")

@@ -5,11 +5,11 @@ from unittest import mock
 import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from in_process_groups import ThreadExchange, ThreadWorld
 from torch import Tensor
 
 from outlast.core.gradients.numerics.codec import CODECS
 from outlast.core.semisync import average
-from outlast.trainer.testing import ThreadExchange, ThreadWorld
 
 
 @settings(max_examples=40, deadline=None)

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 import torch
+from in_process_groups import InProcessGroups
 from scripted import QuadraticTrainer
 from tiny_runs import tiny_config
 from torch import Tensor
@@ -13,7 +14,6 @@ from torch import Tensor
 from outlast.core.semisync.outer_schedule import FORMER_DEFAULT, OuterSchedule, automatic_schedule
 from outlast.core.semisync.outer_state import OuterState
 from outlast.core.semisync.startup_lines import startup_lines
-from outlast.trainer.testing import InProcessGroups
 
 INNER_LR = 0.125
 

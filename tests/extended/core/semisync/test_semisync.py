@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 import torch
+from in_process_groups import InProcessGroups
 from scripted import ConstantStepTrainer, OddTrainer, QuadraticTrainer, RandomWeightsTrainer
 from tiny_runs import events_of, tiny_config, trained
 from torch import Tensor
@@ -14,7 +15,6 @@ from outlast.core.events import from_ranges
 from outlast.core.semisync import average
 from outlast.errors import DataError
 from outlast.trainer.commands.sample import RunModel
-from outlast.trainer.testing import InProcessGroups
 from tests.unit.core.semisync.test_semisync import (
     AVERAGING,
     assert_outer_states_equal,

@@ -3,10 +3,10 @@
 from pathlib import Path
 
 import torch
+from in_process_groups import InProcessGroups
 from scripted import OddTrainer
 from torch import Tensor
 
-from outlast.trainer.testing import InProcessGroups
 from tests.unit.core.semisync.test_sparseloco import sparse_config
 
 

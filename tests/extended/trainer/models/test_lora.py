@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 import torch
+from in_process_groups import InProcessGroups
 from peft import AutoPeftModelForCausalLM
 from runs import TrainerLaunch, end_all, same_bits, settings
 from safetensors.torch import load_file, save_file
@@ -19,7 +20,6 @@ from outlast.errors import UserError
 from outlast.trainer.commands.export import export
 from outlast.trainer.commands.sample import RunModel
 from outlast.trainer.config import Config, load_config
-from outlast.trainer.testing import InProcessGroups
 from tests.unit.trainer.models.test_lora import base as base
 
 TOKENS = torch.arange(24).mul(101).remainder(250).view(2, 12)

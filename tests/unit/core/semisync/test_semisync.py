@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 import torch
 from cases import by_check, in_release
+from in_process_groups import InProcessGroups
 from scripted import ConstantStepTrainer
 from tiny_runs import events_of, tiny_config
 from torch import Tensor
@@ -20,7 +21,6 @@ from outlast.core.semisync.update_replay import UpdateReplay, unpack_update
 from outlast.errors import UserError
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config
-from outlast.trainer.testing import InProcessGroups
 
 AVERAGING = {"lr": 1.0, "momentum": 0.0, "nesterov": False}
 """An outer optimizer that reduces to plain averaging."""

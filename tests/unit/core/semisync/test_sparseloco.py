@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 import torch
+from in_process_groups import InProcessGroups, ThreadExchange, ThreadWorld
 from plain_sparseloco import compress
 from scripted import ConstantStepTrainer
 from tiny_runs import events_of, tiny_config
@@ -16,7 +17,6 @@ from outlast.core.semisync.startup_lines import startup_lines
 from outlast.core.semisync.update_replay import UpdateReplay, unpack_update
 from outlast.errors import ConfigError
 from outlast.trainer.config import Config, trajectory_fields
-from outlast.trainer.testing import InProcessGroups, ThreadExchange, ThreadWorld
 
 
 def sparse_config(run_dir: Path, groups: int = 2, lr: float | None = None, steps: int = 6, **settings: Any) -> Config:

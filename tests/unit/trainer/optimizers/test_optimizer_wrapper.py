@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 import torch
+from in_process_groups import InProcessGroups
 from scripted import OddTrainer
 from tiny_runs import tiny_config, tiny_trainer, trained
 from torch import Tensor, nn
@@ -14,7 +15,6 @@ from torch.optim import Optimizer
 from outlast.core.checkpoint.state_dict import StoredState, digest, named_state
 from outlast.errors import UserError
 from outlast.trainer import Trainer
-from outlast.trainer.testing import InProcessGroups
 
 STEPS = 4
 

@@ -4,11 +4,11 @@ import random
 
 import pytest
 import torch
+from in_process_groups import ThreadWorld
 
 from outlast.core.checkpoint.host_buffer import HostBuffer, shard_bytes
 from outlast.core.gradients.exchange.microbatch_stats import IncompleteStepError
 from outlast.core.replication.healing import leader_copy
-from outlast.trainer.testing import ThreadWorld
 
 CPU = torch.device("cpu")
 

@@ -1,6 +1,6 @@
 """Generator of the configuration reference, docs/reference/config.md, from the field docstrings. Imports no torch.
 
-python -m outlast.config.reference docs/reference/config.md
+python tests/support/settings_page.py docs/reference/config.md
 """
 
 import dataclasses
@@ -28,7 +28,7 @@ on them, and resuming with a different value is rejected unless `checkpoint.allo
 A script's fingerprint also has `training.threads`, and [entries of its own](scripts.md#resume-with-a-changed-script).
 
 This page is generated from the docstrings of the settings by
-`python -m outlast.config.reference docs/reference/config.md`.
+`python tests/support/settings_page.py docs/reference/config.md`.
 """
 
 
