@@ -6,7 +6,7 @@ Each run has a directory, `CASE/alone` or `CASE/groups`, with its output in `out
 from functools import partial
 from pathlib import Path
 
-from forked import FRAMEWORKS, OUTLAST
+from forked import EXACT, FRAMEWORKS, OUTLAST
 from holds import Hold, hold_env
 from manual import code_block
 from paths import PROGRAMS_DIR, ROOT
@@ -67,7 +67,7 @@ class TrainerJobs:
         if "groups" not in args:
             command = [script]
             if script == EXAMPLE:  # it doesn't call `survive`
-                command = [*OUTLAST, "launch", script, "--groups=1", "--run-dir=run", "--"]
+                command = [*OUTLAST, "launch", script, "--groups=1", *EXACT, "--run-dir=run", "--"]
             code = self.run(directory / "alone", *command, *args)
             if code == EXIT_REFUSED or case == "late_leader":
                 return
@@ -75,5 +75,5 @@ class TrainerJobs:
             self.run(directory / "plain", script, *args, "plain")
             return
         ranks = 2 if "ranks" in case else 1
-        flags = ("--groups=2", f"--ranks-per-group={ranks}", "--run-dir=run", f"--chaos={chaos}")
+        flags = ("--groups=2", *EXACT, f"--ranks-per-group={ranks}", "--run-dir=run", f"--chaos={chaos}")
         FRAMEWORKS.record(directory / "groups", [*OUTLAST, "launch", script, *flags, "--", *args], **hold_env(*holds))

@@ -12,7 +12,7 @@ SCRIPT, ARGS = ROOT / "examples" / "images" / "train.py", ["--epochs=3", "--imag
 
 
 def test_the_classifier_learns_and_a_kill_changes_no_bit(tmp_path):
-    out, env = tmp_path / "out.txt", os.environ | {"OUTLAST_BATCH_MULTIPLIER": "2"}
+    out, env = tmp_path / "out.txt", os.environ | {"OUTLAST_DATA_PARALLEL": "2"}
     assert Forked([str(SCRIPT), *ARGS], out, None, env, tmp_path).wait(120.0) == 0, out.read_text()
     assert float(re.search(r"best accuracy ([\d.]+)%", out.read_text())[1]) > 60
     expected = torch.load(tmp_path / "classifier.pt")

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from forked import ForkServer
+from forked import EXACT, ForkServer
 from paths import DATA_DIR, PROGRAMS_DIR
 from pins import has_pinned_versions
 from runs import settings
@@ -35,7 +35,8 @@ SCRIPT = str(PROGRAMS_DIR / "golden_runs.py")
 LOOP = (SCRIPT, "demanding_loop")
 TORCHRUN = ("-m", "outlast.torchrun", "--nproc-per-node")
 LAUNCH = ("-m", "outlast.cli", "launch", "--run-dir=run", "--page=off")
-TWO_GROUPS = (*LAUNCH, SCRIPT, "--groups=2", "--fault_tolerance.min_replica_size=2")  # so the killed one must heal
+# With this minimum, the killed group must heal.
+TWO_GROUPS = (*LAUNCH, SCRIPT, "--groups=2", *EXACT, "--fault_tolerance.min_replica_size=2")
 COMMANDS = {
     "builtin": (SCRIPT, "builtin"),
     "semi_sync": (SCRIPT, "semi_sync"),
@@ -54,7 +55,7 @@ COMMANDS = {
     "kill_fsdp2": (*TWO_GROUPS, "--ranks-per-group=2", "--", "demanding_loop", "fsdp2", "in_backward", "kill"),
 }
 LIGHTNING_SCRIPT = str(PROGRAMS_DIR / "golden_lightning.py")
-ONE_LIGHTNING_GROUP = (*LAUNCH, LIGHTNING_SCRIPT, "--groups=1")
+ONE_LIGHTNING_GROUP = (*LAUNCH, LIGHTNING_SCRIPT, "--groups=1", *EXACT)
 DILOCO = ("--fault_tolerance.semi_sync_method=diloco", "--fault_tolerance.sync_steps=2")
 LIGHTNING_COMMANDS = {
     "lightning_steps": (LIGHTNING_SCRIPT,),
@@ -127,7 +128,7 @@ def test_hook_calls(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(not is_installed("0.3"), reason="torchtitan 0.3 is not installed: run scripts/check")
 def test_torchtitan(tmp_path: Path) -> None:
-    command = [*LAUNCH, "-m", "torchtitan.train", "--groups=1", "--survive=digest_every=1"]
+    command = [*LAUNCH, "-m", "torchtitan.train", "--groups=1", *EXACT, "--survive=digest_every=1"]
     command += ["--", "--module", "titan_configs", "--config", "tiny"]
     server = TitanServer("0.3", **ANY_CPU)
     assert_matches("torchtitan", tmp_path, *server.run(tmp_path, command, CASE="llama-dp2-steps4"))

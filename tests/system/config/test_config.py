@@ -52,7 +52,10 @@ def test_config_command_inspects_a_config_without_running_it(tmp_path: Path, cap
 TORCH_FREE_MODULES = ["cli", "config", "errors", "utils", "audit", "launch"]
 TORCH_FREE_MODULES += ["core.events", "core.store", "core.run_dir", "programs.records"]
 TORCH_FREE_MODULES += ["trainer.config", "trainer.commands.launch", "trainer.commands.demo", "tools.plot"]
-RANK_MODULES = [f"outlast.launch.rank.{name}" for name in ("rank_setup", "script_rank", "standalone", "unmodified")]
+RANK_MODULES = [
+    f"outlast.launch.rank.{name}"
+    for name in ("host_resources", "rank_setup", "script_rank", "standalone", "unmodified")
+]
 
 
 def test_launcher_and_run_readers_do_not_import_torch():

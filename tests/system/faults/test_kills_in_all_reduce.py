@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from cases import in_full, in_release
-from forked import Forked, outlast
+from forked import EXACT, Forked, outlast
 from paths import PROGRAMS_DIR
 from runs import name_of, same_bits
 from shared_session import shared_directory
@@ -43,7 +43,7 @@ def assert_work_is_kept(directory: Path, faults: str) -> None:
 def launch(directory: Path, groups: int, ranks: int, layout: str, faults: str, shares: int) -> None:
     """Run the custom loop, with exact accumulation if `shares` is 0."""
     options = [f"--groups={groups}", f"--ranks-per-group={ranks}", f"--fault_tolerance.min_replica_size={groups}"]
-    options += [f"--data-parallel={shares}"] * bool(shares)
+    options += [f"--data-parallel={shares}"] if shares else EXACT
     env = {"MOMENTS": faults, "STRUCK": str(directory)}
     done = outlast("launch", SCRIPT, *options, "--run-dir=run", "--", *layout.split(), cwd=directory, **env)
     assert done.returncode == EXIT_OK, done.stdout + done.stderr

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 from cases import in_full, in_release
+from forked import EXACT
 from paths import PROGRAMS_DIR
 from runs import same_bits
 from simgpu.runner import Runner
@@ -36,7 +37,8 @@ def launch(gpu: Runner, directory: Path, script: Path, *args: str, **env: str) -
 @pytest.mark.parametrize("mode", ["exact", *in_release("float")])
 def test_a_kill_changes_no_bit(kind: str, ranks: int, backend: str, mode: str, gpu: Runner, tmp_path: Path) -> None:
     """With float accumulation, each of the two groups has two terms."""
-    args = (*[f"--data-parallel={4 * ranks}"] * (mode == "float"), f"--ranks-per-group={ranks}", "--", kind)
+    accumulation = [f"--data-parallel={4 * ranks}"] if mode == "float" else EXACT
+    args = (*accumulation, f"--ranks-per-group={ranks}", "--", kind)
     alone = launch(gpu, tmp_path / "alone", LOOP, "--groups=1", *args)
     options = (*TWO_GROUPS, f"--fault_tolerance.process_group={backend}")
     killed = launch(gpu, tmp_path / "killed", LOOP, *options, *args, MOMENTS="1:3:update")

@@ -77,6 +77,12 @@ if fabric.is_global_zero:
 TRAINERS = {"transformers": TRANSFORMERS, "lightning": LIGHTNING, "fabric": FABRIC}
 
 
+@pytest.fixture(autouse=True)
+def new_server(gpu: Runner) -> None:
+    """Discard the test modules that the server has imported, because a script would seem to import outlast."""
+    gpu.close()
+
+
 def test_a_run_sees_all_gpus_of_its_first_host_and_no_more_on_another(gpu: Runner, tmp_path: Path) -> None:
     (script := tmp_path / "train.py").write_text(SCALED_LOOP)
     assert gpu.python(script, cwd=tmp_path / "plain", gpus=2).code == EXIT_OK

@@ -115,7 +115,7 @@ def test_a_command_after_the_options_is_told_to_come_first(tmp_path: Path) -> No
 
 @pytest.mark.parametrize(
     ("flag", "meant"),
-    [("--lr", ""), ("--epochs", ""), ("--group", "--groups"), ("--batch-multipler", "--batch-multiplier")],
+    [("--lr", ""), ("--epochs", ""), ("--group", "--groups"), ("--data-paralel", "--data-parallel")],
 )
 def test_unknown_flag_explains_how_to_pass_it_to_the_script(tmp_path: Path, flag: str, meant: str) -> None:
     hint = f" (did you mean {meant}?)" if meant else ""

@@ -11,7 +11,7 @@ import lightning as L
 import pytest
 import torch
 from cases import by_check
-from forked import FRAMEWORKS, OUTLAST
+from forked import EXACT, FRAMEWORKS, OUTLAST
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from lightning.pytorch.cli import SaveConfigCallback
 from lightning.pytorch.utilities import rank_zero_only, rank_zero_warn
@@ -208,7 +208,7 @@ def test_the_first_leader_writes_the_config_of_lightning_cli(tmp_path: Path, mon
 
 def launch(directory: Path, name: str, k: int) -> None:
     """Train a program on two groups, of which one is killed."""
-    words = [*OUTLAST, "launch", PROGRAMS_DIR / "lightning_programs.py", "--groups=2", "--run-dir=run"]
+    words = [*OUTLAST, "launch", PROGRAMS_DIR / "lightning_programs.py", "--groups=2", *EXACT, "--run-dir=run"]
     words += ["--fault_tolerance.min_replica_size=2", "--fault_tolerance.detection=0.2", "--", name, str(k)]
     FRAMEWORKS.record(directory / "groups", words, MOMENTS=f"0:{8 if k == 3 else 17}:reduced", STRUCK=".")
 

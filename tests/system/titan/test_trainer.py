@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 from cases import in_full, in_release
+from forked import EXACT
 from paths import PROGRAMS_DIR, SUPPORT
 from runs import same_bits
 from safetensors.torch import load_file
@@ -41,7 +42,7 @@ def train(server: TitanServer, directory: Path, case: str, output: str, code: in
 
 def launch(server: TitanServer, directory: Path, case: str, output: str, chaos: str, *flags: str, **env: str) -> str:
     """Run a case on two groups, each of which waits for the other after a kill."""
-    words = ["-m", "outlast.cli", "launch", PROGRAM, "--groups=2", f"--ranks-per-group={ranks_of(case)}"]
+    words = ["-m", "outlast.cli", "launch", PROGRAM, "--groups=2", f"--ranks-per-group={ranks_of(case)}", *EXACT]
     words += [f"--run-dir={output}/outlast", f"--chaos={chaos}", "--fault_tolerance.min_replica_size=2", *flags]
     code, text = server.run(directory, [*words, "--", case, output], **env)
     assert code == EXIT_OK, text[-5000:]

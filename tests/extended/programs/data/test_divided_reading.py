@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from cases import in_full
-from forked import FRAMEWORKS, TORCH, outlast
+from forked import EXACT, FRAMEWORKS, TORCH, outlast
 from holds import Hold, hold_env
 from paths import PROGRAMS_DIR
 
@@ -84,7 +84,7 @@ def test_a_trainer_that_counts_in_its_own_way_gets_all_batches(tmp_path, countin
 )
 @pytest.mark.timing
 def test_balancing_and_a_kill_change_no_bit(tmp_path, front_end, data_parallel, workers):
-    options = [f"--data-parallel={data_parallel}"] if data_parallel else []
+    options = [f"--data-parallel={data_parallel}"] if data_parallel else [*EXACT]
     script = [front_end, f"--accumulation={8 // (data_parallel or 1)}", "--samples=157", "--uneven"]
     kill, slow = "--chaos=kill g0 at step 10", [f"--workers={workers}", "--token-ms=10"]
     found = launch(tmp_path / "groups", 2, [*options, kill], [*script, *slow], Hold(12, groups=2, deaths=1))

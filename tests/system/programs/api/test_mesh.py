@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from cases import in_full
-from forked import Forked, outlast
+from forked import EXACT, Forked, outlast
 from paths import PROGRAMS_DIR
 
 from outlast.core.run_dir import checkpoint_files
@@ -57,7 +57,7 @@ def launch_with_kill(directory: Path, case: str, ranks: int, *flags: str) -> Non
 @pytest.mark.parametrize("mode", ["exact", *in_full("float")])
 def test_a_kill_and_a_resume_change_no_bit(tmp_path: Path, case: str, ranks: int, mode: str) -> None:
     """The model has dropout and BatchNorm, the stages reuse names, and each data-parallel rank has its own state."""
-    launch_with_kill(tmp_path, case, ranks, *["--data-parallel=2"] * (mode == "float"))
+    launch_with_kill(tmp_path, case, ranks, *(["--data-parallel=2"] if mode == "float" else EXACT))
     env = {"STEPS": "16", "MODE": mode, DATA_PARALLEL: "2" * (mode == "float")}
     after_kill = digest(tmp_path / case)
     rewind(tmp_path / case)

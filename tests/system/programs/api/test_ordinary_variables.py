@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 from cases import in_full
-from forked import Forked, outlast
+from forked import EXACT, Forked, outlast
 from paths import DATA_DIR, PROGRAMS_DIR
 
 from outlast.core.run_dir.checkpoint_files import done_marker
@@ -16,7 +16,7 @@ COUNTS_IN_MAIN = str(PROGRAMS_DIR / "counts_in_main.py")
 
 
 def launch(directory, *options, **env):
-    flags = ["--run-dir=run", "--fault_tolerance.detection=0.2", *options]
+    flags = ["--run-dir=run", *EXACT, "--fault_tolerance.detection=0.2", *options]
     done = outlast("launch", SCRIPT, *flags, cwd=directory, STRUCK=str(directory), **env)
     assert done.returncode == EXIT_OK, done.stdout + done.stderr
     return done.stdout

@@ -59,7 +59,7 @@ def plain_result(directory: Path, *command: str) -> str:
 
 @pytest.mark.essential
 def test_a_launch_finds_the_loops_and_a_kill_changes_no_bit(tmp_path: Path) -> None:
-    """The script refuses an existing output directory, except after its kill, and the launch begins on three groups."""
+    """The script refuses an existing output directory, except after its kill."""
     refusal = """
 if os.path.exists("out") and hasattr(__builtins__, "__outlast_loops__"):
     assert os.path.exists("../fault"), "the output directory exists"
@@ -69,7 +69,7 @@ open("out/settings.json", "w").close()
     write(tmp_path, refusal + EPOCHS)
     code, out = launch(tmp_path)
     assert code == EXIT_OK and out.count("the script trains in `for i, x in enumerate(loader)`") == 1, out
-    assert "pass --data-parallel 1" in out and "1 restart;" in out and "warning" not in out, out
+    assert "1 restart;" in out and "warning" not in out, out
     assert "verified the resume" in out and "step 18/18" in out, out
     assert (tmp_path / "host" / "result").read_text() == plain_result(tmp_path)
     assert [event["code"] for event in read_events(tmp_path / "host" / "run") if event["kind"] == "died"] == [-9, 0]

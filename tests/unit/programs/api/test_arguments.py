@@ -73,11 +73,12 @@ def test_diagnostics_go_through_the_outlast_logger(tmp_path, capsys, caplog, mon
     assert "resumed from step 3" in caplog.text and "resumed" not in capsys.readouterr().out
 
 
-@pytest.mark.parametrize(("torch_seed", "arguments", "count"), [(7, {}, 1), (7, {"seed": 0}, 0), (0, {}, 0)])
-def test_a_new_run_says_that_it_ignores_the_seed_of_torch(tmp_path, capsys, torch_seed, arguments, count):
-    for _ in range(2):
-        train(tmp_path, torch_seed, check_data=False, **arguments)
-    assert capsys.readouterr().out.count("pass seed=7") == count
+def test_the_seed_is_that_of_torch_unless_one_is_given(tmp_path):
+    def digest(name, **arguments):
+        return train(tmp_path / name, torch_seed=7, **arguments)["digest"]
+
+    assert digest("default") == digest("same", seed=7) != digest("other", seed=0)
+    assert digest("other") == digest("other", seed=0), "a stored run keeps its seed"
 
 
 def test_allow_change_takes_one_name_and_an_evaluation_takes_microbatches(tmp_path):

@@ -60,7 +60,7 @@ def test_a_run_continues_with_more_epochs_only_if_that_is_allowed(tmp_path, caps
 
 
 def test_the_batch_multiplier_averages_plain_gradients_and_gives_each_microbatch_its_variables(tmp_path, monkeypatch):
-    monkeypatch.setenv("OUTLAST_BATCH_MULTIPLIER", "2")
+    monkeypatch.setenv("OUTLAST_DATA_PARALLEL", "2")
     weight, total = nn.Linear(1, 1, bias=False), 0.0
     gradients, totals = [], []
     with outlast.run(tmp_path, weight, data=[1.0, 2.0, 10.0, 20.0, 100.0], epochs=1, variables=lambda: total) as run:

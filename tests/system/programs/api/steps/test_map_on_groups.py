@@ -4,7 +4,7 @@ import os
 
 import pytest
 from cases import in_full
-from forked import Forked, outlast
+from forked import EXACT, Forked, outlast
 from paths import PROGRAMS_DIR
 
 from outlast.audit import audit
@@ -18,7 +18,7 @@ def launch(directory, *cases, groups=3, ranks=1, faults=(), flags=()):
     for fault in faults:
         (directory / fault).touch()
     options = [f"--groups={groups}", f"--ranks-per-group={ranks}", "--fault_tolerance.detection=0.3", "--run-dir=run"]
-    done = outlast("launch", SCRIPT, *options, *flags, "--", *cases, cwd=directory, OUTLAST_TEST_SLOW="1")
+    done = outlast("launch", SCRIPT, *options, *EXACT, *flags, "--", *cases, cwd=directory, OUTLAST_TEST_SLOW="1")
     return done.returncode, done.stdout + done.stderr
 
 

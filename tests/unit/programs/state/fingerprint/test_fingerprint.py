@@ -96,7 +96,8 @@ def fingerprint(objects: list[Any], **fault_tolerance: Any) -> dict[str, Any]:
 
 def train(run_dir: Path, objects: list[Any], **options: Any) -> None:
     model, optimizer = objects[:2]
-    options = {"steps": 6, "microbatches": 2, "checkpoint_every": 3, "check_data": run_class(objects) is Run} | options
+    defaults = {"steps": 6, "microbatches": 2, "seed": 0, "checkpoint_every": 3}
+    options = defaults | {"check_data": run_class(objects) is Run} | options
     context = copy_context()
     context.run(RUN_CLASS.set, run_class(objects))
     with context.run(lambda: outlast.run(str(run_dir), *objects, **options)) as run:
