@@ -75,7 +75,7 @@ def test_diagnostics_go_through_the_outlast_logger(tmp_path, capsys, caplog, mon
 
 def test_the_seed_is_that_of_torch_unless_one_is_given(tmp_path):
     def digest(name, **arguments):
-        return train(tmp_path / name, torch_seed=7, **arguments)["digest"]
+        return train(tmp_path / name, torch_seed=7, check_data=False, **arguments)["digest"]
 
     assert digest("default") == digest("same", seed=7) != digest("other", seed=0)
     assert digest("other") == digest("other", seed=0), "a stored run keeps its seed"
