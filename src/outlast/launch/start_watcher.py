@@ -27,7 +27,8 @@ class StartWatcher:
         self._loop = loop
         self._pool = pool
         self._start = start
-        self._first_record = read_start(loop.run_dir)
+        self._record = read_start(loop.run_dir)
+        """The run's record as it was when the groups were started."""
         self._request: Variables | None = None
 
     @property
@@ -54,12 +55,12 @@ class StartWatcher:
         if len(variables) > MAX_NAMED:
             names += f" and {pluralize(len(variables) - MAX_NAMED, 'other variable')}"
         self._loop.log(f"the script sets {names} before it imports torch, so starting it again with that")
-        if self._first_record:  # the rank may have counted its threads and GPUs, which the variables can change
-            write_start(self._loop.run_dir, self._first_record)
+        if self._record:  # the rank may have counted its threads and GPUs, which the variables can change
+            write_start(self._loop.run_dir, self._record)
         self._pool.restart_fork_server(variables)
         self._start(None)
 
     def _start_with_new_record(self) -> None:
-        record = read_start(self._loop.run_dir)
-        assert record
-        self._start(follow_start(self._pool.options, record))
+        self._record = read_start(self._loop.run_dir)
+        assert self._record
+        self._start(follow_start(self._pool.options, self._record))

@@ -10,7 +10,8 @@ from cases import in_release
 from forked import FRAMEWORKS, outlast
 
 from outlast.core.events import read_events
-from outlast.errors import EXIT_OK, EXIT_STOPPED
+from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
+from outlast.programs.records.script_start import read_start
 
 PRELUDE = """
 import hashlib, os, signal
@@ -214,6 +215,18 @@ def test_runs_without_a_seed_differ_and_each_keeps_its_own(tmp_path: Path) -> No
     assert resumed == result(train("seeded", "third-store", "--groups=2", SEED=seed))
 
 
+def test_a_stopped_run_is_not_continued_with_another_seed(tmp_path: Path) -> None:
+    directory = host(tmp_path / "host", PRELUDE + PRETRAINED_LOOP)
+    launch(directory, code=EXIT_STOPPED, SEED="0", STOP_AT="5")
+    assert "seed = 0, this run has 1" in launch(directory, code=EXIT_REFUSED, SEED="1")
+    assert "resumed from step" in launch(directory, SEED="0")
+
+
+def test_a_variable_that_is_too_long_to_matter_causes_no_restart(tmp_path: Path) -> None:
+    script = "import os; os.environ['CERTIFICATES'] = 'x' * 50_000" + PRELUDE + PRETRAINED_LOOP
+    assert "again" not in launch(host(tmp_path / "host", script))
+
+
 def test_lightning_shuffles_by_the_seed_of_the_run(tmp_path: Path) -> None:
     directory = host(tmp_path / "host", PRELUDE + LIGHTNING)
     results = []
@@ -231,6 +244,16 @@ def test_a_trainer_with_several_devices_gets_a_rank_for_each(tmp_path: Path, scr
     assert result(launched) == result(plain) and result(plain).startswith("(6, ") and "warning" not in output, output
     (run_dir,) = launched.glob("runs/*")
     assert {event["ranks"] for event in read_events(run_dir) if event["kind"] == "start"} == {2}
+
+
+def test_in_a_pool_it_gets_their_batch_and_keeps_it_through_a_restart_for_variables(tmp_path: Path) -> None:
+    late_variable = "import os\nif os.environ['OUTLAST_DATA_PARALLEL'] == '2': os.environ['TORCH_LOGS'] = 'recompiles'"
+    directory = host(tmp_path / "host", late_variable + PRELUDE + LIGHTNING)
+    output = launch(
+        directory, "--with-others", "--run-dir=run", "--fault_tolerance.host=127.0.0.1", server=FRAMEWORKS, DEVICES="2"
+    )
+    assert result(directory).startswith("(6, ") and "sets TORCH_LOGS" in output, output
+    assert read_start(directory / "run").data_parallel == 2
 
 
 @pytest.mark.parametrize(("env", "expected"), [({}, 6), ({"MESH": "1"}, 3)], ids=["ddp", "mesh"])

@@ -27,22 +27,27 @@ def begin_run(options: LaunchOptions, directory: RunDirectory) -> LaunchOptions:
             config=with_values(options.config, {"training.threads": standalone_thread_count()}),
             origins={**options.origins, "training.threads": Origin.ENVIRONMENT},
         )
+    run_dir = directory.path
     given = options.script_options
     store = options.config.checkpoint.store
-    if given.default_seed is not None:
-        seed = given.default_seed
-    elif options.lighthouse and not store:  # such hosts have no place in which to agree on a random one
-        seed = 0
-    else:
-        seed = secrets.randbelow(MAX_SEED + 1)
-    new = new_start(options, seed)
+    earlier = read_start(run_dir)
+    new = new_start(options, _choose_seed(options, earlier))
     may_replace = not directory.has_other_users()
-    if store and (may_replace or not read_start(directory.path)) and not has_trained(directory.path):
-        new, is_fixed = adopt_stored_start(directory.path, store, given, new)
-        may_replace = may_replace and not is_fixed
-        if may_replace:  # the other hosts have the store's seed, and not that of an earlier launch here
-            given = replace(given, default_seed=new.default_seed)
-    return follow_start(options, fix_start(directory.path, given, new, may_replace=may_replace))
+    if store and not has_trained(run_dir) and (may_replace or not earlier):
+        new, is_stored = adopt_stored_start(run_dir, store, given, new)
+        may_replace = may_replace and not is_stored
+    return follow_start(options, fix_start(run_dir, given, new, may_replace=may_replace))
+
+
+def _choose_seed(options: LaunchOptions, earlier: ScriptStart | None) -> int:
+    """Return the default seed of a new run, given the record of an earlier launch in its directory."""
+    if options.script_options.default_seed is not None:
+        return options.script_options.default_seed
+    if earlier:
+        return earlier.default_seed
+    if options.lighthouse and not options.config.checkpoint.store:
+        return 0  # such hosts have no place in which to agree on a random one
+    return secrets.randbelow(MAX_SEED + 1)
 
 
 def new_start(options: LaunchOptions, seed: int) -> ScriptStart:
@@ -50,7 +55,7 @@ def new_start(options: LaunchOptions, seed: int) -> ScriptStart:
     given = options.script_options.data_parallel
     data_parallel = given or _default_data_parallel(options)
     threads = options.config.training.threads
-    start = ScriptStart(seed, data_parallel, follows_ranks=not given, threads=threads or 1)
+    start = ScriptStart(seed, data_parallel, follows_ranks=not given, threads=threads or 1, follows_script_seed=True)
     is_one_process = isinstance(options.placement, Local) and options.local_ranks == 1
     if is_one_process and data_parallel == 1:
         # It has the host to itself, as under `python`. Only torch can tell what that comes to, so the rank does.

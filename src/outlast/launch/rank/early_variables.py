@@ -49,5 +49,7 @@ def watch_early_variables() -> None:
 
 
 def _environment() -> dict[str, str]:
-    """Return the variables with which a fork server would import torch. Lightning sets one of its defaults itself."""
-    return {**start_requests.PRELOAD_DEFAULTS, **os.environ}
+    """Return the variables with which a fork server could import torch. Lightning sets one of its defaults itself."""
+    variables = {**start_requests.PRELOAD_DEFAULTS, **os.environ}
+    # No setting of torch is that long.
+    return {name: value for name, value in variables.items() if len(name + value) <= start_requests.MAX_VARIABLE_CHARS}

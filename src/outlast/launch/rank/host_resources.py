@@ -87,20 +87,28 @@ def watch_trainer_devices(run_dir: Path) -> None:
 
 
 def _on_several_devices(run_dir: Path, pid: int, count: int, takes_all_gpus: bool) -> None:
-    """Start again with a rank for each of a trainer's devices or, if the batch is fixed, with only one GPU visible."""
+    """Start again with the batch of a trainer's devices or, if the batch is fixed, with only one GPU visible."""
+    plan = launch_context.plan
     start = read_start(run_dir)
-    if not start or os.getpid() != pid or launch_context.has_begun or has_trained(run_dir):
+    if not start or os.getpid() != pid or launch_context.has_begun:
         return
-    if start.follows_ranks and launch_context.plan.may_choose_ranks:
-        threads = launch_context.plan.config.training.threads if launch_context.plan.has_chosen_threads else 1
+    if start.data_parallel != plan.options.data_parallel:  # a host that shares the directory has been here first
+        request_start({})
+    if has_trained(run_dir):
+        return
+    if start.follows_ranks and plan.may_choose_ranks:
+        threads = plan.config.training.threads if plan.has_chosen_threads else 1
         start = replace(start, data_parallel=count, threads=threads, gpus=1)
-        message = f"outlast: the trainer uses {count} devices, so starting again with --ranks-per-group {count}"
+        message = f"the trainer uses {count} devices, so starting again with --ranks-per-group {count}"
     elif takes_all_gpus and start.gpus != 1:
         start = replace(start, gpus=1)
-        message = f"outlast: the trainer would use all {count} GPUs, so starting again with one for each group"
+        message = f"the trainer would use all {count} GPUs, so starting again with one for each group"
+    elif start.follows_ranks and start.data_parallel == 1 and not launch_context.is_semi_sync:
+        start = replace(start, data_parallel=count, follows_ranks=False)  # as in a pool, whose groups keep their size
+        message = f"the trainer uses {count} devices, so starting again with --data-parallel {count}"
     else:
         return
-    logger.info(StartupNotice("trainer_devices", message))
+    logger.info(StartupNotice("trainer_devices", f"outlast: {message}"))
     with own_writes():
         write_start(run_dir, start)
     request_start({})

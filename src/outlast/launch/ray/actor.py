@@ -30,6 +30,7 @@ from outlast.launch.preemption_notice import poll_for_notice
 from outlast.launch.replicas.forkserver_client import ForkServerClient
 from outlast.launch.replicas.replica_process import ProcessOutput
 from outlast.launch.store.outputs import OutputCopier
+from outlast.programs.records.script_start import ScriptStart, write_start
 from outlast.utils.files.atomic_fs import refresh
 from outlast.utils.host.sockets import LOOPBACK, address_of, address_towards, listen
 from outlast.utils.messages.credentials import remember_arguments
@@ -60,6 +61,7 @@ class ActorSpec:
         marker: A file that the driver has written in `store`, and its text. None if that is a URL.
         shares_run_dir: Whether the ranks use the driver's run directory, rather than a temporary one.
         gateway: Where the nodes reach the lighthouse.
+        start: What a script's run has begun with, which its ranks read from their run directory.
     """
 
     fork_server: ForkServerClient
@@ -70,6 +72,7 @@ class ActorSpec:
     marker: tuple[Path, str] | None
     shares_run_dir: bool
     gateway: GatewayAddress
+    start: ScriptStart | None = None
 
 
 class Unshared(NamedTuple):
@@ -154,8 +157,9 @@ class GroupRunner:
         self._cleanup = subprocess.Popen(["sh", "-c", _CLEANUP, root], stdin=subprocess.PIPE, bufsize=0, **quiet)
         work = root / "work"
         self._run_dir = root / "run"
-        for name in ("start", "logs"):
-            (self._run_dir / name).mkdir(parents=True)
+        (self._run_dir / "logs").mkdir(parents=True)
+        if spec.start:
+            write_start(self._run_dir, spec.start)
         os.environ.update({**spec.default_env, **os.environ, **spec.env})
         if spec.directory:  # Ray's copy serves other groups and later jobs too
             shutil.copytree(".", work, symlinks=True, ignore=lambda folder, _: ["runs"] if folder == "." else [])

@@ -18,6 +18,7 @@ from outlast.launch.helpers.lighthouse import LighthouseAddress, free_port
 from outlast.launch.ray.actor import ActorSpec
 from outlast.launch.ray.settings import portable_variables
 from outlast.launch.replicas.forkserver_client import ForkServerClient
+from outlast.programs.records.script_start import read_start
 from outlast.utils.files.atomic_fs import write_atomic
 from outlast.utils.host.sockets import address_of, wait_for_listener
 from outlast.utils.processes.signals import exit_on_stop_signal
@@ -103,5 +104,13 @@ def actor_spec(
     env = {name: value for name, value in os.environ.items() if name.startswith("OUTLAST_")}
     env |= {} if options.ray.resources["GPU"] else {"CUDA_VISIBLE_DEVICES": ""}
     return ActorSpec(
-        fork_server, env, portable_variables(os.environ), directory, root, marker, not options.uses_store, gateway
+        fork_server,
+        env,
+        portable_variables(os.environ),
+        directory,
+        root,
+        marker,
+        not options.uses_store,
+        gateway,
+        read_start(run_dir),
     )

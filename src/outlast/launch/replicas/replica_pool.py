@@ -124,6 +124,8 @@ class ReplicaPool:
         """The restarts that there were when each group was last started."""
         self._held_exits: list[_HeldExit] = []
         self._is_dismissing = False
+        self._incarnations = set[str]()
+        """Those of this launcher's groups. The progress also has those of other hosts."""
         self._replaced_restarts = 0
         """Restarts of the groups whose numbers have since been reused."""
 
@@ -394,7 +396,8 @@ class ReplicaPool:
 
     def _plan_of(self, group: ReplicaGroup) -> RankPlan:
         plan = replace(self._job.plan, config=group.config, incarnation=group.incarnation)
-        if self._loop.progress.reached:  # starting all groups again would now lose steps
+        self._incarnations.add(group.incarnation)
+        if not self._incarnations.isdisjoint(self._loop.progress.reached):  # starting them again could lose steps
             plan = replace(plan, may_request_start=False)
         return plan
 

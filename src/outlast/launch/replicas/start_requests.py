@@ -24,11 +24,11 @@ PRELOAD_DEFAULTS = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
 
 Many libraries call `torch.cuda.is_available()` on import. Through NVML, that leaves the driver uninitialized.
 """
+MAX_VARIABLE_CHARS = 2000
+"""Limit on a variable's name and value together. The launcher would split a much longer line, and show its end."""
 RESTART_WAIT_S = 60.0
 """How long a rank waits for its launcher to end it."""
 _REQUEST = "\0outlast-start-again:"
-_MAX_DIGITS = 1 << 15
-"""The launcher would split a much longer line, and show its second part. No setting of torch is that long."""
 
 
 class _Rank:
@@ -76,12 +76,10 @@ def _assign(variables: Mapping[str, str | None]) -> None:
 
 
 def request_start(variables: Variables) -> NoReturn:
-    """Ask the launcher to start the script again, with these variables set while torch is imported."""
+    """Ask the launcher to start the script again: with these variables or, if there are none, with the new record."""
     with open(_Rank.output_fd, "w", closefd=False) as pipe:
         for item in variables.items():
-            digits = json.dumps(item).encode().hex()
-            if len(digits) <= _MAX_DIGITS:
-                pipe.write(f"{_REQUEST}{digits}\n")
+            pipe.write(f"{_REQUEST}{json.dumps(item).encode().hex()}\n")
         pipe.write(f"{_REQUEST}\n")
     wait_for_restart()
 

@@ -36,6 +36,7 @@ class ScriptStart:
         follows_ranks: Whether that option wasn't given, so that `data_parallel` is the default number of ranks too.
         threads: The number of CPU threads per rank. None until a process that has the host to itself has counted them.
         gpus: The number of GPUs that a group with a single rank sees. None likewise.
+        follows_script_seed: Whether `outlast.run` has taken its default seed from the script, and not used 0.
         batch_multiplier: The factor for the script's microbatches in a run of 0.7.0 or earlier that has no
             `data_parallel`.
     """
@@ -45,6 +46,7 @@ class ScriptStart:
     follows_ranks: bool = False
     threads: int | None = 1
     gpus: int | None = 1
+    follows_script_seed: bool = False
     batch_multiplier: int = 1
 
     @classmethod
@@ -120,7 +122,10 @@ def fix_start(run_dir: Path, given: ScriptOptions, new: ScriptStart, *, may_repl
     if has_trained(run_dir):
         start = _first_start(run_dir, ScriptStart(new.default_seed))  # without a record, it began under `python`
     elif may_replace:
-        start = _with_earlier_options(new, given, _first_start(run_dir, new))
+        earlier = _first_start(run_dir, new)
+        start = new
+        if given.data_parallel is None and earlier.data_parallel and not earlier.follows_ranks:
+            start = dataclasses.replace(earlier, default_seed=new.default_seed)  # whose batch a user has chosen
         write_start(run_dir, start)
     else:
         start = _first_start(run_dir, new)
@@ -134,15 +139,6 @@ def fix_start(run_dir: Path, given: ScriptOptions, new: ScriptStart, *, may_repl
                 "run: omit the flag, or start a new run in another directory"
             )
     return start
-
-
-def _with_earlier_options(new: ScriptStart, given: ScriptOptions, earlier: ScriptStart) -> ScriptStart:
-    """Return a new run's record with the options that only an earlier launch in the same directory has chosen."""
-    if given.default_seed is None:
-        new = dataclasses.replace(new, default_seed=earlier.default_seed)
-    if given.data_parallel is None and earlier.data_parallel and not earlier.follows_ranks:
-        return dataclasses.replace(earlier, default_seed=new.default_seed)
-    return new
 
 
 def _first_start(run_dir: Path, start: ScriptStart) -> ScriptStart:

@@ -244,7 +244,7 @@ class _Scripts:
 def _compare(request: RehearsalRequest, scripts: _Scripts) -> Verdict:
     """Compare the original's first optimizer steps with the port's: under DDP if possible, or else in one process."""
     given = Sources.from_args(scripts.options).preview(dict.fromkeys(_SIZES, int))
-    num_ranks = given.get("data_parallel", 1)
+    num_ranks = given.get("data_parallel") or given.get("ranks_per_group", 1)
     caveats = list[str]()
     original = []
     failure = ""
