@@ -59,8 +59,6 @@ def survive(trainer: T, **options: Any) -> T:
     with exit_on_user_error():
         check_private_api()
         batch_multiplier()
-        if trainer.args.n_gpu > 1:  # alone, it would use `DataParallel`
-            launch_context.on_several_devices(trainer.args.n_gpu, True)
         _check_supported(trainer)
         fused_backward.check_start(trainer, options)
         trl.check_supported(trainer, options)

@@ -61,13 +61,16 @@ def _read_count(variable: str) -> int | None:
     return int(text) if text else None
 
 
-def batch_size_notices(microbatches: int, samples: int | None, workers: int, epoch_steps: int = 0) -> list[str]:
+def batch_size_notices(
+    microbatches: int, samples: int | None, workers: int, has_default_batch: bool, epoch_steps: int = 0
+) -> list[str]:
     """Return the lines that report a multiplied batch size, and ranks that have no microbatch to compute.
 
     Args:
         microbatches: The microbatches per step, after multiplying.
         samples: The samples per microbatch, if known.
         workers: The number of groups times their ranks.
+        has_default_batch: Whether the user has left out `--data-parallel`. Otherwise, idle ranks are meant as spares.
         epoch_steps: The steps per epoch, if the script may have derived a schedule from its loader's length.
     """
     lines = list[str]()
@@ -80,7 +83,7 @@ def batch_size_notices(microbatches: int, samples: int | None, workers: int, epo
         )
         message = f"{multiplier_flag()}: each step has {microbatches} microbatches{size}"
         lines.append(StartupNotice("multiplied_batch", message))
-    if microbatches < workers and not data_parallel():  # with that option, the user has chosen the batch
+    if microbatches < workers and has_default_batch:
         noun = "microbatches" if microbatches > 1 else "microbatch"
         message = (
             f"warning: a step has {microbatches} {noun} for {workers} processes, so {workers - microbatches} of them "

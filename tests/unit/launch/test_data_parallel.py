@@ -70,4 +70,11 @@ def test_the_built_in_trainer_is_told_its_own_settings() -> None:
 def test_ranks_see_it_and_further_groups_are_spares() -> None:
     ScriptOptions(data_parallel=2).export()
     assert (data_parallel(), batch_multiplier()) == (2, 2)
-    assert batch_size_notices(2, None, workers=3) == ["--data-parallel 2: each step has 2 microbatches"]
+    notices = batch_size_notices(2, None, workers=3, has_default_batch=False)
+    assert notices == ["--data-parallel 2: each step has 2 microbatches"]
+
+
+def test_idle_groups_are_reported_if_the_user_has_not_chosen_the_batch() -> None:
+    ScriptOptions(data_parallel=1).export()
+    (warning,) = batch_size_notices(1, None, workers=3, has_default_batch=True)
+    assert "2 of them will be idle" in warning and "--data-parallel 3" in warning

@@ -53,6 +53,8 @@ class LaunchContext:
     """Whether outlast has called `survive` for the script, which therefore has no call to add an argument to."""
     shares: tuple[int, int] | None = None
     """In a replay: the terms and the shares per term of the run's float accumulation, if their order is fixed."""
+    recorded_seed: int | None = None
+    """In a replay: the seed with which the run has trained."""
     rank_entry: str = ""
     """In a launcher's own process: the `module:function` that its ranks run instead of the usual entry point."""
     make_coordinator: Callable[[Any], Any] | None = None
@@ -103,7 +105,7 @@ class LaunchContext:
             ConfigError: The script has already asked for that default.
         """
         options = self.plan.options
-        if (options.data_parallel or 1) == 1 or self.plan.origins.get("data_parallel") is not Origin.DEFAULT:
+        if (options.data_parallel or 1) == 1 or not self.has_default_batch:
             return
         if "get_data_parallel_size" in outlast._used:
             raise ConfigError(
@@ -178,6 +180,11 @@ class LaunchContext:
     def num_groups(self) -> int:
         """The number of replica groups that were launched."""
         return self.config.fault_tolerance.group_size if self.is_launched else 1
+
+    @property
+    def has_default_batch(self) -> bool:
+        """Whether the user has left the choice of `--data-parallel` to the launcher."""
+        return not self.plan.options.data_parallel or self.plan.origins.get("data_parallel") is Origin.DEFAULT
 
     @property
     def ddp_ranks(self) -> int | None:

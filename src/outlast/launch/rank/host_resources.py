@@ -82,6 +82,7 @@ def watch_trainer_devices(run_dir: Path) -> None:
     plan = launch_context.plan
     if plan.may_request_start and RankEnv.from_env().size == 1 and not plan.options.gpus_per_rank:
         launch_context.on_several_devices = functools.partial(_on_several_devices, run_dir, os.getpid())
+        when_imported("transformers.trainer", _watch_transformers)
         for name in _FABRIC_CONNECTORS:
             when_imported(name, _watch_fabric)
 
@@ -112,6 +113,19 @@ def _on_several_devices(run_dir: Path, pid: int, count: int, takes_all_gpus: boo
     with own_writes():
         write_start(run_dir, start)
     request_start({})
+
+
+def _watch_transformers(module: Any) -> None:
+    """Report the GPUs of each `Trainer` once it has counted them, before a subclass of TRL rejects several."""
+    initialize = module.Trainer.__init__
+
+    @functools.wraps(initialize)
+    def initialize_and_report(trainer: Any, *args: Any, **kwargs: Any) -> None:
+        initialize(trainer, *args, **kwargs)
+        if trainer.args.n_gpu > 1:  # alone, it would use `DataParallel`
+            launch_context.on_several_devices(trainer.args.n_gpu, True)
+
+    module.Trainer.__init__ = initialize_and_report
 
 
 def _watch_fabric(module: Any) -> None:

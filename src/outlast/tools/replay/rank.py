@@ -50,6 +50,7 @@ def main(args: list[str]) -> int:
     die_with_parent(int(args[1]))
     request = ReplayRequest.read(args[0])
     launch_context.shares = (request.shares[0], request.shares[1]) if request.shares else None
+    launch_context.recorded_seed = request.trajectory.get("seed")
     if not request.allows_network:
         sys.addaudithook(partial(_note_connection, request))
     mirror = Mirror(request.mirror_dir, Path(request.run_dir), request.writable)

@@ -18,6 +18,8 @@ def default_seed(run_dir: str | Path, store: str) -> int:
     A script that sets no seed may have another one at each start. One that has changed its seed means another
     experiment, which the fingerprint then rejects.
     """
+    if launch_context.recorded_seed is not None:
+        return launch_context.recorded_seed
     seed = torch.initial_seed()
     stored = _stored_seed(run_dir, store)
     if stored is None:
