@@ -109,7 +109,8 @@ def measure(cluster: Any, name: str, args: argparse.Namespace) -> dict[str, floa
     """Start a trainer on the cluster, preempt its nodes, and return its throughput."""
     directory, script = cluster.directory, str(Path(__file__).resolve())
     flags = [*sys.argv[1:], f"--driver={name}", f"--directory={directory}"]
-    launch = ["outlast", "launch", script, f"--groups={args.nodes}", "--ray=auto", f"--run-dir={directory}/run", "--"]
+    launch = ["outlast", "launch", script, f"--groups={args.nodes}", "--ray=auto", f"--run-dir={directory}/run"]
+    launch += ["--training.accumulation=exact", "--"]
     (log := directory / f"{name}.steps").touch()
     (project := directory / f"{name}-project").mkdir()
     output = directory / f"{name}.out"

@@ -94,9 +94,9 @@ def main() -> None:
     if args.steps < 2 or not 1 < args.groups <= args.items or min(args.median_s, args.result_kb) <= 0:
         parser.error("expected at least 2 steps and 2 groups, an item for each group, and positive sizes")
     script, timeout_s = str(Path(__file__).resolve()), 300 + 5 * args.steps * args.items * args.median_s
+    launch = ["outlast.cli", "launch", script, "--training.accumulation=exact"]
     one, groups = (
-        measure(["outlast.cli", "launch", script, f"--groups={count}", "--"], ["--worker=outlast"], timeout_s)
-        for count in (1, args.groups)
+        measure([*launch, f"--groups={count}", "--"], ["--worker=outlast"], timeout_s) for count in (1, args.groups)
     )
     torchrun = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={args.groups}"]
     ddp = measure([*torchrun, script], ["--worker=ddp"], timeout_s)
