@@ -9,6 +9,8 @@ class ScriptSeeds:
     """The calls of `torch.manual_seed` since outlast was imported."""
 
     num_calls = 0
+    first: int | None = None
+    """The seed that the script passed to its first call."""
     before_first: int | None = None
     """The seed from which the script drew before the first call, if it did."""
     last_replaced: int | None = None
@@ -31,6 +33,7 @@ def watch_seeds(torch: Any) -> None:
         if (replaced := drawn_seed()) is not None:
             ScriptSeeds.last_replaced = replaced
         ScriptSeeds.before_first = ScriptSeeds.before_first if ScriptSeeds.num_calls else replaced
+        ScriptSeeds.first = int(seed) if ScriptSeeds.first is None else ScriptSeeds.first
         ScriptSeeds.num_calls += 1
         return original(seed)
 

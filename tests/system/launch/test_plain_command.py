@@ -222,6 +222,16 @@ def test_a_stopped_run_is_not_continued_with_another_seed(tmp_path: Path) -> Non
     assert "resumed from step" in launch(directory, SEED="0")
 
 
+def test_nor_is_an_unchanged_loop_unless_the_user_asks_for_it(tmp_path: Path) -> None:
+    directory = host(tmp_path / "host", PRELUDE + OWN_LOOP.replace("seed(0)", 'seed(int(os.environ["SEED"]))'))
+    launch(directory, code=EXIT_STOPPED, SEED="1", STOP_AT="3")
+    output = launch(directory, code=EXIT_REFUSED, SEED="2")
+    assert "sets seed 2, but this command's unfinished run began with seed 1" in output, output
+    assert "resumed from step" in launch(directory, "--allow-change=seed", code=EXIT_STOPPED, SEED="2", STOP_AT="8")
+    (run_dir,) = (directory / "runs").iterdir()
+    assert "resumed from step" in launch(directory, f"--run-dir={run_dir}", SEED="3")
+
+
 def test_a_variable_that_is_too_long_to_matter_causes_no_restart(tmp_path: Path) -> None:
     script = "import os; os.environ['CERTIFICATES'] = 'x' * 50_000" + PRELUDE + PRETRAINED_LOOP
     assert "again" not in launch(host(tmp_path / "host", script))

@@ -42,6 +42,7 @@ class RankPlan:
         program: The user's script or module. None for a trainer class.
         options: The options that apply only to such a program.
         launched_at: The Unix time at which the launcher started, if it runs a program on all groups of the job.
+        has_found_run: Whether the launcher continues a run that the user hasn't named by a directory or a store.
         has_unknown_groups: Whether other hosts add groups, so that `fault_tolerance.group_size` is only a lower bound.
         outputs: Where the files that the rank writes go, if the launcher copies them to a store.
         origins: Where the settings and options come from, by key. The others have their defaults.
@@ -56,6 +57,7 @@ class RankPlan:
     program: Program | None = None
     options: ScriptOptions = field(default_factory=ScriptOptions)
     launched_at: float | None = None
+    has_found_run: bool = False
     has_unknown_groups: bool = False
     outputs: OutputLocation | None = None
     origins: Mapping[str, Origin] = field(default_factory=dict)

@@ -78,6 +78,7 @@ class LaunchOptions:
         program: The user's script or module. None for a trainer class.
         script_options: The options that apply only to such a program.
         launched_at: The Unix time at which this launcher started, if it runs such a program on all groups of the job.
+        has_found_run: Whether it continues a run that the user hasn't named by a directory or a store.
     """
 
     front_end: LauncherFrontEnd
@@ -98,6 +99,7 @@ class LaunchOptions:
     program: Program | None = None
     script_options: ScriptOptions = field(default_factory=ScriptOptions)
     launched_at: float | None = None
+    has_found_run: bool = False
 
     @property
     def has_host(self) -> bool:

@@ -39,8 +39,7 @@ def watch_early_variables() -> None:
             is_watching = False
             if builtins.__import__ is import_and_watch:  # unless a library has wrapped this function in turn
                 builtins.__import__ = original_import
-            present = _environment()
-            changed = {key: present.get(key) for key in {*initial, *present} if initial.get(key) != present.get(key)}
+            changed = _changes_since(initial)
             if changed and os.getpid() == pid and not launch_context.has_begun:
                 start_requests.request_start(changed)
         return original_import(name, globals, locals, fromlist, level)
@@ -50,6 +49,16 @@ def watch_early_variables() -> None:
 
 def _environment() -> dict[str, str]:
     """Return the variables with which a fork server could import torch. Lightning sets one of its defaults itself."""
-    variables = {**start_requests.PRELOAD_DEFAULTS, **os.environ}
-    # No setting of torch is that long.
-    return {name: value for name, value in variables.items() if len(name + value) <= start_requests.MAX_VARIABLE_CHARS}
+    return {**start_requests.PRELOAD_DEFAULTS, **os.environ}
+
+
+def _changes_since(initial: Mapping[str, str]) -> dict[str, str | None]:
+    """Return the variables that have other values now, with None for those that are gone."""
+    present = _environment()
+    changed = dict[str, str | None]()
+    for name in {*initial, *present}:
+        value = present.get(name)
+        is_too_long = len(name + (value or "")) > start_requests.MAX_VARIABLE_CHARS  # for a setting of torch
+        if value != initial.get(name) and not is_too_long:
+            changed[name] = value
+    return changed

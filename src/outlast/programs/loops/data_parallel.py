@@ -27,7 +27,8 @@ def connect_ranks(config: Settings, device: torch.device) -> Ranks:
     if rank_env.size > 1 and not dist.is_initialized():
         raise ConfigError(
             f"the script has its own loop and {rank_env.size} ranks, but no process group, so each rank would train "
-            "its own model: launch it with --data-parallel 1, or use DDP, FSDP2 or Accelerate in it"
+            "its own model: launch it with --data-parallel 1 and without --ranks-per-group, or use DDP, FSDP2 or "
+            "Accelerate in it"
         )
     ranks = Ranks(rank_env, device, Timeouts.from_config(config.fault_tolerance).rank_collective)
     if ranks.group is not None:

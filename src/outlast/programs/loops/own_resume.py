@@ -12,14 +12,18 @@ from types import NoneType
 from typing import Any
 
 from outlast.config.context import remedies
+from outlast.config.sources.script_options import MIN_RANDOM_SEED
 from outlast.errors import UserError
 from outlast.programs.state.tracking.objects import Kind, assign
 from outlast.programs.state.tracking.ownership import summarize
 from outlast.programs.state.tracking.program import TrackedProgram
 from outlast.programs.state.tracking.snapshot import Entry
+from outlast.utils.script_seeds import ScriptSeeds
 
 INITIAL_STATE = "initial_state"
 """The entry of `allow_change` that permits other initial weights together with other arguments."""
+SEED = "seed"
+"""The entry of `allow_change` that permits another seed."""
 _MAX_NUMBERS = 2000
 _NUMBERS = (int, float, bool)
 
@@ -33,17 +37,35 @@ class ScriptStart:
         arguments: A hash of its command line.
         numbers: Its numeric variables, and the numeric attributes of the objects that variables hold, by name.
             Those that are None follow. Strings are omitted, because they may be secrets or belong to a host.
+        seed: The first seed that it has set, unless that is a random one.
     """
 
     weights: str
     arguments: str
     numbers: dict[str, Any]
+    seed: int | None = None
 
 
 def read_numbers(program: TrackedProgram) -> dict[str, Any]:
     """Return `ScriptStart.numbers`, from the tracker's initial snapshot."""
     found = [*_members(program, _NUMBERS), *_members(program, (NoneType,))]
     return {entry.name_of(key): value for entry, key, value in found[:_MAX_NUMBERS]}
+
+
+def chosen_seed() -> int | None:
+    """Return `ScriptStart.seed`. A later seed may depend on the epoch at which the script resumes by itself."""
+    seed = ScriptSeeds.first
+    return seed if seed is not None and abs(seed) < MIN_RANDOM_SEED else None
+
+
+def check_seed(first: ScriptStart, present: ScriptStart) -> None:
+    """Raise a `UserError` if the script has set another seed than at its first start."""
+    if first.seed != present.seed:
+        now, then = ("no seed" if each.seed is None else f"seed {each.seed}" for each in (present, first))
+        raise UserError(
+            f"the script sets {now}, but this command's unfinished run began with {then}: to start a new run, pass "
+            f"--run-dir with a new directory; to continue that one, pass {remedies.allow_change([SEED])}"
+        )
 
 
 def undo_own_resume(program: TrackedProgram, first: ScriptStart, present: ScriptStart, may_differ: bool) -> str:

@@ -113,6 +113,9 @@ class ScriptTraining:
         loaded = self._state.loaded
         present = self._describe_start()
         self._first_start = loaded.first_start if loaded else present
+        # A user who has named the run means it, even if the script takes its seed from the clock.
+        if launch_context.plan.has_found_run and own_resume.SEED not in engine.config.checkpoint.allow_change:
+            own_resume.check_seed(self._first_start, present)
         has_own_resume = self._first_start.weights != present.weights
         if has_own_resume:
             may_differ = own_resume.INITIAL_STATE in engine.config.checkpoint.allow_change
@@ -153,6 +156,7 @@ class ScriptTraining:
             weights=fast_digest(self._objects.parameters(), self._engine.ranks),
             arguments=short_hash(redact_arguments(program.args if program else ())),
             numbers=own_resume.read_numbers(self._tracker.program),
+            seed=own_resume.chosen_seed(),
         )
 
     # Loops -----------------------------------------------------------------------------------------

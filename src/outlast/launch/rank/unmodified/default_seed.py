@@ -24,6 +24,7 @@ from outlast.utils.script_seeds import ScriptSeeds
 def use_default_seed(seed: int, announces: bool) -> None:
     """Seed PyTorch, Python and NumPy, and if `announces`, log once the script builds a model without seeding."""
     torch.manual_seed(seed)
+    ScriptSeeds.first = None  # that call wasn't the script's
     random.seed(seed)
     np.random.seed(seed)
     is_pending = announces
@@ -35,8 +36,8 @@ def use_default_seed(seed: int, announces: bool) -> None:
         is_pending = False
         if is_unchanged:
             message = (
-                "outlast: the script sets no seed other than the default before it builds its model: all groups and "
-                f"restarts use --default-seed {seed}"
+                "outlast: the script sets no seed of its own before it builds its model, so all groups and restarts "
+                f"use --default-seed {seed}"
             )
             logger.info(StartupNotice("default_seed", message))
 
