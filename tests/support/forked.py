@@ -68,9 +68,9 @@ _NOT_FORKED = {"outlast.tools.alerts.process"}
 """Modules that don't import torch and get a real interpreter. A fork would inherit more than the pipe to its parent."""
 
 OUTLAST = ("-P", "-m", "outlast.cli")
+"""The interpreter's arguments for the `outlast` command."""
 EXACT = ("--data-parallel=1", "--training.accumulation=exact")
 """The options with which a launch that has `--groups` computes the bits of `outlast.run` under plain `python`."""
-"""The interpreter's arguments for the `outlast` command."""
 REPLY = struct.Struct("i")
 """A server's message: a pid or an exit code."""
 _START_TIMEOUT_S = 400.0

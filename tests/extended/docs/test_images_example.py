@@ -20,7 +20,7 @@ def test_the_classifier_learns_and_a_kill_changes_no_bit(tmp_path):
 
     options = [
         "--groups=2",
-        "--batch-multiplier=2",
+        "--data-parallel=2",
         "--fault_tolerance.min_replica_size=2",
         "--chaos=kill g0 at step 4",
     ]

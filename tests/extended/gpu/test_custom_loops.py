@@ -1,6 +1,7 @@
 """Custom loops on simulated GPUs: a stop and a resume change no bit, and leave every tensor on its device."""
 
 import torch
+from forked import EXACT
 
 from outlast.errors import EXIT_REFUSED
 from tests.system.gpu.test_custom_loops import mlp, train
@@ -52,7 +53,7 @@ def test_a_model_that_spans_gpus_is_launched_and_healed(gpu, tmp_path):
     (script := tmp_path / "train.py").write_text(SPANNING)
     alone = gpu.python(script, cwd=tmp_path / "alone", gpus=2)
     expected = next(line for line in alone.output.splitlines() if line.startswith("result cuda:1"))
-    launch = "launch", script, "--groups=2", "--page=off"
+    launch = "launch", script, "--groups=2", *EXACT, "--page=off"
     rejected = gpu.outlast(*launch, cwd=tmp_path / "one", gpus=4)
     assert rejected.code == EXIT_REFUSED and "pass --gpus-per-rank N" in rejected.output, rejected.output
     killed = gpu.outlast(*launch, "--gpus-per-rank=2", "--chaos=kill g1 at step 5", cwd=tmp_path / "two", gpus=4)

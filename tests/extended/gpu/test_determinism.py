@@ -3,6 +3,7 @@
 import pytest
 import torch
 from cases import in_full
+from forked import EXACT
 from paths import ROOT
 from runs import settings
 from torch import nn
@@ -49,7 +50,7 @@ def launch_script(gpu, tmp_path, arguments, *flags):
     (script := tmp_path / "train.py").write_text(
         f"import outlast\nfrom {train.__module__} import train\ntrain({arguments})\n"
     )
-    return launch(gpu, tmp_path, script, *flags)
+    return launch(gpu, tmp_path, script, *EXACT, *flags)
 
 
 @pytest.mark.parametrize(

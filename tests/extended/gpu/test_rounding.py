@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 from cases import in_full
+from forked import EXACT
 from runs import settings
 from simgpu.autotuned import autotuned_linear
 from torch import nn
@@ -75,7 +76,7 @@ def launch(gpu, tmp_path, *args):
 
 def launch_script(gpu, tmp_path, arguments, *flags):
     (script := tmp_path / "train.py").write_text(f"import outlast, test_rounding\ntest_rounding.train({arguments})\n")
-    return launch(gpu, tmp_path, script, *flags)
+    return launch(gpu, tmp_path, script, *EXACT, *flags)
 
 
 def assert_nobody_is_blamed(result, run_dir):

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 from cases import in_full
+from forked import EXACT
 from holds import Hold, hold_env
 from paths import PROGRAMS_DIR
 from runs import same_bits
@@ -28,7 +29,7 @@ def test_killed_groups_match_one_process(name: str, gpu: Runner, tmp_path: Path)
         words = (PROGRAMS_DIR / "trl_programs.py", "--run-dir=run", "--page=off", "--survive=digest_every=1", *options)
         env = {**hold_env(*holds), "USE_HUB_KERNELS": "NO"}  # the simulator runs only torch's own kernels
         where = {"cwd": tmp_path / directory, "gpus": 3, "env": env, "timeout_s": 280.0}
-        result = gpu.outlast("launch", *words, "--", name, model, preload=PRELOAD, **where)
+        result = gpu.outlast("launch", *words, *EXACT, "--", name, model, preload=PRELOAD, **where)
         assert result.code == EXIT_OK and "Traceback" not in result.output, result.output
         assert result.backward_kernels
         return tmp_path / directory / "run"

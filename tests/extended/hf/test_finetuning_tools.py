@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 import torch
+from forked import EXACT
 from paths import PROGRAMS_DIR, ROOT
 from runs import scratch
 from safetensors.torch import load_file
@@ -111,7 +112,7 @@ def train(tool: str, *launch: str, packing: bool, optim: str = "adamw_torch", is
     directory, python = Path(tempfile.mkdtemp(prefix=f"{tool}-", dir=scratch())), python_of(tool)
     program = PROGRAMS[tool].split()
     if launch:
-        program = ["outlast", "launch", *program, "--page=off", f"--default-seed={SEED}", *launch, "--"]
+        program = ["outlast", "launch", *program, "--page=off", f"--default-seed={SEED}", *EXACT, *launch, "--"]
     elif program[0] == "-m":  # Axolotl draws the adapter before it applies its seed
         code = f"import runpy, torch; torch.manual_seed({SEED}); runpy.run_module('{program[1]}', None, '__main__')"
         program = ["python", "-c", code]

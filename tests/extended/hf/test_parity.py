@@ -11,7 +11,7 @@ import safetensors.torch
 import torch
 import transformers
 from cases import by_check, in_full
-from forked import FRAMEWORKS
+from forked import EXACT, FRAMEWORKS
 from forked import outlast as command
 from hf_programs import (
     PROGRAMS,
@@ -41,7 +41,7 @@ from outlast.config.context.launch_context import launch_context
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.hf import survive
 from outlast.launch.rank.unmodified.trainer_hooks import TrainerHooks
-from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
+from outlast.utils.batch_multiplier import DATA_PARALLEL
 from tests.system.hf.test_parity import MAIN_PROGRAMS, assert_weights, exit_code, trained
 
 
@@ -97,10 +97,10 @@ def test_the_plain_trainer_continues_from_a_checkpoint_written_under_outlast(ste
     assert continued.state.global_step == plain.state.global_step
 
 
-def test_the_batch_multiplier_multiplies_the_accumulation_of_each_call(
+def test_data_parallel_multiplies_the_accumulation_of_each_call(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: Any
 ) -> None:
-    monkeypatch.setenv(BATCH_MULTIPLIER, "3")
+    monkeypatch.setenv(DATA_PARALLEL, "3")
     plain, wrapped = make(tmp_path / "plain"), survive(make(tmp_path, gradient_accumulation_steps=1))
     assert [trainer.train().global_step for trainer in (plain, plain, wrapped, wrapped)] == [9] * 4
     assert_weights(wrapped, plain)
@@ -132,6 +132,7 @@ def test_a_healed_group_is_bitwise_identical(name: str, tmp_path: Path) -> None:
         script,
         "--groups",
         "2",
+        *EXACT,
         "--run-dir",
         "run",
         "--chaos",

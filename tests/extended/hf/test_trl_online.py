@@ -23,7 +23,7 @@ from outlast.core.events import read_events
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.hf import survive
 from outlast.hf.subclasses.trl_images import decode_images, encode_images
-from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
+from outlast.utils.batch_multiplier import BATCH_MULTIPLIER, DATA_PARALLEL
 from tests.system.hf.test_trl_online import assert_matches_plain, trained, weights
 from tests.system.hf.test_trl_online import equal_sampling as equal_sampling
 from tests.system.hf.test_trl_online import model as model
@@ -115,7 +115,7 @@ def test_an_environment_lasts_from_its_reset_to_its_reward(model: Path, tmp_path
     assert_matches_plain(survive(found), plain)
     assert found._logs == plain._logs
 
-    monkeypatch.setenv(BATCH_MULTIPLIER, "2")
+    monkeypatch.setenv(DATA_PARALLEL, "2")
     alone = build(model, tmp_path / "no data", train_dataset=None, **settings)
     assert trained(survive(alone)).state.global_step == 6 and len(alone._logs["prompt"]) == 16
 
@@ -195,6 +195,7 @@ def launch(directory: Path, name: str, model: Path | str, *options: str, steps: 
         "--run-dir=run",
         "--page=off",
         "--survive=digest_every=1",
+        "--training.accumulation=exact",
         *options,
         "--",
         name,
@@ -234,8 +235,8 @@ def test_killed_groups_match_the_weights_and_log_of_one_process(name: str, model
 
 
 def test_ranks_divide_a_multiplied_generation_batch(model: Path, tmp_path: Path) -> None:
-    ranks = launch(tmp_path / "ranks", "grpo", model, "--groups=1", "--ranks-per-group=2", "--batch-multiplier=2")
-    alone = launch(tmp_path / "alone", "grpo", model, "--groups=1", "--batch-multiplier=2")
+    ranks = launch(tmp_path / "ranks", "grpo", model, "--groups=1", "--ranks-per-group=2", "--data-parallel=2")
+    alone = launch(tmp_path / "alone", "grpo", model, "--groups=1", "--data-parallel=2")
     assert audit(read_events(ranks)).final_digest == audit(read_events(alone)).final_digest
 
 

@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 
 import pytest
-from forked import FRAMEWORKS, OUTLAST
+from forked import EXACT, FRAMEWORKS, OUTLAST
 from holds import Hold, hold_env
 from paths import PROGRAMS_DIR
 from shared_session import shared_directory
@@ -22,7 +22,7 @@ REJECTED = {
 
 
 def run_cases(directory: Path) -> None:
-    launch = [*OUTLAST, "launch", SCRIPT, "--groups=2", "--run-dir=run", "--fault_tolerance.detection=0.2"]
+    launch = [*OUTLAST, "launch", SCRIPT, "--groups=2", *EXACT, "--run-dir=run", "--fault_tolerance.detection=0.2"]
     holds = hold_env(*(Hold(step, groups=2) for step in (0, 12, 20, 30, 40)))
     FRAMEWORKS.record(directory / "groups", launch, MOMENTS=MOMENTS, PACE="0.03", STRUCK=".", **holds)
     FRAMEWORKS.record(directory / "alone", [SCRIPT])

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from cases import by_check
-from forked import FRAMEWORKS, OUTLAST
+from forked import EXACT, FRAMEWORKS, OUTLAST
 from paths import PROGRAMS_DIR
 
 from outlast.core.run_dir import checkpoint_files
@@ -17,7 +17,7 @@ KILL = "1:3:overlap"
 
 def launch(*args: str, groups: int = 2, flags: tuple[str, ...] = (), **env: str) -> dict[str, Any]:
     """Return a command and its variables. A survivor waits for its peer, so that a heal needs no timing."""
-    sizes = [f"--groups={groups}", f"--fault_tolerance.min_replica_size={groups}"]
+    sizes = [f"--groups={groups}", *EXACT, f"--fault_tolerance.min_replica_size={groups}"]
     sizes.append("--survive=untracked=folding_probe.freed,untracked=folding_probe._started")
     words = [*OUTLAST, "launch", str(PROGRAMS_DIR / "folding_script.py"), "--run-dir=run", *sizes, *flags, "--", *args]
     return {"words": words, "env": env}

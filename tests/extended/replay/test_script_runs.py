@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from cases import in_full
-from forked import outlast
+from forked import EXACT, outlast
 from paths import PROGRAMS_DIR
 from replays import files_of, rejection, replay_json
 from runs import user_env
@@ -183,7 +183,8 @@ def test_a_later_run_of_one_process_gets_one_line(tmp_path):
 
 
 def test_a_launched_script_keeps_its_seed_and_multiplier(tmp_path):
-    run_dir = train(tmp_path, "unseeded", launch=("--groups=2", "--ranks-per-group=2", "--chaos=kill g0 at step 2"))
+    flags = "--groups=2", "--ranks-per-group=2", *EXACT, "--chaos=kill g0 at step 2"
+    run_dir = train(tmp_path, "unseeded", launch=flags)
     report = replay_json(run_dir, "--step", "3")
     assert report["checkpoint"] == 0 and [len(m["samples"]) for m in report["step"]["microbatches"]] == [2, 2, 2]
 

@@ -7,6 +7,7 @@ import json
 
 import pytest
 from cases import in_full
+from forked import EXACT
 from paths import PROGRAMS_DIR
 from runs import same_bits
 from titan_jobs import write_assets
@@ -50,7 +51,7 @@ def launch(server, directory, case, output, *flags, groups=2):
         f"--groups={groups}",
         f"--run-dir={output}",
     ]
-    words += [f"--ranks-per-group={2 if 'dp2' in case else 1}", *flags, "--", case, f"{output}-titan"]
+    words += [f"--ranks-per-group={2 if 'dp2' in case else 1}", *EXACT, *flags, "--", case, f"{output}-titan"]
     code, text = server.run(directory, words)
     assert code == 0, text[-5000:]
     assert "replays the stream" not in text, text

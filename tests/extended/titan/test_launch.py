@@ -45,10 +45,11 @@ def audited(run_dir: Path) -> Audit:
 def test_unseeded_module_with_a_kill_equals_a_script(titan: Titan, tmp_path: Path, version: str, ranks: int) -> None:
     """The module has half the batch and a multiplier, and gets its number of ranks from the config."""
     case = f"llama-tp{ranks}-seed0-steps12"
-    module = ("-m", "torchtitan.train", "--run-dir=module", "--groups=2", "--batch-multiplier=2", *KILL)
-    launch(titan(version), tmp_path, *module, "--default-seed=5", *TINY, CASE=f"{case}-accumulate1")
+    common = "--default-seed=5", "--training.accumulation=exact"
+    module = ("-m", "torchtitan.train", "--run-dir=module", "--groups=2", "--data-parallel=2", *KILL)
+    launch(titan(version), tmp_path, *module, *common, *TINY, CASE=f"{case}-accumulate1")
     (tmp_path / "train.py").write_text(SCRIPT.format(module="titan_configs", build="Trainer(titan_configs.tiny())"))
-    script = ("train.py", "--run-dir=script", "--groups=1", f"--ranks-per-group={ranks}", "--default-seed=5")
+    script = ("train.py", "--run-dir=script", "--groups=1", f"--ranks-per-group={ranks}", *common)
     launch(titan(version), tmp_path, *script, CASE=f"{case}-accumulate2")
     assert any(event["kind"] == "heal" for event in read_events(tmp_path / "module"))
     assert audited(tmp_path / "module").final_digest == audited(tmp_path / "script").final_digest

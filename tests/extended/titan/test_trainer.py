@@ -140,9 +140,9 @@ def test_leaders_share_one_wandb_run_and_each_group_has_its_profiles(
 def test_a_multiplied_batch_matches_more_accumulation_and_a_run_can_be_extended(titan: Servers, tmp_path: Path) -> None:
     server, case = titan("0.3"), "llama-checkpoint2-steps3"
     train(server, tmp_path, f"{case}-plain", "plain")
-    launch(server, tmp_path, f"{case}-accumulate1", "ours", "", "--batch-multiplier=2")
+    launch(server, tmp_path, f"{case}-accumulate1", "ours", "", "--data-parallel=2")
     assert_parity(server, tmp_path / "ours", tmp_path / "plain", range(1, 4))
-    flags = "--batch-multiplier=2", "--checkpoint.allow_change=steps"
+    flags = "--data-parallel=2", "--checkpoint.allow_change=steps"
     assert "resumed from step 3" in launch(server, tmp_path, f"{case}-accumulate1-steps5", "ours", "", *flags)
     assert metrics(tmp_path / "ours")["n_tokens_seen"] == {step: 64 * step for step in range(1, 6)}
 

@@ -64,7 +64,7 @@ class Probe(Shell):
         return json.loads((self.directory / "facts.json").read_text())
 
 
-@shows("--config", "--groups", "--ranks-per-group", "--run-dir", "--page", "--batch-multiplier", "--default-seed")
+@shows("--config", "--groups", "--ranks-per-group", "--run-dir", "--page", "--default-seed")
 @shows("--training.threads", f"{FT}lighthouse", f"{FT}host", f"{FT}recheck", "--alerts.to")
 def test_the_options_of_one_host(tmp_path: Path) -> None:
     def observe(launch: Probe) -> dict[str, Any]:
@@ -75,7 +75,6 @@ def test_the_options_of_one_host(tmp_path: Path) -> None:
             "--ranks-per-group": facts["ranks"],
             "--run-dir": launch.run_dir().name,
             "--page": "dashboard: http" in launch.output(),
-            "--batch-multiplier": facts["microbatches"],
             "--default-seed": facts["drawn"],
             "--training.threads": facts["threads"],
             f"{FT}lighthouse": launch.events("lighthouse")[0]["address"],
@@ -92,7 +91,6 @@ def test_the_options_of_one_host(tmp_path: Path) -> None:
         "--ranks-per-group=2": 2,
         "--run-dir=mine": "mine",
         "--page=off": False,
-        "--batch-multiplier=2": 8,
         "--default-seed=7": drawn,
         "--training.threads=2": 2,
         f"{FT}lighthouse={url}": url,
@@ -100,14 +98,14 @@ def test_the_options_of_one_host(tmp_path: Path) -> None:
         f"{FT}recheck=1": True,
         f"--alerts.to='{ALERT}'": True,
     }
-    without = observe(Probe(tmp_path / "without", f"{FT}min_replica_size=2"))
+    without = observe(Probe(tmp_path / "without", ""))
     found = observe(Probe(tmp_path / "with", f"{FT}min_replica_size=2 {' '.join(expected)}"))
     assert found == {option_of(flag): value for flag, value in expected.items()}
     assert not [option for option in found if found[option] == without[option]]
 
 
 @shows("--data-parallel")
-def test_data_parallel_chooses_the_groups_the_batch_and_the_accumulation(tmp_path: Path) -> None:
+def test_data_parallel_chooses_the_groups_and_the_batch_with_float_accumulation(tmp_path: Path) -> None:
     launch = Probe(tmp_path, "--data-parallel=2 --page=off")
     assert launch.facts()["microbatches"] == 8 and {event["group"] for event in launch.events("spawn")} == {0, 1}
     assert {event["trajectory"]["accumulation"] for event in launch.events("start")} == {"float"}

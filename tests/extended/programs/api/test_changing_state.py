@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from forked import Forked, outlast
+from forked import EXACT, Forked, outlast
 from holds import Hold, hold_env
 from paths import PROGRAMS_DIR
 
@@ -28,7 +28,7 @@ def digest(directory: Path) -> str:
 
 
 def launch(directory: Path, *options: str, case: str = "", code: int = EXIT_OK, **env: str) -> str:
-    flags = ["--run-dir", str(directory / "run"), "--fault_tolerance.detection=0.2", *options]
+    flags = ["--run-dir", str(directory / "run"), *EXACT, "--fault_tolerance.detection=0.2", *options]
     done = outlast("launch", SCRIPT, *flags, "--", case, cwd=directory, STRUCK=str(directory), **env)
     assert done.returncode == code, done.stdout + done.stderr
     return done.stdout + done.stderr

@@ -8,7 +8,7 @@ import pytest
 import skipping_loop
 import torch
 from cases import in_full
-from forked import Forked, outlast
+from forked import EXACT, Forked, outlast
 from holds import Hold, hold_env
 from paths import PROGRAMS_DIR
 
@@ -34,7 +34,7 @@ def test_groups_killed_at_any_point_match_one_process(tmp_path: Path, reference_
     """Kills at the start of a step, in a microbatch, before and after the update and in the last step, and a pause."""
     faults = "1:4:top 0:7:unit 2:11:reduced 1:15:updated 0:19:end 2:23:unit:1.5 1:60:updated"
     holds = hold_env(*(Hold(step, groups=3) for step in (0, 6, 10, 14, 18, 22, 30, 40, 50, 59)))
-    code, out = launch(tmp_path, "--groups", "3", MOMENTS=faults, PACE="0.03", **holds)
+    code, out = launch(tmp_path, "--groups", "3", *EXACT, MOMENTS=faults, PACE="0.03", **holds)
     assert code == EXIT_OK, out
     assert digest(tmp_path / "run") == digest(reference_run)
     audit = outlast("audit", tmp_path / "run", reference_run)
@@ -79,7 +79,7 @@ def test_an_early_end_applies_to_all_groups(tmp_path: Path) -> None:
     done = checkpoint_files.done_marker(tmp_path / "alone/run")
     assert done and 5 < done["step"] < 50 and f"after step {done['step']}" in out
     faults = f"0:{done['step'] - 4}:unit 1:{done['step']}:end"
-    code, out = launch(tmp_path / "groups", "--groups", "2", case="early", MOMENTS=faults, PACE="0.05")
+    code, out = launch(tmp_path / "groups", "--groups", "2", *EXACT, case="early", MOMENTS=faults, PACE="0.05")
     assert code == EXIT_OK, out
     assert checkpoint_files.done_marker(tmp_path / "groups/run").items() >= done.items()
     audit = outlast("audit", tmp_path / "groups/run", tmp_path / "alone/run")
@@ -96,7 +96,7 @@ def test_the_same_script_trains_semi_synchronously(tmp_path: Path) -> None:
     assert audit.returncode == EXIT_OK and re.search(r"shared weights equal +yes", audit.stdout), audit.stdout
 
 
-@pytest.mark.parametrize("flags", [*in_full(["--groups=2"]), ["--groups=2", "--training.accumulation=float"]])
+@pytest.mark.parametrize("flags", [*in_full(["--groups=2", *EXACT]), ["--groups=2", "--training.accumulation=float"]])
 def test_groups_skip_batches_as_plain_pytorch_does(tmp_path: Path, flags: list[str]) -> None:
     """The first group's first microbatches are skipped, so it can't know yet that the script sums its losses."""
     flags = [*flags, "--run-dir=run", "--fault_tolerance.min_replica_size=2"]
@@ -127,7 +127,7 @@ with outlast.run("run", model, optimizer, steps=60, microbatches=2) as run:
 
 def test_a_restarted_group_that_draws_other_initial_weights_heals(tmp_path: Path) -> None:
     (script := tmp_path / "train.py").write_text(DRAWS_ONCE)
-    flags = ["--run-dir=run", "--groups=2", "--fault_tolerance.min_replica_size=2"]
+    flags = ["--run-dir=run", "--groups=2", *EXACT, "--fault_tolerance.min_replica_size=2"]
     done = outlast("launch", script, *flags, cwd=tmp_path)
     out = done.stdout + done.stderr
     assert done.returncode == EXIT_OK and "drew other random numbers" in out and "healed from" in out, out

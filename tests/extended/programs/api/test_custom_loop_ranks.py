@@ -4,7 +4,7 @@ import os
 import shutil
 from pathlib import Path
 
-from forked import Forked, outlast
+from forked import EXACT, Forked, outlast
 from holds import Hold, hold_env
 
 from outlast.core.run_dir import checkpoint_files
@@ -23,7 +23,7 @@ def test_results_are_bitwise_identical_for_any_number_of_ranks_and_under_kills(t
     """A run also resumes on a different number of ranks."""
     alone, groups = tmp_path / "alone", tmp_path / "groups"
     assert Forked([SCRIPT, "unsharded", "alone"], tmp_path / "1.txt", None, os.environ, tmp_path).wait(120.0) == EXIT_OK
-    options = ["--groups=2", "--ranks-per-group=2", "--run-dir", groups, "--fault_tolerance.detection=0.2"]
+    options = ["--groups=2", "--ranks-per-group=2", *EXACT, "--run-dir", groups, "--fault_tolerance.detection=0.2"]
     options += ["--chaos=kill g1 at step 3; kill g0 at step 9", "--", "ddp", "unused", "fails once"]
     holds = hold_env(Hold(0, groups=2), Hold(8, groups=2, deaths=1), Hold(14, groups=2, deaths=3))
     done = outlast("launch", SCRIPT, *options, cwd=tmp_path, **holds)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from cases import in_full
-from forked import Forked, outlast
+from forked import EXACT, Forked, outlast
 from paths import PROGRAMS_DIR
 
 from outlast.errors import EXIT_OK, EXIT_REFUSED
@@ -31,7 +31,7 @@ def test_the_weights_are_those_of_ddp_and_kills_change_no_bit(tmp_path: Path, fr
 
     (groups := tmp_path / "groups").mkdir()
     options = ["--groups=2", "--ranks-per-group=2", "--run-dir=run", "--fault_tolerance.min_replica_size=2"]
-    done = outlast("launch", SCRIPT, *options, "--chaos=kill g0 at step 11", "--", front_end, cwd=groups)
+    done = outlast("launch", SCRIPT, *options, *EXACT, "--chaos=kill g0 at step 11", "--", front_end, cwd=groups)
     assert done.returncode == EXIT_OK and "kill g0" in done.stdout, done.stdout + done.stderr
     assert json.loads((groups / f"{front_end}.json").read_text()) == weights[1]
 

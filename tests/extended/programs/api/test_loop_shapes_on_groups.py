@@ -23,7 +23,7 @@ def test_a_paused_group_skips_the_epochs_that_it_missed(tmp_path, name, mode):
 @pytest.mark.timing
 @MODES
 def test_sharded_ranks_match_one_process_with_short_steps_and_phases(tmp_path, mode):
-    flags = ["--ranks-per-group=2", *["--batch-multiplier=2"] * (mode == "float")]  # a microbatch for each rank
+    flags = ["--ranks-per-group=2", f"--data-parallel={4 if mode == 'float' else 1}"]  # a share for each rank
     digest, _ = launch(tmp_path, "epochs", *flags, f"--training.accumulation={mode}", SHARDED="1", MOMENTS="1:4:update")
     assert digest == expected_digest(tmp_path / "alone", "epochs", mode, *flags, SHARDED="1")
 

@@ -4,7 +4,7 @@ import os
 
 import pytest
 from cases import in_full
-from forked import Forked, outlast
+from forked import EXACT, Forked, outlast
 from paths import PROGRAMS_DIR
 
 from outlast.core.run_dir import checkpoint_files
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.timing
 
 
 def launch(directory, name, *options, **env):
-    flags = ["--groups=2", "--run-dir=run", "--fault_tolerance.detection=0.5", *options]
+    flags = ["--groups=2", *EXACT, "--run-dir=run", "--fault_tolerance.detection=0.5", *options]
     done = outlast("launch", SCRIPT, *flags, "--", name, cwd=directory, STRUCK=str(directory), **env)
     return done.returncode, done.stdout + done.stderr
 

@@ -40,8 +40,8 @@ def test_three_groups_read_each_sample_about_once(tmp_path, front_end, workers, 
 @pytest.mark.parametrize("groups", [2, *in_full(1)])
 def test_the_ranks_of_a_group_exchange_their_counts_too(tmp_path, groups):
     script = ["tokens", "--accumulation=8", "--samples=237"]
-    assert launch(tmp_path / "ranks", groups, ["--ranks-per-group=2"], script) == launch(
-        tmp_path / "alone", 1, [], script
+    assert launch(tmp_path / "ranks", groups, ["--ranks-per-group=2", *EXACT], script) == launch(
+        tmp_path / "alone", 1, [*EXACT], script
     )
     assert (tmp_path / "ranks/reads").stat().st_size <= 1.3 * 237
 

@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from forked import Forked, outlast
+from forked import EXACT, Forked, outlast
 from paths import PROGRAMS_DIR
 from runs import alive
 from torch.utils.data import (
@@ -34,7 +34,7 @@ def test_a_loop_over_a_loader_stays_bitwise_identical_when_a_group_dies(tmp_path
     out = tmp_path / "alone" / "out.txt"
     assert Forked([str(SCRIPT)], out, None, os.environ, tmp_path / "alone").wait(120.0) == EXIT_OK, out.read_text()
     options = ["--run-dir", str(tmp_path / "run"), "--fault_tolerance.detection=0.2", "--groups", "2"]
-    done = outlast("launch", SCRIPT, *options, cwd=tmp_path, DIES="16")
+    done = outlast("launch", SCRIPT, *options, *EXACT, cwd=tmp_path, DIES="16")
     assert done.returncode == EXIT_OK, done.stdout + done.stderr
     readers = (tmp_path / "died").read_text().split()
     assert readers and not any(alive(int(reader)) for reader in readers)

@@ -186,15 +186,15 @@ def test_opt_out_runs_the_script_untouched(tmp_path: Path) -> None:
     assert code == EXIT_REFUSED and "trained" in out and "exited without calling outlast.run" in out, out
 
 
-def test_resume_keeps_the_seed_and_the_batch_multiplier(tmp_path: Path) -> None:
-    code, out = launch(tmp_path, LOOP, "--groups=1", "--batch-multiplier=2", "--", "--stop")
+def test_resume_keeps_the_seed_and_the_batch(tmp_path: Path) -> None:
+    code, out = launch(tmp_path, LOOP, "--groups=1", "--data-parallel=2", "--", "--stop")
     assert code == EXIT_STOPPED and "each step has 2 microbatches" in out, out
     seed = re.findall(r"--default-seed (\d+)", out)[0]
-    code, out = resume(tmp_path, "--batch-multiplier=3")
-    assert code == EXIT_REFUSED and "was started with --batch-multiplier 2" in out and out.count("\n") == 1, out
+    code, out = resume(tmp_path, "--data-parallel=3")
+    assert code == EXIT_REFUSED and "was started with --data-parallel 2" in out and out.count("\n") == 1, out
     code, out = resume(tmp_path, "--groups=3")
     assert code == EXIT_OK and out.count("idle") == 1, out
-    code, out = launch(tmp_path / "alone", LOOP, "--groups=1", "--batch-multiplier=2", f"--default-seed={seed}")
+    code, out = launch(tmp_path / "alone", LOOP, "--groups=1", "--data-parallel=2", f"--default-seed={seed}")
     assert code == EXIT_OK and torch.equal(final_weights(tmp_path), final_weights(tmp_path / "alone")), out
 
 
