@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from forked import outlast
+from forked import EXACT, outlast
 
 from tests.system.docs.test_custom_loop_example import PLAIN, STEPS, SURVIVES, digest, run
 
@@ -24,7 +24,7 @@ def test_both_examples_train_and_a_kill_leaves_the_digest_unchanged(tmp_path: Pa
     before, update, after = SURVIVES.read_text().partition("        optimizer.step()\n")
     script = tmp_path / "survives.py"
     script.write_text(before + KILL_LEADER + update + after)
-    done = outlast("launch", script, "--groups", "3", "--run-dir", "run", "--", STEPS, cwd=tmp_path)
+    done = outlast("launch", script, "--groups", "3", *EXACT, "--run-dir", "run", "--", STEPS, cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "killed by SIGKILL" in done.stdout
     assert digest(tmp_path / "run") == digest(tmp_path / "runs" / "own_loop")

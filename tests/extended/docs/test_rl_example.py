@@ -4,7 +4,7 @@ import os
 import re
 
 import pytest
-from forked import Forked, outlast
+from forked import EXACT, Forked, outlast
 from holds import Hold, hold_env
 from paths import ROOT
 
@@ -20,7 +20,7 @@ def test_the_reward_rises_and_a_kill_changes_no_bit(tmp_path):
     expected = (tmp_path / "policy.pt").read_bytes()
     (tmp_path / "policy.pt").unlink()
 
-    options = ["--groups=2", "--fault_tolerance.min_replica_size=2", "--chaos=kill g0 at step 20"]
+    options = ["--groups=2", *EXACT, "--fault_tolerance.min_replica_size=2", "--chaos=kill g0 at step 20"]
     done = outlast("launch", SCRIPT, *options, "--", *ARGS, cwd=tmp_path, **hold_env(Hold(23, deaths=1)))
     assert done.returncode == 0 and "healed from" in done.stdout, done.stdout + done.stderr
     assert (tmp_path / "policy.pt").read_bytes() == expected

@@ -44,7 +44,7 @@ def test_the_first_trainer_uses_the_flags_directory_and_store(train: Any, capfd:
     assert checkpoint_steps("out/_outlast") and "after the first training" in capfd.readouterr().out
     start("--job.run_dir=other")
     train()
-    assert not Path("other").exists() and "to continue the run in out/_outlast" in capfd.readouterr().out
+    assert checkpoint_steps("other") == [4] and "warning:" not in capfd.readouterr().out
 
 
 def test_a_chosen_save_steps_counts_as_an_argument_of_survive(capfd: pytest.CaptureFixture[str]) -> None:
