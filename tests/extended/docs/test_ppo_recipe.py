@@ -5,6 +5,7 @@ import sys
 from importlib.util import find_spec
 from pathlib import Path
 
+from forked import EXACT
 from manual import code_block
 
 from outlast.audit import audit
@@ -79,6 +80,7 @@ def test_kills_change_no_bit(tmp_path: Path) -> None:
             "--run-dir",
             name,
             "--page=off",
+            *EXACT,
             *flags,
             "--",
             name,

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 from cases import in_full
+from forked import EXACT
 from paths import PROGRAMS_DIR
 from runs import Shell, eventually, settings, user_env
 
@@ -54,6 +55,8 @@ def start(directory, name, line, env=()):
     """Start one host's launcher. The fork server of the tests has chosen its kernels already."""
     shared = "--run-dir run --with-others --fault_tolerance.interface=lo --page off"
     command, _, args = line.partition(" -- ")
+    if ".py" in command:  # the built-in trainer rejects a script's options
+        shared += f" {' '.join(EXACT)}"
     line = f"outlast launch {command} {shared} {f'-- {args}' * bool(args)}"
     return Shell(directory / f"{name}.out", line, directory, {"OUTLAST_TOKEN": "", **dict(env)}, anew=True)
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 from cases import in_full
-from forked import start_function
+from forked import EXACT, start_function
 from hypothesis import given
 from hypothesis import strategies as st
 from runs import Launch, Process, TrainerLaunch, eventually, reference, same_bits, settings
@@ -220,7 +220,9 @@ with outlast.run("run", model, optimizer, steps=100_000, microbatches=2) as run:
 
 def test_a_group_that_hangs_in_its_first_microbatch_is_named_with_a_remedy_that_works(tmp_path: Path) -> None:
     (script := tmp_path / "train.py").write_text(HANGS_ONCE)
-    launch = Process(tmp_path / "out", "launch", script, "--groups=2", "--page=off", f"--run-dir={tmp_path}/run")
+    launch = Process(
+        tmp_path / "out", "launch", script, "--groups=2", *EXACT, "--page=off", f"--run-dir={tmp_path}/run"
+    )
     eventually(lambda: "outlast kill RUN" in launch.output(), "a warning")
     before, _, after = launch.output().partition("outlast kill RUN ")
     assert before.rpartition("groups ")[2].startswith("1/2")

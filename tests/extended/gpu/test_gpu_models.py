@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 from cases import in_full
+from forked import EXACT
 from simgpu.runner import Runner
 
 SCRIPT = """
@@ -41,7 +42,7 @@ def test_a_resume_names_what_differs_from_the_checkpoint(gpu: Runner, tmp_path: 
 @pytest.mark.parametrize("models", ["H100,H100-PCIe", *in_full("H100")])
 def test_groups_on_different_models_get_one_notice(gpu: Runner, tmp_path: Path, models: str) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
-    flags = ["--groups=2", "--run-dir=run", "--page=off", "--fault_tolerance.min_replica_size=2"]
+    flags = ["--groups=2", *EXACT, "--run-dir=run", "--page=off", "--fault_tolerance.min_replica_size=2"]
     result = gpu.outlast("launch", "train.py", *flags, "--", "4", cwd=tmp_path, gpus=2, env={"SIMGPU_MODELS": models})
     assert result.code == 0, result.output
     assert [f"the groups differ in {GPUS}" in line for line in notices(result.output)] == [True] * ("," in models)
@@ -50,7 +51,7 @@ def test_groups_on_different_models_get_one_notice(gpu: Runner, tmp_path: Path, 
 def test_the_difference_explains_a_rejection(gpu: Runner, tmp_path: Path) -> None:
     differs = "+ (torch.cuda.get_device_name() == 'Simulated H100 PCIe') * model.weight.sum()"
     (tmp_path / "train.py").write_text(SCRIPT.replace(".sum().backward()", f".sum().add(0 {differs}).backward()"))
-    flags = ["--groups=2", "--run-dir=run", "--page=off", "--fault_tolerance.min_replica_size=2"]
+    flags = ["--groups=2", *EXACT, "--run-dir=run", "--page=off", "--fault_tolerance.min_replica_size=2"]
     flags += ["--fault_tolerance.recheck=1", "--", "4"]
     result = gpu.outlast("launch", "train.py", *flags, cwd=tmp_path, gpus=2, env={"SIMGPU_MODELS": "H100,H100-PCIe"})
     assert result.code and f". Note that the groups differ in {GPUS}" in result.output, result.output

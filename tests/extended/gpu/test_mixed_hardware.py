@@ -1,6 +1,7 @@
 """What a library derives from the GPU rejects no resume and no join with mixed hardware. Other data still does."""
 
 import pytest
+from forked import EXACT
 
 from outlast.errors import EXIT_REFUSED
 
@@ -73,7 +74,7 @@ def test_trl_keeps_its_padding_on_another_gpu(sft):
 
 @pytest.mark.timing
 def test_trl_groups_on_different_gpus_pad_alike(sft):
-    result = sft("H100,", ["--groups=2", "--fault_tolerance.min_replica_size=2", FLAG], 3, 9)
+    result = sft("H100,", ["--groups=2", *EXACT, "--fault_tolerance.min_replica_size=2", FLAG], 3, 9)
     assert result.code == 0, result.output
 
 

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
-from forked import outlast
+from forked import EXACT, outlast
 from holds import Hold, hold_env
 from replays import replay_json
 
@@ -55,15 +55,17 @@ def test_fewer_or_more_groups_compute_the_same_bits(home: Path, groups: int) -> 
 
 
 def test_the_audit_names_other_shares(home: Path) -> None:
-    launch(home, "halves", "train.py", "--groups=2", "--batch-multiplier=3", "--training.accumulation=float")
+    (home / "halves.py").write_text(SCRIPT.replace("microbatches=2", "microbatches=3"))
+    launch(home, "halves", "halves.py", "--data-parallel=2")
     done = outlast("audit", "killed", "halves", cwd=home)
     assert done.returncode == EXIT_FAILED
     assert "3 groups with 1 rank, and the second in the order of 2 groups with 1 rank" in done.stdout
     assert replay_json(home / "halves", "--verify")["matched_steps"] == 12
 
 
-def test_exact_sums_are_those_of_the_batch_multiplier(home: Path) -> None:
-    expected = launch(home, "multiplied", "train.py", "--groups=1", "--batch-multiplier=2")
+def test_exact_sums_are_those_of_a_script_with_more_microbatches(home: Path) -> None:
+    (home / "doubled.py").write_text(SCRIPT.replace("microbatches=2", "microbatches=4"))
+    expected = launch(home, "doubled", "doubled.py", *EXACT)
     for name, flags in ("flag", ["--training.accumulation=exact"]), ("argument", ["--", "exact"]):
         assert compare(expected, launch(home, name, "train.py", "--data-parallel=2", *flags)).same
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 from cases import by_check, in_full
-from forked import FRAMEWORKS, TORCH, outlast
+from forked import EXACT, FRAMEWORKS, TORCH, outlast
 
 from outlast.errors import EXIT_OK, EXIT_STOPPED
 
@@ -140,7 +140,7 @@ def launch_and_kill_leader(directory: Path, script: str, *options: str) -> str:
 @pytest.mark.parametrize("ranks", [1, *in_full(2)])
 def test_each_leader_continues_a_callbacks_log_without_changing_the_weights(tmp_path: Path, ranks: int) -> None:
     (tmp_path / "journal").write_text("from an earlier run\n")
-    launch_and_kill_leader(tmp_path, CALLBACKS, f"--ranks-per-group={ranks}")
+    launch_and_kill_leader(tmp_path, CALLBACKS, f"--ranks-per-group={ranks}", *EXACT)
     assert len(set((tmp_path / "writers").read_text().split())) > 1
     assert [path.name for path in tmp_path.glob("began-*")] == ["began-0"]
     weights, journal = torch.load(tmp_path / "final.pt"), (tmp_path / "journal").read_text()

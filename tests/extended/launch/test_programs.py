@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from cases import in_full
-from forked import Forked, outlast
+from forked import EXACT, Forked, outlast
 from launch_options import read_script_options
 from paths import SUPPORT
 
@@ -181,7 +181,7 @@ def stop(step):
     ],
 )
 def test_run_in_a_thread_checkpoints_on_sigterm_and_resumes_bitwise(tmp_path: Path, start: str) -> None:
-    code, out = launch_script(tmp_path, STOP_AT_STEP_3 + start)
+    code, out = launch_script(tmp_path, STOP_AT_STEP_3 + start, *EXACT)
     assert code == EXIT_STOPPED and checkpoint_files.newest_step(tmp_path / "run") in (3, 4), out
     code, out = launch(tmp_path)
     assert code == EXIT_OK, out

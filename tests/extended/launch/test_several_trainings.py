@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from forked import FRAMEWORKS, TORCH, outlast
+from forked import EXACT, FRAMEWORKS, TORCH, outlast
 
 from outlast.audit import audit
 from outlast.core.events import read_events
@@ -129,10 +129,10 @@ def plain_loop() -> torch.Tensor:
 
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_killed_group_passes_through_the_first_training_and_heals_in_the_second(tmp_path: Path, ranks: int) -> None:
-    output = launch(tmp_path, LOOP, *TOGETHER, f"--ranks-per-group={ranks}")
+    output = launch(tmp_path, LOOP, *TOGETHER, *EXACT, f"--ranks-per-group={ranks}")
     torch.testing.assert_close(weights(tmp_path), plain_loop())
     assert (tmp_path / "writes").read_text().split() == ["0", "1", "2"]
-    assert "1 restart;" in output and output.count("warning") == ranks - 1  # of idle ranks
+    assert "1 restart;" in output and "warning" not in output
     assert not any(audit(read_events(tmp_path / name)).broken for name in ("run", "run/trainings/2", "run/trainings/3"))
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from forked import FRAMEWORKS, OUTLAST
+from forked import EXACT, FRAMEWORKS, OUTLAST
 from lightning.pytorch.callbacks import Timer
 from lightning_programs import PROGRAMS, Interrupts, fit
 from lightning_timed import FakeTime, fake_time, fit_timed
@@ -63,7 +63,7 @@ def test_a_run_without_a_known_length_is_extended(tmp_path: Path, name: str, lim
 
 
 def test_groups_with_different_clocks_and_kills_agree(tmp_path: Path) -> None:
-    words = [*OUTLAST, "launch", PROGRAMS_DIR / "lightning_timed.py", "--groups=2", "--run-dir=run"]
+    words = [*OUTLAST, "launch", PROGRAMS_DIR / "lightning_timed.py", "--groups=2", *EXACT, "--run-dir=run"]
     words += ["--fault_tolerance.min_replica_size=2"]
     code, output = FRAMEWORKS.run(tmp_path / "groups", words, MOMENTS="0:5:reduced 1:10:reduced", STRUCK=".")
     assert code == 0 and "Time limit reached" in output, output

@@ -206,7 +206,7 @@ def test_every_front_end_replays(tmp_path, ranks, words):
     """The microbatches' norms bound that of the step, which the run has recorded."""
     (project := tmp_path / "project").mkdir()
     launch = ["-m", "outlast.cli", "launch", PROGRAMS_DIR / words[0], "--groups=2", f"--ranks-per-group={ranks}"]
-    run_python(project, *launch, "--run-dir=run", "--", *words[1:])
+    run_python(project, *launch, *EXACT, "--run-dir=run", "--", *words[1:])
     before, commits = files_of(project), [e for e in read_events(project / "run") if e["kind"] == "commit"]
     assert replay_json(project / "run", "--verify")["matched_steps"] == commits[-1]["step"]
     step = replay_json(project / "run", "--step", "3")["step"]

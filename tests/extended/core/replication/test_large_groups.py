@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
-from forked import Forked, outlast
+from forked import EXACT, Forked, outlast
 from paths import PROGRAMS_DIR
 from runs import eventually, settings, user_env
 
@@ -41,7 +41,7 @@ def limited(tmp_path: Path) -> Iterator[Limited]:
 
 def launch(directory: Path, script: Path, *args: str) -> tuple[int, str]:
     """Run a script under `outlast launch`, and return the exit code and the output."""
-    done = outlast("launch", script, "--run-dir=run", "--fault_tolerance.detection=5", *args, cwd=directory)
+    done = outlast("launch", script, "--run-dir=run", *EXACT, "--fault_tolerance.detection=5", *args, cwd=directory)
     return done.returncode, done.stdout + done.stderr
 
 

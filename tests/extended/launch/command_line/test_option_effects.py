@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import torch
+from forked import EXACT
 from paths import PROGRAMS_DIR
 from runs import Process, Shell, eventually, groups_of
 
@@ -31,7 +32,7 @@ from tests.system.launch.command_line.test_option_effects import ELSEWHERE, FT, 
 LAUNCHED: set[str] = set()
 ALERT = 'sh -c "echo $0 >> alerts"'
 """A command that appends an alert to a file."""
-BOTH = f"--groups=2 {FT}min_replica_size=2"
+BOTH = f"--groups=2 {' '.join(EXACT)} {FT}min_replica_size=2"
 
 
 def shows(*options: str) -> Callable[[Callable], Callable]:
@@ -140,7 +141,7 @@ def test_steps_that_overlap_with_an_exchange_are_discarded(tmp_path: Path) -> No
 
 def strike(directory: Path, flags: str, case: str, groups: int = 2) -> tuple[Probe, float]:
     """Start the groups, and return the launch and the time at which group 1 has stopped taking part."""
-    launch = Probe(directory, f"--groups={groups} --page=off {flags}", case)
+    launch = Probe(directory, f"--groups={groups} {' '.join(EXACT)} --page=off {flags}", case)
     eventually(lambda: sum(len(commit["by"]) == groups for commit in launch.events("commit")) > 3, "all groups train")
     (directory / "fault").touch()
     eventually((directory / "struck").exists, "the fault")

@@ -1,6 +1,6 @@
 """Per-class tables that `training_step` fills count the batches of all groups."""
 
-from forked import FRAMEWORKS, outlast
+from forked import EXACT, FRAMEWORKS, outlast
 
 SCRIPT = """
 import lightning as L, numpy as np, torch
@@ -25,7 +25,13 @@ print("tables:", module.by_class[1], module.confusion.sum())
 def test_long_lists_and_large_arrays_see_every_batch(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     done = outlast(
-        "launch", "train.py", "--groups=2", "--fault_tolerance.min_replica_size=2", cwd=tmp_path, server=FRAMEWORKS
+        "launch",
+        "train.py",
+        "--groups=2",
+        *EXACT,
+        "--fault_tolerance.min_replica_size=2",
+        cwd=tmp_path,
+        server=FRAMEWORKS,
     )
     assert f"tables: {[*range(20)]} 20.0" in done.stdout, done.stdout + done.stderr
 
@@ -42,6 +48,12 @@ def test_a_group_without_microbatches_keeps_watching_a_long_list(tmp_path):
     script = SCRIPT.replace("accumulate_grad_batches=2, ", "").replace("\n    def configure_optimizers", hook)
     (tmp_path / "train.py").write_text(script)
     done = outlast(
-        "launch", "train.py", "--groups=5", "--fault_tolerance.min_replica_size=5", cwd=tmp_path, server=FRAMEWORKS
+        "launch",
+        "train.py",
+        "--groups=5",
+        *EXACT,
+        "--fault_tolerance.min_replica_size=5",
+        cwd=tmp_path,
+        server=FRAMEWORKS,
     )
     assert (tmp_path / "watched").read_text().split() == ["True"] * 5, done.stdout + done.stderr

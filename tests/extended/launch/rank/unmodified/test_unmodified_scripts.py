@@ -193,7 +193,7 @@ def test_resume_keeps_the_seed_and_the_batch(tmp_path: Path) -> None:
     code, out = resume(tmp_path, "--data-parallel=3")
     assert code == EXIT_REFUSED and "was started with --data-parallel 2" in out and out.count("\n") == 1, out
     code, out = resume(tmp_path, "--groups=3")
-    assert code == EXIT_OK and out.count("idle") == 1, out
+    assert code == EXIT_OK and "3 groups" in out and "each step has 2 microbatches" in out, out
     code, out = launch(tmp_path / "alone", LOOP, "--groups=1", "--data-parallel=2", f"--default-seed={seed}")
     assert code == EXIT_OK and torch.equal(final_weights(tmp_path), final_weights(tmp_path / "alone")), out
 
