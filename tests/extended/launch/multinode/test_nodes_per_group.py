@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from cases import in_full
-from forked import outlast
+from forked import EXACT, outlast
 from paths import PROGRAMS_DIR
 from runs import Shell
 
@@ -96,7 +96,7 @@ def test_a_module_gets_the_variables_of_torchrun_and_survives_a_crash(hosts: Hos
         "open(f'{sys.argv[2]}.{values[0]}.json', 'w').write(json.dumps(values))\n"
         f"runpy.run_path({str(PROGRAMS_DIR / 'own_ranks.py')!r})\n"
     )
-    hosts.configure("-m program", groups=1, args="--ranks-per-group 4 -- sharded ours 'fails once'")
+    hosts.configure("-m program", groups=1, args=f"--ranks-per-group 4 {' '.join(EXACT)} -- sharded ours 'fails once'")
     hosts.start(0, 1)
     assert [x.end() for x in hosts.launchers.values()] == [0, 0], hosts.output()
     assert "the disk is briefly unavailable" in hosts.events("died")[0]["reason"]
