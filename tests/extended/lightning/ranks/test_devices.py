@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 from cases import by_check, in_full
-from forked import EXACT, FRAMEWORKS, OUTLAST
+from forked import FRAMEWORKS, OUTLAST
 from holds import Hold, hold_env
 from lightning_devices import fit
 from lightning_programs import Interrupts
@@ -27,10 +27,10 @@ JOBS = {
     **{name: ([*TORCHRUN, SCRIPT, *name.split()], {"GLOO_SOCKET_IFNAME": "lo"}) for name in PROGRAMS},
     "torchrun": ([*TORCHRUN, "-m", "outlast.script", SCRIPT, "--", "Model", "2"], {}),
     "groups": (
-        [*LAUNCH, "--groups=2", "--ranks-per-group=2", *EXACT, "--", "Model", "2"],
+        [*LAUNCH, "--groups=2", "--ranks-per-group=2", "--training.accumulation=exact", "--", "Model", "2"],
         {"MOMENTS": MOMENTS, "STRUCK": ".", **hold_env(Hold(0, groups=2), Hold(4, groups=2))},
     ),
-    "one rank": ([*LAUNCH, "--groups=1", "--", "Model", "1"], {}),
+    "one rank": ([*LAUNCH, "--groups=1", "--ranks-per-group=1", "--", "Model", "1"], {}),
 }
 """The command and the additional variables of each run with real processes."""
 
