@@ -87,7 +87,7 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 
 
 def test_launch_resize_stop_and_resume(reader: Reader) -> None:
-    launch = reader.start("launch", "--data-parallel 3", "--data-parallel 10 --groups 3", ENDLESS)
+    launch = reader.start("launch", "train.py --run-dir", "--data-parallel 10 --groups 3", ENDLESS)
     reader.wait_for_groups("runs/mine", {0, 1, 2})
     for command, groups in [("--groups 2", {0, 1, 2, 3, 4}), ("leave", {0, 1, 3, 4})]:
         reader.run("launch", command)

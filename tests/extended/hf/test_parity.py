@@ -41,7 +41,7 @@ from outlast.config.context.launch_context import launch_context
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.hf import survive
 from outlast.launch.rank.unmodified.trainer_hooks import TrainerHooks
-from outlast.utils.batch_multiplier import DATA_PARALLEL
+from outlast.utils.batch_multiplier import BATCH_MULTIPLIER, DATA_PARALLEL
 from tests.system.hf.test_parity import MAIN_PROGRAMS, assert_weights, exit_code, trained
 
 
@@ -106,6 +106,14 @@ def test_data_parallel_multiplies_the_accumulation_of_each_call(
     assert_weights(wrapped, plain)
     assert "the global batch size is 6" in capfd.readouterr().out
     survive(make(tmp_path / "custom", gpt2, cls=CustomLossTrainer, max_steps=1)).train()
+    assert capfd.readouterr().out.count("CustomLossTrainer.compute_loss is summed on each of 3 ranks") == 1
+
+
+def test_a_stored_runs_batch_multiplier_warns_of_a_custom_loss(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: Any
+) -> None:
+    monkeypatch.setenv(BATCH_MULTIPLIER, "3")
+    survive(make(tmp_path, gpt2, cls=CustomLossTrainer, max_steps=1)).train()
     assert capfd.readouterr().out.count("transformers sums CustomLossTrainer.compute_loss over 9 microbatches") == 1
 
 

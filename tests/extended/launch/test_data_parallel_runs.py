@@ -4,13 +4,14 @@ import json
 from pathlib import Path
 
 import pytest
-from forked import EXACT, outlast
+from forked import TORCH, outlast
 from holds import Hold, hold_env
 from replays import replay_json
 
 from outlast.audit import Audit, audit, compare
 from outlast.core.events import read_events
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED
+from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
 
 SCRIPT = """
 import sys, torch, outlast
@@ -63,9 +64,10 @@ def test_the_audit_names_other_shares(home: Path) -> None:
     assert replay_json(home / "halves", "--verify")["matched_steps"] == 12
 
 
-def test_exact_sums_are_those_of_a_script_with_more_microbatches(home: Path) -> None:
-    (home / "doubled.py").write_text(SCRIPT.replace("microbatches=2", "microbatches=4"))
-    expected = launch(home, "doubled", "doubled.py", *EXACT)
+def test_exact_sums_are_those_of_a_stored_runs_batch_multiplier(home: Path) -> None:
+    code, output = TORCH.run(home / "multiplied", [home / "train.py"], **{BATCH_MULTIPLIER: "2"})
+    assert code == EXIT_OK, output
+    expected = audit(read_events(home / "multiplied/unused"))
     for name, flags in ("flag", ["--training.accumulation=exact"]), ("argument", ["--", "exact"]):
         assert compare(expected, launch(home, name, "train.py", "--data-parallel=2", *flags)).same
 

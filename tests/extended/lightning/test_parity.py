@@ -86,7 +86,7 @@ def test_a_step_that_is_computed_again_with_changed_weights_warns(tmp_path: Path
 def test_a_new_run_says_that_it_ignores_the_seed_of_torch(tmp_path: Path, capsys, monkeypatch, options, count) -> None:
     monkeypatch.delenv("PL_GLOBAL_SEED", raising=False)  # seed_everything in another test leaves it behind
     fit(lambda: torch.manual_seed(7) and Plain(), tmp_path, 3, partial(survive, **options), max_steps=1)
-    assert capsys.readouterr().out.count("pass seed=7") == count
+    assert capsys.readouterr().out.count("call seed_everything(7)") == count
 
 
 def test_each_trial_of_a_sweep_has_its_own_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -30,7 +30,8 @@ JOBS = {
         [*LAUNCH, "--groups=2", "--ranks-per-group=2", "--training.accumulation=exact", "--", "Model", "2"],
         {"MOMENTS": MOMENTS, "STRUCK": ".", **hold_env(Hold(0, groups=2), Hold(4, groups=2))},
     ),
-    "one rank": ([*LAUNCH, "--groups=1", "--ranks-per-group=1", "--", "Model", "1"], {}),
+    "one rank": ([*LAUNCH, "--groups=1", "--ranks-per-group=1", "--", "Model", "2"], {}),
+    "small batch": ([*LAUNCH, "--data-parallel=1", "--", "Model", "1"], {}),
 }
 """The command and the additional variables of each run with real processes."""
 
@@ -68,10 +69,14 @@ def test_ranks_and_killed_groups_have_the_bits_of_one_process(tmp_path: Path, ho
     assert {file.name for file in run_of("groups").glob("*:*")} == {*MOMENTS.split()}, "every fault was injected"
 
 
-def test_a_wrong_number_of_ranks_is_answered_with_the_flag() -> None:
-    out = (run_of("one rank") / "out.txt").read_text()
-    assert (run_of("one rank") / "code").read_text() == str(EXIT_REFUSED)
-    assert "use --ranks-per-group 2" in out and "Traceback" not in out
+def test_a_group_of_one_rank_computes_the_batch_of_both_devices() -> None:
+    torch.testing.assert_close(outcome_of(run_of("one rank")), outcome_of(run_of("Model 2")), rtol=1e-4, atol=1e-5)
+
+
+def test_a_batch_for_fewer_devices_is_answered_with_the_flag() -> None:
+    out = (run_of("small batch") / "out.txt").read_text()
+    assert (run_of("small batch") / "code").read_text() == str(EXIT_REFUSED)
+    assert "--data-parallel 1: expected a multiple of the trainer's 2 devices" in out and "Traceback" not in out
 
 
 def test_one_process_computes_all_devices_and_resumes(tmp_path: Path) -> None:
