@@ -53,7 +53,7 @@ def test_a_run_whose_generation_batch_was_not_multiplied_resumes_as_it_began(
         with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
             trained(survive(build(model, tmp_path / "parts", steps_per_generation=1)), terminate(2))
     assert weights(trained(survive(build(model, tmp_path / "parts", steps_per_generation=1)))).equal(weights(whole))
-    assert "doesn't multiply its generation batch" in capfd.readouterr().out
+    assert "its generation batch isn't multiplied" in capfd.readouterr().out
 
 
 @pytest.mark.parametrize("stream", [False, *in_full(True)])

@@ -31,7 +31,7 @@ JOBS = {
         {"MOMENTS": MOMENTS, "STRUCK": ".", **hold_env(Hold(0, groups=2), Hold(4, groups=2))},
     ),
     "one rank": ([*LAUNCH, "--groups=1", "--ranks-per-group=1", "--", "Model", "2"], {}),
-    "small batch": ([*LAUNCH, "--data-parallel=1", "--", "Model", "1"], {}),
+    "three ranks": ([*LAUNCH, "--ranks-per-group=3", "--", "Model", "1"], {}),
 }
 """The command and the additional variables of each run with real processes."""
 
@@ -73,10 +73,10 @@ def test_a_group_of_one_rank_computes_the_batch_of_both_devices() -> None:
     torch.testing.assert_close(outcome_of(run_of("one rank")), outcome_of(run_of("Model 2")), rtol=1e-4, atol=1e-5)
 
 
-def test_a_batch_for_fewer_devices_is_answered_with_the_flag() -> None:
-    out = (run_of("small batch") / "out.txt").read_text()
-    assert (run_of("small batch") / "code").read_text() == str(EXIT_REFUSED)
-    assert "--data-parallel 1: expected a multiple of the trainer's 2 devices" in out and "Traceback" not in out
+def test_a_wrong_number_of_ranks_is_answered_with_the_flag() -> None:
+    out = (run_of("three ranks") / "out.txt").read_text()
+    assert (run_of("three ranks") / "code").read_text() == str(EXIT_REFUSED)
+    assert "use --ranks-per-group 2" in out and "Traceback" not in out
 
 
 def test_one_process_computes_all_devices_and_resumes(tmp_path: Path) -> None:
