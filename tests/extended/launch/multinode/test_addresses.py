@@ -120,7 +120,7 @@ def test_no_outgoing_connection_takes_a_port_that_a_restart_or_the_lighthouse_ne
 @pytest.mark.parametrize(("value", "message"), [("30000", "this host needs 4"), ("30999-30000", "like 30000-30002")])
 def test_an_unusable_port_range_is_rejected_in_one_line(tmp_path: Path, value: str, message: str) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
-    flags = "--with-others", "--run-dir=run", "--fault_tolerance.host=127.0.0.1"
+    flags = "--with-others", "--groups=3", "--run-dir=run", "--fault_tolerance.host=127.0.0.1"
     done = outlast("launch", "train.py", *flags, f"--fault_tolerance.port_range={value}", cwd=tmp_path)
     (line,) = done.stderr.splitlines()
     assert done.returncode == 2 and message in line

@@ -8,7 +8,7 @@ import sys
 import time
 
 import pytest
-from forked import Forked
+from forked import EXACT, Forked
 from hosts import Cluster
 from runs import Shell, children, eventually
 from s3_hosts import STORE, S3Hosts
@@ -25,7 +25,7 @@ class Hosts(S3Hosts):
     def launch(self, name, host, flags="--groups 1 --with-others"):
         """Start the launcher on a new disk."""
         (disk := self.directory / name).mkdir()
-        line = f"outlast launch ../train.py --checkpoint.store {STORE} {flags}"
+        line = f"outlast launch ../train.py --checkpoint.store {STORE} {' '.join(EXACT)} {flags}"
         return Shell(self.directory / f"{name}.out", line, disk, self.env, self.cluster.names[host])
 
     def events(self, name, kind):

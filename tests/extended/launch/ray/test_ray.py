@@ -18,7 +18,7 @@ import pytest
 import torch
 import yaml
 from cases import in_full
-from forked import Forked
+from forked import EXACT, Forked
 from hosts import Cluster
 from ray_cluster import DASHBOARD, RayCluster
 from runs import TIMEOUT_S, eventually, reference, same_bits, settings
@@ -78,6 +78,7 @@ args = TrainingArguments("out", max_steps=200, use_cpu=True, report_to="none", s
 Trainer(model, args, train_dataset=data).train()
 torch.save(model.state_dict(), "final.pt")
 """
+LAUNCH = f"outlast launch train.py --groups 2 {' '.join(EXACT)}"
 
 
 class Site:
@@ -106,7 +107,7 @@ class Site:
         return self.process
 
     def launch(self, flags=f"--checkpoint.store {STORE}"):
-        return self.run(f"outlast launch train.py --groups 2 --ray {self.ray.address} {flags} -- {self.slow}")
+        return self.run(f"{LAUNCH} --ray {self.ray.address} {flags} -- {self.slow}")
 
     def output(self):
         return self.outputs[-1].read_text()
@@ -305,7 +306,7 @@ assert hashlib.sha256(os.environ["HF_TOKEN"].encode()).hexdigest() == "{hashlib.
     site.ray.env.pop("HF_HOME", None)
     site.start(check + LOOP, head=())
     variables = f"AWS_ENDPOINT_URL={endpoint} HF_TOKEN={secret} WANDB_API_KEY={secret} WANDB_PROJECT=mine OWN=driver"
-    launch = f"outlast launch train.py --groups 2 --ray auto --checkpoint.store {STORE} -- {site.slow}"
+    launch = f"{LAUNCH} --ray auto --checkpoint.store {STORE} -- {site.slow}"
     driver = site.run(f"env {variables} HF_HOME={site.ray.disk}/project SLURM_JOB_ID=1 {launch}")
     site.wait_for_commit(groups=2)
     assert not [command for host in site.ray.nodes for command in site.ray.commands(host) if secret in command]
