@@ -337,7 +337,7 @@ def test_the_built_in_trainer_survives_chaos_with_two_ranks_per_group_in_a_share
 def test_a_submitted_job_is_stopped_and_resumed(site):
     site.start(head=())
     submit = f"ray job submit --address {DASHBOARD} --working-dir ."
-    launch = "outlast launch train.py --groups 2 --ray auto"
+    launch = f"{LAUNCH} --ray auto"
     site.run(f"{submit} -- {launch} -- {site.slow}")
     assert "would be kept in the job's temporary directory" in site.end(1)
 
