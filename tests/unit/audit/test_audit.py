@@ -366,7 +366,7 @@ def test_the_incident_table_shows_every_incident() -> None:
 def test_the_manual_explains_the_reported_metrics(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert audit_command([write(tmp_path / "a", killed_run())]) == 0
     printed = capsys.readouterr().out
-    assert docs_command(["audit"]) == 0
+    assert docs_command(["operations"]) == 0
     manual = capsys.readouterr().out
     for metric in ("goodput", "microbatches redone", "committed twice", "detect", "re-form", "gap", "heal"):
         assert metric in printed and f"| {metric} |" in manual

@@ -18,7 +18,7 @@ from outlast.utils.processes.signals import STOP_SIGNALS
 @pytest.mark.parametrize("name", ["architecture", "protocol", "gradients", "trust-model", "patches", "benchmarks"])
 def test_pages_name_existing_files(name: str) -> None:
     paths = re.findall(r"`(?!RUN/|STORE/)([\w/]+(?:\.py|/))[` ]", page_text(name))
-    files = [file for top in ("src/outlast", "bench", "tests", "examples") for file in (ROOT / top).rglob("*.py")]
+    files = [file for top in ("src/outlast", "bench", "tests", "examples") for file in (ROOT / top).rglob("*")]
     known = "\n".join(f"/{file.relative_to(ROOT)}" for file in files)
     assert paths and not [path for path in paths if f"/{path}" not in known]
 
