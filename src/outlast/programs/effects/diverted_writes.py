@@ -25,6 +25,7 @@ import torch
 from outlast.config.context.launch_context import launch_context
 from outlast.core.run_dir.own_files import is_own_path
 from outlast.errors import UserError
+from outlast.programs.effects.open_files import hand_over
 from outlast.utils.files.own_writes import is_own_write, own_writes
 from outlast.utils.patching import assigned, replaced
 
@@ -52,8 +53,9 @@ _active: list["_Diversion"] = []
 def diverting_writes(run_dir: Path) -> Iterator[None]:
     """Context manager in which this thread writes, renames and removes only temporary copies of files.
 
-    It reads what it has written. New directories are real, and a file that it has removed still seems to exist.
-    outlast's own files in the run directory are real too.
+    It reads what it has written, and a file that it has removed still seems to exist. Directories are real, but it may
+    create one that exists. outlast's own files in the run directory are real too. Descriptors and memory maps that
+    are still open at the end continue on the real files.
 
     Raises:
         UserError: The code was about to change a file through a function that can't be diverted.
@@ -61,7 +63,7 @@ def diverting_writes(run_dir: Path) -> Iterator[None]:
     _install_audit_hook()
     with ExitStack() as stack:
         with own_writes():
-            root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="outlast-")))
+            root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="outlast-"))).resolve()
         diversion = _Diversion(root, run_dir)
         stack.callback(diversion.redirect_open_files)
         stack.enter_context(assigned(launch_context, "diverted_thread", threading.get_ident()))
@@ -100,10 +102,9 @@ class _Diversion:
         self._run_dir = str(_file_path(run_dir))
         self._thread = os.getpid(), threading.get_ident()
         self._is_busy = False
-        self._removed_dirs = set[Path]()
         self._files = weakref.WeakSet[IO[Any]]()
-        self._descriptors = dict[int, tuple[Path, bool]]()
-        """Each one that was opened for writing -> the real file, and whether it is updated in place."""
+        self._updated_in_place = set[int]()
+        """The inodes of the copies that were opened for that, rather than to be extended."""
 
     @property
     def is_in_effect(self) -> bool:
@@ -157,14 +158,9 @@ class _Diversion:
         for file in [*self._files]:
             with suppress(OSError, ValueError):  # as if it is closed
                 file.flush()
-        for descriptor, (path, is_in_place) in self._descriptors.items():
-            with suppress(OSError):  # it is closed, or the copy is gone
-                if os.path.samestat(os.fstat(descriptor), Path(self._readable(path)).stat()):
-                    flags = os.O_RDWR | os.O_CREAT | (0 if is_in_place else os.O_APPEND)
-                    real = os.open(path, flags, os.fstat(descriptor).st_mode)
-                    os.lseek(real, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
-                    os.dup2(real, descriptor, inheritable=False)
-                    os.close(real)
+        for copy in filter(Path.is_file, self._root.rglob("*")):
+            is_in_place = copy.stat().st_ino in self._updated_in_place
+            hand_over(copy, "/" / copy.relative_to(self._root), is_in_place)
 
     def _copy_of(self, name: Any) -> Path | None:
         path = _file_path(name)
@@ -189,19 +185,23 @@ class _Diversion:
                 return opened
         if not set(mode) & set("wax+"):
             return original(self._readable(file), mode, *args, **kwargs)
-        opened = original(self._writable(file, keeps_contents="w" not in mode), mode, *args, **kwargs)
+        opened = original(self._writable(file, keeps_contents=not set(mode) & set("wx")), mode, *args, **kwargs)
+        if _file_path(file):  # the program may open it again under its name, when the copy is gone
+            buffer = getattr(opened, "buffer", opened)
+            getattr(buffer, "raw", buffer).name = os.fspath(file)
         self._files.add(opened)
-        if path := _file_path(file):
-            self._descriptors[opened.fileno()] = path, "r" in mode
+        if "r" in mode:
+            self._updated_in_place.add(os.fstat(opened.fileno()).st_ino)
         return opened
 
     def _open_descriptor(self, original: Callable[..., int], path: Any, flags: int, *args: Any, **kwargs: Any) -> int:
-        if kwargs.get("dir_fd") is not None or not (real := _file_path(path)):
+        if kwargs.get("dir_fd") is not None or not _file_path(path):
             return original(path, flags, *args, **kwargs)
         if not flags & _WRITE_FLAGS:
             return original(self._readable(path), flags, *args, **kwargs)
         descriptor = original(self._writable(path, keeps_contents=True), flags, *args, **kwargs)
-        self._descriptors[descriptor] = real, not flags & (os.O_APPEND | os.O_TRUNC)
+        if not flags & (os.O_APPEND | os.O_TRUNC):
+            self._updated_in_place.add(os.fstat(descriptor).st_ino)
         return descriptor
 
     def _read(self, original: Callable[..., Any], path: Any = None, **kwargs: Any) -> Any:
@@ -219,12 +219,8 @@ class _Diversion:
         self._remove(_, src)
 
     def _remove(self, _: Callable[..., None], path: Any, *, dir_fd: int | None = None) -> None:
-        if dir_fd is not None or not (copy := self._copy_of(path)):
-            return
-        if copy.is_file():
+        if dir_fd is None and (copy := self._copy_of(path)) and copy.is_file():
             copy.unlink()
-        else:
-            self._removed_dirs.add(copy)
 
     def _link(self, *_: Any, **__: Any) -> None:
         """Make no link, because a real one could lead to a file of the check."""
@@ -232,8 +228,8 @@ class _Diversion:
     def _make_directory(self, original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
         try:
             original(path, *args, **kwargs)
-        except FileExistsError:
-            if not ((copy := self._copy_of(path)) and any(map(copy.is_relative_to, self._removed_dirs))):
+        except FileExistsError:  # this code has created it when it first ran, or has only seemed to remove it
+            if not Path(os.fsdecode(path)).is_dir():
                 raise
 
 

@@ -104,6 +104,35 @@ def test_a_file_that_is_updated_in_place_keeps_its_position():
     assert Path("best.pt").read_text() == "ond"
 
 
+@pytest.mark.parametrize("name", ["best.pt", "new.bin"])
+def test_a_memory_map_that_stays_open_continues_on_the_real_file(name):
+    with diverting_writes(Path("run")):
+        table = np.memmap(name, np.uint8, "w+", shape=5)
+        table[0] = ord("x")
+    table[4] = ord("!")
+    assert Path(name).read_bytes() == table.tobytes() == (b"old\0!" if name == "best.pt" else b"x\0\0\0!")
+
+
+def test_an_open_file_may_be_renamed_duplicated_and_opened_again():
+    with diverting_writes(Path("run")):
+        with Path("log.tmp").open("w") as file:
+            duplicate = os.dup(file.fileno())
+        Path("log.tmp").replace("best.pt")
+    os.write(duplicate, b" later")
+    os.pwrite(duplicate, b"O", 0)
+    os.close(duplicate)
+    assert Path("best.pt").read_text() == "Old later" and file.name == "log.tmp"
+
+
+def test_what_the_code_has_once_created_can_be_created_again():
+    with diverting_writes(Path("run")):
+        Path("best").mkdir()
+        Path("best/model").open("x").close()
+        with pytest.raises(FileExistsError):
+            Path("best.pt").mkdir()
+    assert Path("best/model").read_text() == "old"
+
+
 def test_outlasts_own_files_are_real():
     with diverting_writes(Path("best")):
         write_atomic(Path("best.pt"), "new")
