@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from outlast.utils.files.atomic_fs import write_atomic
+from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.credentials import redact_message
 from outlast.utils.messages.plain_text import escape_controls
 
@@ -137,7 +138,8 @@ def error_line(message: str) -> str:
 def report_exit(why: str, code: int = EXIT_FAILED) -> None:
     """Print the reason for this process's exit on stderr. Under torchrun, also write it to torchrun's error file."""
     why = redact_message(why)
-    print(error_line(why), file=sys.stderr, flush=True)
+    with own_writes():  # the program's output may be muted
+        print(error_line(why), file=sys.stderr, flush=True)
     if file := os.environ.get("TORCHELASTIC_ERROR_FILE"):
         why = escape_controls(why)  # torchrun prints it
         text = {"message": why, "extraInfo": {"py_callstack": why, "timestamp": str(int(time.time())), "code": code}}

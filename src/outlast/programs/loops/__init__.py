@@ -10,8 +10,9 @@ has the plain script's bits. It only adds checkpoints, in four stages:
 3. **Follow them** (`cursor.py`). A step ends when a loop of the nest asks for its next item after an optimizer step.
    `training.py` then commits the step on the engine, which decides whether a checkpoint is due.
 4. **Resume** (`cursor.py` again). The script runs from its top. Each loop skips to its stored position, and the code
-   between two loops runs again with the values that it first had. At the innermost one, the whole state is restored,
-   and `verification.py` compares the next two steps with those of the earlier process.
+   between two loops runs again, with the values that it first had and the checkpoint's weights. Its output is muted,
+   and its files are temporary. At the innermost loop, the whole state is restored, and `verification.py` compares the
+   next two steps with those of the earlier process.
 
 A *pass* is one execution of a loop's body. A *training* lasts from the entry into a nest's outermost loop until the
 exit from it. Start reading at `runtime.py`.

@@ -2,7 +2,7 @@
 
 It has three parts: the objects that `objects.py` has found, the values of the tracker, and a `Position`. Each rank
 saves its own. A resume reads the last two at once, but loads the objects only when the loops have reached their
-positions, because the code on the way there may change them.
+positions, because the code on the way there may change them. That code only gets the weights in advance.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -19,7 +19,7 @@ from outlast.core.checkpoint.manager import StateSnapshot
 from outlast.core.checkpoint.numerics_version import SCRIPT_NUMERICS
 from outlast.core.checkpoint.serialization import flatten, unflatten
 from outlast.core.checkpoint.state_dict import StoredState
-from outlast.core.checkpoint.tensor_specs import Allocator, describe
+from outlast.core.checkpoint.tensor_specs import Allocator, describe, matches
 from outlast.core.engine.engine import Engine
 from outlast.core.run_dir.run_identity import FROZEN, NUMERICS_KEY, display_name, is_allowed
 from outlast.errors import UserError
@@ -27,7 +27,7 @@ from outlast.programs.loops.cursor import LoopPosition
 from outlast.programs.loops.data_parallel import DataParallelState
 from outlast.programs.loops.objects import Gradients, find_objects
 from outlast.programs.loops.own_resume import ScriptStart
-from outlast.programs.state.export_restore import export_state, restore_state
+from outlast.programs.state.export_restore import export_state, live_tensors, restore_state
 from outlast.programs.state.fingerprint.hyperparameters import short_hash
 from outlast.programs.state.object_keys import unique_labels
 from outlast.programs.state.stateful_objects import StatefulObjects
@@ -129,6 +129,19 @@ class ScriptState:
                 f"warning: {change} during training, which a restarted process can't repeat, so the run can't be "
                 f"resumed after step {self._engine.step}: build all modules before the training loop"
             )
+
+    def load_weights(self) -> None:
+        """Copy the checkpoint's parameters and buffers into those that the models have. All ranks call this together.
+
+        The code between the loops may yet add a layer or a parameter group, or step a scheduler, and would fail if
+        that had been loaded already. So all else waits for `load_objects`.
+        """
+        assert self._stored is not None
+        layout = self._stored.facts["layout"]
+        names = {*layout["registered"], *layout["constants"]}
+        live = {name: t for name, t in live_tensors(self.objects.capture(), names).items() if name in names}
+        specs = [spec for spec in layout["tensors"] if spec["name"] in live and matches(live[spec["name"]], spec)]
+        self._stored.read_into({spec["name"]: live[spec["name"]] for spec in specs})
 
     def load_objects(self) -> None:
         """Load the checkpoint that the engine has chosen into the objects. All ranks call this together."""

@@ -22,7 +22,9 @@ from outlast.errors import EXIT_STOPPED
 from outlast.programs.api.adapters.wandb_runs import follow_leader
 from outlast.programs.api.run_settings import run_settings
 from outlast.programs.data.positions.loader_positions import LoaderPositions
+from outlast.programs.effects.background_work import awaiting_background_work
 from outlast.programs.effects.diverted_writes import diverting_writes
+from outlast.programs.effects.muted_output import MutedOutput
 from outlast.programs.loops import own_resume
 from outlast.programs.loops.cursor import Cursor
 from outlast.programs.loops.data_parallel import connect_ranks
@@ -69,6 +71,7 @@ class ScriptTraining:
         """By depth, the id of what each loop's header has last given, if a restarted process makes that anew."""
         self._used_headers = WeakIdKeyDictionary()
         self._until_next_loop = ExitStack()
+        self._muted_output = MutedOutput()
         self._is_stopping = False
 
         settings = run_settings(launch_context, run_dir=str(launch_context.run_dir))
@@ -130,6 +133,8 @@ class ScriptTraining:
             self._loaders.load_state_dict(loaded.loaders)
             if self.ending:
                 self.on_arrival()
+            else:
+                self._muted_output.begin()
 
     def _observe_script(self) -> None:
         """Select the kernels, install the hooks, and take the snapshot from which the tracker counts changes."""
@@ -147,7 +152,6 @@ class ScriptTraining:
         side_effects = SideEffects(self._tracker)
         side_effects.watch_signals()
         stack.push(side_effects.cleanup)
-        stack.push(self._until_next_loop)
         follow_leader(self._engine, is_leader=True)
 
     def _describe_start(self) -> ScriptStart:
@@ -193,9 +197,12 @@ class ScriptTraining:
     def restore_moment(self, number: int, repeats_pass: bool) -> None:
         """Restore a moment. The start of a pass has run before, with other weights, so its files stay as they are."""
         self._until_next_loop.close()
+        if repeats_pass and len(self.cursor.positions) == 1:
+            self._state.load_weights()
         self._moments.restore(number)
         if repeats_pass:
             self._until_next_loop.enter_context(diverting_writes(self._engine.run_dir))
+            self._until_next_loop.enter_context(awaiting_background_work())  # the arrival undoes what that writes
 
     def on_arrival(self) -> None:
         """Restore the whole state.
@@ -206,6 +213,7 @@ class ScriptTraining:
         loaded = self._state.loaded
         assert loaded is not None
         self._loaders.finish_replay()
+        self._muted_output.discard()
         self._state.load_objects()
         self._tracker.restore()
         if not self.ending:
@@ -314,6 +322,8 @@ class ScriptTraining:
 
     def close(self, error: BaseException | None) -> None:
         """Remove the hooks, and log the outcome of a training that an error has ended, or that is finished."""
+        for stack in (self._until_next_loop, self._muted_output):  # they are open only if the way back has failed
+            stack.__exit__(type(error) if error else None, error, None)
         if error is None or isinstance(error, Ended):  # a GPU may be unusable after any other
             self._reporter.flush()
         self._session.close(error)

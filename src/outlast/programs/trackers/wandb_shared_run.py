@@ -31,6 +31,8 @@ MAX_QUEUED_CALLS = 10_000
 """How many calls are kept while the run opens. Beyond that, the oldest are dropped."""
 _WRITES = ("log", "define_metric", "alert", "save", "watch", "log_artifact", "log_code", "log_model")
 """The methods whose calls are queued while the run opens."""
+_SETTINGS = ("save", "watch")
+"""Those among them that affect what is sent later, and so count even if the program's output is muted."""
 _READS = ("use_artifact", "use_model", "restore")
 """The methods that wait until the run is open, because the program needs their results."""
 
@@ -208,7 +210,7 @@ class SharedRun:
                 raise self._wandb.errors.CommError(f"{name}() needs Weights & Biases, which doesn't answer")
         elif name == "define_metric":
             self._metrics.append((name, args, kwargs))
-        elif self._is_opening:
+        elif self._is_opening and (name in _SETTINGS or not launch_context.is_muted):
             if name == "log":  # the program may reuse its dictionary
                 args = (dict(args[0] if args else kwargs.pop("data")), *args[1:])
                 self._logged |= args[0]

@@ -1,6 +1,7 @@
 """What a resume of a script with its own loops verifies, tolerates and rejects."""
 
 from pathlib import Path
+from textwrap import indent
 
 import pytest
 from own_loops.forks import KILLED, Script
@@ -151,6 +152,42 @@ def test_the_repeated_start_of_an_epoch_changes_no_file(tmp_path: Path) -> None:
     )
     assert script.run(8).result == script.expected
     assert (script.cwd / "1.pt").read_bytes() == (tmp_path / "plain" / "1.pt").read_bytes()
+
+
+def at_epoch_start(code: str, setup: str = "") -> str:
+    """Return `EPOCHS` with more code above its loops, and at the top of each epoch."""
+    return EPOCHS.replace("for epoch in range(3):\n", f"{setup}\nfor epoch in range(3):\n{indent(code, '    ')}\n")
+
+
+def test_the_repeated_start_of_an_epoch_sees_the_checkpoints_weights_and_may_add_to_the_objects(tmp_path: Path) -> None:
+    setup = "initial, extra = model[0].weight.sum().item(), nn.Linear(1, 1)"
+    code = """
+assert (model[0].weight.sum().item() == initial) == (model[1].num_batches_tracked == 0) == (epoch == 0)
+os.makedirs(f"out/epoch{epoch}", exist_ok=epoch != 1)
+if epoch == 1:
+    optimizer.add_param_group({"params": extra.parameters()})
+"""
+    script = killed(tmp_path, at_epoch_start(code, setup))
+    outcome = script.run(8)
+    assert outcome.result == script.expected, outcome.output
+
+
+def test_the_repeated_start_of_an_epoch_prints_only_if_it_fails(tmp_path: Path) -> None:
+    setup = "import logging, tqdm\nlogging.getLogger('script').addHandler(logging.FileHandler('../log'))"
+    code = """
+print("printed", epoch), logging.getLogger("script").warning("logged %d", epoch)
+logging.getLogger("outlast").info("outlast's line %d", epoch)
+assert not os.path.exists("../fail")
+bar = tqdm.tqdm(desc=f"bar {epoch}", mininterval=0)
+"""
+    script = killed(tmp_path, at_epoch_start(code, setup).replace("  update(x)\n", "  update(x), bar.update()\n"))
+    (tmp_path / "log").unlink()
+    output = script.run(8, fault_after=2).output
+    assert "printed" not in output and "bar 1: 0it" not in output and not (tmp_path / "log").read_text(), output
+    assert "outlast's line 1" in output and "bar 1: 1it" in output, output
+    (tmp_path / "fail").touch()
+    output = script.run(8).output
+    assert "printed 1" in output and "AssertionError" in output and (tmp_path / "log").read_text() == "logged 1\n"
 
 
 def test_a_function_may_enter_the_same_loop_twice_in_an_epoch(tmp_path: Path) -> None:
