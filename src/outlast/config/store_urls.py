@@ -31,6 +31,11 @@ def training_location(first: str | Path, number: int) -> str:
     return f"{str(first).rstrip('/')}/trainings/{number}" if first and number > 1 else str(first)
 
 
+def first_location(location: str | Path) -> str:
+    """Return the run directory or store of a program's first training, given that of a later one."""
+    return re.sub(r"/trainings/\d+$", "", str(location))
+
+
 def is_same_location(first: str, second: str) -> bool:
     """Return whether two addresses are spellings of one location."""
     return absolute_location(first).rstrip("/") == absolute_location(second).rstrip("/")

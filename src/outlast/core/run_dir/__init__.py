@@ -14,6 +14,7 @@ These are the main files of a run directory. `own_files.py` has the complete lis
     rolled-back/             the checkpoints that `checkpoint.load_step` has superseded
     next_losses.json         the losses of the step after a checkpoint, against which a resume is verified
     start/, hash_seed/       values with which every later process must start too (`script_start.py`)
+    listings/                the orders in which the script has first seen its directories (`listing_record.py`)
     starting_point/          the framework's checkpoint that the run has started from, if any
     random_init.safetensors  the initial weights or samples of them, by which a restart recognizes another draw
     programs/                how the program was started, for `outlast replay`

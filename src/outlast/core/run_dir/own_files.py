@@ -23,7 +23,7 @@ _POOL_FILES = (
 )
 _STARTUP_FILES = (
     r"(?:start|start/output-[0-9a-f-]+|hash_seed)/values\.json|random_init\.safetensors|loops\.json"
-    r"|starting_point/record\.json|trainer/abandoned-[\w.-]+"
+    r"|starting_point/record\.json|trainer/abandoned-[\w.-]+|listings/(?:lasting|recent|older|shared-\d+)\.jsonl"
 )
 _IN_BOTH = (
     r"stop\.json|arguments\.json|sources\.json|next_losses\.json",

@@ -8,9 +8,11 @@ A host uploads them once the store has accepted its run. A run directory that ha
 from collections.abc import Collection
 from pathlib import Path
 
+from outlast.config.store_urls import first_location
 from outlast.core.store.checkpoint_store import CheckpointStore
 from outlast.core.store.client.remote_fs import RemoteFS
 from outlast.core.store.store_ownership import StoreClaim
+from outlast.utils.files.atomic_fs import write_atomic
 
 DIRECTORY = "startup"
 OPTIONS = "start/values.json"
@@ -21,6 +23,8 @@ LOOPS = "loops.json"
 RANDOM_INIT = "random_init.safetensors"
 STARTING_POINT = "starting_point/record.json"
 ABANDONED_STEPS = "trainer/abandoned-*"
+LISTINGS = "listings"
+"""A directory whose files change, so they are uploaded with each checkpoint, and every launch takes the store's."""
 _MAX_BYTES = 64 << 20
 
 
@@ -40,12 +44,42 @@ class StartupUploader:
         """
         patterns = [STARTING_POINT, ABANDONED_STEPS]
         if (self._run_dir / OPTIONS).exists():  # only a script's launcher reads these
-            patterns += [OPTIONS, HASH_SEED, RANDOM_INIT, LOOPS]
+            patterns += [OPTIONS, HASH_SEED, RANDOM_INIT, LOOPS, f"{LISTINGS}/shared-*.jsonl"]
         write = self._remote.publish if replaces else self._remote.create
         for file in (file for pattern in patterns for file in self._run_dir.glob(pattern)):
             if file not in self._uploaded and file.stat().st_size <= _MAX_BYTES:
                 write(f"{DIRECTORY}/{file.relative_to(self._run_dir)}", file.read_bytes())
                 self._uploaded.add(file)
+
+    def upload_listings(self) -> None:
+        """Upload the orders of directories, on which a checkpoint may depend. The driver's errors propagate.
+
+        An unchanged file is uploaded too, because a host that has since lost the lease may have replaced it.
+        """
+        run_dir = self._run_dir
+        remote = self._remote
+        if not (run_dir / OPTIONS).exists():  # all trainings of a script have the record of the first
+            run_dir = Path(first_location(run_dir))
+            remote = RemoteFS(first_location(remote.address))
+        for name in ("lasting.jsonl", "recent.jsonl", "older.jsonl"):  # the second may meanwhile become the third
+            try:
+                data = (run_dir / LISTINGS / name).read_bytes()
+            except FileNotFoundError:
+                continue
+            remote.publish(f"{DIRECTORY}/{LISTINGS}/{name}", data)
+
+
+def download_listings(store: str, run_dir: Path) -> None:
+    """Copy the store's orders of directories, unless the local ones extend them. The driver's errors propagate."""
+    remote = RemoteFS(store)
+    for name in remote.files(f"{DIRECTORY}/{LISTINGS}"):
+        file = run_dir / LISTINGS / Path(name).name
+        if file.suffix != ".jsonl":  # it is still being written
+            continue
+        stored = remote.read(name)
+        if not (file.exists() and file.read_bytes().startswith(stored)):
+            file.parent.mkdir(exist_ok=True)
+            write_atomic(file, stored.decode())
 
 
 def first_startup_file(store: str, path: str, own: bytes) -> bytes:

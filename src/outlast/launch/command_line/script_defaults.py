@@ -10,7 +10,7 @@ from outlast.config.sources.precedence import Origin
 from outlast.config.sources.script_options import MAX_SEED
 from outlast.launch.command_line.options import LaunchOptions
 from outlast.launch.run_directory import RunDirectory
-from outlast.launch.store.stored_start import adopt_stored_start
+from outlast.launch.store.stored_start import adopt_stored_start, prepare_listings
 from outlast.programs.records.script_start import ScriptStart, fix_start, has_trained, read_start
 from outlast.utils.host.cpu_cores import THREADS, standalone_thread_count
 
@@ -33,6 +33,8 @@ def begin_run(options: LaunchOptions, directory: RunDirectory) -> LaunchOptions:
     earlier = read_start(run_dir)
     new = new_start(options, _choose_seed(options, earlier))
     may_replace = not directory.has_other_users()
+    if may_replace:
+        prepare_listings(run_dir, store)
     if store and not has_trained(run_dir) and (may_replace or not earlier):
         new, is_stored = adopt_stored_start(run_dir, store, given, new)
         may_replace = may_replace and not is_stored
@@ -56,8 +58,9 @@ def new_start(options: LaunchOptions, seed: int) -> ScriptStart:
     data_parallel = given or _default_data_parallel(options)
     threads = options.config.training.threads
     start = ScriptStart(seed, data_parallel, follows_ranks=not given, threads=threads or 1, follows_script_seed=True)
-    is_one_process = isinstance(options.placement, Local) and options.local_ranks == 1
-    if is_one_process and data_parallel == 1:
+    if not isinstance(options.placement, Local):
+        return replace(start, shares_listings=True)
+    if options.local_ranks == 1 and data_parallel == 1:
         # It has the host to itself, as under `python`. Only torch can tell what that comes to, so the rank does.
         return replace(start, threads=threads or None, gpus=None)
     return start

@@ -7,6 +7,7 @@ from outlast.launch.multinode.store_lease import StoreLease
 from outlast.launch.outputs.records import Overtaken
 from outlast.launch.replicas.replica_pool import ReplicaPool
 from outlast.launch.store.outputs import OutputCopier
+from outlast.launch.store.stored_start import prepare_listings
 
 
 class Standby:
@@ -62,6 +63,7 @@ class Standby:
 
     def _start_groups(self) -> None:
         self._loop.log("the other launch has ended or is lost, so this host continues the run")
+        prepare_listings(self._loop.run_dir, self._pool.store)
         if self._outputs:
             self._outputs.is_paused = False
         self._loop.emit("join", groups=self._stopped)

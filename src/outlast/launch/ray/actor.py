@@ -30,6 +30,7 @@ from outlast.launch.preemption_notice import poll_for_notice
 from outlast.launch.replicas.forkserver_client import ForkServerClient
 from outlast.launch.replicas.replica_process import ProcessOutput
 from outlast.launch.store.outputs import OutputCopier
+from outlast.launch.store.stored_start import prepare_listings
 from outlast.programs.records.script_start import ScriptStart, write_start
 from outlast.utils.files.atomic_fs import refresh
 from outlast.utils.host.sockets import LOOPBACK, address_of, address_towards, listen
@@ -160,6 +161,7 @@ class GroupRunner:
         (self._run_dir / "logs").mkdir(parents=True)
         if spec.start:
             write_start(self._run_dir, spec.start)
+            prepare_listings(self._run_dir, "" if spec.shares_run_dir else spec.store)
         os.environ.update({**spec.default_env, **os.environ, **spec.env})
         if spec.directory:  # Ray's copy serves other groups and later jobs too
             shutil.copytree(".", work, symlinks=True, ignore=lambda folder, _: ["runs"] if folder == "." else [])

@@ -4,20 +4,24 @@ from dataclasses import replace
 from pathlib import Path
 
 from outlast.config.sources.script_options import ScriptOptions
+from outlast.core.run_dir.own_files import parts_of_run_dir
 from outlast.core.store.checkpoint_store import CheckpointStore
 from outlast.core.store.client.read_retries import read_if_usable
 from outlast.core.store.client.remote_fs import RemoteFS
+from outlast.core.store.run_id import read_run_id, stored_run_id
 from outlast.core.store.startup_files import (
     DIRECTORY,
     HASH_SEED,
+    LISTINGS,
     OPTIONS,
     RANDOM_INIT,
     SEED,
+    download_listings,
     first_startup_file,
     read_startup_files,
 )
 from outlast.launch.outputs.finished import is_finished
-from outlast.programs.records.script_start import ScriptStart, first_value, write_start
+from outlast.programs.records.script_start import ScriptStart, first_value, has_trained, write_start
 from outlast.utils.files import bounded_json
 
 
@@ -56,6 +60,30 @@ def adopt_stored_start(run_dir: Path, store: str, given: ScriptOptions, new: Scr
         return start, True
 
     return read_if_usable(store, adopt) or (new, False)
+
+
+def prepare_listings(run_dir: Path, store: str) -> None:
+    """Give a run directory in which no group runs the orders of directories on which its next start depends.
+
+    A store's checkpoints depend on the store's orders, and nothing depends on those of a start that hasn't trained.
+
+    Raises:
+        StorageError: The store can't be read.
+    """
+    run_id = ""
+    if has_trained(run_dir):
+        run_id = read_run_id(run_dir)
+    else:
+        for file in run_dir.glob(f"{LISTINGS}/*"):
+            if parts_of_run_dir([f"{LISTINGS}/{file.name}"], is_script=True):
+                file.unlink(missing_ok=True)
+
+    def download() -> None:
+        if not run_id or run_id == stored_run_id(store):  # another run's store is rejected later
+            download_listings(store, run_dir)
+
+    if store:
+        read_if_usable(store, download)
 
 
 def _with_shared_seed(store: str, given: ScriptOptions, new: ScriptStart) -> ScriptStart:

@@ -280,8 +280,8 @@ class ScriptTraining:
 
     def _advice(self) -> str:
         return (
-            "Look for an edit, for state that a warning has named, and for an order that comes from a set or a "
-            f"directory listing. If a saved value belongs to the process, pass {remedies.option('untracked', ['NAME'])}"
+            "Look for an edit, for state that a warning has named, and for an order that comes from a set. "
+            f"If a saved value belongs to the process, pass {remedies.option('untracked', ['NAME'])}"
         )
 
     def _position(self) -> Position:

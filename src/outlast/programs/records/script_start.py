@@ -39,6 +39,7 @@ class ScriptStart:
         follows_script_seed: Whether `outlast.run` has taken its default seed from the script, and not used 0.
         batch_multiplier: The factor for the script's microbatches in a run of 0.7.0 or earlier that has no
             `data_parallel`.
+        shares_listings: Whether the run has begun on several hosts, and so has a `SharedListingRecord`.
     """
 
     default_seed: int = 0
@@ -48,6 +49,7 @@ class ScriptStart:
     gpus: int | None = 1
     follows_script_seed: bool = False
     batch_multiplier: int = 1
+    shares_listings: bool = False
 
     @classmethod
     def from_dict(cls, values: object) -> "ScriptStart":

@@ -28,6 +28,7 @@ from outlast.config.sources.script_settings import load_script_settings
 from outlast.config.trainer_entry_points import REPLAY_RANK
 from outlast.launch.rank.script_rank import run_program
 from outlast.launch.rank.unmodified.after_training import AfterTraining
+from outlast.launch.rank.unmodified.listing_order import follow_record
 from outlast.launch.rank.unmodified.supervision import prepare_script
 from outlast.programs.records.script_start import ScriptStart, read_start
 from outlast.programs.state.fingerprint.random_init import first_seed
@@ -120,6 +121,7 @@ def _run_script(request: ReplayRequest) -> int:
 
     launch_context.holds_run_lock = True
     start = read_start(Path(request.run_dir)) or ScriptStart()
+    follow_record(request.run_dir, "", start.shares_listings)
     return run_program(replace(plan, config=on_this_host(config, request)), start, prepare)
 
 

@@ -21,6 +21,7 @@ _REPORTS: dict[str, Callable[[Any], list[Any]]] = {
     "outlast": lambda _: [os.environ.get("OUTLAST_CACHE"), os.environ.get("XDG_CACHE_HOME")],
 }
 """A module -> what returns its caches, and the files with its credentials. `HF_HOME` itself may be a whole volume."""
+CACHING_PACKAGES = {module.partition(".")[0] for module in _REPORTS}
 
 
 def reported_caches() -> list[str]:

@@ -212,6 +212,7 @@ class StoreSync:
             return False
         commit = CommitId.of(local[step])
         directory = checkpoint_files.checkpoint_path(self.run_dir, step)
+        self._startup.upload_listings()
         started = time.perf_counter()
         self.in_use.add(step)
         try:

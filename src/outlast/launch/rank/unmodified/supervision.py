@@ -15,6 +15,7 @@ from outlast.launch.rank.unmodified.after_training import AfterTraining
 from outlast.launch.rank.unmodified.data_preparation import DataPreparation
 from outlast.launch.rank.unmodified.default_seed import RandomSeeds, use_default_seed
 from outlast.launch.rank.unmodified.detection import imports_outlast
+from outlast.launch.rank.unmodified.listing_order import order_listings
 from outlast.launch.rank.unmodified.output_dirs import OutputDirs
 from outlast.launch.rank.unmodified.own_loops import OwnLoops
 from outlast.launch.rank.unmodified.plain_loop import supervise_training
@@ -53,6 +54,7 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
         watch_collectives()
     when_imported("torchft.manager", reject_managers)
     order_event_files()
+    order_listings(launch_context)
     if is_replicated and config.job.run_dir:
         DataPreparation(Path(config.job.run_dir).absolute()).install()
     arguments = options.survive_arguments()

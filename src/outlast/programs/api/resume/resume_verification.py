@@ -262,7 +262,7 @@ class ResumeVerifier:
         """Return where to look for the cause of a difference."""
         places = (
             "for an edit, for state that a warning has named, and for an order that comes from a set (see "
-            "PYTHONHASHSEED) or a directory listing"
+            "PYTHONHASHSEED) or, without `outlast launch`, from a directory listing"
         )
         if self.harmless:
             return f"The run was trained with {self.harmless}. Also look {places}"
