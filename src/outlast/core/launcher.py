@@ -4,10 +4,13 @@ from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from outlast.config import Settings
 from outlast.core.events.rollback_log import Rollback
+
+if TYPE_CHECKING:
+    from outlast.core.parallel import Ranks
 
 
 class OutputHooks(Protocol):
@@ -17,13 +20,29 @@ class OutputHooks(Protocol):
     """
 
     def note_start(self, config: Settings, rank: int, step: int) -> None: ...
-    def on_start(self, config: Settings, step: int, is_cancelled: Callable[[], bool]) -> None: ...
+    def on_start(self, config: Settings, step: int, is_cancelled: Callable[[], bool], has_files: bool) -> None: ...
     def on_commit(self, rank_name: str, is_leader: bool, step: int) -> None: ...
     def on_becoming_leader(self, step: int, is_cancelled: Callable[[], bool]) -> None: ...
     def on_capture(self, step: int) -> None: ...
     def checkpoint_upload(self, step: int, is_urgent: bool) -> AbstractContextManager[None]: ...
     def is_complete_checkpoint(self, step: int) -> bool | None: ...
     def store_for_next_leader(self, timeout_s: float) -> bool: ...
+
+
+class FileHooks(Protocol):
+    """The points of a run at which the program's files are recorded or restored. All ranks call these together.
+
+    `launch/outputs/restarts/hooks.py` implements and describes them. Only `on_saved` is called in another thread.
+    """
+
+    def on_start(
+        self, config: Settings, ranks: "Ranks", step: int, is_finished: bool, is_cancelled: Callable[[], bool]
+    ) -> bool: ...
+    def arrive_again(self, ranks: "Ranks") -> None: ...
+    def on_becoming_leader(self, ranks: "Ranks", step: int, is_cancelled: Callable[[], bool]) -> None: ...
+    def on_commit(self) -> None: ...
+    def on_capture(self, ranks: "Ranks", step: int, is_finished: bool) -> None: ...
+    def on_saved(self) -> None: ...
 
 
 @dataclass(frozen=True)
@@ -38,6 +57,7 @@ class Launcher:
         is_in_pool: Whether hosts share only a store, in which one of them claims the end of the run.
         shares: In a replay, the recorded run's `Shares.counts`, which fix the order of its float accumulation.
         outputs: Is told how the run proceeds, if the launcher copies the program's files to the store.
+        files: The same, if it makes those files part of the checkpoints.
         finished_step: Returns the step at which a store marks its run as finished, given the store, its checkpoints'
             steps and the rollbacks.
         record_program: Records in a run directory how the program was started, and returns the record's id.
@@ -50,5 +70,6 @@ class Launcher:
     is_in_pool: bool = False
     shares: tuple[int, int] | None = None
     outputs: OutputHooks | None = None
+    files: FileHooks | None = None
     finished_step: Callable[[str, Collection[int], Collection[Rollback]], int | None] = lambda *_: None
     record_program: Callable[[Path], str | None] = lambda run_dir: None

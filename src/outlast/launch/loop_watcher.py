@@ -26,7 +26,7 @@ from outlast.errors import ConfigError
 from outlast.launch.command_line.options import LaunchOptions
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.replicas.replica_pool import ReplicaPool
-from outlast.programs.records.loop_files import LOOPS, read_loop_plan, undo_created_paths
+from outlast.programs.records.loop_files import LOOPS, read_loop_plan
 from outlast.utils.files.atomic_fs import write_atomic
 
 _PORT = "port its loop to outlast.run, as `outlast docs own-loop` shows"
@@ -150,7 +150,7 @@ class LoopWatcher:
         else:
             self._loop.log("starting the script again, with checkpoints in that loop")
         if not has_trained:
-            undo_created_paths(run_dir)
+            self._pool.undo_start()
         elif store:  # a rank uploads the first plan, once the store has accepted its run
             read_if_usable(store, lambda: startup_files.publish(store, run_dir, LOOPS))
         self.plan = None if plan.is_warm_up else plan

@@ -9,6 +9,7 @@ from outlast.core.engine.engine import Engine
 from outlast.core.engine.interfaces import Coordinator
 from outlast.core.events.rollback_log import Rollback
 from outlast.core.launcher import Launcher
+from outlast.launch.outputs.restarts.hooks import rank_files
 from outlast.programs.records.program_record import record_program
 
 
@@ -27,6 +28,7 @@ def describe_launcher() -> Launcher:
         is_in_pool=plan.is_in_pool,
         shares=launch_context.shares,
         outputs=hooks,
+        files=rank_files(),
         finished_step=_finished_step,
         record_program=record_program,
     )

@@ -74,10 +74,8 @@ class LaunchContext:
     """Chooses the group that continues a launched program after a training."""
     has_begun: bool = False
     """Whether this process has called `outlast.run`."""
-    diverted_thread: int | None = None
-    """The id of the thread whose files are temporary copies, because its code runs only as a check."""
-    is_muted: bool = False
-    """Whether the program is running code that an earlier process has run, so that its output is dropped."""
+    is_diverted: Callable[[str], bool] = lambda path: False
+    """Returns whether this thread's save to a path goes to a temporary copy, because its code runs again."""
     why_unmanaged: str = ""
     """Why the optimizer steps that the program has made so far have no checkpoints, as the predicate of a sentence."""
     has_finished: bool = False

@@ -17,7 +17,7 @@ class OutputLocation:
     """Where a host's program writes its files, and the store to which they are copied.
 
     Attributes:
-        store: The store's URL or absolute path.
+        store: The store's URL or absolute path, or "" if the run has none.
         run_dir: The run directory on this host.
         cwd: The directory in which the program starts.
         is_private: Whether nothing else uses that directory, so that every new file in it is the program's.
@@ -44,6 +44,7 @@ class RankPlan:
         launched_at: The Unix time at which the launcher started, if it runs a program on all groups of the job.
         has_unknown_groups: Whether other hosts add groups, so that `fault_tolerance.group_size` is only a lower bound.
         outputs: Where the files that the rank writes go, if the launcher copies them to a store.
+        files: The same for any script that a launcher runs on its own host, even without a store.
         origins: Where the settings and options come from, by key. The others have their defaults.
         loops: What is known of the program's own training loops. None if the rank doesn't look for any.
         may_request_start: Whether the launcher starts all of its groups again if the rank asks for that.
@@ -59,6 +60,7 @@ class RankPlan:
     launched_at: float | None = None
     has_unknown_groups: bool = False
     outputs: OutputLocation | None = None
+    files: OutputLocation | None = None
     origins: Mapping[str, Origin] = field(default_factory=dict)
     loops: LoopPlan | None = None
     may_request_start: bool = False
@@ -110,6 +112,7 @@ class RankPlan:
             "program": values["program"] and Program.from_dict(values["program"]),
             "options": ScriptOptions.from_dict(values["options"]),
             "outputs": values["outputs"] and OutputLocation(**values["outputs"]),
+            "files": values.get("files") and OutputLocation(**values["files"]),
             "origins": {key: Origin(number) for key, number in values["origins"].items()},
             "loops": values.get("loops") and LoopPlan.from_dict(values["loops"]),
         }

@@ -83,6 +83,7 @@ class CheckpointManager:
     ) -> None:
         self._config = config
         self._on_saved = on_saved
+        self._files = launcher.files
         self.peers = peers
         self.settings = config().checkpoint
         self.run_dir = Path(config().job.run_dir)
@@ -307,6 +308,8 @@ class CheckpointManager:
         self.interim.started_at = time.monotonic()
         self.schedule = self.schedule.started(step)
         self._postponed_at = None
+        if self._files:
+            self._files.on_capture(self.ranks, step, step >= self._config().total_steps)
         if self.store:
             self.store.on_capture(step)
         self.writer.start(self._config(), step, get_checkpoint, is_last)
@@ -332,6 +335,8 @@ class CheckpointManager:
         """Log a complete checkpoint and wake the uploader. The thread that has written it calls this."""
         held_s = write.blocked_s + (0.0 if write.is_alive() else write.duration_s)
         self.emit_event("save", write.step, bytes=write.num_bytes, seconds=write.duration_s, held=round(held_s, 6))
+        if self._files:
+            self._files.on_saved()
         if self.store:
             self.store.schedule_upload()
 

@@ -224,9 +224,7 @@ class Engine:
             )
             self.log(StartupNotice("mixed_hardware", message))
         self.shares.on_start()
-        if outputs := self.launcher.outputs:
-            outputs.note_start(self.config, self.ranks.rank, self.step)
-            self.ranks.wait_first(lambda: outputs.on_start(self.config, self.step, lambda: self.stop.requested))
+        self._restore_files()
         self._committed_at = time.perf_counter()
         (microbatches, microbatch_samples) = self.sync.step_shape
         ft = self.config.fault_tolerance
@@ -251,6 +249,19 @@ class Engine:
             program=self.launcher.record_program(self.run_dir) if has_user_code and self.ranks.rank == 0 else None,
             **self.shares.event_fields(),
         )
+
+    def _restore_files(self) -> None:
+        """Give the program the files that it had at the step at which this process begins."""
+
+        def is_cancelled() -> bool:
+            return self.stop.requested
+
+        has_files = False
+        if files := self.launcher.files:
+            has_files = files.on_start(self.config, self.ranks, self.step, self.step >= self.total_steps, is_cancelled)
+        if outputs := self.launcher.outputs:
+            outputs.note_start(self.config, self.ranks.rank, self.step)
+            self.ranks.wait_first(lambda: outputs.on_start(self.config, self.step, is_cancelled, has_files))
 
     # Steps -----------------------------------------------------------------------------------------
 
@@ -448,6 +459,8 @@ class Engine:
         if (is_last or self.reached_multiple(self.workload.spec.digest_every)) and not self._must_heal:
             self.digests = {self.step: self.digest()}
             self.events.emit("digest", step=self.step, sha256=self.digests[self.step], **digest_fields)
+        if files := self.launcher.files:
+            files.on_commit()
         self._note_leader()
         with self.workload.around_checkpoint(is_last):
             # Groups that are stopping write their checkpoint once they have exchanged the remaining fragments.
@@ -466,8 +479,7 @@ class Engine:
 
     def take_over_outputs(self) -> None:
         """Fetch the program's files, if this group leads and another may have led since. All ranks call this."""
-        outputs = self.launcher.outputs
-        if not (outputs and self.is_leader()) or self._led_since == leadership.num_interruptions:
+        if not self.is_leader() or self._led_since == leadership.num_interruptions:
             return
 
         def is_cancelled() -> bool:
@@ -475,9 +487,12 @@ class Engine:
                 return self.stop.must_abandon_step()
 
         self._led_since = leadership.num_interruptions
-        self.ranks.wait_first(
-            lambda: outputs.on_becoming_leader(self.step, is_cancelled), patience=self.coordinator.busy
-        )
+        if files := self.launcher.files:
+            files.on_becoming_leader(self.ranks, self.step, is_cancelled)
+        if outputs := self.launcher.outputs:
+            self.ranks.wait_first(
+                lambda: outputs.on_becoming_leader(self.step, is_cancelled), patience=self.coordinator.busy
+            )
 
     def step_down(self) -> None:
         """Stop acting as the leader between two commits, because the other groups train on without this one."""

@@ -76,6 +76,7 @@ _STORE = _compile(
         Part.CHECKPOINTS: (
             rf"{_STEP}[0-9a-f]{{12}}-[^/]+",
             rf"startup/(?:{_STARTUP_FILES}|default_seed|checkpoint/[0-9a-f]+)",
+            r"files/versions/[0-9a-f]{32}",
         ),
         Part.OUTPUTS: (
             r"outputs/_logs/g\d+(?:\.\d+)?\.log(?:\.[0-9a-f]{8})?",
@@ -86,6 +87,7 @@ _STORE = _compile(
         Part.RECORDS: (
             *_IN_BOTH,
             r"lease/(?:holder|waiting)\.json|tracker_ids/(?:wandb|tensorboard)-[\w-]+",
+            r"files/manifests/\d+-\d+(?:-end)?\.json",
             r"rollbacks/[0-9a-f]{16}\.json",
             rf"failures/launch\.{_ID}/[\w.]+\.log",
             rf"machines/(?:[0-9a-f]{{16}}/)?(?:{_POOL_FILES}|probe-[0-9a-f]{{16}})",
@@ -113,6 +115,7 @@ _RUN_DIR = _compile(
             r"trainer/(?:facts|start)\.json|torchtitan/start\.json|data-positions/[0-9a-f]{16}-rank-\d+/shard-\d+/\d+",
             r"written/[0-9a-f]+(?:\.\w+)*\.(?:jsonl|lock|requested)|users/[\w-]*[0-9a-f]{16}\.json",
             r"written/[0-9a-f]+\.prefetched/[0-9a-f]+",
+            r"written/(?:arrival|(?:manifests|kept|undone|original|elsewhere)/.+)",
             r"preparation/\w+\.lock",
             rf"hangs/{_MEMBER}\.\d+\.json",
             rf"machines/(?:{_POOL_FILES})",
@@ -126,12 +129,22 @@ _RUN_DIR = _compile(
 
 _IN_PASSING = re.compile(rf"(?:.*/)?\..*|{_TRAINING}(?:{_STEP}.*|(?:{_ARCHIVE}|starting_point/|written/).*)", re.DOTALL)
 """The hidden names under which outlast stages files in a run directory, and the directories that are wholly its own."""
+_DIRECTORIES = {
+    *("after_training", "checkpoints", "data-positions", "events", "hangs", "hash_seed", "logs", "machines"),
+    *("main_process", "other_sites", "preparation", "restarts", "start", "torchtitan", "trainer", "trainings", "users"),
+}
 
 
 def is_own_path(path: str, run_dir: str) -> bool:
     """Return whether an absolute path is one that outlast uses in a run directory, if only for a moment."""
     name = path.removeprefix(f"{run_dir}/")
     return name != path and bool(_IN_PASSING.fullmatch(f"{name}/") or _match([name], _RUN_DIR))
+
+
+def is_own_directory(path: str, run_dir: str) -> bool:
+    """Return whether an absolute path is a directory that outlast may create in a run directory, or lies in one."""
+    name = path.removeprefix(f"{run_dir}/")
+    return name != path and name.partition("/")[0] in _DIRECTORIES
 
 
 def parts_of_store(names: Collection[str], outputs: Collection[str], is_semi_sync: bool) -> dict[str, Part]:

@@ -19,11 +19,11 @@ from itertools import islice
 from typing import NamedTuple
 
 from outlast.core.run_dir.own_files import is_own_path
-from outlast.launch.outputs.disk import CACHE_TAG, run_files, shared_dirs, tagged_caches, version_of
+from outlast.launch.outputs.disk import CACHE_TAG, run_files, shared_dirs, tagged_caches
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.names import RESTARTS, SHARED_MEMORY, parent_of, path_of, root_of, upwards
-from outlast.launch.outputs.records import Finding
+from outlast.launch.outputs.records import Finding, version_of
 
 MAX_QUICK_ENTRIES = 2000
 """The number of unknown files and directories at which a search during training ends, whatever the size of the data."""
@@ -95,7 +95,7 @@ class _Search:
         self._queued = {os.path.realpath(place.path) for place in self._queue}
         self._num_skipped = len(history.skipped)
 
-        excluded = {journal.run_dir, journal.store, *history.excluded, *history.caches, *history.checkpoints}
+        excluded = {journal.run_dir, journal.store, *history.excluded, *history.caches, *history.checkpoints} - {""}
         known = {*history.paths, *history.nearby, *(file.path for file in run_files(journal)), *excluded}
         known.update(str(path_of(journal, name)) for name in (*history.downloaded_s, *history.log_transfers))
         self._known = {*map(self._resolve, known), *map(os.path.realpath, excluded)}
@@ -223,7 +223,8 @@ def _paths_of_other_launches(journal: Journal, history: History) -> set[str]:
     own_dirs = {journal.cwd, *history.named_dirs, *map(parent_of, history.written | history.checkpoints)}
     own_dirs = {above for directory in own_dirs for above in upwards(os.path.realpath(directory))}
     paths = set[str]()
-    for other in journal.read_neighbors(since_ns=history.launches[-1].time_ns):
+    for neighbor in journal.neighbors(since_ns=history.launches[-1].time_ns):
+        other = neighbor.history
         paths |= other.written | other.checkpoints
         paths |= {*map(os.path.realpath, other.new_dirs | other.excluded)} - own_dirs
     return paths

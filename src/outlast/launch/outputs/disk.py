@@ -148,14 +148,6 @@ def has_foreign_file(path: Path, history: History) -> bool:
     return bool(file and is_foreign(file, history))
 
 
-def version_of(path: Path | str) -> FileVersion | None:
-    """Return a file's size and modification time, or None if there is no such file."""
-    with suppress(OSError):
-        status = Path(path).stat()
-        return FileVersion(status.st_size, status.st_mtime_ns)
-    return None
-
-
 def files_in(path: Path) -> list[Path]:
     """Return the files below a directory, or the path itself if it is a file."""
     return [each for each in (path, *path.rglob("*")) if each.is_file()]

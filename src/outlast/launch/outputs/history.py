@@ -12,12 +12,14 @@ from typing import Self, TypeVar
 from outlast.launch.outputs.names import parent_of, root_of
 from outlast.launch.outputs.records import (
     NO_POINT,
+    Arrived,
     Capture,
     Checkpoint,
     Delete,
     Directory,
     FileVersion,
     Finding,
+    Finished,
     Indexed,
     Launch,
     Leader,
@@ -28,6 +30,7 @@ from outlast.launch.outputs.records import (
     Preparation,
     Record,
     Removal,
+    Role,
     Sources,
     Start,
     Step,
@@ -129,6 +132,20 @@ class History:
     skipped: set[str] = field(default_factory=set)
     excluded: set[str] = field(default_factory=set)
 
+    owned: set[str] = field(default_factory=set)
+    """The files that the program has created or replaced. The next six sets have the paths of each `Role`."""
+    results: set[str] = field(default_factory=set)
+    consulted: set[str] = field(default_factory=set)
+    originals: set[str] = field(default_factory=set)
+    unordered: set[str] = field(default_factory=set)
+    shared: set[str] = field(default_factory=set)
+    consumed: set[str] = field(default_factory=set)
+    has_finished: bool = False
+    arrived_s: float = 0.0
+
+    created_dirs: set[str] = field(default_factory=set)
+    prepared_dirs: set[str] = field(default_factory=set)
+    """Those of them that a start has created before training."""
     named_dirs: set[str] = field(default_factory=set)
     new_dirs: set[str] = field(default_factory=set)
     caches: set[str] = field(default_factory=set)
@@ -172,6 +189,12 @@ class History:
                 self._add_checkpoint(record)
             case Finding():
                 self._add_finding(record)
+            case Role():
+                self._add_role(record)
+            case Finished():
+                self.has_finished = True
+            case Arrived():
+                self.arrived_s = record.time_s
             case Launch():
                 self.launches.append(record)
                 self.launch = CurrentLaunch()
@@ -212,6 +235,8 @@ class History:
     def _add_write(self, write: Write) -> None:
         self.written.add(write.path)
         self.first_steps.setdefault(write.path, self.steps[-1].step if self.steps else 0)
+        if write.is_owned:
+            self.owned.add(write.path)
         if write.is_unique:
             self.unique_files.add(write.path)
         if write.kind == "log":
@@ -231,6 +256,10 @@ class History:
         (self.caches if directory.kind == "cache" else self.named_dirs).add(directory.path)
         if directory.kind == "new":
             self.new_dirs.add(directory.path)
+        if directory.is_created:
+            self.created_dirs.add(directory.path)
+        if directory.is_created and not directory.in_training:
+            self.prepared_dirs.add(directory.path)
         if directory.checkpoint_pattern:
             self.checkpoint_patterns.add(directory.checkpoint_pattern)
 
@@ -268,6 +297,25 @@ class History:
                 self.launch.final[finding.path] = finding.version
             case "excluded":
                 self.excluded.add(finding.path)
+
+    def _add_role(self, role: Role) -> None:
+        match role.kind:
+            case "result":
+                self.owned.add(role.path)
+                self.results.add(role.path)
+            case "consulted":
+                self.consulted.add(role.path)
+            case "original":
+                self.originals.add(role.path)
+            case "unordered":
+                self.unordered.add(role.path)
+            case "shared":
+                self.shared.add(role.path)
+            case "consumed":
+                self.consumed.add(role.path)
+            case "foreign":
+                self.owned.discard(role.path)
+                self.results.discard(role.path)
 
     def _add_transfer(self, transfer: Transfer) -> None:
         self.transfers[transfer.name] = transfer
@@ -385,7 +433,7 @@ def compact(records: Iterable[Record], ctimes_ns: Collection[int], traceless: Co
     for key, record in reversed([*latest.items()]):  # the program may have written such a path again since
         if isinstance(record, Delete) and record.path in traceless:
             forgotten.add(record.path)
-        if isinstance(record, Write | Delete | Directory | Finding) and root_of(record.path, forgotten):
+        if isinstance(record, Write | Delete | Directory | Finding | Role) and root_of(record.path, forgotten):
             del latest[key]
     return [*latest.values()]
 

@@ -1,5 +1,6 @@
 """What a rank does about the outputs at points of the run. Each call does nothing unless its launcher copies them."""
 
+import atexit
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -14,21 +15,22 @@ from outlast.core.events import rollback_log
 from outlast.core.store.client.remote_fs import describe_error
 from outlast.core.store.client.retries import backoff, retry
 from outlast.launch.outputs.copy_requests import mark_step_end, request_copy
-from outlast.launch.outputs.disk import version_of
 from outlast.launch.outputs.index import OutputIndex, describe_lost, withdraw
-from outlast.launch.outputs.journal import CLOCK_TICK_NS, Journal, note, note_last_prepared, set_point
+from outlast.launch.outputs.journal import CLOCK_TICK_NS, Journal, note, note_training_start, set_point
 from outlast.launch.outputs.names import path_of
 from outlast.launch.outputs.records import (
     Capture,
-    Finding,
     Leader,
-    Preparation,
     Sources,
-    Start,
     Step,
     Takeover,
     Trained,
+    version_of,
 )
+from outlast.launch.outputs.restarts.manifest import Manifests
+from outlast.launch.outputs.restarts.retention import prune_disk
+from outlast.launch.outputs.restarts.storage import FileStorage
+from outlast.launch.outputs.restarts.stored_versions import prune_store, upload_manifests
 from outlast.launch.outputs.restore import FileRestorer, restore_logs
 from outlast.launch.outputs.saved_models import SavedModels
 from outlast.launch.outputs.selection import LocalFile
@@ -38,6 +40,7 @@ from outlast.programs.records.script_arguments import describe_arguments, warn_o
 from outlast.programs.records.script_sources import relative_source_hashes
 from outlast.utils.background import run_briefly, run_cancellable, run_with_timeout
 from outlast.utils.files.file_lock import file_lock
+from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.formatting import join_some
 from outlast.utils.messages.log import logger
 from outlast.utils.processes.shutdown import flush_files
@@ -60,6 +63,7 @@ FOLLOWER_NOTE_S = 10.0
 
 _committed_step = 0
 _committed_ns = 0
+_has_led_last_step = False
 _process_started_ns: int | None = None
 _step_noted_at = time.monotonic()
 _sources: Sources | None = None
@@ -69,30 +73,20 @@ def on_process_start() -> None:
     """Note that this rank is about to run the program."""
     global _process_started_ns
     _process_started_ns = time.time_ns()
-    note(Preparation(_process_started_ns, launch_context.group))
+    atexit.register(note_sources)
 
 
 def note_start(config: Settings, rank: int, step: int) -> None:
-    """Record that training begins. Every rank calls this, because a group's hosts have separate journals."""
+    """Record that training begins, and with which code."""
     global _sources, _committed_ns
     _committed_ns = time.time_ns()
-    set_point((launch_context.training, step))
-    if journal := Journal.of_this_rank():
-        start = Start(
-            time.time_ns(),
-            launch_context.training,
-            uploads_all=config.checkpoint.upload_trainer_checkpoints == "all",
-            max_restore_gb=config.checkpoint.max_restore_gb,
-            group=launch_context.group,
-            rank=rank,
-            step=step,
-            has_other_hosts=not isinstance(launch_context.plan.placement, Local),
-        )
-        note_last_prepared(journal)
-        journal.note(start, *(Finding(path, "prepared", version_of(path)) for path in journal.read().preparing))
+    note_training_start(config, rank, step)
+    if Journal.of_this_rank():
         if not _sources and (program := launch_context.plan.program):
             allow_change = launch_context.config.checkpoint.allow_change
-            _sources = Sources({}, describe_arguments(program.args), allow_change, rank=f"g{start.group}.{rank}")
+            _sources = Sources(
+                {}, describe_arguments(program.args), allow_change, rank=f"g{launch_context.group}.{rank}"
+            )
         note_sources()
 
 
@@ -104,8 +98,11 @@ def note_sources() -> None:
         note(_sources)
 
 
-def on_start(config: Settings, step: int, is_cancelled: Callable[[], bool]) -> None:
-    """Bring this host's files to the step at which a group has been accepted, and compare the script's arguments."""
+def on_start(config: Settings, step: int, is_cancelled: Callable[[], bool], has_files: bool = False) -> None:
+    """Bring this host's files to the step at which a group has been accepted, and compare the script's arguments.
+
+    `has_files` says that a manifest has done the former; see `restarts`.
+    """
     if journal := Journal.of_this_rank():
         history = journal.read()
         rollbacks = rollback_log.read_all(journal.run_dir)
@@ -117,7 +114,10 @@ def on_start(config: Settings, step: int, is_cancelled: Callable[[], bool]) -> N
             note_step(step)
         if withdrawn := run_briefly(lambda: withdraw(journal.store, rollbacks), 120.0):
             logger.info(f"the rollback has withdrawn the later outputs from the store: {join_some(withdrawn)}")
-        _download_or_warn(partial(_restore_outputs, journal, step, is_cancelled), is_cancelled)
+        if not has_files:
+            _download_or_warn(partial(_restore_outputs, journal, step, is_cancelled), is_cancelled)
+        if not has_files and launch_context.plan.has_single_launcher:
+            _take_over(step, is_cancelled)
     if config.checkpoint.store and (program := launch_context.plan.program):
         warn_of_other_arguments(config.checkpoint.store, program.args, step, bool(config.checkpoint.allow_change))
 
@@ -136,6 +136,11 @@ def _restore_outputs(journal: Journal, step: int, is_cancelled: Callable[[], boo
 
 def on_becoming_leader(step: int, is_cancelled: Callable[[], bool] = bool) -> None:
     """Give this host the files that the program had after a step, before its code runs here as the main process."""
+    if not launch_context.plan.has_single_launcher:  # otherwise the previous leader has had the same disk
+        _take_over(step, is_cancelled)
+
+
+def _take_over(step: int, is_cancelled: Callable[[], bool]) -> None:
     has_other_hosts = not isinstance(launch_context.plan.placement, Local)
     journal = Journal.of_this_rank()
     if not (journal and launch_context.plan.program and (step or has_other_hosts)):
@@ -215,7 +220,8 @@ def lost_outputs(journal: Journal, index: OutputIndex, step: float) -> list[str]
 
 def on_commit(rank_name: str, is_leader: bool, step: int) -> None:
     """Tell the launcher whether this host's outputs take precedence over those of other hosts."""
-    global _step_noted_at, _committed_step, _committed_ns
+    global _step_noted_at, _committed_step, _committed_ns, _has_led_last_step
+    _has_led_last_step = is_leader and (_has_led_last_step or step == _committed_step + 1)
     if step != _committed_step:
         _committed_ns = time.time_ns()
     has_healed, _committed_step = step > _committed_step + 1 and not launch_context.is_semi_sync, step
@@ -286,7 +292,8 @@ def on_capture(step: int) -> None:
 def on_taking_the_end(rank_name: str, step: int, has_other_hosts: bool) -> None:
     """Prepare this host for leading the rest of the script, which may read what earlier leaders have written."""
     note(Trained(_committed_ns - CLOCK_TICK_NS))
-    on_becoming_leader(step)
+    if not _has_led_last_step:  # otherwise it has the files, and those that it has deleted since must stay deleted
+        on_becoming_leader(step)
     if has_other_hosts and (journal := Journal.of_this_rank()) and not journal.read().leads:
         on_commit(rank_name, True, step)
 
@@ -308,10 +315,16 @@ def checkpoint_upload(step: int, is_urgent: bool) -> Iterator[None]:
     The launcher copies them, lists the remaining ones in the store, and uploads those afterwards. If it doesn't answer,
     this process writes that list. The driver's errors propagate only if that fails too.
     """
+    training = launch_context.training
     with ExitStack() as stack:
         if journal := Journal.of_this_rank():
             stack.enter_context(file_lock(journal.lock_file("checkpoint"), 0.0))
             if not request_copy(journal, "checkpoint", URGENT_WAIT_S if is_urgent else CHECKPOINT_WAIT_S, is_urgent):
                 FileUploader(journal, logger.info).update_index()
+            upload_manifests(journal, Manifests(journal.run_dir))
         yield
-    note(Capture(launch_context.training, step, is_stored=True))
+    note(Capture(training, step, is_stored=True))
+    if journal and (manifests := Manifests(journal.run_dir)).ids():
+        with suppress(Exception), own_writes():  # the next checkpoint tries again
+            prune_disk(journal, FileStorage(journal), manifests)
+            prune_store(journal, manifests, training)

@@ -17,11 +17,15 @@ from dataclasses import replace
 from functools import cache
 from itertools import count, islice
 from pathlib import Path
+from typing import NamedTuple
 
 import xxhash
 
+from outlast.config import Settings
 from outlast.config.context.launch_context import launch_context
+from outlast.config.context.placement import Local
 from outlast.config.context.rank_plan import OutputLocation
+from outlast.core.store.run_id import read_run_id
 from outlast.launch.outputs import migrations
 from outlast.launch.outputs.history import History, compact
 from outlast.launch.outputs.names import SHARED_MEMORY
@@ -33,10 +37,12 @@ from outlast.launch.outputs.records import (
     Point,
     Preparation,
     Record,
+    Start,
     Write,
     decode,
     encode,
     key_of,
+    version_of,
 )
 from outlast.utils.files.atomic_fs import unique_suffix, write_atomic
 from outlast.utils.files.file_lock import file_lock
@@ -86,6 +92,12 @@ class Journal(OutputLocation):
         """Return the journal of this process's launcher, if that copies outputs."""
         return cls(**vars(launch_context.plan.outputs)) if launch_context.plan.outputs else None
 
+    @classmethod
+    def of_this_program(cls) -> "Journal | None":
+        """Return the journal of this process's launcher, even if the run has no store."""
+        location = launch_context.plan.outputs or launch_context.plan.files
+        return cls(**vars(location)) if location else None
+
     @property
     def file(self) -> Path:
         """The journal's path. Hosts that share a run directory may still have separate disks."""
@@ -117,16 +129,22 @@ class Journal(OutputLocation):
             self.file.touch()
             idle_ns = ended_ns, self.file.stat().st_mtime_ns
         consoles = (os.path.realpath(f"/proc/self/fd/{number}") for number in (1, 2))
-        excluded = (Finding(path, "excluded", None) for path in (self.store, *filter(os.path.isfile, consoles)))
-        self.note(Launch(time.time_ns(), *idle_ns), *excluded)
+        excluded = (Finding(path, "excluded", None) for path in (self.store, *filter(os.path.isfile, consoles)) if path)
+        self.note(Launch(time.time_ns(), *idle_ns, self.cwd), *excluded)
 
     def read(self) -> History:
         """Return what the records add up to. A process parses each of them only once."""
         with self._between_rewrites(), _reader_of(self.file, self.overflow).updated() as reader:
             return reader.history.snapshot()
 
-    def read_neighbors(self, since_ns: int) -> Iterator[History]:
-        """Yield the history of each other journal that has changed since a time, in this run or in one beside it."""
+    def neighbors(self, since_ns: int = 0, run_id: str = "") -> Iterator["Neighbor"]:
+        """Yield each other journal that has changed since a time, in this run directory or in one beside it.
+
+        Args:
+            since_ns: That time.
+            run_id: The run's id, in case this directory doesn't have it yet.
+        """
+        run_id = run_id or read_run_id(Path(self.run_dir))
         run_dirs = {self.run_dir}
         for parent in (Path(self.run_dir).parent, Path(self.cwd, "runs")):
             with suppress(OSError), os.scandir(parent) as entries:
@@ -134,9 +152,12 @@ class Journal(OutputLocation):
         for run_dir in run_dirs:
             with suppress(OSError):  # it may be another user's
                 for file in Path(run_dir, "written").glob("*.jsonl"):
-                    if file.name != self.file.name and file.stat().st_mtime_ns >= since_ns:
-                        with _reader_of(file, "").updated() as reader:
-                            yield reader.history
+                    is_here = Path(run_dir).samefile(self.run_dir)
+                    if (changed_ns := file.stat().st_mtime_ns) >= since_ns and not (
+                        is_here and file.name == self.file.name
+                    ):
+                        is_same_run = is_here or (bool(run_id) and read_run_id(Path(run_dir)) == run_id)
+                        yield Neighbor(file, changed_ns, is_same_run)
 
     def rewrite(self, ctimes_ns: Collection[int], traceless: Collection[str] = ()) -> None:
         """Replace the journal with all records, after `history.compact`. Raises `OSError` if the disk is full."""
@@ -169,6 +190,37 @@ class Journal(OutputLocation):
             yield
 
 
+class Neighbor(NamedTuple):
+    """Another journal on this disk.
+
+    Attributes:
+        file: Its path.
+        changed_ns: The last time at which its launcher was running.
+        is_same_run: Whether it is from another launch of this run, or from another of its hosts.
+    """
+
+    file: Path
+    changed_ns: int
+    is_same_run: bool
+
+    @property
+    def run_dir(self) -> str:
+        """Its run directory."""
+        return os.path.realpath(self.file.parent.parent)
+
+    @property
+    def history(self) -> History:
+        """What its records add up to."""
+        with suppress(OSError), _reader_of(self.file, "").updated() as reader:
+            return reader.history.snapshot()
+        return History()
+
+    @property
+    def cwd(self) -> str:
+        """The working directory of its program, if that is known."""
+        return next((launch.cwd for launch in self.history.launches), "")
+
+
 def _open_in_memory() -> int:
     """Return the descriptor of a new file in memory, which has no name."""
     with suppress(AttributeError, OSError):  # not every Python and kernel has the call
@@ -192,7 +244,7 @@ def note(record: Record, may_be_forgotten: bool = False) -> bool:
         record = replace(record, time_ns=time.time_ns())
     elif isinstance(record, Delete):
         record = replace(record, training=_point[0], step=_point[1])
-    if _noted.get(key := key_of(record)) == record or not (journal := Journal.of_this_rank()):
+    if _noted.get(key := key_of(record)) == record or not (journal := Journal.of_this_program()):
         return False
     if not launch_context.has_begun and _may_be_dataset(record) and (number := next(_num_prepared)) >= MAX_PREPARED:
         if number == MAX_PREPARED:
@@ -203,6 +255,25 @@ def note(record: Record, may_be_forgotten: bool = False) -> bool:
         _noted[key] = record
     journal.note(record)
     return True
+
+
+def note_training_start(config: Settings, rank: int, step: int) -> None:
+    """Record that training begins. Every rank calls this, because a group's hosts have separate journals."""
+    set_point((launch_context.training, step))
+    if not (journal := Journal.of_this_program()):
+        return
+    start = Start(
+        time.time_ns(),
+        launch_context.training,
+        uploads_all=config.checkpoint.upload_trainer_checkpoints == "all",
+        max_restore_gb=config.checkpoint.max_restore_gb,
+        group=launch_context.group,
+        rank=rank,
+        step=step,
+        has_other_hosts=not isinstance(launch_context.plan.placement, Local),
+    )
+    note_last_prepared(journal)
+    journal.note(start, *(Finding(path, "prepared", version_of(path)) for path in journal.read().preparing))
 
 
 def note_last_prepared(journal: Journal) -> None:

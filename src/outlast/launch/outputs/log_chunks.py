@@ -64,12 +64,13 @@ def fetch_outputs(
 
     def join(key: str) -> None:
         if name := completed_by.get(key):
-            with files[name].open("r+b") as joined:
+            first = files[outputs[name][0].name]
+            with first.open("r+b") as joined:
                 for chunk in outputs[name][1:]:
                     joined.seek(chunk.start)
                     with files[chunk.name].open("rb") as file:
                         shutil.copyfileobj(file, joined)
                     files[chunk.name].unlink()
-            on_done(name, files[name])
+            on_done(name, first)
 
     remote.get_files(files, join)

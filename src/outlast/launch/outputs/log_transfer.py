@@ -10,13 +10,13 @@ import xxhash
 
 from outlast.core.store.client.remote_fs import RemoteFS
 from outlast.launch.outputs.copy_requests import last_step_end_ns
-from outlast.launch.outputs.disk import find_logs, version_of
+from outlast.launch.outputs.disk import find_logs
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.index import OutputIndex
 from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.log_chunks import Chunk, chunk_name, fetch_outputs, stored_outputs
 from outlast.launch.outputs.names import APPENDED, CHUNKS, LOGS, path_of
-from outlast.launch.outputs.records import FileVersion, LogTransfer, Transfer
+from outlast.launch.outputs.records import FileVersion, LogTransfer, Transfer, version_of
 from outlast.launch.outputs.transfer import stored_sizes
 
 MIN_CHUNK_BYTES = 1 << 20
@@ -26,7 +26,11 @@ MAX_CHUNK_BYTES = 4 << 20
 
 
 def copy_logs(
-    journal: Journal, is_cancelled: Callable[[], bool] = bool, max_new_bytes: float = math.inf, is_last: bool = False
+    journal: Journal,
+    is_cancelled: Callable[[], bool] = bool,
+    max_new_bytes: float = math.inf,
+    is_last: bool = False,
+    prefix: str = "",
 ) -> bool:
     """Upload the logs that have grown. No line that a leader has stored is lost. The driver's errors propagate.
 
@@ -35,6 +39,7 @@ def copy_logs(
         is_cancelled: Returns whether to leave the rest to a later call.
         max_new_bytes: A log that has gained more than this is left to a later call too.
         is_last: Whether to make sure that the store still has the unchanged logs too.
+        prefix: Only the logs whose names begin with this are uploaded.
 
     Returns:
         Whether nothing is left.
@@ -42,7 +47,7 @@ def copy_logs(
     with journal.lock("logs"):
         history = journal.read()
         remote = RemoteFS(f"{journal.store}/outputs", is_cancelled)
-        found = find_logs(journal, history)
+        found = {name: file for name, file in find_logs(journal, history).items() if name.startswith(prefix)}
         logs = {name: Path(file.path) for name, file in found.items() if is_last or file.version != history.sent(name)}
         objects = _objects_of(remote, logs)
         stored = stored_outputs(objects)

@@ -18,6 +18,8 @@ APPENDED, CHUNKS, FINISHED, PARTIAL = "_appended/", "_chunks/", "_finished/", "_
 _RESERVED = (f"{OUTSIDE}/", f"{LOGS}/", APPENDED, CHUNKS, FINISHED, PARTIAL)
 RESTARTS = "_restarts"
 """The subdirectory for the files that later processes wrote before training, under names that were taken."""
+ASIDE_PREFIX = ".outlast-aside-"
+"""The prefix of a directory that holds a run's files on another file system; see `restarts/storage.py`."""
 SHARED_MEMORY = "/dev/shm"
 """The directory among the devices that holds ordinary files."""
 RUN_LOGS = ("logs/g*.log", "tensorboard/**/*")

@@ -35,7 +35,9 @@ def was_displaced(name: str, index: OutputIndex, history: History) -> bool:
 
 
 def _other_hosts_version(name: str, index: OutputIndex, history: History) -> OutputVersion | None:
-    """Return an output's stored version, unless this host has uploaded or downloaded that."""
+    """Return an output's stored version, unless this host has sent or received that, or has gone back before it."""
     stored = index.stored(name)
+    if stored and stored.time_s <= history.arrived_s:
+        return None
     own = history.uploaded.get(name)
     return stored if stored and stored.time_s not in (own and own.time_s, history.downloaded_s.get(name)) else None

@@ -6,7 +6,9 @@ A `path` is absolute, a `name` is relative to `STORE/outputs`, and a `time_ns` i
 import json
 import time
 from collections.abc import Collection, Hashable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import astuple, dataclass, field, replace
+from pathlib import Path
 from typing import Any, Literal, NamedTuple, get_args
 
 from outlast.core.events.rollback_log import Rollback
@@ -21,6 +23,14 @@ class FileVersion(NamedTuple):
 
     num_bytes: int
     mtime_ns: int
+
+
+def version_of(path: Path | str) -> FileVersion | None:
+    """Return a file's size and modification time, or None if there is no such file."""
+    with suppress(OSError):
+        status = Path(path).stat()
+        return FileVersion(status.st_size, status.st_mtime_ns)
+    return None
 
 
 @dataclass(frozen=True)
@@ -81,6 +91,7 @@ class Write:
         replaces: Whether none of the file's earlier contents remain.
         time_ns: When tensors or a model are saved, which makes each save a new record.
         is_unique: Whether `tempfile` has chosen that path.
+        is_owned: Whether this write makes the file the run's. Releases up to 0.7.0 didn't record that.
     """
 
     path: str
@@ -89,6 +100,7 @@ class Write:
     replaces: bool = False
     time_ns: int = 0
     is_unique: bool = False
+    is_owned: bool = False
 
 
 @dataclass(frozen=True)
@@ -128,11 +140,15 @@ class Directory:
         kind: Outputs may be restored into one that the program has "named". A "new" one was also absent or empty when
             the program created it. Nothing in a "cache" is observed.
         checkpoint_pattern: An absolute glob pattern for the trainer's checkpoints in it, if it has those.
+        is_created: Whether it was absent, and not only empty. Releases up to 0.7.0 didn't record that.
+        in_training: Whether training has begun in that process.
     """
 
     path: str
     kind: Literal["named", "new", "cache"] = "named"
     checkpoint_pattern: str = ""
+    is_created: bool = False
+    in_training: bool = False
 
 
 @dataclass(frozen=True)
@@ -176,16 +192,49 @@ class Finding:
     version: FileVersion | None
 
 
+@dataclass(frozen=True)
+class Role:
+    """What a path means for a restart; see `restarts/ownership.py`.
+
+    Attributes:
+        path: The file or directory.
+        kind: A "result" is this run's and has changed during training, whatever a later start does with it. The program
+            has "consulted" a path from before training, by looking for it or reading it. An "original" is a file that
+            it has read before replacing it. The changes of an "unordered" file have no place among the checkpoints.
+            Others write a "shared" file too. A "consumed" one was there before the run, until the code before training
+            deleted or renamed it. A "foreign" one was the run's, until somebody else replaced it.
+    """
+
+    path: str
+    kind: Literal["result", "consulted", "original", "unordered", "shared", "consumed", "foreign"]
+
+
 # How the run proceeds ----------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class Launch:
-    """A launcher has begun. No launcher was running between the two other times, which are by the disk's clock."""
+    """A launcher has begun. No launcher was running between the two other times, which are by the disk's clock.
+
+    Releases up to 0.7.0 didn't record its working directory.
+    """
 
     time_ns: int
     idle_from_ns: int = 0
     idle_until_ns: int = 0
+    cwd: str = ""
+
+
+@dataclass(frozen=True)
+class Finished:
+    """A launch has completed the run."""
+
+
+@dataclass(frozen=True)
+class Arrived:
+    """This host has given the files a checkpoint's versions. They supersede all uploads up to a Unix time."""
+
+    time_s: float
 
 
 @dataclass(frozen=True)
@@ -359,7 +408,8 @@ class Indexed:
 
 
 Record = (
-    (Write | Delete | Directory | Checkpoint | Finding)
+    (Write | Delete | Directory | Checkpoint | Finding | Role)
+    | (Finished | Arrived)
     | (Launch | Preparation | Start | Trained | Step | Capture | Leader | Takeover | Overtaken | Sources)
     | (Transfer | LogTransfer | Removal | Indexed)
 )
@@ -376,7 +426,7 @@ def key_of(record: Record) -> Hashable:
             return Capture, record.training, None if record.is_stored else record.step
         case Delete():
             return Delete, record.path
-        case Takeover() | Indexed():
+        case Takeover() | Indexed() | Arrived():
             return type(record)
         case Checkpoint():
             return Checkpoint, record.path, record.kind, record.training, record.callback

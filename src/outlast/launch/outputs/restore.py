@@ -12,22 +12,22 @@ import shutil
 import tempfile
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from importlib.machinery import all_suffixes
 from pathlib import Path
 
 from outlast.core.events import rollback_log
 from outlast.core.run_dir.checkpoint_files import checkpoints_dir
 from outlast.core.store.client.remote_fs import RemoteFS
-from outlast.launch.outputs.disk import files_in, has_foreign_file, version_of
+from outlast.launch.outputs.disk import files_in, has_foreign_file
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.index import OutputIndex
 from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.log_chunks import Chunk, fetch_outputs, stored_outputs
 from outlast.launch.outputs.log_transfer import MAX_CHUNK_BYTES, hash_of
-from outlast.launch.outputs.names import APPENDED, LOGS, Namer, is_run_file, path_of, root_of
+from outlast.launch.outputs.names import APPENDED, Namer, path_of, root_of
+from outlast.launch.outputs.places import RestorePlaces, is_restorable_file
 from outlast.launch.outputs.precedence import is_behind_store, was_displaced
 from outlast.launch.outputs.prefetch import prefetched_file
-from outlast.launch.outputs.records import Directory, Finding, LogTransfer, OutputVersion, Transfer
+from outlast.launch.outputs.records import Directory, Finding, LogTransfer, OutputVersion, Role, Transfer, version_of
 from outlast.launch.outputs.restore_progress import RestoreProgress
 from outlast.launch.outputs.verification import OutputVerifier
 from outlast.utils.background import run_briefly, run_cancellable
@@ -65,7 +65,7 @@ class FileRestorer:
         self._step = step
         self._is_cancelled = is_cancelled
         self._history = journal.read()
-        _, self._places = _known_paths(journal, self._history)
+        self._places = RestorePlaces(journal, self._history)
         namer = Namer(journal)
         deletions = self._history.launch.deleted.items()
         self._deleted = {namer.name_of(path): each for path, each in deletions if not Path(path).exists()}
@@ -81,11 +81,11 @@ class FileRestorer:
     def restore(self, max_bytes: float = math.inf) -> int:
         """Download those of the newest outputs, up to a total size, that this host lacks. Return that total."""
         stored = self._wanted_outputs()
-        for name in filter(self._is_allowed, {*stored, *self._unsent}):
+        for name in filter(self._places.allows, {*stored, *self._unsent}):
             self._adopt_if_equal(name)
         self._history = self._journal.read()
         needed = {*filter(self._is_needed, stored)}
-        chosen = _within_limit(stored, needed, max_bytes)
+        chosen = within_limit(stored, needed, max_bytes)
         try:
             outputs = dict[str, list[Chunk]]()
             for name in filter(needed.__contains__, chosen):
@@ -93,14 +93,16 @@ class FileRestorer:
                     self._receive(name, file)
                 else:
                     outputs[name] = stored[name]
-            _download(self._journal, outputs, self._receive, self._is_cancelled)
+            download_outputs(
+                self._journal, f"{self._journal.store}/outputs", outputs, self._receive, self._is_cancelled
+            )
         finally:
-            self._note_outdated(needed)
+            self.note_outdated(needed)
         return sum(stored[name][-1].end for name in chosen)
 
     def needed_versions(self, max_bytes: float = math.inf) -> dict[str, OutputVersion]:
         """Return what `restore` would download, by name."""
-        chosen = _within_limit(self._wanted_outputs(), (), max_bytes)
+        chosen = within_limit(self._wanted_outputs(), (), max_bytes)
         return {name: self._version(name) for name in chosen if self._is_needed(name)}
 
     def _wanted_outputs(self) -> dict[str, list[Chunk]]:
@@ -114,9 +116,6 @@ class FileRestorer:
         """Return an output's stored version. That of a release without an index is older than any other."""
         return self.index.stored(name) or OutputVersion(0.0)
 
-    def _is_allowed(self, name: str) -> bool:
-        return _is_restorable_file(name) and not self._places.isdisjoint(path_of(self._journal, name).resolve().parents)
-
     def _is_wanted(self, name: str) -> bool:
         version = self._version(name)
         root = root_of(name, self._deleted)
@@ -124,7 +123,7 @@ class FileRestorer:
         may_be_partial = name in self.index.awaited and not self.index.stored(name)
         if (is_deleted and name not in self._undeleted) or may_be_partial or version.discarded_by(self._rollbacks):
             return False
-        return version.existed_at(self._step) and self._is_allowed(name)
+        return version.existed_at(self._step) and self._places.allows(name)
 
     def _is_needed(self, name: str) -> bool:
         path = path_of(self._journal, name)
@@ -168,7 +167,8 @@ class FileRestorer:
 
     def _note_restored(self, name: str, path: Path) -> None:
         ctime_ns = path.stat().st_ctime_ns
-        self._journal.note(Transfer(name, version_of(path), ctime_ns, downloaded_s=self._version(name).time_s))
+        transfer = Transfer(name, version_of(path), ctime_ns, downloaded_s=self._version(name).time_s)
+        self._journal.note(transfer, Role(str(path), "result"))
 
     def _checkpoint_of(self, path: Path) -> Path | None:
         """Return the trainer's checkpoint to which a file belongs, if any."""
@@ -181,11 +181,11 @@ class FileRestorer:
             with suppress(OSError, OverflowError):
                 os.utime(each, ns=(version.mtime_ns, version.mtime_ns))
 
-    def _note_outdated(self, needed: Collection[str]) -> None:
+    def note_outdated(self, needed: Collection[str]) -> None:
         """Record the files of the trainer's checkpoints that haven't arrived."""
         self._history = self._journal.read()
         absent = {name: self._version(name) for name in needed if self._is_needed(name)}
-        absent |= {name: self.index.awaited[name] for name in self._unsent if self._is_allowed(name)}
+        absent |= {name: self.index.awaited[name] for name in self._unsent if self._places.allows(name)}
         for name, version in absent.items():
             path = path_of(self._journal, name)
             if not self._checkpoint_of(path) or version_of(path) == version.file_version:
@@ -196,7 +196,7 @@ class FileRestorer:
                 self._set_times(path, version)
 
 
-def _within_limit(outputs: Mapping[str, Sequence[Chunk]], needed: Collection[str], max_bytes: float) -> list[str]:
+def within_limit(outputs: Mapping[str, Sequence[Chunk]], needed: Collection[str], max_bytes: float) -> list[str]:
     """Return the first outputs that fit into a total size, and log which of the needed ones don't."""
     chosen = list[str]()
     skipped = list[str]()
@@ -211,8 +211,9 @@ def _within_limit(outputs: Mapping[str, Sequence[Chunk]], needed: Collection[str
     return chosen
 
 
-def _download(
+def download_outputs(
     journal: Journal,
+    address: str,
     outputs: Mapping[str, Sequence[Chunk]],
     receive: Callable[[str, Path], None],
     is_cancelled: Callable[[], bool],
@@ -221,7 +222,7 @@ def _download(
     """Pass each output to `receive` as soon as it has arrived, so that an interruption loses only the others."""
     if not outputs:
         return
-    remote = RemoteFS(f"{journal.store}/outputs", is_cancelled)
+    remote = RemoteFS(address, is_cancelled)
     parent = checkpoints_dir(journal.run_dir)
     parent.mkdir(exist_ok=True)  # whose files don't count as the program's
     with tempfile.TemporaryDirectory(prefix=".outputs-", dir=parent, ignore_cleanup_errors=True) as staging:
@@ -236,13 +237,6 @@ def _download(
             progress.moved_bytes += outputs[name][-1].end
 
         run_cancellable(lambda: fetch_outputs(remote, outputs, Path(staging), on_done), progress.report)
-
-
-def _is_restorable_file(name: str) -> bool:
-    parts = name.split("/")
-    is_ordinary = all(part and not part.startswith(".") and not part.endswith("-packages") for part in parts)
-    is_internal = name.startswith(f"{LOGS}/") or is_run_file(name)
-    return is_ordinary and not is_internal and not name.endswith(tuple(all_suffixes()))
 
 
 def _is_outdated(name: str, path: Path, index: OutputIndex, history: History) -> bool:
@@ -276,36 +270,33 @@ def _install(file: Path, path: Path) -> None:
     Path(shutil.move(file, path.with_name(f".{unique_suffix()}"))).replace(path)
 
 
-def _known_paths(journal: Journal, history: History) -> tuple[set[Path], set[Path]]:
-    """Return the files that the program has opened on this host, and the directories that it has named."""
-    written = {Path(path).resolve() for path in history.written}
-    written |= {*Path(journal.run_dir).resolve().glob("logs/*.log")}
-    places = {Path(each).resolve() for each in (journal.cwd, f"{journal.run_dir}/logs", *history.named_dirs)}
-    return written, places | {path.parent for path in written}
-
-
 @own_writes()
 def restore_logs(
-    journal: Journal, is_cancelled: Callable[[], bool] = bool, max_bytes: float = math.inf, replaces: bool = False
+    journal: Journal,
+    is_cancelled: Callable[[], bool] = bool,
+    max_bytes: float = math.inf,
+    replaces: bool = False,
+    excluded: Collection[str] = (),
 ) -> None:
     """Put the stored logs where the program continues them. Otherwise, `copy_logs` keeps them under other names.
 
     `max_bytes` limits the total size of the large logs. With `replaces`, the program's logs lose the lines that it has
-    written as a follower. The driver's errors propagate. Without `replaces`, a failed listing is no error.
+    written as a follower. `excluded` has the names that are restored in another way. The driver's errors propagate.
+    Without `replaces`, a failed listing is no error.
     """
     list_objects = RemoteFS(f"{journal.store}/outputs").files
     objects = list_objects() if replaces else run_briefly(list_objects) or {}
     history = journal.read()
-    written, places = _known_paths(journal, history)
+    places = RestorePlaces(journal, history)
 
     def is_wanted(name: str, size: int) -> bool:
-        is_restorable = _is_restorable_file(name) or (not replaces and _RESTORABLE_LOG.fullmatch(name))
-        if not (APPENDED + name in objects and is_restorable):
+        is_restorable = is_restorable_file(name) or (not replaces and _RESTORABLE_LOG.fullmatch(name))
+        if not (APPENDED + name in objects and is_restorable) or name in excluded:
             return False
         path = path_of(journal, name).resolve()
-        is_runs = path in written or name in history.transfers or name in history.log_transfers
+        is_runs = path in places.written or name in history.transfers or name in history.log_transfers
         is_known = path.exists() and (not is_runs or history.sent_log_bytes(name) == size)
-        return not is_known and not places.isdisjoint(path.parents)
+        return not is_known and places.contains(name)
 
     def receive(name: str, file: Path) -> None:
         with suppress(OSError), journal.lock("logs"):
@@ -324,9 +315,9 @@ def restore_logs(
 
     logs = {name: chunks for name, chunks in stored_outputs(objects).items() if is_wanted(name, chunks[-1].end)}
     large = {name: chunks for name, chunks in logs.items() if chunks[-1].end > MAX_CHUNK_BYTES}
-    chosen = _within_limit(large, large, max_bytes)
+    chosen = within_limit(large, large, max_bytes)
     outputs = {name: logs[name] for name in (*(logs.keys() - large.keys()), *chosen)}
-    _download(journal, outputs, receive, is_cancelled, announces=bool(chosen))
+    download_outputs(journal, f"{journal.store}/outputs", outputs, receive, is_cancelled, announces=bool(chosen))
 
 
 def _prepend(stored: Path, path: Path) -> None:

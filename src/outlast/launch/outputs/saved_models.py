@@ -1,10 +1,11 @@
 """Tracking of the model and tensor files that only this host has, which the run would lose with it."""
 
 from outlast.launch.outputs.copy_requests import request_copy
-from outlast.launch.outputs.disk import find_outputs, version_of
+from outlast.launch.outputs.disk import find_outputs
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.names import root_of
+from outlast.launch.outputs.records import version_of
 from outlast.launch.outputs.selection import LocalFile
 from outlast.launch.outputs.transfer import is_sent
 

@@ -9,13 +9,13 @@ from contextlib import suppress
 from dataclasses import replace
 
 from outlast.core.store.client.remote_fs import RemoteFS
-from outlast.launch.outputs.disk import describe_file, version_of
+from outlast.launch.outputs.disk import describe_file
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.index import OutputIndex, time_after
 from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.log_chunks import stored_outputs
 from outlast.launch.outputs.names import APPENDED, path_of, upwards
-from outlast.launch.outputs.records import NO_POINT, Point, Takeover, Transfer
+from outlast.launch.outputs.records import NO_POINT, Point, Takeover, Transfer, version_of
 from outlast.launch.outputs.restore import FileRestorer, restore_logs
 from outlast.launch.outputs.transfer import is_sent
 from outlast.utils.files.own_writes import own_writes

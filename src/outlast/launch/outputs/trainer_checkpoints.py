@@ -4,9 +4,9 @@ import glob
 import os
 from pathlib import Path
 
-from outlast.launch.outputs.disk import files_in, has_foreign_file, version_of
+from outlast.launch.outputs.disk import files_in, has_foreign_file
 from outlast.launch.outputs.journal import Journal, note
-from outlast.launch.outputs.records import Checkpoint, Directory, Finding
+from outlast.launch.outputs.records import Checkpoint, Directory, Finding, version_of
 
 
 def note_location(directory: str | Path, pattern: str) -> None:

@@ -26,6 +26,7 @@ from outlast.launch.outputs.log_chunks import stored_outputs
 from outlast.launch.outputs.names import APPENDED, CHUNKS, FINISHED, LOGS, PARTIAL, path_of, root_of
 from outlast.launch.outputs.precedence import is_behind_store, was_displaced
 from outlast.launch.outputs.records import NO_POINT, Delete, OutputVersion, Point, Removal, Transfer
+from outlast.launch.outputs.restarts.stored_versions import VersionUploader
 from outlast.launch.outputs.selection import LocalFile, Selection, select_outputs
 from outlast.launch.outputs.snapshots import snapshots_of
 from outlast.utils.files.atomic_fs import unique_suffix
@@ -119,12 +120,14 @@ class FileUploader:
         log: Prints a line.
 
     Attributes:
+        versions: Uploads what a resume needs of the versions that these uploads replace.
         has_awaited: Whether the index lists files that this host has yet to upload.
     """
 
     def __init__(self, journal: Journal, log: Callable[[str], object]) -> None:
         self._journal = journal
         self._log = log
+        self.versions = VersionUploader(journal)
         self.has_awaited = False
         self._compared_at = -math.inf
         self._removed: object = None
@@ -160,6 +163,7 @@ class FileUploader:
             rollbacks = rollback_log.read_all(self._journal.run_dir)
             withdraw(self._journal.store, rollbacks)
             survey = _Survey.take(self._journal, is_finished)
+            self.versions.upload(remote.is_cancelled)  # after the survey, which may have seen their successors
             complete_ns = math.inf if is_last else last_step_end_ns(self._journal)
             removals = survey.deletions(), len(rollbacks)
             is_due = time.monotonic() > self._compared_at + COMPARISON_INTERVAL_S
@@ -185,6 +189,7 @@ class FileUploader:
                     self.update_index(is_finished)
                 self._upload(remote, uploads, snapshots, stored, survey.history, is_last)
             self._replacing = {}
+            self.versions.upload(remote.is_cancelled)  # the program may have replaced a file during its upload
             if compares_all and not plan.has_postponed:  # a checkpoint stays until its successor has arrived
                 if survey.history.leads:
                     self._remove_obsolete(remote, survey, stored.keys() - outputs.keys(), is_finished)

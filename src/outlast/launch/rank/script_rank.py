@@ -36,6 +36,7 @@ from outlast.errors import (
     UserError,
     report_exit,
 )
+from outlast.launch.outputs.restarts.hooks import rank_files
 from outlast.launch.rank import host_resources
 from outlast.launch.rank.early_variables import watch_early_variables
 from outlast.launch.rank.misplaced_options import watching_arguments
@@ -45,8 +46,10 @@ from outlast.launch.rank.rank_setup import (
     start_heartbeat,
 )
 from outlast.launch.rank.unmodified.after_training import AfterTraining
+from outlast.launch.rank.unmodified.output_watch import watch_outputs
 from outlast.launch.rank.unmodified.supervision import has_started, prepare_script
 from outlast.launch.rank.unmodified.torchft_scripts import describe_missing_variable
+from outlast.programs.effects.diverted_writes import diverting_writes
 from outlast.programs.records.script_start import ScriptStart
 from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
 from outlast.utils.host.memory import retain_freed_memory
@@ -65,9 +68,7 @@ _stores: list[object] = []
 def run_script(plan: RankPlan) -> int:
     """Run a plan's program as one rank of a replica group, and return the exit code. `SystemExit` propagates."""
     launch_context.adopt(plan)
-    if plan.outputs:
-        from outlast.launch.rank.unmodified.output_watch import watch_outputs  # only a run with a store loads its code
-
+    if plan.outputs or plan.files:
         watch_outputs()
     start_heartbeat(plan.config.fault_tolerance, RankEnv.from_env())  # first: it forks, which is unsafe with threads
     start = ScriptStart()
@@ -93,6 +94,7 @@ def run_program(plan: RankPlan, start: ScriptStart, prepare: Callable[[], AfterT
     try:
         after_training = prepare()
         watch_early_variables()
+        _protect_files_of_peers()
         code = _run_to_end(program, after_training, config.checkpoint.stop_grace_s)
     except (Exception, SystemExit) as e:
         is_clean_exit = isinstance(e, SystemExit) and not e.code
@@ -107,6 +109,13 @@ def run_program(plan: RankPlan, start: ScriptStart, prepare: Callable[[], AfterT
     if not launch_context.has_begun:
         raise UserError(f"{program.target} exited without calling outlast.run{_explain_missing_run(plan)}")
     return code
+
+
+def _protect_files_of_peers() -> None:
+    """Keep the code before training from changing the run's files, if other groups may be using them."""
+    files = rank_files()
+    if files and (paths := files.paths_of_peers()):
+        files.until_arrival.enter_context(diverting_writes(Path(launch_context.config.job.run_dir), only=paths))
 
 
 def _explain_missing_run(plan: RankPlan) -> str:
@@ -163,6 +172,8 @@ def _run_to_end(program: Program, after_training: AfterTraining, grace_s: float)
     try:
         run_with_threads(program)
     except SystemExit as e:
+        if not e.code and (files := rank_files()):
+            files.on_script_end()
         if not after_training.is_chosen and not e.code:
             after_training.finish()
         if not after_training.is_chosen or e.code == EXIT_STOPPED:
@@ -178,6 +189,8 @@ def _run_to_end(program: Program, after_training: AfterTraining, grace_s: float)
         if message := nondeterminism_message(e):
             report_exit(message)
         code = EXIT_FAILED_AFTER_TRAINING
+    if files := rank_files():
+        files.on_script_end()
     if after_training.is_chosen:
         shut_down(code, grace_s)  # first, so that another group takes over if this one dies while a thread saves
     after_training.finish()

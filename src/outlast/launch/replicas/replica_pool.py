@@ -31,6 +31,7 @@ from outlast.launch.replicas.restart_count import RestartCount
 from outlast.launch.replicas.restart_policy import LaunchResult, Outcome, RestartDecision
 from outlast.launch.replicas.start_requests import Variables
 from outlast.launch.run_directory import RunDirectory
+from outlast.launch.start_files import StartFiles
 from outlast.utils.background import DaemonThreadPool
 from outlast.utils.host.sockets import LOOPBACK, listen
 from outlast.utils.messages.startup_notices import NoticeDeduplicator
@@ -57,6 +58,7 @@ class JobSpec:
         first: Number of this launcher's first group.
         fork_server: The fork server, which may have been started.
         exit_notifier: Reports each group's exit to the lighthouse.
+        files: Puts a script's files aside for its starts, if this launcher runs all groups.
     """
 
     options: LaunchOptions
@@ -66,6 +68,7 @@ class JobSpec:
     first: int
     fork_server: ForkServerClient
     exit_notifier: ExitNotifier
+    files: StartFiles | None = None
 
 
 @dataclass(frozen=True)
@@ -184,6 +187,11 @@ class ReplicaPool:
         self.groups = []
         self.start()
 
+    def undo_start(self) -> None:
+        """Have the next start see none of the files of the dismissed one, which hasn't trained."""
+        if self._job.files:
+            self._job.files.undo_start()
+
     def restart_fork_server(self, variables: Variables) -> None:
         """Replace the fork server with one that imports torch with a script's variables. No group may be active."""
         if self._fork_server.sock:
@@ -236,6 +244,8 @@ class ReplicaPool:
             if forking >= MAX_PENDING_FORKS:
                 break
             if group.state == "waiting" and self._fork_server.ready and now_s >= group.due_s:
+                if self._job.files and not self.is_active():
+                    self._job.files.before_start()
                 self._fork(group)
                 forking += len(group.members)
 
@@ -487,6 +497,13 @@ class ReplicaPool:
         rank, code, detail = restart_policy.first_failure(group.exits)
         group.raised = group.member(rank).output.raised if code == EXIT_FAILED else None
         self._note_error(group, rank, code, detail)
+        if (
+            code == EXIT_FAILED
+            and not (group.killed or self.ending)
+            and self._job.files
+            and self._job.files.on_failure()
+        ):
+            group.raised = None  # the next start may not raise it
         if not group.killed:
             self._count_failure(group, code)
         decision = self._decide(group, code)

@@ -1,7 +1,6 @@
 """Copying of a host's outputs to the store, by the process that outlives its ranks: a launcher or a Ray actor."""
 
 import math
-import os
 import threading
 import time
 from collections.abc import Callable
@@ -24,19 +23,23 @@ from outlast.launch.multinode.pool_end import EndWatcher
 from outlast.launch.outputs import copy_requests
 from outlast.launch.outputs.copy_requests import CopyRequest, Purpose
 from outlast.launch.outputs.discovery import discover, note_final_versions
-from outlast.launch.outputs.disk import describe_file, scan, traceless_paths, version_of
+from outlast.launch.outputs.disk import describe_file
 from outlast.launch.outputs.finished import differs_from_results, finishing_launches, is_edited
 from outlast.launch.outputs.finished import is_finished as is_store_finished
 from outlast.launch.outputs.hooks import lost_outputs
 from outlast.launch.outputs.index import OutputIndex, by_reason, describe_private_models
-from outlast.launch.outputs.journal import HEARTBEAT_S, Journal
+from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.log_transfer import MAX_CHUNK_BYTES, copy_logs, join_chunks
-from outlast.launch.outputs.names import FINISHED, path_of, upwards
+from outlast.launch.outputs.names import FINISHED, LOGS, path_of, upwards
 from outlast.launch.outputs.prefetch import discard_prefetched, prefetch
-from outlast.launch.outputs.records import OutputVersion, Overtaken, Sources, Transfer
+from outlast.launch.outputs.records import OutputVersion, Overtaken, Sources, Transfer, version_of
+from outlast.launch.outputs.restarts.manifest import Manifests
+from outlast.launch.outputs.restarts.storage import FileStorage
+from outlast.launch.outputs.restarts.stored_versions import upload_manifests
 from outlast.launch.outputs.restore import FileRestorer
 from outlast.launch.outputs.selection import UNEXPECTED, Selection, is_in_lost_model
 from outlast.launch.outputs.transfer import FileUploader, is_sent
+from outlast.launch.outputs.upkeep import open_journal
 from outlast.utils.background import run_briefly, run_cancellable
 from outlast.utils.files.file_lock import file_lock
 from outlast.utils.messages.formatting import join_some, pluralize
@@ -55,8 +58,6 @@ RETRY_DELAYS_S = tuple(backoff(patience_s=15))
 """Delays between the attempts at the last copy."""
 SMALL_FILE_BYTES = 16 << 20
 """A checkpoint doesn't wait for a larger file in a trainer's own checkpoint, which is uploaded after it."""
-JOURNAL_SLACK_BYTES = 64 << 10
-"""The journal is compacted once it has doubled in size, and gained this much more."""
 
 
 class OutputCopier:
@@ -85,16 +86,15 @@ class OutputCopier:
         self._uploader = FileUploader(journal, log)
         self._lock = threading.Lock()
         self._is_due = threading.Event()
-        self._compacted_bytes = 0
+        self._storage = FileStorage(journal)
         self._known_requests = {each: copy_requests.pending_request(journal, each) for each in get_args(Purpose)}
         """The last requests that need no further answer. At first, those are an earlier launch's."""
-        journal.note_launch()
+        open_journal(journal)
         if (file := describe_file(journal.file)) and file.is_private:
             log(
                 "warning: new files here are readable only by their owner, so the store gets none of the script's "
                 "files except for its tensors; run `umask 022` before the launch"
             )
-        threading.Thread(target=self._maintain_journal, name="journal", daemon=True).start()
         threading.Thread(target=self._answer_requests, name="output requests", daemon=True).start()
         threading.Thread(target=self._copy_periodically, name="outputs", daemon=True).start()
         threading.Thread(target=self._prefetch_periodically, name="prefetch", daemon=True).start()
@@ -130,24 +130,6 @@ class OutputCopier:
         except Exception as e:  # each driver has its own types
             return f"the outputs can't all be copied to {self._address}: {describe_error(e)}"
         return self.model_error if isinstance(effect, effects.Publish) else ""
-
-    def _maintain_journal(self) -> None:
-        """Keep showing that this launcher is running, and rewrite the journal if it is bloated or lacks records."""
-        journal = self.journal
-        while True:
-            time.sleep(HEARTBEAT_S)
-            with suppress(OSError):
-                os.utime(journal.file)
-            with suppress(OSError):  # the disk may still be full
-                if (
-                    journal.has_overflowed
-                    or journal.file.stat().st_size > 2 * self._compacted_bytes + JOURNAL_SLACK_BYTES
-                ):
-                    history = journal.read()
-                    disk = scan(journal, history)
-                    ctimes_ns = [file.ctime_ns for file in (*disk.files, *disk.run_files)]
-                    journal.rewrite(ctimes_ns, traceless_paths(history, disk))
-                    self._compacted_bytes = journal.file.stat().st_size
 
     def _answer_requests(self) -> None:
         while True:
@@ -191,6 +173,7 @@ class OutputCopier:
 
         def send_logs() -> None:
             with suppress(Exception):  # each driver has its own types
+                self._uploader.versions.upload(is_late)
                 copy_logs(self.journal, is_late, MAX_CHUNK_BYTES if request.is_urgent else math.inf)
 
         def send_files() -> Selection:
@@ -219,9 +202,13 @@ class OutputCopier:
             self._is_due.clear()
             started_at = time.monotonic()
             with suppress(Exception):  # the ranks report an outage, and the last copy anything else
-                if not self.is_paused and self.journal.read().launch.leaders and not self._has_come_too_late():
-                    self._copy(lambda: self.is_paused, is_last=False, is_finished=False)
+                if not self._must_wait() and self.journal.read().launch.leaders and not self._has_come_too_late():
+                    self._copy(self._must_wait, is_last=False, is_finished=False)
             duration_s = time.monotonic() - started_at
+
+    def _must_wait(self) -> bool:
+        """Return whether the periodic copies are paused, or the disk has a start's files instead of the run's."""
+        return self.is_paused or self._storage.is_returning
 
     def _await_next_copy(self, duration_s: float) -> None:
         """Wait until a periodic copy is due, given how long the last one took."""
@@ -264,6 +251,7 @@ class OutputCopier:
             if self.end:
                 self.end.poll()
             # If the time runs out, a model matters more than a large log.
+            self._uploader.versions.upload(is_cancelled)
             has_all_logs = copy_logs(self.journal, is_cancelled, MAX_CHUNK_BYTES, is_last)
             remote = RemoteFS(self._address, is_cancelled)
             selection = self._uploader.copy(remote, is_last=is_last, is_finished=is_finished)
@@ -271,10 +259,16 @@ class OutputCopier:
                 copy_logs(self.journal, is_cancelled, is_last=is_last)
             if is_finished or (is_last and self.journal.read().launch.is_superseded):
                 join_chunks(self.journal)
+            if is_last:
+                upload_manifests(self.journal, Manifests(self.journal.run_dir))
             return selection
 
     def _copy_last(self, is_finished: bool) -> None:
         journal = self.journal
+        if self._storage.is_returning and not is_finished:
+            copy_logs(journal, is_last=True, prefix=f"{LOGS}/")
+            self.summary = f"{self._address} keeps the script's files, because its last start has made no step"
+            return
         is_earlier_version = False
         if self._has_come_too_late():
             hashes = sources.hashes if (sources := journal.read().sources) else {}

@@ -19,6 +19,8 @@ from outlast.programs.api.steps.seed_sections import EPOCH, TOP
 from outlast.programs.api.steps.sized_iterator import SizedIterator
 from outlast.programs.api.steps.step_driver import StepDriver
 from outlast.programs.api.steps.step_sequence import StepSequence
+from outlast.programs.effects.background_work import awaiting_background_work
+from outlast.programs.effects.diverted_writes import diverting_writes
 from outlast.programs.state.tracking.objects import LoopNumber
 
 
@@ -76,6 +78,7 @@ class EpochLoop:
         self.is_leader = is_leader
         self._until_restored = ExitStack()
         self._until_steps = ExitStack()
+        self._until_head_ends = ExitStack()
         self._number = -1
         self._has_jumped = False
         self._has_steps = False
@@ -95,6 +98,7 @@ class EpochLoop:
             self.restore()
             if index and not (step.is_extra and self._number == previous):  # extra steps may follow the last tail
                 self._save()
+                self._protect_files()
             else:
                 self._variables.forget()
             tracker.restore(self._number)
@@ -133,6 +137,8 @@ class EpochLoop:
         self._until_steps.close()
         if sequence.is_repeating:
             self.restore()
+            if files := self._loop.engine.launcher.files:
+                files.arrive_again(self._loop.engine.ranks)
             feed.enter(self._number)
             tracker.restore()
         while step is not None:
@@ -164,8 +170,20 @@ class EpochLoop:
             self._until_restored.enter_context(self._loop.state.repeating(loads_all=True))
             self._sequence.is_repeating = True
 
+    def _protect_files(self) -> None:
+        """Keep an epoch's head, which has run before, from changing files."""
+        engine = self._loop.engine
+        if engine.launcher.files:
+            self._until_head_ends.enter_context(diverting_writes(engine.run_dir))
+            self._until_head_ends.enter_context(awaiting_background_work())
+
+    def close(self) -> None:
+        """Let the script write files again, if it has left the run in such a head."""
+        self._until_head_ends.close()
+
     def restore(self) -> None:
         """Undo the changes of a head or tail that the loaded state already included, if the script has run one."""
+        self.close()
         if self._sequence.is_repeating:
             self._until_restored.close()
             self._sequence.is_repeating = False

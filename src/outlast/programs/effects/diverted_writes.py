@@ -14,7 +14,7 @@ import sys
 import tempfile
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any
@@ -25,6 +25,7 @@ import torch
 from outlast.config.context.launch_context import launch_context
 from outlast.core.run_dir.own_files import is_own_path
 from outlast.errors import UserError
+from outlast.launch.outputs.names import upwards
 from outlast.programs.effects.open_files import hand_over
 from outlast.utils.files.own_writes import is_own_write, own_writes
 from outlast.utils.patching import assigned, replaced
@@ -50,12 +51,16 @@ _active: list["_Diversion"] = []
 
 
 @contextmanager
-def diverting_writes(run_dir: Path) -> Iterator[None]:
+def diverting_writes(run_dir: Path, only: Collection[str] | None = None) -> Iterator[None]:
     """Context manager in which this thread writes, renames and removes only temporary copies of files.
 
     It reads what it has written, and a file that it has removed still seems to exist. Directories are real, but it may
     create one that exists. outlast's own files in the run directory are real too. Descriptors and memory maps that
     are still open at the end continue on the real files.
+
+    Args:
+        run_dir: The run directory.
+        only: The absolute paths of the files to which that applies, if not to all.
 
     Raises:
         UserError: The code was about to change a file through a function that can't be diverted.
@@ -64,9 +69,9 @@ def diverting_writes(run_dir: Path) -> Iterator[None]:
     with ExitStack() as stack:
         with own_writes():
             root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="outlast-"))).resolve()
-        diversion = _Diversion(root, run_dir)
+        diversion = _Diversion(root, run_dir, only)
         stack.callback(diversion.redirect_open_files)
-        stack.enter_context(assigned(launch_context, "diverted_thread", threading.get_ident()))
+        stack.enter_context(assigned(launch_context, "is_diverted", diversion.diverts_save))
         _active.append(diversion)
         stack.callback(_active.remove, diversion)
         for owner, name, substitute in diversion.substitutes():
@@ -87,8 +92,8 @@ def _install_audit_hook() -> None:
             for path in map(_file_path, args[: _CHANGED_ARGUMENTS[event]]):
                 if path and os.path.isfile(path):  # noqa: PTH113  (`Path` raises for some names)
                     raise UserError(
-                        f"the script was about to change {path} while step 1 was recomputed as a check: expected it to "
-                        "write files only `if run.is_leader`, or pass check_data=False"
+                        f"the script was about to change {path} in code that runs again, such as the check of step 1: "
+                        "expected it to write files only `if run.is_leader`, or pass check_data=False"
                     )
 
     sys.addaudithook(on_event)
@@ -97,8 +102,10 @@ def _install_audit_hook() -> None:
 class _Diversion:
     """The temporary copies below a directory, and the functions that use them. Each takes the original one first."""
 
-    def __init__(self, root: Path, run_dir: Path) -> None:
+    def __init__(self, root: Path, run_dir: Path, only: Collection[str] | None) -> None:
         self._root = root
+        # Removing or renaming a directory would affect the files in it.
+        self._covered = None if only is None else {above for path in only for above in upwards(path)}
         self._run_dir = str(_file_path(run_dir))
         self._thread = os.getpid(), threading.get_ident()
         self._is_busy = False
@@ -111,11 +118,22 @@ class _Diversion:
         """Whether the present call is one of the checked code, rather than of another thread or of this class."""
         return self in _active and not self._is_busy and self._thread == (os.getpid(), threading.get_ident())
 
-    def diverts(self, name: Any) -> bool:
-        """Return whether the present call, whose first argument is given, is the checked code's and not outlast's."""
-        if not self.is_in_effect or is_own_write() or is_own_path(str(_file_path(name)), self._run_dir):
+    def diverts(self, *names: Any, dir_fd: int | None = None) -> bool:
+        """Return whether the present call, which names some files, is the checked code's and not outlast's."""
+        if not self.is_in_effect or is_own_write() or not any(self._covers(name, dir_fd) for name in names):
             return False
-        return _is_called_by_program()
+        return not is_own_path(str(_file_path(names[0])), self._run_dir) and _is_called_by_program()
+
+    def diverts_save(self, name: Any) -> bool:
+        """Return whether native code is given a copy in place of a file, whoever calls it."""
+        return self.is_in_effect and self._covers(name)
+
+    def _covers(self, name: Any, dir_fd: int | None = None) -> bool:
+        if self._covered is None:
+            return True
+        if dir_fd is not None:  # as in `shutil.rmtree`
+            name = Path(f"/proc/self/fd/{dir_fd}").readlink() / os.fsdecode(name)
+        return str(_file_path(name)) in self._covered
 
     def substitutes(self) -> Iterator[tuple[Any, str, Callable[..., Any]]]:
         """Yield the owner and the name of each of Python's functions for files, with the method that stands in."""
@@ -133,7 +151,8 @@ class _Diversion:
 
         @functools.wraps(original)
         def call(*args: Any, **kwargs: Any) -> Any:
-            if not self.diverts(args[0] if args else None):
+            names = args[:2] if substitute in (self._move, self._link) else args[:1]
+            if not self.diverts(*names or [None], dir_fd=kwargs.get("dir_fd")):
                 return original(*args, **kwargs)
             with replaced(self, "_is_busy", True):
                 return substitute(original, *args, **kwargs)
@@ -144,7 +163,7 @@ class _Diversion:
         """Like `wrap`, for a function that hands a file's name to native code, whoever calls it."""
 
         def call(*args: Any, **kwargs: Any) -> Any:
-            if not self.is_in_effect:
+            if not self.diverts_save(kwargs[keyword] if keyword in kwargs else args[position]):
                 return original(*args, **kwargs)
             with replaced(self, "_is_busy", True):
                 if keyword in kwargs:
@@ -164,7 +183,9 @@ class _Diversion:
 
     def _copy_of(self, name: Any) -> Path | None:
         path = _file_path(name)
-        return path and (path if path.is_relative_to(self._root) else self._root / path.relative_to("/"))
+        if path is None or path.is_relative_to(self._root):
+            return path
+        return self._root / path.relative_to("/") if self._covers(path) else None
 
     def _readable(self, name: Any) -> Any:
         copy = self._copy_of(name)
@@ -213,9 +234,10 @@ class _Diversion:
             original(copy or path, *args, **kwargs)
 
     def _move(self, _: Callable[..., None], src: Any, dst: Any, **__: Any) -> None:
-        if (copy := self._copy_of(src)) and copy.exists():
+        source = self._copy_of(src) if self._covers(src) else _file_path(src)
+        if source and source.exists():
             with suppress(OSError):  # the destination may be a directory that only seems to have been removed
-                copy.replace(self._writable(dst))
+                shutil.move(source, self._writable(dst))
         self._remove(_, src)
 
     def _remove(self, _: Callable[..., None], path: Any, *, dir_fd: int | None = None) -> None:

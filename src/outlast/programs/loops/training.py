@@ -214,6 +214,8 @@ class ScriptTraining:
         assert loaded is not None
         self._loaders.finish_replay()
         self._muted_output.discard()
+        if (files := self._engine.launcher.files) and not self.ending:
+            files.arrive_again(self._engine.ranks)
         self._state.load_objects()
         self._tracker.restore()
         if not self.ending:

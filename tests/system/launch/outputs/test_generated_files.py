@@ -45,7 +45,6 @@ def check_download(store: Path, directory: Path, plain: PlainRun) -> list[str]:
     return problems
 
 
-@pytest.mark.xfail("FILE_SEEDS" not in os.environ, reason="issue 151: files are not yet part of a checkpoint")
 @pytest.mark.parametrize("seed", chosen_seeds())
 def test_faults_change_no_file(tmp_path: Path, seed: int) -> None:
     script = generate(seed)

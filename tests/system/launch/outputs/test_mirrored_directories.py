@@ -123,8 +123,9 @@ def test_a_checkpoint_costs_no_more_beside_a_large_dataset(host: Host, monkeypat
     for number in range(num_files):
         (host.cwd / f"{number}.jpg").touch()
     code = f"""
+        from outlast.launch.outputs import records
         if is_restart := Path("data").exists():
-            hooks.Journal.of_this_rank().note(hooks.Start(time.time_ns(), group=1))
+            hooks.Journal.of_this_rank().note(records.Start(time.time_ns(), group=1))
         os.makedirs("data", exist_ok=True)
         for number in range({num_files}):
             Path(f"data/{{number}}").write_text("x")

@@ -44,7 +44,7 @@ def save(host: Host, name: str, text: str) -> Path:
 
 def lead(host: Host, step: int, *followers: Host) -> None:
     """Make this process the rank of a host that leads after a step, as the engine does."""
-    placement = SharedStore() if followers else Local()
+    placement = SharedStore() if followers else Local(has_own_lighthouse=False)
     launch_context.plan = RankPlan(program=Program("train.py"), outputs=host.journal, placement=placement)
     journal._noted.clear()
     pass_disk_tick(host)

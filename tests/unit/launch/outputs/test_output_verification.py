@@ -43,7 +43,8 @@ class Killed(Exception):
 @pytest.fixture(autouse=True)
 def without_periodic_copies(monkeypatch: pytest.MonkeyPatch) -> None:
     """Their threads would outlive the test."""
-    for name in ("_maintain_journal", "_answer_requests", "_copy_periodically"):
+    monkeypatch.setattr("outlast.launch.outputs.upkeep._maintain", lambda _: None)
+    for name in ("_answer_requests", "_copy_periodically"):
         monkeypatch.setattr(OutputCopier, name, lambda copier: None)
 
 

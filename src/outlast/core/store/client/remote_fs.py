@@ -87,7 +87,7 @@ class RemoteFS:
 
     def __init__(self, address: str, is_cancelled: Callable[[], bool] = bool) -> None:
         self.address = address.rstrip("/")
-        self._is_cancelled = is_cancelled
+        self.is_cancelled = is_cancelled
 
     def files(self, directory: str | PurePath = "") -> dict[str, int]:
         """Return the size in bytes of every file below a directory, by path relative to the root.
@@ -320,7 +320,7 @@ class RemoteFS:
 
     def _attempt(self, operation: Callable[[Any, str, _Progress], T]) -> T:
         fs, root = self._open()
-        progress = _Progress(self._is_cancelled)
+        progress = _Progress(self.is_cancelled)
 
         def run() -> T:
             if s3_transfer.is_s3fs(fs):

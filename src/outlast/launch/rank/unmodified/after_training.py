@@ -31,6 +31,7 @@ from outlast.errors import (
     exit_for_error,
     report_exit,
 )
+from outlast.launch.outputs.restarts.hooks import rank_files
 from outlast.launch.run_directory import script_outcome
 from outlast.utils.files.atomic_fs import write_atomic
 from outlast.utils.processes.shutdown import flush_files
@@ -133,6 +134,8 @@ class AfterTraining:
             is_incomplete=context.coordinator.lacks_main_values(),
         )
         self._is_incomplete = group.is_incomplete
+        if is_leader and group.has_weights and (files := rank_files()):
+            files.on_leaving_training(context.ranks, context.step)
         if group.may_train_again:
             launch_context.training += 1
             self._is_stopping = context.ranks.any(bool(context.stop.signals))

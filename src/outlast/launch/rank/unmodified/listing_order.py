@@ -17,6 +17,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Self
 
 from outlast.core.run_dir.own_files import is_own_path
+from outlast.launch.outputs.names import ASIDE_PREFIX
 from outlast.launch.rank.unmodified.listing_record import ListingRecord, SharedListingRecord
 from outlast.utils.files.download_caches import CACHING_PACKAGES, reported_caches
 from outlast.utils.files.writer_hooks import flush_hooks
@@ -25,8 +26,6 @@ from outlast.utils.user_sources import is_user_module
 if TYPE_CHECKING:
     from outlast.config.context.launch_context import LaunchContext
 
-ASIDE_PREFIX = ".outlast-aside-"
-"""Begins the names under which the launcher keeps files among the script's own, which the script doesn't see."""
 _VARIABLE = "OUTLAST_RANK_LISTINGS"
 """Environment variable with the arguments of `follow_record`, for the interpreters that a rank starts."""
 _HELPERS = ("os.", "glob.", "pathlib.", "fsspec.", "outlast.programs.loops.", "outlast.programs.data.")

@@ -6,22 +6,24 @@ import inspect
 import os
 import sys
 import tempfile
-import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from outlast.config.context.launch_context import launch_context
-from outlast.core.run_dir.own_files import is_own_path
+from outlast.core.run_dir.own_files import is_own_directory, is_own_path
 from outlast.launch.outputs.disk import describe_file
-from outlast.launch.outputs.hooks import note_sources, on_process_start
 from outlast.launch.outputs.journal import Journal, note
 from outlast.launch.outputs.names import SHARED_MEMORY, parent_of, root_of
-from outlast.launch.outputs.records import Checkpoint, Delete, Directory, Finding, Write, WriteKind
+from outlast.launch.outputs.records import Checkpoint, Delete, Directory, Finding, Preparation, Write, WriteKind
+from outlast.launch.outputs.restarts.hooks import rank_files
+from outlast.launch.outputs.restarts.observer import FileObserver, is_loader_worker, observer_of
 from outlast.utils.files.download_caches import reported_caches
 from outlast.utils.files.own_writes import is_own_write, own_writes
 from outlast.utils.import_hooks import when_imported
+from outlast.utils.patching import replaced
 
 _EVENTS = {"open", "os.mkdir", "os.rename", "os.link", "os.symlink", "os.remove", "shutil.rmtree"}
 _EVENTS |= {"tempfile.mkstemp", "tempfile.mkdtemp", "shutil.copyfile", "outlast.output_dir"}
@@ -61,7 +63,10 @@ def _on_transformers_checkpoint(trainer: Any, *_: Any, **__: Any) -> None:
 
 
 def _on_lightning_checkpoint(callback: Any, trainer: Any, filepath: str) -> None:
-    _note_write(path := _absolute(filepath), "tensors")
+    path = _absolute(filepath)
+    with own_writes():
+        _observer().before_replacement(path)
+        _note_write(path, "tensors")
     is_result = callback.save_weights_only or (callback.monitor and filepath != callback.last_model_path)
     if not is_result:
         note(Checkpoint(path, "resumable", trainer.global_step))
@@ -71,6 +76,7 @@ _CALLS: dict[str, Callable[..., object]] = {
     "torch:save": _on_torch_save,
     "torch.jit:RecursiveScriptModule.save": lambda module, f, **_: _note_save(f, "model"),
     "safetensors.torch:serialize_file": lambda data, filename, *_, **__: _note_save(filename, "model"),
+    "safetensors.torch:load_file": lambda filename, *_, **__: _note_read(filename),
     "tokenizers:Tokenizer.save": lambda tokenizer, path, *_, **__: _note_save(path),
     "transformers.trainer:Trainer._save_checkpoint": _on_transformers_checkpoint,
 }
@@ -88,22 +94,32 @@ def watch_outputs() -> None:
     for target, record in _CALLS.items():
         module, _, name = target.partition(":")
         when_imported(module, functools.partial(_wrap, name, record))
-    journal = Journal.of_this_rank()
-    assert journal
-    on_process_start()
+    journal = _journal()
+    note(Preparation(time.time_ns(), launch_context.group))
+    if journal.store:
+        from outlast.launch.outputs.hooks import on_process_start  # only a run with a store loads its code
+
+        on_process_start()
     atexit.register(_temporary.note_remaining)
-    atexit.register(note_sources)
     atexit.register(_note_caches, journal)
+    observer = observer_of(journal)
+    if files := rank_files():
+        for name in ("stat", "lstat"):  # neither has an audit event
+            files.until_arrival.enter_context(replaced(os, name, _noting_absence(getattr(os, name), observer)))
 
     def on_event(event: str, args: tuple[Any, ...]) -> None:
-        if event not in _EVENTS or (event == "open" and not args[2] & (os.O_WRONLY | os.O_RDWR)):
+        if event not in _EVENTS:
             return
         with suppress(Exception):  # as for a descriptor. An error here would make the script's own call fail
             if event == "outlast.output_dir":
                 note(Directory(_absolute(args[0])))
             elif event.startswith("tempfile."):
                 _temporary.add(_absolute(args[0]), is_own_write())
-            elif not is_own_write():
+            elif is_own_write():
+                return
+            elif event == "open" and not args[2] & (os.O_WRONLY | os.O_RDWR):
+                _note_read(args[0])
+            else:
                 with own_writes():
                     on_operation(event, _path_of_event(event, args), args)
 
@@ -115,7 +131,7 @@ def watch_outputs() -> None:
                 note(Directory(cache, "cache"))
         elif event == "shutil.copyfile":
             if (kind := _kind_of(journal, _absolute(args[0]))) != "file":
-                _note_write(path, kind)
+                _note_truncation(path, kind)
         elif event in ("os.rename", "os.link"):
             source = _absolute(args[0])
             deletes = event == "os.rename" and not _temporary.root_of(source)
@@ -171,22 +187,47 @@ def _path_of_event(event: str, args: tuple[Any, ...]) -> str:
 def _record(event: str, path: str, args: tuple[Any, ...]) -> None:
     """Note an operation that is about to happen."""
     if event == "open":
-        replaces = bool(args[2] & os.O_TRUNC) or not os.path.lexists(path)
-        _note_write(path, "log" if args[2] & os.O_APPEND else "file", replaces)
+        _record_open(path, args[2])
     elif event == "os.mkdir":
+        is_created = not (os.path.lexists(path) or is_loader_worker() or _may_be_outlasts(path))
         is_new = not (Path(path).is_dir() and any(Path(path).iterdir()))
-        note(Directory(path, "new" if is_new else "named"), may_be_forgotten=_is_unique(path))
+        if is_created:
+            _observer().on_create(path)
+        directory = Directory(path, "new" if is_new else "named", "", is_created, launch_context.has_begun)
+        note(directory, may_be_forgotten=_is_unique(path))
     elif event == "os.symlink":
         _note_write(path, replaces=not os.path.lexists(path))
-    elif launch_context.has_begun and args[1] in (None, -1):  # otherwise the path is relative to a descriptor
-        _note_delete(path)
+    elif args[1] in (None, -1):  # otherwise the path is relative to a descriptor
+        _observer().before_deletion(path)
+        if launch_context.has_begun:
+            _note_delete(path)
+
+
+def _record_open(path: str, flags: int) -> None:
+    """Note that a file is about to be opened for writing."""
+    kind = "log" if flags & os.O_APPEND else "file"
+    exists = os.path.lexists(path)
+    if flags & os.O_TRUNC and not flags & os.O_EXCL:
+        _note_truncation(path, kind)
+        return
+    if exists and kind == "file" and not flags & os.O_EXCL:
+        _observer().before_update(path)
+    _note_write(path, kind, replaces=not exists)
 
 
 def _record_move(journal: Journal, source: Path, path: Path, deletes: bool) -> None:
     """Note that a file or directory is about to get another path, which `deletes` the earlier one."""
-    files = [each for each in source.rglob("*") if not _is_directory(each)] if _is_directory(source) else [source]
-    if _is_directory(source):
-        note(Directory(str(path), "new"), may_be_forgotten=_is_unique(str(path)))
+    if not os.path.lexists(source) or source == path:
+        return
+    if deletes:
+        _observer().before_deletion(str(source))
+    _observer().before_replacement(str(path))
+    entries = [source, *source.rglob("*")] if _is_directory(source) else [source]
+    files = [each for each in entries if not _is_directory(each)]
+    for directory in filter(_is_directory, entries):
+        target = str(path / directory.relative_to(source))
+        created = Directory(target, "new", is_created=True, in_training=launch_context.has_begun)
+        note(created, may_be_forgotten=_is_unique(target))
     for file in files:
         _note_write(str(path / file.relative_to(source)), _kind_of(journal, str(file)))
     if deletes and launch_context.has_begun:
@@ -210,19 +251,69 @@ def _is_directory(path: Path) -> bool:
 
 def _note_save(file: Any, kind: WriteKind = "file") -> None:
     """Note a file that native code is about to write. Even in a cache, such a file may be the model."""
-    journal = Journal.of_this_rank()
-    is_diverted = launch_context.diverted_thread == threading.get_ident()
-    if journal and not is_diverted and not _belongs_to_system(journal, path := _target(file)):
+    journal = Journal.of_this_program()
+    with own_writes():
+        path = _target(file)
+    is_diverted = launch_context.is_diverted(path)
+    if not journal or is_diverted or _belongs_to_system(journal, path):
+        return
+    with own_writes():
         if cache := _temporary.root_of(path) or _cache_of(journal, path):
             note(Finding(cache, "excluded", None))
-        _note_write(path, kind)
+        _note_truncation(path, kind)
+
+
+def _note_truncation(path: str, kind: WriteKind) -> None:
+    if not is_loader_worker():
+        _observer().before_truncation(path)
+    _note_write(path, kind, replaces=not os.path.lexists(path) or os.access(path, os.W_OK))
 
 
 def _note_write(path: str, kind: WriteKind = "file", replaces: bool = True) -> None:
     if kind in ("tensors", "model"):
         _kinds[path] = kind
+    is_owned = replaces and not is_loader_worker()
+    if is_owned:
+        _observer().on_create(path)
+    if is_owned and kind != "log":
+        _observer().on_write(path)
     is_unique = _is_unique(path)
-    note(Write(path, kind, launch_context.has_begun, replaces, is_unique=is_unique), may_be_forgotten=is_unique)
+    write = Write(path, kind, launch_context.has_begun, replaces, is_unique=is_unique, is_owned=is_owned)
+    note(write, may_be_forgotten=is_unique)
+
+
+def _note_read(file: Any) -> None:
+    if not isinstance(file, int):
+        _observer().on_read(_absolute(file))
+
+
+def _noting_absence(stat: Callable[..., os.stat_result], observer: FileObserver) -> Callable[..., os.stat_result]:
+    """Return a function that calls `os.stat` or `os.lstat`, and tells an observer of the paths that don't exist."""
+
+    @functools.wraps(stat)
+    def noting(path: Any, *args: Any, **kwargs: Any) -> os.stat_result:
+        try:
+            return stat(path, *args, **kwargs)
+        except FileNotFoundError:
+            if not (is_own_write() or isinstance(path, int)):
+                observer.on_absent(_absolute(path))
+            raise
+
+    # `shutil` and others ask these sets what the function can do.
+    for functions in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
+        if stat in functions:
+            functions.add(noting)
+    return noting
+
+
+def _journal() -> Journal:
+    journal = Journal.of_this_program()
+    assert journal
+    return journal
+
+
+def _observer() -> FileObserver:
+    return observer_of(_journal())
 
 
 def _note_delete(path: str) -> None:
@@ -234,13 +325,22 @@ def _is_unique(path: str) -> bool:
     return root_of(path, _unique) is not None
 
 
+def _run_dirs() -> set[str]:
+    """Return the spellings of the run directory. The journal's has no links."""
+    run_dir = _journal().run_dir
+    return {run_dir, _absolute(launch_context.config.job.run_dir or run_dir)}
+
+
+def _may_be_outlasts(directory: str) -> bool:
+    return any(is_own_directory(directory, run_dir) for run_dir in _run_dirs())
+
+
 def _belongs_to_system(journal: Journal, path: str) -> bool:
     """Return whether a path is a device or compiled code, is in the store, or is outlast's own."""
-    run_dirs = {journal.run_dir, _absolute(launch_context.config.job.run_dir or journal.run_dir)}  # one has no links
-    if any(is_own_path(path, run_dir) for run_dir in run_dirs):
+    if any(is_own_path(path, run_dir) for run_dir in _run_dirs()):
         return True
     devices = [] if root_of(path, [SHARED_MEMORY]) else ["/dev", "/proc", "/sys"]
-    return "/__pycache__/" in f"{path}/" or bool(_root_among(journal, path, [*devices, journal.store]))
+    return "/__pycache__/" in f"{path}/" or bool(_root_among(journal, path, [*devices, *filter(None, [journal.store])]))
 
 
 def _note_caches(journal: Journal) -> list[str]:

@@ -7,9 +7,9 @@ import os
 import sys
 import traceback
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -25,8 +25,8 @@ from outlast.launch.replicas.start_requests import wait_for_restart
 from outlast.programs.loops import source
 from outlast.programs.loops.discovery import FoundLoop, LoopFinder
 from outlast.programs.loops.instrumentation import instrumenting
-from outlast.programs.records.loop_files import note_path, write_loop_plan
-from outlast.utils.files.own_writes import is_own_write, own_writes
+from outlast.programs.records.loop_files import write_loop_plan
+from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.log import logger
 from outlast.utils.messages.startup_notices import StartupNotice
 
@@ -71,7 +71,6 @@ class OwnLoops:
             self._runtime = LoopRuntime(self._plan.nests, loaders, before_training)
             self._patches.enter_context(instrumenting(self._plan.nests, self._runtime, reject))
         elif not self._plan.obstacle:
-            sys.addaudithook(self._note_file_operation)
             self._patches.enter_context(self._lookups.installed())
             launch_context.on_early_failure = self._on_early_failure
 
@@ -145,30 +144,6 @@ class OwnLoops:
         with own_writes():
             write_loop_plan(self._run_dir, plan)
         wait_for_restart()
-
-    def _note_file_operation(self, event: str, args: tuple[Any, ...]) -> None:
-        """Record what the script creates and removes, so that the launcher can undo this start. It is an audit hook."""
-        if event not in ("open", "os.mkdir", "os.remove", "os.rename", "os.symlink") or self._finder.is_paused:
-            return
-        if (event == "open" and not args[2] & os.O_CREAT) or is_own_write():
-            return
-        with suppress(TypeError, ValueError, OSError), own_writes():  # as for a descriptor
-            if event in ("os.remove", "os.rename") and os.path.lexists(args[0]):
-                self._note_path("remove", args[0])
-            target = args[1] if event in ("os.rename", "os.symlink") else args[0]
-            if event != "os.remove" and not os.path.lexists(target):
-                self._note_path("create", target)
-
-    def _note_path(self, action: str, name: Any) -> None:
-        path = Path(os.path.abspath(os.fsdecode(name)))  # noqa: PTH100 (`resolve` would follow links)
-        is_cache = "__pycache__" in path.parts or any(part.startswith(".") for part in _parts_below_home(path)[:1])
-        if not (is_cache or path.is_relative_to(self._run_dir) or path.is_relative_to("/dev")):
-            note_path(self._run_dir, action, str(path))
-
-
-def _parts_below_home(path: Path) -> tuple[str, ...]:
-    home = os.path.expanduser("~")  # noqa: PTH111 (never raises)
-    return path.relative_to(home).parts if path.is_relative_to(home) else ()
 
 
 def _is_in_trainer() -> bool:

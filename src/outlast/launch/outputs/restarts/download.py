@@ -1,0 +1,166 @@
+"""Downloads the versions of a manifest that this disk lacks. `outputs/places.py` says where a file may go."""
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Self
+
+from outlast.core.events import rollback_log
+from outlast.core.store.client.read_retries import read_with_retries
+from outlast.core.store.client.remote_fs import RemoteFS
+from outlast.launch.outputs.disk import describe_file
+from outlast.launch.outputs.index import OutputIndex, describe_lost
+from outlast.launch.outputs.journal import Journal
+from outlast.launch.outputs.log_chunks import Chunk, stored_outputs
+from outlast.launch.outputs.log_transfer import hash_of
+from outlast.launch.outputs.names import APPENDED, LOGS, is_run_file, path_of
+from outlast.launch.outputs.places import RestorePlaces
+from outlast.launch.outputs.records import Arrived, LogTransfer, Transfer
+from outlast.launch.outputs.restarts.arrival import Arrival
+from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest
+from outlast.launch.outputs.restarts.ownership import RunFiles
+from outlast.launch.outputs.restarts.stored_versions import VERSIONS
+from outlast.launch.outputs.restore import FileRestorer, download_outputs, restore_logs, within_limit
+from outlast.launch.outputs.verification import OutputVerifier
+from outlast.utils.background import run_briefly
+from outlast.utils.messages.log import logger
+
+
+class StoredFiles:
+    """What a store has of a program's files at one time. The driver's errors propagate from all methods.
+
+    Args:
+        journal: This host's journal.
+        step: The step of the checkpoint at which a start arrives.
+        is_cancelled: Returns whether to give up.
+
+    Attributes:
+        has_finished: Whether a launch has completed the run.
+    """
+
+    def __init__(self, journal: Journal, step: int, is_cancelled: Callable[[], bool]) -> None:
+        self._journal = journal
+        self._step = step
+        self._is_cancelled = is_cancelled
+        self._index = OutputIndex.read(journal.store)
+        objects = RemoteFS(f"{journal.store}/outputs").files()
+        stored = stored_outputs(objects)
+        self._outputs = {
+            name: stored[name] for name in stored if not (name.startswith(f"{LOGS}/") or is_run_file(name))
+        }
+        self._logs = {name for name in self._outputs if APPENDED + name in objects}
+        self.has_finished = bool(self._index.published)
+
+    @classmethod
+    def read(cls, journal: Journal, step: int, is_cancelled: Callable[[], bool], is_required: bool) -> Self | None:
+        """Return what a store has. Unless that `is_required`, return None in an outage.
+
+        Raises:
+            StorageError: The store can't be read.
+        """
+        read = partial(cls, journal, step, is_cancelled)
+        return read_with_retries(journal.store, read) if is_required else run_briefly(read)
+
+    def entries(self) -> dict[str, Entry]:
+        """Return entries for the stored files of a checkpoint that has no manifest."""
+        kinds = {name: Kind.SHARED if name in self._logs else Kind.UNORDERED for name in self._outputs}
+        return {name: Entry(kind, is_stored=True) for name, kind in kinds.items() if not self._index.is_deleted(name)}
+
+    def later_than(self, manifest: Manifest, observed: Collection[str]) -> list[str]:
+        """Return the files that the run has uploaded, and that it didn't have at a manifest's checkpoint.
+
+        Args:
+            manifest: The manifest.
+            observed: The files that the program was seen to write, of which a manifest can miss none.
+        """
+        later = list[str]()
+        for name in self._outputs.keys() - manifest.entries.keys():
+            version = self._index.stored(name)
+            # The search for what other programs have written may have found an earlier file only since.
+            if name in self._logs or name in observed or (version and not version.existed_at(self._step)):
+                later.append(name)
+        return later
+
+    def continue_logs(self, manifest: Manifest, max_bytes: float) -> None:
+        """Get the logs that no checkpoint decides, and let this host's other files replace later stored ones."""
+        journal = self._journal
+        history = journal.read()
+        shared = {name for name, entry in manifest.entries.items() if entry.kind is Kind.SHARED}
+        own = self._logs - shared - RunFiles.of(journal, history).shared
+        sizes = {name: self._outputs[name][-1].end for name in own}
+        logs = [LogTransfer(name, size, "") for name, size in sizes.items() if history.sent_log_bytes(name) != size]
+        journal.note(Arrived(max(map(self._index.upload_time, self._index.uploads), default=0.0)), *logs)
+        with suppress(Exception):  # the uploads then keep the stored logs under other names
+            restore_logs(journal, self._is_cancelled, max_bytes, excluded=own)
+
+    def download(self, arrival: Arrival, needed: Mapping[str, Entry], max_bytes: float) -> set[str]:
+        """Install the versions that the store has of some entries, and return their names."""
+        journal = self._journal
+        places = RestorePlaces(journal, journal.read())
+        newest_first = sorted(filter(places.allows, needed), key=lambda name: -needed[name].mtime_ns)
+        versions = RemoteFS(journal.store).files(VERSIONS) if newest_first else {}
+        sources = {name: chunks for name in newest_first if (chunks := self._source_of(name, needed[name], versions))}
+        names_by_object = defaultdict[str, list[str]](list)  # files with equal contents have one version
+        for name in within_limit(sources, sources, max_bytes):
+            names_by_object[sources[name][0].name].append(name)
+        installed = set[str]()
+        damaged = set[str]()
+
+        def receive(key: str, file: Path) -> None:
+            for name in names_by_object[key]:
+                is_last = name == names_by_object[key][-1]
+                is_intact = self._install(arrival, name, needed[name], file, key == f"outputs/{name}", is_last)
+                (installed if is_intact else damaged).add(name)
+
+        def download() -> None:
+            pending = {key: sources[names[0]] for key, names in names_by_object.items() if names[-1] not in installed}
+            download_outputs(journal, journal.store, pending, receive, self._is_cancelled)
+
+        read_with_retries(journal.store, download)
+        lacking = needed.keys() - installed
+        FileRestorer(journal, self._index, self._step, bool).note_outdated(lacking & self._outputs.keys())
+        unavailable = (name for name in newest_first if name not in sources or name in damaged)
+        if lost := sorted(name for name in unavailable if _is_missed(journal, name, needed[name])):
+            logger.warning(describe_lost(lost))
+        return installed
+
+    def _install(self, arrival: Arrival, name: str, entry: Entry, file: Path, is_output: bool, is_last: bool) -> bool:
+        """Give a path a downloaded file, and return whether that was the right one."""
+        journal = self._journal
+        if entry.hash and not entry.begins(file):
+            return False
+        if not entry.hash:
+            if OutputVerifier(journal.store, self._index, rollback_log.read_all(journal.run_dir)).is_damaged(
+                name, file
+            ):
+                return False
+            if version := self._index.stored(name):
+                entry = entry._replace(mtime_ns=version.mtime_ns)
+        num_bytes = file.stat().st_size
+        is_log = is_output and name in self._logs
+        if is_log:
+            journal.note(LogTransfer(name, num_bytes, hash_of(file, num_bytes)))
+        arrival.install(name, entry, file, is_disposable=is_last)
+        installed = describe_file(path_of(journal, name))
+        if is_output and installed and installed.version.num_bytes == num_bytes:
+            downloaded_s = None if is_log else self._index.upload_time(name)
+            journal.note(Transfer(name, installed.version, installed.ctime_ns, downloaded_s=downloaded_s))
+        return True
+
+    def _source_of(self, name: str, entry: Entry, versions: Mapping[str, int]) -> list[Chunk]:
+        """Return the chunks of the file that has an entry's version, named from the top of the store."""
+        key = f"{VERSIONS}/{entry.hash}"
+        if versions.get(key, -1) >= entry.num_bytes:
+            return [Chunk(0, versions[key], key)]
+        chunks = self._outputs.get(name, [])
+        if not chunks or (entry.hash and chunks[-1].end < entry.num_bytes):
+            return []
+        return [chunk._replace(name=f"outputs/{chunk.name}") for chunk in chunks]
+
+
+def _is_missed(journal: Journal, name: str, entry: Entry) -> bool:
+    """Return whether the program lacks a result that belongs in the store. Another version gets its own warning."""
+    is_result = entry.is_stored and entry.kind in RESULT_KINDS
+    return is_result and not path_of(journal, name).exists()

@@ -1,0 +1,341 @@
+"""What a rank does about its program's files at points of the run."""
+
+import os
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import cache
+from typing import TYPE_CHECKING
+
+from outlast.config import Settings
+from outlast.config.context.launch_context import launch_context
+from outlast.errors import StorageError
+from outlast.launch.outputs.journal import Journal, note, note_last_prepared, note_training_start
+from outlast.launch.outputs.names import Namer, path_of
+from outlast.launch.outputs.records import Delete, Finished, Role, Write
+from outlast.launch.outputs.restarts.arrival import Arrival, put_back
+from outlast.launch.outputs.restarts.capture import ManifestBuilder
+from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest, ManifestId
+from outlast.launch.outputs.restarts.observer import observer_of
+from outlast.launch.outputs.restarts.ownership import RunFiles
+from outlast.launch.outputs.restarts.retention import prune_disk
+from outlast.utils.files import writer_hooks
+from outlast.utils.files.file_lock import file_lock
+from outlast.utils.files.open_files import files_open_for_writing, mapped_files, writing_descriptors
+from outlast.utils.files.own_writes import own_writes
+from outlast.utils.messages.formatting import join_some
+from outlast.utils.messages.log import logger
+from outlast.utils.processes.shutdown import flush_files
+
+if TYPE_CHECKING:
+    from outlast.core.parallel import Ranks
+
+ARRIVAL_TURN_S = 3600.0
+"""How long a group waits for another one of its host that is restoring the files."""
+
+
+class RankFiles:
+    """Records and restores the files of the program that runs in this process. All ranks call it together.
+
+    Args:
+        journal: This host's journal.
+
+    Attributes:
+        until_arrival: Holds what lasts until this process's first training begins.
+    """
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._observer = observer_of(journal)
+        self._storage = self._observer.storage
+        self._manifests = self._observer.manifests
+        self._builder = ManifestBuilder(journal, self._storage)
+        self.until_arrival = ExitStack()
+        self._max_bytes = float("inf")
+        self._start = ManifestId(0, 0)
+        """The point at which the current training has begun in this process."""
+        self._has_arrived = False
+        """Whether this process has restored the files for that point."""
+        self._has_committed = False
+        self._later_outputs = list[str]()
+        """The stored files that have appeared after it."""
+
+    # Arrival ---------------------------------------------------------------------------------------
+
+    def on_start(
+        self, config: Settings, ranks: "Ranks", step: int, is_finished: bool, is_cancelled: Callable[[], bool]
+    ) -> bool:
+        """Give the program the files of the checkpoint that it has loaded. Return False if that has no manifest.
+
+        Raises:
+            StorageError: The files can't be restored.
+        """
+        self._start = ManifestId(launch_context.training, step, is_finished)
+        self._has_arrived = self._has_committed = False
+        if config.checkpoint.max_restore_gb is not None:
+            self._max_bytes = config.checkpoint.max_restore_gb * 1e9
+        note_last_prepared(self._journal)
+        has_files = launch_context.plan.has_single_launcher
+        if has_files and ranks.first(self._storage.is_returning):
+            has_files = self._arrive(ranks, is_cancelled)
+        self.until_arrival.close()
+        if not self._journal.store:  # otherwise the outputs' hooks do that
+            note_training_start(config, ranks.rank, step)
+        return has_files
+
+    def arrive_again(self, ranks: "Ranks", is_cancelled: Callable[[], bool] = bool) -> None:
+        """Undo the program's changes to its files since `on_start`, because it has only now reached its position."""
+        if ranks.first(self._has_arrived and self._storage.is_returning):
+            self._arrive(ranks, is_cancelled)
+
+    def on_becoming_leader(self, ranks: "Ranks", step: int, is_cancelled: Callable[[], bool]) -> None:
+        """Restore the files if the run has gone back to this group's checkpoint, although it had peers at its start."""
+        is_at_checkpoint = 0 < step == self._start.step and not (self._has_committed or self._start.is_end)
+        if launch_context.plan.has_single_launcher and is_at_checkpoint and not ranks.first(self._storage.is_returning):
+            with own_writes():
+                self._storage.begin_return()
+            self._arrive(ranks, is_cancelled)
+
+    def _arrive(self, ranks: "Ranks", is_cancelled: Callable[[], bool]) -> bool:
+        """Have rank 0 restore the files, while the others wait. Return whether the checkpoint has a manifest."""
+        goes_back = bool(self._start.step)
+        for hook in writer_hooks.arrival_hooks if goes_back else ():
+            hook()
+        self._flush()
+        at_end = [int(link.name) for link in writing_descriptors() if _is_at_end(int(link.name))]
+        ranks.all(None)
+
+        def restore() -> tuple[bool, str]:
+            try:
+                with own_writes():
+                    return self._restore_once(is_cancelled), ""
+            except Exception as e:  # each driver has its own types
+                return False, str(e) or type(e).__name__
+
+        has_manifest, error = ranks.wait_first(restore)
+        if error:
+            raise StorageError(f"the script's files of step {self._start.step} can't be restored: {error}")
+        for descriptor in at_end:
+            with suppress(OSError):
+                os.lseek(descriptor, 0, os.SEEK_END)
+        return has_manifest
+
+    def _restore_once(self, is_cancelled: Callable[[], bool]) -> bool:
+        """Restore the files, unless another group of this host has."""
+        marker = self._storage.arrival_marker
+        with file_lock(self._journal.lock_file("arrival"), ARRIVAL_TURN_S):
+            arrived_in = int(marker.read_text() or 0) if marker.exists() else 0
+            is_first = self._storage.is_returning and arrived_in < self._start.training
+            if not (self._has_arrived or is_first):
+                self._inherit()
+                return True
+            has_manifest = self._restore(is_cancelled)
+            marker.write_text(str(self._start.training))
+            self._has_arrived = True
+            return has_manifest
+
+    def _inherit(self) -> None:
+        """Take over the newest manifest's entries, which another group has restored as far as it could."""
+        if ids := self._manifests.ids():
+            manifest = self._manifests.read(ids[-1]) or Manifest()
+            self._builder.inherit(manifest, manifest.entries)
+
+    def _restore(self, is_cancelled: Callable[[], bool]) -> bool:
+        journal = self._journal
+        training, step, _ = self._start
+        if not step and training > 1:  # the code since the previous training has run for good
+            return True
+        manifest = self._read_manifest() if step else Manifest()
+        later = [self._manifests.read(id) or Manifest() for id in self._manifests.ids() if id.training > training]
+        for id in self._manifests.ids():
+            if id.training == training and id.step > step:
+                self._manifests.remove(id)
+        if step:
+            put_back(journal, self._storage, ["arrived"] if self._has_arrived else ["arrived", "aside"])
+        arrival = None
+        needed = dict[str, Entry]()
+        if manifest is None:
+            if not self._start.is_end and not self._has_arrived:
+                logger.info(
+                    f"notice: the checkpoint of step {step} has no record of the script's files, so they stay as they "
+                    "are, and a log may repeat rows"
+                )
+        elif step:
+            arrival = Arrival(journal, self._storage, manifest, later, is_repeated=self._has_arrived)
+            needed = arrival.restore()
+        if journal.store and not self._has_arrived:
+            needed = self._use_store(arrival, manifest, needed, is_cancelled)
+        if arrival and not self._has_arrived:
+            self._builder.inherit(arrival.manifest, needed)
+            _warn_of_other_versions(journal, needed, step)
+        if arrival:
+            arrival.finish()
+        return manifest is not None
+
+    def _read_manifest(self) -> Manifest | None:
+        """Return the manifest of the checkpoint that this process has loaded, if it has one."""
+        training, step, is_end = self._start
+        ids = [ManifestId(training, step, is_end=True)]
+        if not is_end and _has_own_loops():  # its last step's first checkpoint is from inside the loop
+            ids = [self._start]
+        elif not is_end:  # a finished run may have been extended
+            ids.append(self._start)
+        local = next(filter(None, map(self._manifests.read, ids)), None)
+        if local or not self._journal.store:
+            return local
+        from outlast.launch.outputs.restarts.stored_versions import fetch_first_manifest  # it loads the code for stores
+
+        return fetch_first_manifest(self._journal, self._manifests, ids)
+
+    def _use_store(
+        self,
+        arrival: Arrival | None,
+        manifest: Manifest | None,
+        needed: dict[str, Entry],
+        is_cancelled: Callable[[], bool],
+    ) -> dict[str, Entry]:
+        """Download what this disk lacks, and return the entries that it still does."""
+        from outlast.launch.outputs.restarts.download import StoredFiles  # only a run with a store loads its code
+
+        is_required = any(entry.is_stored for entry in needed.values())
+        if not (stored := StoredFiles.read(self._journal, self._start.step, is_cancelled, is_required)):
+            return needed
+        if manifest is None:
+            self._builder.inherit(Manifest(), stored.entries())
+            return needed
+        if stored.has_finished:
+            note(Finished())
+        observed = RunFiles.of(self._journal, self._journal.read()).written
+        for other in self._manifests.all():
+            observed |= {name for name, entry in other.entries.items() if entry.kind in RESULT_KINDS}
+        self._later_outputs = stored.later_than(manifest, observed)
+        installed = stored.download(arrival, needed, self._max_bytes) if arrival else set[str]()
+        stored.continue_logs(manifest, self._max_bytes)
+        return {name: entry for name, entry in needed.items() if name not in installed}
+
+    # Checkpoints -----------------------------------------------------------------------------------
+
+    def on_commit(self) -> None:
+        """Make this start final, because it has made a step."""
+        if not self._has_committed:
+            self._has_committed = True
+            self._end_return()
+
+    def on_script_end(self) -> None:
+        """Make this start final if the program has finished, even without a step."""
+        if launch_context.has_finished:
+            self._end_return()
+
+    @own_writes()
+    def _end_return(self) -> None:
+        """Give up the files from after the checkpoint, here and in the store."""
+        journal = self._journal
+        later, self._later_outputs = self._later_outputs, []
+        if later and not journal.read().has_finished:  # then they may be results that only an earlier launch made
+            for path in (path_of(journal, name) for name in later):
+                if not os.path.lexists(path):
+                    note(Delete(str(path)))
+        if self._storage.is_returning:
+            with suppress(OSError), file_lock(journal.lock_file("arrival"), ARRIVAL_TURN_S):
+                self._storage.end_return()
+
+    def on_capture(self, ranks: "Ranks", step: int, is_finished: bool) -> None:
+        """Write the manifest of a checkpoint. Only an unchanged loop has left its training by the last one."""
+        if step > self._start.step:  # a stop may write its checkpoint before the commit is announced
+            self.on_commit()
+        if _has_own_loops() or not is_finished:
+            self._record(ranks, ManifestId(launch_context.training, step, is_finished))
+
+    def on_leaving_training(self, ranks: "Ranks", step: int) -> None:
+        """Record the files with which the program has left a training, or give it those that it then had."""
+        if _has_own_loops() or not launch_context.plan.has_single_launcher:
+            return
+        id = ManifestId(launch_context.training, step, is_end=True)
+        if ranks.first(id == self._start and self._manifests.read(id) is not None):
+            self.arrive_again(ranks)
+        else:
+            self._record(ranks, id)
+
+    def on_saved(self) -> None:
+        """Delete the versions that a new checkpoint has made needless."""
+        with own_writes(), suppress(OSError):
+            prune_disk(self._journal, self._storage, self._manifests, self._start)
+
+    def _record(self, ranks: "Ranks", id: ManifestId) -> None:
+        if not launch_context.plan.has_single_launcher:
+            return
+        for hook in writer_hooks.flush_hooks:
+            hook()
+        self._observer.on_capture()
+        self._flush(notes_logs=True)
+        ranks.all(None)
+
+        @own_writes()
+        def write() -> None:
+            try:
+                self._manifests.write(id, self._builder.build())
+            except OSError:  # the disk is full, which the checkpoint reports
+                self._manifests.remove(id)
+
+        ranks.wait_first(write)
+
+    def _flush(self, notes_logs: bool = False) -> None:
+        """Flush this process's files, if it holds any of the program's open. That takes a pass over all objects."""
+        with own_writes():
+            history = self._journal.read()
+            namer = Namer(self._journal)
+            held_names = {namer.name_of(str(path)) for path in files_open_for_writing()}
+            paths = [path for path in history.written if namer.name_of(path) in held_names]
+        if not paths:
+            return
+        flush_files()
+        mapped = mapped_files()
+        for path in history.owned.intersection(paths) - history.unordered if notes_logs else ():
+            if os.path.realpath(path) in mapped:
+                note(Role(path, "unordered"))
+            elif path not in history.tensor_files:  # so that it is uploaded while it grows
+                note(Write(path, "log"))
+                note(Role(path, "result"))
+
+    # Peers -----------------------------------------------------------------------------------------
+
+    @own_writes()
+    def paths_of_peers(self) -> set[str]:
+        """Return the results that other groups may use while this process runs its code before training."""
+        names = set[str]()
+        is_returning = self._storage.is_returning
+        if is_returning and launch_context.num_groups > 1:  # another group may arrive first
+            for manifest in self._manifests.all():
+                names |= {name for name, entry in manifest.entries.items() if entry.kind in RESULT_KINDS}
+        # Without peers or a checkpoint, the run begins anew.
+        if not is_returning and (launch_context.plan.has_single_launcher or self._manifests.checkpoint_steps(1)):
+            names = RunFiles.of(self._journal, self._journal.read()).results
+        return {str(path_of(self._journal, name)) for name in names}
+
+
+def _has_own_loops() -> bool:
+    return bool(launch_context.plan.loops and launch_context.plan.loops.nests)
+
+
+def _is_at_end(descriptor: int) -> bool:
+    with suppress(OSError):  # as for a pipe
+        return os.lseek(descriptor, 0, os.SEEK_CUR) == os.fstat(descriptor).st_size
+    return False
+
+
+def _warn_of_other_versions(journal: Journal, needed: dict[str, Entry], step: int) -> None:
+    """Name the files that the program will find with other contents than at its checkpoint."""
+    names = [name for name, entry in needed.items() if entry.kind in (Kind.FILE, Kind.MODEL)]
+    if others := sorted(name for name in names if path_of(journal, name).exists()):
+        logger.warning(
+            f"warning: the script finds {join_some(others)} with other contents than at step {step}, because outlast "
+            "couldn't keep that version, as when native code or another program has replaced it"
+        )
+
+
+def rank_files() -> RankFiles | None:
+    """Return this process's object, if its launcher looks after the program's files."""
+    location = launch_context.plan.files
+    return _rank_files(Journal(**vars(location))) if location else None
+
+
+_rank_files = cache(RankFiles)

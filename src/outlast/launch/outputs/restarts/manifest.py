@@ -1,0 +1,209 @@
+"""The list of a program's files at a checkpoint.
+
+    RUN/written/manifests/TRAINING-STEP.json        the files at the checkpoint of a step
+    RUN/written/manifests/TRAINING-STEP-end.json    the files when the program left a training that ended at that step
+
+A manifest is written before its checkpoint. The last step needs both, because a program goes on writing after it.
+"""
+
+import json
+import os
+import re
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import StrEnum
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import xxhash
+
+from outlast.config.store_urls import training_location
+from outlast.core.run_dir import checkpoint_files
+from outlast.launch.outputs.records import version_of
+from outlast.launch.outputs.restarts.storage import SMALL_BYTES
+from outlast.utils.files import bounded_json
+from outlast.utils.files.atomic_fs import write_atomic
+
+MAX_BYTES = 256 << 20
+_FILE_NAME = re.compile(r"(\d+)-(\d+)(-end)?\.json")
+
+
+class Kind(StrEnum):
+    """What a manifest says of a path."""
+
+    FILE = "file"
+    MODEL = "model"
+    """A file with tensors."""
+    LOG = "log"
+    """A file that the program appends to, or holds open."""
+    PREPARED = "prepared"
+    """A small file that only the code before training has written."""
+    UNORDERED = "unordered"
+    """A file whose changes have no place among the checkpoints, so that it keeps its newest contents."""
+    SHARED = "shared"
+    """A log that others write too. It is never moved or cut."""
+    DIRECTORY = "directory"
+    LINK = "link"
+    DELETED = "deleted"
+    """A path that each start has, and that the program has since deleted."""
+
+
+RESULT_KINDS = (Kind.FILE, Kind.MODEL, Kind.LOG)
+"""The files from training whose versions a resume restores."""
+
+
+class Entry(NamedTuple):
+    """One path of a manifest.
+
+    Attributes:
+        kind: What it is.
+        num_bytes: The file's size. For a directory, 1 if it has any entry.
+        mtime_ns: Its modification time on the host that wrote it.
+        hash: The `hash_of_start` of its contents, if a resume restores those.
+        is_stored: Whether the file belongs in the store.
+        target: What a link leads to.
+    """
+
+    kind: Kind
+    num_bytes: int = 0
+    mtime_ns: int = 0
+    hash: str = ""
+    is_stored: bool = False
+    target: str = ""
+
+    def begins(self, path: Path) -> bool:
+        """Return whether a file begins with this version's bytes."""
+        with suppress(OSError):
+            status = path.lstat()
+            if self.num_bytes > SMALL_BYTES and (status.st_size, status.st_mtime_ns) == (self.num_bytes, self.mtime_ns):
+                return True
+            is_long_enough = path.is_file() and status.st_size >= self.num_bytes
+            return is_long_enough and hash_of_start(path, self.num_bytes) == self.hash
+        return False
+
+    def equals(self, path: Path) -> bool:
+        """Return whether a file has this version's bytes, and no others."""
+        version = version_of(path)
+        return version is not None and version.num_bytes == self.num_bytes and self.begins(path)
+
+
+class ManifestId(NamedTuple):
+    """The point of the run to which a manifest belongs. These sort in the order of the run."""
+
+    training: int
+    step: int
+    is_end: bool = False
+
+    @property
+    def file_name(self) -> str:
+        """The name of the manifest's file."""
+        return f"{self.training}-{self.step}{'-end' if self.is_end else ''}.json"
+
+
+@dataclass(frozen=True)
+class Manifest:
+    """A program's files at one point.
+
+    Attributes:
+        entries: The run's files by name.
+        originals: The files that were there before the run, and that it has replaced or deleted.
+    """
+
+    entries: Mapping[str, Entry] = field(default_factory=dict)
+    originals: Mapping[str, Entry] = field(default_factory=dict)
+
+    @classmethod
+    def parse(cls, data: bytes) -> "Manifest | None":
+        """Return the manifest that a file holds, or None if that is damaged."""
+        with suppress(ValueError, TypeError, AttributeError, KeyError):
+            parts = bounded_json.loads(data, max_bytes=MAX_BYTES)
+            return cls(_parse_entries(parts["entries"]), _parse_entries(parts["originals"]))
+        return None
+
+
+def _parse_entries(values: Mapping[str, list[Any]]) -> dict[str, Entry]:
+    """Return the entries in a manifest's JSON. Their names and hashes become paths, and a store is untrusted."""
+    entries = dict[str, Entry]()
+    for name, (kind, num_bytes, mtime_ns, hash, is_stored, target) in values.items():
+        if {"", ".", ".."} & {*name.split("/")} or not re.fullmatch("[0-9a-f]*", hash):
+            raise ValueError(name)
+        entries[name] = Entry(Kind(kind), int(num_bytes), int(mtime_ns), hash, bool(is_stored), str(target))
+    return entries
+
+
+def parse_ids(file_names: Iterable[str]) -> list[ManifestId]:
+    """Return the ids of the manifests among some files, oldest first."""
+    matches = filter(None, map(_FILE_NAME.fullmatch, file_names))
+    return sorted(ManifestId(int(match[1]), int(match[2]), bool(match[3])) for match in matches)
+
+
+def hash_of_start(path: Path, num_bytes: int) -> str:
+    """Return a hash of a file's first bytes. For all of them, it is the hash that the store's index has."""
+    hasher = xxhash.xxh3_128()
+    extend_hash(hasher, path, 0, num_bytes)
+    return hasher.hexdigest()
+
+
+def extend_hash(hasher: xxhash.xxh3_128, path: Path, start: int, end: int) -> None:
+    """Add a range of a file's bytes to a hash."""
+    with path.open("rb") as file:
+        file.seek(start)
+        while data := file.read(min(SMALL_BYTES, end - file.tell())):
+            hasher.update(data)
+
+
+class Manifests:
+    """The manifests in a run directory. It parses each only once.
+
+    Args:
+        run_dir: The run directory of the program's first training.
+    """
+
+    def __init__(self, run_dir: str) -> None:
+        self._run_dir = run_dir
+        self.directory = Path(run_dir, "written", "manifests")
+        self._parsed = dict[ManifestId, tuple[object, Manifest | None]]()
+
+    def ids(self) -> list[ManifestId]:
+        """Return the ids of all manifests, oldest first."""
+        with suppress(FileNotFoundError):
+            return parse_ids(os.listdir(self.directory))
+        return []
+
+    def read(self, id: ManifestId) -> Manifest | None:
+        """Return a manifest, or None if it is missing or damaged."""
+        path = self.directory / id.file_name
+        try:
+            status = path.stat()
+            version = status.st_ino, status.st_mtime_ns
+            if id not in self._parsed or self._parsed[id][0] != version:
+                self._parsed[id] = version, Manifest.parse(path.read_bytes())
+        except FileNotFoundError:
+            return None
+        return self._parsed[id][1]
+
+    def all(self) -> list[Manifest]:
+        """Return all manifests, oldest first."""
+        return [manifest for id in self.ids() if (manifest := self.read(id))]
+
+    def write(self, id: ManifestId, manifest: Manifest, is_stored: bool = False) -> None:
+        """Add or replace a manifest. Raises `OSError` if the disk is full."""
+        self.directory.mkdir(parents=True, exist_ok=True)
+        write_atomic(self.directory / id.file_name, json.dumps(vars(manifest), separators=(",", ":")))
+        if not is_stored:
+            self.unsent_marker(id).touch()
+
+    def remove(self, id: ManifestId) -> None:
+        """Delete a manifest."""
+        self.unsent_marker(id).unlink(missing_ok=True)
+        (self.directory / id.file_name).unlink(missing_ok=True)
+        self._parsed.pop(id, None)
+
+    def unsent_marker(self, id: ManifestId) -> Path:
+        """Return the file that exists until the store has a manifest."""
+        return self.directory / f"{id.file_name}.unsent"
+
+    def checkpoint_steps(self, training: int) -> list[int]:
+        """Return the steps of a training's checkpoints on this disk."""
+        return checkpoint_files.checkpoint_steps(training_location(self._run_dir, training))

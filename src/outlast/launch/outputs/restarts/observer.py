@@ -1,0 +1,222 @@
+"""What a rank does just before its program changes or reads a file, so that a later start finds the earlier state."""
+
+import os
+import shutil
+import sys
+import threading
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+from outlast.config.context.launch_context import launch_context
+from outlast.launch.outputs.journal import Journal, note
+from outlast.launch.outputs.names import Namer, parent_of, root_of
+from outlast.launch.outputs.records import Role
+from outlast.launch.outputs.restarts.manifest import Manifests
+from outlast.launch.outputs.restarts.storage import SMALL_BYTES, Area, FileStorage, is_directory
+from outlast.utils.files.open_files import files_open_for_writing
+
+MAX_REMEMBERED = 100_000
+"""The number of paths that a process remembers having read or looked for, since it may be scanning a dataset."""
+MAX_CACHES = 1000
+"""The number of caches that it records, which is that of the prepared files in a journal."""
+
+
+class FileObserver:
+    """Keeps the versions that a program is about to destroy. Call its methods inside `own_writes`.
+
+    Args:
+        journal: This host's journal.
+
+    Attributes:
+        storage: Holds the versions.
+        manifests: Name the versions to keep.
+    """
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._history = journal.read()
+        """The journal as of the last time that a path was unknown."""
+        self.storage = FileStorage(journal, lambda: journal.read().created_dirs)
+        self.manifests = Manifests(journal.run_dir)
+        self._pid = os.getpid()
+        self._started_ns = time.time_ns()
+        self._read = set[str]()
+        """The paths that the code before training has read, or has tried to."""
+        self._read_dirs = set[str]()
+        self._looked_for = set[str]()
+        self._prepared = set[str]()
+        """The paths that it has created, until it consults them."""
+        self._num_caches = 0
+        self._writers = dict[str, threading.Thread]()
+        """Each file that was opened since the last checkpoint -> the thread that did so."""
+        self._other_threads = set[threading.Thread]()
+        """The threads that were running beside the one that trains at that checkpoint."""
+
+    # Reads -----------------------------------------------------------------------------------------
+
+    def on_read(self, path: str) -> None:
+        """Note that the program is about to open a file for reading."""
+        if path in self._prepared:
+            self._note_cache(path)
+        elif not launch_context.has_begun and len(self._read) < MAX_REMEMBERED:
+            self._read.add(path)
+            self._read_dirs.add(parent_of(path))
+
+    def on_absent(self, path: str) -> None:
+        """Note that the code before training has found nothing at a path."""
+        if len(self._looked_for) < MAX_REMEMBERED:
+            self._looked_for.add(path)
+
+    def _note_cache(self, path: str) -> None:
+        self._prepared.discard(path)
+        self._num_caches += 1
+        if self._num_caches <= MAX_CACHES:
+            note(Role(path, "consulted"))
+
+    # Changes ---------------------------------------------------------------------------------------
+
+    def on_create(self, path: str) -> None:
+        """Note that the program is about to create or replace a file, or to create a directory."""
+        self._history.owned.add(path)
+        if launch_context.has_begun:
+            return
+        if path in self._read or path in self._looked_for:
+            self._note_cache(path)
+        elif len(self._prepared) < MAX_REMEMBERED:
+            self._prepared.add(path)
+
+    def on_write(self, path: str) -> None:
+        """Note the thread that is about to write a file, other than by appending."""
+        thread = threading.current_thread()
+        if not launch_context.has_begun:
+            return
+        if thread in self._other_threads or os.getpid() != self._pid:
+            note(Role(path, "unordered"))
+        elif thread is not threading.main_thread():
+            self._writers[path] = thread
+
+    def on_capture(self) -> None:
+        """Record the files of other threads, whose work may belong before this checkpoint although it ends later."""
+        self._other_threads = {*threading.enumerate()} - {threading.current_thread()}
+        writers, self._writers = self._writers, {}
+        for path, thread in [*writers.items()]:
+            if thread in self._other_threads:
+                note(Role(path, "unordered"))
+
+    def before_truncation(self, path: str) -> None:
+        """Keep a file that is about to be emptied. A large one moves away, and an empty one takes its place."""
+        if not (Path(path).is_file() and os.access(path, os.W_OK)):
+            return
+        self._keep([path], is_deletion=False)
+        status = os.lstat(path)
+        if status.st_nlink == 1 or status.st_size <= SMALL_BYTES:
+            return
+        if Path(path).resolve() in files_open_for_writing():  # the program goes on using this very file
+            self._copy_linked(Path(path))
+        else:
+            Path(path).unlink()
+            os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, status.st_mode & 0o777))
+
+    def before_update(self, path: str) -> None:
+        """Keep a file that is about to be updated in place, unless it is large or was there before the run."""
+        if not self._is_owned(path):
+            return
+        if os.lstat(path).st_size <= SMALL_BYTES:
+            self._keep([path], is_deletion=False)
+        else:
+            note(Role(path, "unordered"))
+
+    def before_replacement(self, path: str) -> None:
+        """Keep a file onto which another is about to be renamed."""
+        if os.path.lexists(path) and not is_directory(Path(path)):
+            self._keep([path], is_deletion=False)
+
+    def before_deletion(self, path: str) -> None:
+        """Keep a file, or the files of a directory, that is about to be deleted or renamed."""
+        if is_directory(Path(path)):
+            self._keep([f"{parent}/{name}" for parent, _, names in os.walk(path) for name in names], is_deletion=True)
+        elif os.path.lexists(path):
+            self._keep([path], is_deletion=True)
+
+    def _is_owned(self, path: str) -> bool:
+        if path not in self._history.owned:  # another process may have created it
+            self._history = self._journal.read()
+        return path in self._history.owned
+
+    def _keep(self, paths: Iterable[str], is_deletion: bool) -> None:
+        if not launch_context.plan.has_single_launcher:
+            return
+        paths = [*paths]
+        if not self._history.owned.issuperset(paths):
+            self._history = self._journal.read()
+        namer = Namer(self._journal)
+        manifests = self.manifests.all()
+        is_returning = self.storage.is_returning
+        area: Area = "arrived" if is_returning and self.storage.arrival_marker.exists() else "aside"
+        has_consumed = False
+        for path in paths:
+            name = namer.name_of(path)
+            with suppress(OSError):  # then a resume says that it can't restore the file
+                for entry in (manifest.entries.get(name) for manifest in manifests):
+                    if entry and entry.hash and not self.storage.find("kept", entry.hash) and entry.begins(Path(path)):
+                        self.storage.copy(Path(path), "kept", entry.hash)
+                if self._is_from_run(path):
+                    if is_returning and self._precedes_start(path) and not self.storage.find(area, name):
+                        self.storage.copy(Path(path), area, name)
+                elif self._is_original(path, is_deletion):
+                    self._keep_original(path, name)
+                elif is_deletion and not (launch_context.has_begun or has_consumed):
+                    has_consumed = True
+                    note(Role(path, "consumed"))
+
+    def _is_from_run(self, path: str) -> bool:
+        """Return whether the run has written a file, perhaps through native code or another program."""
+        history = self._history
+        return path in history.owned or root_of(parent_of(path), history.created_dirs) is not None
+
+    def _precedes_start(self, path: str) -> bool:
+        """Return whether a file of the run is a result that the arrival would find, had this start left it alone."""
+        if launch_context.has_begun:
+            return True
+        history = self._history
+        is_prepared = path in history.owned and path not in history.results
+        return not is_prepared and 0 < history.started_ns <= os.lstat(path).st_mtime_ns < self._started_ns
+
+    def _is_original(self, path: str, is_deletion: bool) -> bool:
+        """Return whether the next start needs a file from before the run, because this one has or may have read it."""
+        if not launch_context.has_begun:
+            return not is_deletion and path in self._read
+        if not is_deletion or path in self._read:
+            return True
+        return self._may_have_read(path) and os.lstat(path).st_size > SMALL_BYTES
+
+    def _may_have_read(self, path: str) -> bool:
+        """Return whether the code before training has read a file. Native code reads weights beside their config."""
+        return path in self._read or (parent_of(path) in self._read_dirs and parent_of(path) != self._journal.cwd)
+
+    def _keep_original(self, path: str, name: str) -> None:
+        if not self.storage.find("original", name):
+            self.storage.copy(Path(path), "original", name)
+        if self._may_have_read(path):
+            note(Role(path, "original"))
+
+    def _copy_linked(self, path: Path) -> None:
+        """Replace the areas' links to a file with copies."""
+        for area in ("aside", "arrived", "original", "kept"):
+            for place in self.storage.files_in(area).values():
+                if place.samefile(path):
+                    place.unlink()
+                    shutil.copy2(path, place)
+
+
+def is_loader_worker() -> bool:
+    """Return whether this process is a worker of a `DataLoader`. What that writes is a cache, whenever it does so."""
+    data = sys.modules.get("torch.utils.data")
+    return data is not None and data.get_worker_info() is not None
+
+
+observer_of = cache(FileObserver)
+"""Returns this process's observer for a journal."""

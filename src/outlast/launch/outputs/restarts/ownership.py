@@ -1,0 +1,144 @@
+"""Which files on a disk are a run's, and which of those a start must not see.
+
+A path is the run's if its program has created it, or has replaced what was there. Of those files, a *result* has
+changed since training began. The others are *prepared*, and one of them that the program looks for or reads is a cache.
+"""
+
+import os
+from collections.abc import Collection
+from dataclasses import dataclass
+from pathlib import Path
+
+from outlast.launch.outputs.history import History
+from outlast.launch.outputs.journal import Journal
+from outlast.launch.outputs.names import Namer, parent_of, path_of, upwards
+from outlast.launch.outputs.records import version_of
+from outlast.launch.outputs.restarts.storage import SMALL_BYTES, is_directory
+
+
+@dataclass(frozen=True)
+class RunFiles:
+    """The names of what a run has written on this disk. Not all of it still exists.
+
+    Attributes:
+        results: The files and links that have changed since training began.
+        prepared: The other files and links.
+        directories: The directories that the program has created.
+        caches: The prepared files and the directories that the program has looked for or read.
+        logs: The files that it has appended to, or has held open at a checkpoint.
+        models: The files with tensors.
+        written: The files that it was seen to write on this disk.
+        unordered: The files whose changes have no place among the checkpoints.
+        shared: The files that others write too, which are in none of the first three sets.
+        others_dirs: The directories that other jobs use.
+    """
+
+    results: set[str]
+    prepared: set[str]
+    directories: set[str]
+    caches: set[str]
+    logs: set[str]
+    models: set[str]
+    written: set[str]
+    unordered: set[str]
+    shared: set[str]
+    others_dirs: set[str]
+
+    @classmethod
+    def of(cls, journal: Journal, history: History) -> "RunFiles":
+        """Classify the paths of a journal. This looks at the prepared files, and at the journals of other runs."""
+        namer = Namer(journal)
+
+        def names(paths: Collection[str]) -> set[str]:
+            return {*map(namer.name_of, paths)}
+
+        others_files, others_dirs = _paths_of_other_runs(journal, history)
+        shared = names(history.shared | others_files | (history.logs - history.owned))
+        prepared = {path for path in history.owned if is_prepared(path, history)}
+        results = names(history.owned - prepared) - shared
+        return cls(
+            results,
+            prepared=names(prepared) - results - shared,
+            directories=names(history.created_dirs),
+            caches=names(history.consulted | (prepared if history.consumed else set())),
+            logs=names(history.logs) | history.log_transfers.keys(),
+            models=names(history.tensor_files),
+            written=names(history.written),
+            unordered=names(history.unordered),
+            shared=shared,
+            others_dirs={above for name in names(others_dirs) for above in upwards(name)},
+        )
+
+    def __contains__(self, name: str) -> bool:
+        return name in self.results or name in self.prepared
+
+
+def is_prepared(path: str, history: History) -> bool:
+    """Return whether only the code before training has written one of the run's files."""
+    if path in history.written_in_training or path in history.results:
+        return False
+    return path in history.preparing or (path in history.prepared and version_of(path) == history.prepared[path])
+
+
+def _paths_of_other_runs(journal: Journal, history: History) -> tuple[set[str], set[str]]:
+    """Return the files that other runs have written together with this one, and the directories that they use now."""
+    files = set[str]()
+    directories = set[str]()
+    launched_ns = history.launches[-1].time_ns if history.launches else 0
+    for neighbor in journal.neighbors(since_ns=history.launched_ns):
+        other = History() if neighbor.is_same_run else neighbor.history
+        files |= other.logs
+        if neighbor.changed_ns >= launched_ns:
+            files |= other.written
+            directories |= other.named_dirs
+    return files, directories
+
+
+def names_to_hide(journal: Journal, files: RunFiles, hides_caches: bool) -> list[str]:
+    """Return the files and directories that a start must not see. None of them lies in another.
+
+    Those are the results, and each directory that the program has created and that holds nothing else, apart from
+    prepared files that are cheap to write again. With `hides_caches`, they are everything that the program has created.
+    """
+    hidden_dirs = set[str]()
+    above_results = {above for name in files.results for above in upwards(parent_of(name))}
+    above_others = {above for name in files.shared for above in upwards(name)} | files.others_dirs
+    run_dir = Path(journal.run_dir)
+
+    def may_hide(name: str, path: Path) -> bool:
+        if is_directory(path):
+            return name in files.directories and all(may_hide(f"{name}/{e.name}", e) for e in path.iterdir())
+        if name in files.prepared:
+            return name not in files.caches and path.lstat().st_size <= SMALL_BYTES
+        return name in files.results
+
+    for name in sorted(files.directories - above_others):  # a directory precedes those in it
+        path = path_of(journal, name)
+        if (
+            not hidden_dirs.isdisjoint(upwards(name))
+            or not is_directory(path)
+            or run_dir.is_relative_to(path.resolve())
+        ):
+            continue
+        # The program may skip filling a directory that it finds, as it would skip writing a cache.
+        may_be_cache = name in files.caches and name not in above_results and any(path.iterdir())
+        if hides_caches or (not may_be_cache and may_hide(name, path)):
+            hidden_dirs.add(name)
+    loose = (files.results | files.prepared) if hides_caches else files.results
+    loose = {name for name in loose if hidden_dirs.isdisjoint(upwards(name)) and is_file(path_of(journal, name))}
+    return sorted(hidden_dirs | loose)
+
+
+def has_unknown_files(journal: Journal, files: RunFiles) -> bool:
+    """Return whether a directory that the program has created holds something that it wasn't seen to write."""
+    for name in files.directories - files.others_dirs:
+        if is_directory(path := path_of(journal, name)):
+            entries = (f"{name}/{entry.name}" for entry in path.iterdir())
+            if not all(entry in files or entry in files.directories for entry in entries):
+                return True
+    return False
+
+
+def is_file(path: Path) -> bool:
+    """Return whether a path is a regular file or a link."""
+    return os.path.isfile(path) or os.path.islink(path)  # noqa: PTH113, PTH114 (`Path` raises for some names)
