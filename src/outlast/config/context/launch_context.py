@@ -76,6 +76,8 @@ class LaunchContext:
     """Whether this process has called `outlast.run`."""
     is_diverted: Callable[[str], bool] = lambda path: False
     """Returns whether this thread's save to a path goes to a temporary copy, because its code runs again."""
+    is_muted: bool = False
+    """Whether the program is running code that an earlier process has run, so that its output is dropped."""
     why_unmanaged: str = ""
     """Why the optimizer steps that the program has made so far have no checkpoints, as the predicate of a sentence."""
     has_finished: bool = False

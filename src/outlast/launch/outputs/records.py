@@ -199,7 +199,7 @@ class Role:
     Attributes:
         path: The file or directory.
         kind: A "result" is this run's and has changed during training, whatever a later start does with it. The program
-            has "consulted" a path from before training, by looking for it or reading it. An "original" is a file that
+            has "consulted" a file from before training, by looking for it or reading it. An "original" is a file that
             it has read before replacing it. The changes of an "unordered" file have no place among the checkpoints.
             Others write a "shared" file too. A "consumed" one was there before the run, until the code before training
             deleted or renamed it. A "foreign" one was the run's, until somebody else replaced it.

@@ -24,7 +24,7 @@ def fault(is_due, name="fault", number=signal.SIGKILL):
     '''Send this process a signal, once in a test.'''
     marker = f"{os.environ.get('FAULTS')}/{name}"
     if is_due and "FAULTS" in os.environ and os.environ.get("RANK", "0") == "0" and not os.path.exists(marker):
-        open(marker, "w").close()
+        os.system(f"touch {marker}")  # a restart would undo a file that the script itself writes
         os.kill(os.getpid(), number)
 """
 EPOCHS = """
@@ -59,11 +59,10 @@ def plain_result(directory: Path, *command: str) -> str:
 
 @pytest.mark.essential
 def test_a_launch_finds_the_loops_and_a_kill_changes_no_bit(tmp_path: Path) -> None:
-    """The script refuses an existing output directory, except after its kill."""
+    """The script refuses an existing output directory."""
     refusal = """
-if os.path.exists("out") and hasattr(__builtins__, "__outlast_loops__"):
-    assert os.path.exists("../fault"), "the output directory exists"
-os.makedirs("out", exist_ok=True)
+assert not os.path.exists("out"), "the output directory exists"
+os.makedirs("out")
 open("out/settings.json", "w").close()
 """
     write(tmp_path, refusal + EPOCHS)

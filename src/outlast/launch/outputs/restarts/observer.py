@@ -79,7 +79,7 @@ class FileObserver:
     # Changes ---------------------------------------------------------------------------------------
 
     def on_create(self, path: str) -> None:
-        """Note that the program is about to create or replace a file, or to create a directory."""
+        """Note that the program is about to create or replace a file."""
         self._history.owned.add(path)
         if launch_context.has_begun:
             return

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal
-from outlast.launch.outputs.names import Namer, parent_of, path_of, upwards
+from outlast.launch.outputs.names import Namer, path_of, upwards
 from outlast.launch.outputs.records import version_of
 from outlast.launch.outputs.restarts.storage import SMALL_BYTES, is_directory
 
@@ -24,7 +24,7 @@ class RunFiles:
         results: The files and links that have changed since training began.
         prepared: The other files and links.
         directories: The directories that the program has created.
-        caches: The prepared files and the directories that the program has looked for or read.
+        caches: The prepared files that the program has looked for or read.
         logs: The files that it has appended to, or has held open at a checkpoint.
         models: The files with tensors.
         written: The files that it was seen to write on this disk.
@@ -101,7 +101,6 @@ def names_to_hide(journal: Journal, files: RunFiles, hides_caches: bool) -> list
     prepared files that are cheap to write again. With `hides_caches`, they are everything that the program has created.
     """
     hidden_dirs = set[str]()
-    above_results = {above for name in files.results for above in upwards(parent_of(name))}
     above_others = {above for name in files.shared for above in upwards(name)} | files.others_dirs
     run_dir = Path(journal.run_dir)
 
@@ -120,9 +119,7 @@ def names_to_hide(journal: Journal, files: RunFiles, hides_caches: bool) -> list
             or run_dir.is_relative_to(path.resolve())
         ):
             continue
-        # The program may skip filling a directory that it finds, as it would skip writing a cache.
-        may_be_cache = name in files.caches and name not in above_results and any(path.iterdir())
-        if hides_caches or (not may_be_cache and may_hide(name, path)):
+        if hides_caches or may_hide(name, path):
             hidden_dirs.add(name)
     loose = (files.results | files.prepared) if hides_caches else files.results
     loose = {name for name in loose if hidden_dirs.isdisjoint(upwards(name)) and is_file(path_of(journal, name))}

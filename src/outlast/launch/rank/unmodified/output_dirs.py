@@ -160,7 +160,7 @@ class OutputDirs:
         is_training = launch_context.has_begun and not launch_context.is_between_trainings
         if is_training or dir_fd is not None or is_temporary:
             return self._mkdir(path, mode, dir_fd=dir_fd)
-        with suppress(OSError), own_writes():
+        with suppress(OSError):
             if not directory.exists():
                 self._marker(directory).touch()
         try:

@@ -191,8 +191,6 @@ def _record(event: str, path: str, args: tuple[Any, ...]) -> None:
     elif event == "os.mkdir":
         is_created = not (os.path.lexists(path) or is_loader_worker() or _may_be_outlasts(path))
         is_new = not (Path(path).is_dir() and any(Path(path).iterdir()))
-        if is_created:
-            _observer().on_create(path)
         directory = Directory(path, "new" if is_new else "named", "", is_created, launch_context.has_begun)
         note(directory, may_be_forgotten=_is_unique(path))
     elif event == "os.symlink":
