@@ -30,9 +30,9 @@ class OutputHooks(Protocol):
 
 
 class FileHooks(Protocol):
-    """The points of a run at which the program's files are recorded or restored. All ranks call these together.
+    """The points of a run at which the program's files are recorded or restored.
 
-    `launch/outputs/restarts/hooks.py` implements and describes them. Only `on_saved` is called in another thread.
+    `launch/outputs/restarts/hooks.py` implements and describes them. All ranks call those together that take `ranks`.
     """
 
     def on_start(
@@ -42,6 +42,7 @@ class FileHooks(Protocol):
     def on_becoming_leader(self, ranks: "Ranks", step: int, is_cancelled: Callable[[], bool]) -> None: ...
     def on_commit(self) -> None: ...
     def on_capture(self, ranks: "Ranks", step: int, is_finished: bool) -> None: ...
+    def unstored_files(self, step: int, is_end: bool) -> list[str]: ...
     def on_saved(self) -> None: ...
 
 

@@ -15,7 +15,7 @@ from outlast.launch.outputs.records import Finished, Role, version_of
 from outlast.launch.outputs.restarts.arrival import put_back
 from outlast.launch.outputs.restarts.earlier_launches import adopt_journal, adopt_manifests, disown_replaced
 from outlast.launch.outputs.restarts.manifest import Manifests
-from outlast.launch.outputs.restarts.ownership import RunFiles, has_unknown_files, names_to_hide
+from outlast.launch.outputs.restarts.ownership import RunFiles, has_unknown_files, names_to_hide, note_shared_logs
 from outlast.launch.outputs.restarts.retention import prune_disk
 from outlast.launch.outputs.restarts.storage import FileStorage, copy_out, move_file
 from outlast.launch.outputs.restarts.stored_versions import fetch_newest_manifests, fetch_originals
@@ -103,6 +103,7 @@ class StartFiles:
             return
         with suppress(OSError):  # without the space for that, the files stay as they are
             self._recover(self._storage)
+            note_shared_logs(journal)
             history = journal.read()
             files = RunFiles.of(journal, history)
             unmarked = {str(path_of(journal, name)) for name in files.results} - history.results

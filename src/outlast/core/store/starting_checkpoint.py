@@ -22,6 +22,7 @@ from outlast.errors import ConfigError
 from outlast.utils.files import bounded_json
 from outlast.utils.files.atomic_fs import write_atomic
 from outlast.utils.files.file_lock import file_lock
+from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.log import logger
 
 LOCAL_DIR, _RECORD = STARTING_POINT.split("/")
@@ -65,6 +66,7 @@ class StartingCheckpoint:
         return cls.parse(file.read_bytes(), file) if file.exists() else None
 
     @classmethod
+    @own_writes()
     def copy_of(cls, source: str | None, directory: Path) -> Self:
         """Copy a checkpoint into an empty directory, unless it is missing or a remote directory. Return its record."""
         if not source:

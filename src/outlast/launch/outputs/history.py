@@ -17,6 +17,7 @@ from outlast.launch.outputs.records import (
     Checkpoint,
     Delete,
     Directory,
+    FilesStored,
     FileVersion,
     Finding,
     Finished,
@@ -110,6 +111,8 @@ class History:
     captures: dict[Point, Capture] = field(default_factory=dict)
     newest_stored: Point = NO_POINT
     """The last checkpoint that this host has uploaded."""
+    newest_with_files: Point = NO_POINT
+    """The last one whose files the store had then."""
 
     written: set[str] = field(default_factory=set)
     """All files that the program has opened for writing. The next four are subsets."""
@@ -127,6 +130,7 @@ class History:
     """The files that a process has opened before its training, if no group has begun to train since."""
     prepared: dict[str, FileVersion | None] = field(default_factory=dict)
     adopted: dict[str, FileVersion | None] = field(default_factory=dict)
+    closed: dict[str, FileVersion | None] = field(default_factory=dict)
     found: set[str] = field(default_factory=set)
     nearby: set[str] = field(default_factory=set)
     skipped: set[str] = field(default_factory=set)
@@ -193,6 +197,8 @@ class History:
                 self._add_role(record)
             case Finished():
                 self.has_finished = True
+            case FilesStored():
+                self.newest_with_files = record.training, record.step
             case Arrived():
                 self.arrived_s = record.time_s
             case Launch():
@@ -287,6 +293,8 @@ class History:
                 self.adopted[finding.path] = finding.version
             case "outdated":
                 self.launch.outdated[finding.path] = finding.version
+            case "closed":
+                self.closed[finding.path] = finding.version
             case "found":
                 self.found.add(finding.path)
             case "nearby":

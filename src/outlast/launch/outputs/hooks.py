@@ -28,9 +28,7 @@ from outlast.launch.outputs.records import (
     version_of,
 )
 from outlast.launch.outputs.restarts.manifest import Manifests
-from outlast.launch.outputs.restarts.retention import prune_disk
-from outlast.launch.outputs.restarts.storage import FileStorage
-from outlast.launch.outputs.restarts.stored_versions import prune_store, upload_manifests
+from outlast.launch.outputs.restarts.stored_versions import on_checkpoint_stored, upload_manifests
 from outlast.launch.outputs.restore import FileRestorer, restore_logs
 from outlast.launch.outputs.saved_models import SavedModels
 from outlast.launch.outputs.selection import LocalFile
@@ -324,7 +322,6 @@ def checkpoint_upload(step: int, is_urgent: bool) -> Iterator[None]:
             upload_manifests(journal, Manifests(journal.run_dir))
         yield
     note(Capture(training, step, is_stored=True))
-    if journal and (manifests := Manifests(journal.run_dir)).ids():
+    if journal:
         with suppress(Exception), own_writes():  # the next checkpoint tries again
-            prune_disk(journal, FileStorage(journal), manifests)
-            prune_store(journal, manifests, training)
+            on_checkpoint_stored(journal, (training, step))

@@ -303,7 +303,7 @@ class _Reader:
     def __init__(self, file: Path, overflow: str) -> None:
         self._file = file
         self._overflow = overflow
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # the program's signal handler may write a file
         self._beginning = b""
         self._forget()
 
@@ -349,3 +349,4 @@ class _Reader:
 
 
 _reader_of = cache(_Reader)
+os.register_at_fork(after_in_child=_reader_of.cache_clear)  # another thread may have held a reader's lock

@@ -67,8 +67,7 @@ def copy_logs(
             start = _first_offset(journal, remote, history, name, path, chunks)
             if start is None:
                 continue
-            if not start:
-                _remove_chunks(remote, objects, name)
+            _remove_chunks(remote, objects, name, after=start)
             if APPENDED + name not in objects and path_of(journal, name).resolve() == path.resolve():
                 remote.write(APPENDED + name, b"")
             if not _send(journal, remote, name, path, range(start, version.num_bytes), is_cancelled):
@@ -112,7 +111,12 @@ def _first_offset(
     last = chunks[-1]
     continuation = last.start if last.end - last.start < MIN_CHUNK_BYTES else last.end
     if _is_own(history, name, chunks):
-        return continuation if hash_of(path, last.end) == history.log_transfers[name].hash else 0
+        sent = history.log_transfers[name]
+        if hash_of(path, last.end) == sent.hash:
+            return continuation
+        # A resume has cut the log back to its checkpoint, and the chunks before that place stay.
+        is_cut = sent.cut_hash and hash_of(path, sent.cut_bytes) == sent.cut_hash
+        return max(chunk.start for chunk in chunks if chunk.start <= sent.cut_bytes) if is_cut else 0
     takeover = None if name.startswith(LOGS) else history.launch.takeover
     if takeover and takeover.time_s < (later_s := OutputIndex.read(journal.store).taken_over_s):
         if last_step_end_ns(journal) < later_s * 1e9:
@@ -172,9 +176,11 @@ def _download(remote: RemoteFS, name: str, chunks: Sequence[Chunk], directory: P
     return directory / "log"
 
 
-def _remove_chunks(remote: RemoteFS, objects: Mapping[str, int], name: str) -> None:
+def _remove_chunks(remote: RemoteFS, objects: Mapping[str, int], name: str, after: int = 0) -> None:
+    """Remove the chunks of a log that begin after an offset."""
     for key in objects:
-        if key.rpartition("/")[0] == CHUNKS + name:
+        directory, _, start = key.rpartition("/")
+        if directory == CHUNKS + name and not (start.isdecimal() and int(start) <= after):
             remote.remove(key)
 
 

@@ -184,11 +184,12 @@ class Finding:
             `discovery` has "found" one in a directory of the program's own, or one "nearby", which counts only once
             the program has exited. It has "skipped" one that may be anyone's. A "final" file was like this at that
             exit. An "excluded" file or directory isn't searched, because it is a library's or the launcher's.
+            The program has "closed" a log like this, or without a version, has opened it again.
         version: The file's version, or None if there was no such file or the kind needs none.
     """
 
     path: str
-    kind: Literal["prepared", "adopted", "outdated", "found", "nearby", "skipped", "final", "excluded"]
+    kind: Literal["prepared", "adopted", "outdated", "found", "nearby", "skipped", "final", "excluded", "closed"]
     version: FileVersion | None
 
 
@@ -228,6 +229,14 @@ class Launch:
 @dataclass(frozen=True)
 class Finished:
     """A launch has completed the run."""
+
+
+@dataclass(frozen=True)
+class FilesStored:
+    """The store has a checkpoint, and the versions that its manifest names."""
+
+    training: int
+    step: int
 
 
 @dataclass(frozen=True)
@@ -379,12 +388,17 @@ class Transfer:
 
 @dataclass(frozen=True)
 class LogTransfer:
-    """The store has the first bytes of a log, which have this hash. This host has uploaded or downloaded them."""
+    """The store has the first bytes of a log, which have this hash. This host has uploaded or downloaded them.
+
+    If a resume has since cut the log, the first `cut_bytes` of them remain, and have the hash `cut_hash`.
+    """
 
     name: str
     num_bytes: int
     hash: str
     is_download: bool = False
+    cut_bytes: int = 0
+    cut_hash: str = ""
 
 
 @dataclass(frozen=True)
@@ -409,7 +423,7 @@ class Indexed:
 
 Record = (
     (Write | Delete | Directory | Checkpoint | Finding | Role)
-    | (Finished | Arrived)
+    | (Finished | FilesStored | Arrived)
     | (Launch | Preparation | Start | Trained | Step | Capture | Leader | Takeover | Overtaken | Sources)
     | (Transfer | LogTransfer | Removal | Indexed)
 )
@@ -426,7 +440,7 @@ def key_of(record: Record) -> Hashable:
             return Capture, record.training, None if record.is_stored else record.step
         case Delete():
             return Delete, record.path
-        case Takeover() | Indexed() | Arrived():
+        case Takeover() | Indexed() | FilesStored() | Arrived():
             return type(record)
         case Checkpoint():
             return Checkpoint, record.path, record.kind, record.training, record.callback

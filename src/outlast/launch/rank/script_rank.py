@@ -156,7 +156,7 @@ def _report_early_end(program: Program, run_dir: str, is_clean_exit: bool) -> No
     """Warn that a restarted program has ended before training. Raise `UserError` if it wrongly reports success."""
     logger.warning(
         f"outlast: {program.target} ended before training, unlike earlier in this run. The script runs again "
-        "at each restart, so it must accept what it has written, such as a non-empty output directory"
+        "at each restart, so it must accept the files that outlast couldn't put aside, such as a cache"
     )
     if is_clean_exit and not checkpoint_files.done_marker(run_dir):
         raise UserError(f"{program.target} exited with code 0, but its run is unfinished") from None

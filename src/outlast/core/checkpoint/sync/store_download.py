@@ -21,12 +21,15 @@ from outlast.core.store.store_ownership import StoreClaim
 from outlast.errors import ConfigError, StorageError, UserError
 from outlast.utils.files.atomic_fs import write_atomic
 from outlast.utils.files.file_lock import file_lock
+from outlast.utils.messages.formatting import join_some
 
 DOWNLOAD_TURN_S = 600.0
 """Seconds for which a group leaves a download to another one of its run directory. After that, both download."""
 
 Validator = Callable[[Metadata, str], object]
 """Takes a stored checkpoint's metadata and URL, and raises `UserError` if the run can't resume from it."""
+MAX_SKIPPED = 4
+"""The number of newest checkpoints among which a resume looks for one whose files are stored."""
 
 
 class StoreDownloader:
@@ -174,7 +177,29 @@ class StoreDownloader:
             if step > max([newest, *stored]):
                 self._report_damaged(step, problem)
         intact = {step: metadata for step, metadata in local.items() if step <= newest}
-        return sorted((step for step in newer_steps(stored, intact) if step >= newest), reverse=True)
+        candidates = sorted((step for step in newer_steps(stored, intact) if step >= newest), reverse=True)
+        return self._with_files(candidates, stored, has_local=newest > 0)
+
+    def _with_files(self, steps: list[int], stored: Mapping[int, Metadata], has_local: bool) -> list[int]:
+        """Skip the newest checkpoints if their host was lost before it had uploaded the program's earlier files.
+
+        If none of the recent ones has its files, the newest is better than starting over.
+        """
+        if not (files := self._launcher.files):
+            return steps
+        lacking = dict[int, list[str]]()
+        for step in steps[:MAX_SKIPPED]:
+            if not (names := files.unstored_files(step, is_end=bool(stored[step].get("ends")))):
+                break
+            lacking[step] = names
+        if len(lacking) == MAX_SKIPPED or (len(lacking) == len(steps) and not has_local):
+            return steps
+        for step, names in lacking.items():
+            why = f"its host didn't finish uploading {join_some(names)}"
+            self._log(f"skipping the checkpoint of step {step}, because {why}")
+            self._emit_event("skip", step, path=self._store.checkpoint_url(step), why=why)
+            self._store.damaged.add(step)  # so that it is replaced
+        return steps[len(lacking) :]
 
     def _check_not_deleted(self, steps: Collection[int]) -> None:
         """Reject a finished run whose last checkpoint isn't among some steps, because it would be trained again."""

@@ -4,17 +4,18 @@ Nothing is deleted here. A file that is in the way is put aside, so that the lau
 """
 
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
 from outlast.launch.outputs.disk import describe_file
+from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.names import Namer, path_of
 from outlast.launch.outputs.places import RestorePlaces
 from outlast.launch.outputs.records import Directory, Finding, Record, Role, Transfer, Write, version_of
-from outlast.launch.outputs.restarts.manifest import Entry, Kind, Manifest
+from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest
 from outlast.launch.outputs.restarts.ownership import RunFiles, is_file
 from outlast.launch.outputs.restarts.storage import (
     SMALL_BYTES,
@@ -86,6 +87,12 @@ class Arrival:
         with suppress(OSError, OverflowError):  # trainers find their oldest checkpoint by this time
             os.utime(path, ns=(entry.mtime_ns, entry.mtime_ns))
         self._adopt(path, entry)
+
+    def remove_substitutes(self, lacking: Mapping[str, Entry]) -> None:
+        """Remove what this start has written in place of results that are lost, such as untrained weights."""
+        for name, entry in lacking.items():
+            if entry.kind in RESULT_KINDS and name in self._files.prepared:
+                self._remove(name)
 
     def finish(self) -> None:
         """Create the manifest's links and empty directories, and give its directories their times."""
@@ -199,12 +206,26 @@ def put_back(journal: Journal, storage: FileStorage, areas: Sequence[Area] = ("a
     history = journal.read()
     names = {name for area in areas for name in storage.files_in(area)} & history.transfers.keys()
     open_files = files_with_writers()
+    if not storage.arrival_marker.exists():
+        _join_shared_logs(journal, storage, history)
     for area in areas:
         storage.put_back(area, open_files)
     files = {name: describe_file(path_of(journal, name)) for name in names}
     # A rename changes the time by which `transfer.is_sent` recognizes a file.
     if sent := {name: file for name, file in files.items() if file and file.version == history.sent(name)}:
         journal.note(*(Transfer(name, file.version, file.ctime_ns) for name, file in sent.items()))
+
+
+def _join_shared_logs(journal: Journal, storage: FileStorage, history: History) -> None:
+    """Add to the logs that are aside what another job has written at their paths meanwhile."""
+    namer = Namer(journal)
+    for name in {*map(namer.name_of, history.logs)} - {*map(namer.name_of, history.preparing)}:
+        path = path_of(journal, name)
+        place = storage.find("aside", name)
+        if place and path.is_file() and not storage.find("original", name):
+            journal.note(Role(str(path), "shared"))
+            with place.open("ab") as log:
+                log.write(path.read_bytes())
 
 
 def rename_foreign(path: Path) -> None:

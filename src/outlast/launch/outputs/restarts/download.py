@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Self
@@ -14,7 +15,7 @@ from outlast.launch.outputs.disk import describe_file
 from outlast.launch.outputs.index import OutputIndex, describe_lost
 from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.log_chunks import Chunk, stored_outputs
-from outlast.launch.outputs.log_transfer import hash_of
+from outlast.launch.outputs.log_transfer import MAX_CHUNK_BYTES, hash_of
 from outlast.launch.outputs.names import APPENDED, LOGS, is_run_file, path_of
 from outlast.launch.outputs.places import RestorePlaces
 from outlast.launch.outputs.records import Arrived, LogTransfer, Transfer
@@ -25,6 +26,7 @@ from outlast.launch.outputs.restarts.stored_versions import VERSIONS
 from outlast.launch.outputs.restore import FileRestorer, download_outputs, restore_logs, within_limit
 from outlast.launch.outputs.verification import OutputVerifier
 from outlast.utils.background import run_briefly
+from outlast.utils.messages.formatting import join_some
 from outlast.utils.messages.log import logger
 
 
@@ -37,6 +39,7 @@ class StoredFiles:
         is_cancelled: Returns whether to give up.
 
     Attributes:
+        names: The program's files among the outputs.
         has_finished: Whether a launch has completed the run.
     """
 
@@ -51,6 +54,7 @@ class StoredFiles:
             name: stored[name] for name in stored if not (name.startswith(f"{LOGS}/") or is_run_file(name))
         }
         self._logs = {name for name in self._outputs if APPENDED + name in objects}
+        self.names = {*self._outputs}
         self.has_finished = bool(self._index.published)
 
     @classmethod
@@ -90,7 +94,14 @@ class StoredFiles:
         shared = {name for name, entry in manifest.entries.items() if entry.kind is Kind.SHARED}
         own = self._logs - shared - RunFiles.of(journal, history).shared
         sizes = {name: self._outputs[name][-1].end for name in own}
-        logs = [LogTransfer(name, size, "") for name, size in sizes.items() if history.sent_log_bytes(name) != size]
+        logs = list[LogTransfer]()
+        for name, size in sizes.items():
+            sent = history.log_transfers.get(name)
+            entry = manifest.entries.get(name)
+            if not sent or sent.num_bytes != size:  # another host has stored more, and this one's log replaces that
+                logs.append(LogTransfer(name, size, ""))
+            elif entry and MAX_CHUNK_BYTES < entry.num_bytes < size and entry.equals(path := path_of(journal, name)):
+                logs.append(replace(sent, cut_bytes=entry.num_bytes, cut_hash=hash_of(path, entry.num_bytes)))
         journal.note(Arrived(max(map(self._index.upload_time, self._index.uploads), default=0.0)), *logs)
         with suppress(Exception):  # the uploads then keep the stored logs under other names
             restore_logs(journal, self._is_cancelled, max_bytes, excluded=own)
@@ -121,6 +132,13 @@ class StoredFiles:
         read_with_retries(journal.store, download)
         lacking = needed.keys() - installed
         FileRestorer(journal, self._index, self._step, bool).note_outdated(lacking & self._outputs.keys())
+        if barred := sorted(
+            name for name in needed.keys() - {*newest_first} if _is_missed(journal, name, needed[name])
+        ):
+            logger.warning(
+                f"warning: this host doesn't get {join_some(barred)}: expected files that are neither hidden nor "
+                "Python modules, in the working directory or in one that the script creates before training"
+            )
         unavailable = (name for name in newest_first if name not in sources or name in damaged)
         if lost := sorted(name for name in unavailable if _is_missed(journal, name, needed[name])):
             logger.warning(describe_lost(lost))

@@ -58,6 +58,8 @@ class RankFiles:
         self._has_committed = False
         self._later_outputs = list[str]()
         """The stored files that have appeared after it."""
+        self._lost = set[str]()
+        """The files of that point that neither this disk nor the store has."""
 
     # Arrival ---------------------------------------------------------------------------------------
 
@@ -165,7 +167,8 @@ class RankFiles:
         if journal.store and not self._has_arrived:
             needed = self._use_store(arrival, manifest, needed, is_cancelled)
         if arrival and not self._has_arrived:
-            self._builder.inherit(arrival.manifest, needed)
+            self._builder.inherit(arrival.manifest, {name: needed[name] for name in needed.keys() - self._lost})
+            arrival.remove_substitutes(needed)
             _warn_of_other_versions(journal, needed, step)
         if arrival:
             arrival.finish()
@@ -209,16 +212,27 @@ class RankFiles:
             observed |= {name for name, entry in other.entries.items() if entry.kind in RESULT_KINDS}
         self._later_outputs = stored.later_than(manifest, observed)
         installed = stored.download(arrival, needed, self._max_bytes) if arrival else set[str]()
+        self._lost = needed.keys() - stored.names
         stored.continue_logs(manifest, self._max_bytes)
         return {name: entry for name, entry in needed.items() if name not in installed}
+
+    def unstored_files(self, step: int, is_end: bool) -> list[str]:
+        """Return the results that a stored checkpoint has, and that the store lacks. The driver's errors propagate."""
+        if not (self._journal.store and launch_context.plan.has_single_launcher):
+            return []
+        from outlast.launch.outputs.restarts import stored_versions  # only a run with a store loads its code
+
+        manifest = stored_versions.read_manifest(self._journal, ManifestId(launch_context.training, step, is_end))
+        return stored_versions.unstored_files(self._journal, manifest) if manifest else []
 
     # Checkpoints -----------------------------------------------------------------------------------
 
     def on_commit(self) -> None:
-        """Make this start final, because it has made a step."""
+        """Note that a step has ended. The first one makes this start final."""
         if not self._has_committed:
             self._has_committed = True
             self._end_return()
+        self._observer.on_commit()
 
     def on_script_end(self) -> None:
         """Make this start final if the program has finished, even without a step."""

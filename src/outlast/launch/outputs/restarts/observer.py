@@ -1,5 +1,6 @@
 """What a rank does just before its program changes or reads a file, so that a later start finds the earlier state."""
 
+import math
 import os
 import shutil
 import sys
@@ -13,15 +14,19 @@ from pathlib import Path
 from outlast.config.context.launch_context import launch_context
 from outlast.launch.outputs.journal import Journal, note
 from outlast.launch.outputs.names import Namer, parent_of, root_of
-from outlast.launch.outputs.records import Role
+from outlast.launch.outputs.records import FileVersion, Finding, Role, version_of
 from outlast.launch.outputs.restarts.manifest import Manifests
 from outlast.launch.outputs.restarts.storage import SMALL_BYTES, Area, FileStorage, is_directory
 from outlast.utils.files.open_files import files_open_for_writing
+from outlast.utils.files.own_writes import own_writes
+from outlast.utils.processes.rank_env import RankEnv
 
 MAX_REMEMBERED = 100_000
 """The number of paths that a process remembers having read or looked for, since it may be scanning a dataset."""
 MAX_CACHES = 1000
 """The number of caches that it records, which is that of the prepared files in a journal."""
+CHECK_INTERVAL_S = 0.5
+"""The shortest interval at which it looks whether the program has closed its logs."""
 
 
 class FileObserver:
@@ -50,6 +55,11 @@ class FileObserver:
         self._prepared = set[str]()
         """The paths that it has created, until it consults them."""
         self._num_caches = 0
+        self._appended = set[str]()
+        """The logs that the program has opened, and may not have closed yet."""
+        self._appended_by_threads = set[str]()
+        self._closed = dict[str, FileVersion | None]()
+        self._checked_at = -math.inf
         self._writers = dict[str, threading.Thread]()
         """Each file that was opened since the last checkpoint -> the thread that did so."""
         self._other_threads = set[threading.Thread]()
@@ -81,6 +91,8 @@ class FileObserver:
     def on_create(self, path: str) -> None:
         """Note that the program is about to create or replace a file."""
         self._history.owned.add(path)
+        if self._closed.pop(path, None):
+            note(Finding(path, "closed", None))
         if launch_context.has_begun:
             return
         if path in self._read or path in self._looked_for:
@@ -97,6 +109,34 @@ class FileObserver:
             note(Role(path, "unordered"))
         elif thread is not threading.main_thread():
             self._writers[path] = thread
+
+    def on_append(self, path: str) -> None:
+        """Note that the program is about to append to a file. If that has changed since it was closed, it is shared."""
+        if closed := self._closed.pop(path, None):
+            note(Finding(path, "closed", None))
+            if version_of(path) not in (closed, None):
+                note(Role(path, "shared"))
+        if threading.current_thread() is threading.main_thread():
+            self._appended.add(path)
+        else:  # that may append at any moment
+            self._appended_by_threads.add(path)
+
+    def on_commit(self) -> None:
+        """Record the logs that the program has closed. With several ranks, any of them may write the next row."""
+        is_alone = launch_context.num_groups == 1 and RankEnv.from_env().size == 1
+        if not (self._appended and is_alone) or time.monotonic() < self._checked_at + CHECK_INTERVAL_S:
+            return
+        self._checked_at = time.monotonic()
+        paths, self._appended = self._appended, set()
+        with own_writes():
+            versions = {path: version_of(path) for path in paths}
+            open_files = files_open_for_writing()
+        for path, version in versions.items():
+            if Path(path).resolve() in open_files:
+                self._appended.add(path)
+            elif path in self._history.owned and path not in self._appended_by_threads:
+                self._closed[path] = version
+                note(Finding(path, "closed", version))
 
     def on_capture(self) -> None:
         """Record the files of other threads, whose work may belong before this checkpoint although it ends later."""
@@ -124,6 +164,7 @@ class FileObserver:
         """Keep a file that is about to be updated in place, unless it is large or was there before the run."""
         if not self._is_owned(path):
             return
+        self.on_create(path)
         if os.lstat(path).st_size <= SMALL_BYTES:
             self._keep([path], is_deletion=False)
         else:
@@ -137,7 +178,12 @@ class FileObserver:
     def before_deletion(self, path: str) -> None:
         """Keep a file, or the files of a directory, that is about to be deleted or renamed."""
         if is_directory(Path(path)):
-            self._keep([f"{parent}/{name}" for parent, _, names in os.walk(path) for name in names], is_deletion=True)
+            files = [f"{parent}/{name}" for parent, _, names in os.walk(path) for name in names]
+            if launch_context.has_begun and not self._read.isdisjoint(
+                files
+            ):  # such as the checkpoint that it has loaded
+                self._read.update(files)
+            self._keep(files, is_deletion=True)
         elif os.path.lexists(path):
             self._keep([path], is_deletion=True)
 

@@ -12,8 +12,9 @@ from pathlib import Path
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.names import Namer, path_of, upwards
-from outlast.launch.outputs.records import version_of
+from outlast.launch.outputs.records import Finding, Role, version_of
 from outlast.launch.outputs.restarts.storage import SMALL_BYTES, is_directory
+from outlast.utils.files.open_files import FileId, file_id, files_with_writers
 
 
 @dataclass(frozen=True)
@@ -92,6 +93,20 @@ def _paths_of_other_runs(journal: Journal, history: History) -> tuple[set[str], 
             files |= other.written
             directories |= other.named_dirs
     return files, directories
+
+
+def note_shared_logs(journal: Journal) -> None:
+    """Record the run's logs that somebody else is writing, or has written since the program closed them.
+
+    None of the program's processes may be running.
+    """
+    history = journal.read()
+    logs = (history.logs & history.owned) - history.shared
+    open_files = files_with_writers() if logs else set[FileId]()
+    closed = {path: version for path, version in history.closed.items() if version}
+    changed = {path for path in closed if version_of(path) not in (closed[path], None)}
+    shared = [Role(path, "shared") for path in logs if path in changed or file_id(Path(path)) in open_files]
+    journal.note(*shared, *(Finding(path, "closed", None) for path in closed))
 
 
 def names_to_hide(journal: Journal, files: RunFiles, hides_caches: bool) -> list[str]:

@@ -10,7 +10,7 @@ def live_manifests(journal: Journal, manifests: Manifests) -> list[Manifest]:
 
     Each of a program's trainings has one, because a restart passes through all of them.
     """
-    stored_training, stored_step = journal.read().newest_stored
+    stored_training, stored_step = journal.read().newest_with_files
     ids = manifests.ids()
     oldest_steps = dict[int, int]()
     for training in {id.training for id in ids}:
@@ -36,7 +36,7 @@ def prune_disk(journal: Journal, storage: FileStorage, manifests: Manifests, res
         resumed: The checkpoint from which this process has resumed. It may be the store's newest.
     """
     kept = storage.files_in("kept")  # first, because the program may keep a version for a manifest that is new
-    stored = journal.read().newest_stored
+    stored = journal.read().newest_with_files
     if resumed and stored < resumed[:2]:
         stored = resumed[:2]
     steps = {id.training: manifests.checkpoint_steps(id.training) for id in manifests.ids()}

@@ -20,9 +20,9 @@ from outlast.launch.outputs.index import OutputIndex
 from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.names import path_of
 from outlast.launch.outputs.places import RestorePlaces
-from outlast.launch.outputs.records import Role
-from outlast.launch.outputs.restarts.manifest import MAX_BYTES, Entry, Manifest, ManifestId, Manifests, parse_ids
-from outlast.launch.outputs.restarts.retention import hashes_in, live_manifests
+from outlast.launch.outputs.records import FilesStored, Point, Role
+from outlast.launch.outputs.restarts.manifest import MAX_BYTES, Entry, Kind, Manifest, ManifestId, Manifests, parse_ids
+from outlast.launch.outputs.restarts.retention import hashes_in, live_manifests, prune_disk
 from outlast.launch.outputs.restarts.storage import SMALL_BYTES, FileStorage
 
 MANIFESTS = "files/manifests"
@@ -97,6 +97,33 @@ def upload_manifests(journal: Journal, manifests: Manifests) -> None:
                 marker.unlink()
 
 
+def unstored_files(journal: Journal, manifest: Manifest) -> list[str]:
+    """Return a manifest's results whose versions the store lacks, apart from logs. The driver's errors propagate."""
+    results = {name: entry for name, entry in manifest.entries.items() if entry.kind in (Kind.FILE, Kind.MODEL)}
+    if not any(entry.is_stored for entry in results.values()):
+        return []
+    index = OutputIndex.read(journal.store)
+    versions = RemoteFS(journal.store).files(VERSIONS)
+    lacking = list[str]()
+    for name, entry in results.items():
+        output = index.stored(name)
+        is_output = output is not None and output.hash == entry.hash and not index.is_deleted(name)
+        if entry.is_stored and not is_output and f"{VERSIONS}/{entry.hash}" not in versions:
+            lacking.append(name)
+    return sorted(lacking)
+
+
+def on_checkpoint_stored(journal: Journal, point: Point) -> None:
+    """Remove what only earlier checkpoints need, if the store has a new one's files. The driver's errors propagate."""
+    manifests = Manifests(journal.run_dir)
+    current = [manifest for id in manifests.ids() if id[:2] == point and (manifest := manifests.read(id))]
+    if not manifests.ids() or (current and unstored_files(journal, current[-1])):
+        return
+    journal.note(FilesStored(*point))
+    prune_disk(journal, FileStorage(journal), manifests)
+    prune_store(journal, manifests, point[0])
+
+
 def prune_store(journal: Journal, manifests: Manifests, training: int) -> None:
     """Remove the versions and manifests that no stored checkpoint needs. The driver's errors propagate."""
     remote = RemoteFS(journal.store)
@@ -114,13 +141,17 @@ def prune_store(journal: Journal, manifests: Manifests, training: int) -> None:
                 remote.remove(f"{MANIFESTS}/{id.file_name}")
 
 
-def _fetch_manifest(journal: Journal, manifests: Manifests, id: ManifestId) -> Manifest | None:
-    """Download a manifest, if the store has it. The driver's errors propagate."""
+def read_manifest(journal: Journal, id: ManifestId) -> Manifest | None:
+    """Return a stored manifest, if there is one. The driver's errors propagate."""
     with suppress(FileNotFoundError):
-        if manifest := Manifest.parse(RemoteFS(journal.store).read(f"{MANIFESTS}/{id.file_name}", MAX_BYTES)):
-            manifests.write(id, manifest, is_stored=True)
-            return manifest
+        return Manifest.parse(RemoteFS(journal.store).read(f"{MANIFESTS}/{id.file_name}", MAX_BYTES))
     return None
+
+
+def _fetch_manifest(journal: Journal, manifests: Manifests, id: ManifestId) -> Manifest | None:
+    if manifest := read_manifest(journal, id):
+        manifests.write(id, manifest, is_stored=True)
+    return manifest
 
 
 def fetch_first_manifest(journal: Journal, manifests: Manifests, ids: Iterable[ManifestId]) -> Manifest | None:

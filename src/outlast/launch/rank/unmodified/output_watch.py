@@ -208,6 +208,8 @@ def _record_open(path: str, flags: int) -> None:
     if flags & os.O_TRUNC and not flags & os.O_EXCL:
         _note_truncation(path, kind)
         return
+    if kind == "log":
+        _observer().on_append(path)
     if exists and kind == "file" and not flags & os.O_EXCL:
         _observer().before_update(path)
     _note_write(path, kind, replaces=not exists)
