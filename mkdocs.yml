@@ -30,6 +30,7 @@ nav:
       - reference/cli.md
       - reference/config.md
       - reference/scripts.md
+      - reference/files.md
       - reference/frameworks.md
       - reference/ddp.md
       - reference/operations.md

@@ -18,7 +18,7 @@ These are the main files of a run directory. `own_files.py` has the complete lis
     starting_point/          the framework's checkpoint that the run has started from, if any
     random_init.safetensors  the initial weights or samples of them, by which a restart recognizes another draw
     programs/                how the program was started, for `outlast replay`
-    written/                 which files the script has written, and which the store has (`launch/outputs/journal.py`)
+    written/                 which files the script has written, and their earlier versions (`launch/outputs/`)
     after_training/          the lock of the group that runs the rest of the script, and a record that it has finished
     preparation/             the locks with which groups take turns in `prepare_data` and `main_process_first`
     hangs/                   a record of each kill by a watchdog, which raises the time allowed
