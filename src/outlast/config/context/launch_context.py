@@ -184,6 +184,11 @@ class LaunchContext:
         return self.config.fault_tolerance.group_size if self.is_launched else 1
 
     @property
+    def is_only_group(self) -> bool:
+        """Whether this process's group has no peers, and expects none from other hosts."""
+        return self.num_groups == 1 and not self.plan.has_unknown_groups
+
+    @property
     def has_default_batch(self) -> bool:
         """Whether the user has left the choice of `--data-parallel` to the launcher."""
         return not self.plan.options.data_parallel or self.plan.origins.get("data_parallel") is Origin.DEFAULT

@@ -52,9 +52,10 @@ _CODE = (type, types.ModuleType, types.FunctionType)
 _RECORDS = (types.SimpleNamespace, argparse.Namespace, UserDict, UserList, functools.partial, types.MethodType)
 _OPAQUE_PACKAGES = (
     *("accelerate.", "torch._", "torch.distributed.", "torch.profiler.", "torchtitan.", "IPython.", "_pytest."),
-    *("lightning.fabric.loggers.", "matplotlib.", "wandb."),
+    *("matplotlib.", "wandb."),
 )
 """Packages that are known to run a process or to draw and log, whose objects don't all show that by what they hold."""
+_LOGGERS = "lightning.fabric.loggers."
 _C_DATA = (ctypes._SimpleCData, ctypes.Array, ctypes.Structure)
 MAX_C_DATA_BYTES = 1 << 20
 """The size of the largest ctypes object that is stored. Changes to a larger one are only named."""
@@ -103,6 +104,8 @@ class Scope:
         packages: The installed packages that count as the user's, because they run the loop.
         follows_code: Whether to inspect the user's classes, closures and Python modules.
         tracks_modes: Whether the `training` flags of registered modules count.
+        tracks_loggers: Whether to inspect Fabric's loggers. With peers, only the leader would have their rows, so that
+            its loss would roll the run back.
     """
 
     skipped: Mapping[int, Any] = dataclasses.field(default_factory=dict)
@@ -113,6 +116,7 @@ class Scope:
     packages: Collection[str] = ()
     follows_code: bool = True
     tracks_modes: bool = False
+    tracks_loggers: bool = False
 
     def skip(self, objects: Iterable[Any]) -> None:
         """Stop at these objects."""
@@ -153,7 +157,8 @@ class Scope:
         is_native = not (cls.__dictoffset__ or hasattr(cls, "__slots__"))
         if is_table(value):
             return Kind.OPAQUE
-        if is_native or module.startswith(_OPAQUE_PACKAGES) or (is_standard and hasattr(cls, "__exit__")):
+        is_excluded = module.startswith(_OPAQUE_PACKAGES) or (module.startswith(_LOGGERS) and not self.tracks_loggers)
+        if is_native or is_excluded or (is_standard and hasattr(cls, "__exit__")):
             return Kind.RESOURCE if holds_resource(value) else Kind.OPAQUE
         return Kind.RESOURCE if (holds_resource(value) if is_standard else self._is_connected(value)) else Kind.OBJECT
 

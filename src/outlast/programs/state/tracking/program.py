@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
+from outlast.config.context.launch_context import launch_context
 from outlast.core.checkpoint.serialization import memory_of
 from outlast.programs.state.object_keys import object_label, unique_labels
 from outlast.programs.state.optimizer_state import optimizers_in
@@ -64,6 +65,7 @@ class TrackedProgram:
         labels = unique_labels([type(o).__name__ for o in self._optimizers])
         self.optimizer_states = {f"{label}.state": (o, {}) for label, o in zip(labels, self._optimizers, strict=True)}
         self.scope = Scope(registered={id(o) for o in (*submodules(objects.named_modules).values(), *self._optimizers)})
+        self.scope.tracks_loggers = launch_context.is_only_group
         self.scope.skip(scheduler for scheduler in objects.schedulers() if not _may_omit_state(scheduler))
         self.roots: dict[str, Any] = {"model": unwrap(objects.model)}
         for key, o in objects.named.items():

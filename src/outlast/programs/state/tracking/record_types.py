@@ -6,11 +6,13 @@ the rest of that list. The tags and their fields are a stored format.
 
 import json
 import math
+import os
 import random
 import weakref
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
+from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
@@ -258,6 +260,25 @@ def is_blank(items: Any) -> bool:
     """Return whether a collection has only zeros and empty values, as one does that an epoch has made for a hook."""
     values = items.values() if isinstance(items, dict) else items
     return all(type(value) in (*SCALARS, list, dict, set) and not value for value in values)
+
+
+# Temporary directories ---------------------------------------------------------------------------
+
+
+def encode_temporary_directory(directory: "TemporaryDirectory[str]") -> list[Any]:
+    """Encode a `TemporaryDirectory` by its path. Its files are among the program's outputs."""
+    return ["temporary directory", os.fsdecode(directory.name)]
+
+
+@_decodes("temporary directory")
+def _decode_temporary_directory(_: Reader, place: Place, path: str) -> Any:
+    if type(place.present) is TemporaryDirectory and place.present.name == path:
+        return place.present
+    value = TemporaryDirectory.__new__(TemporaryDirectory)
+    # Only `cleanup` deletes the directory, because a value may be decoded and dropped several times.
+    finalizer = weakref.finalize(value, lambda: None)
+    vars(value).update(name=path, _finalizer=finalizer, _ignore_cleanup_errors=True, _delete=True)
+    return value
 
 
 # Other objects -----------------------------------------------------------------------------------

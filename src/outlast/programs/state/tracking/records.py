@@ -1,8 +1,8 @@
 """The stored form of changes. An object that existed when the loop began is stored as its path, and others by value.
 
 Decoding calls no constructor and imports nothing. It creates instances only of the user's classes, of layers, datasets
-and dataclasses, and of classes that the program already has an instance of. A value is decoded once when it is first
-encoded, to show that it would come back.
+and dataclasses, of classes that the program already has an instance of, and of the helpers that a library defines
+beside those. A value is decoded once when it is first encoded, to show that it would come back.
 
 A value is a JSON scalar, or a list that begins with a tag. These tags are added to those of `value_encoding`:
 
@@ -16,10 +16,12 @@ A value is a JSON scalar, or a list that begins with a tag. These tags are added
 
 import dataclasses
 import json
+import sys
 import weakref
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
+from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -130,6 +132,12 @@ class _References:
         entries = self.snapshot.entries.values()
         return {type(entry.value) for entry in entries if entry.kind not in (Kind.OPAQUE, Kind.RESOURCE)}
 
+    @cached_property
+    def _subpackages(self) -> set[str]:
+        """The libraries' packages that have a module with one of `_classes`, such as `lightning.fabric.loggers`."""
+        modules = {str(cls.__module__) for cls in self._classes}
+        return {_subpackage(name) for name in modules if name.partition(".")[0] not in sys.stdlib_module_names}
+
     def can_create_subclass(self, cls: type) -> bool:
         """Return whether decoding may create an instance of a subclass of a standard collection or of `Random`."""
         is_allowed = self.snapshot.scope.is_users(cls.__module__) or cls in self._classes
@@ -139,7 +147,9 @@ class _References:
         """Return whether decoding may create an instance of a class from its attributes."""
         is_known = issubclass(cls, nn.Module | Dataset | Sampler | DataLoader) or dataclasses.is_dataclass(cls)
         is_allowed = is_known or self.snapshot.scope.is_users(cls.__module__) or cls in self._classes
-        return cls is SimpleNamespace or (is_allowed and cls.__new__ is object.__new__)
+        # A library's object may create a part at its first use, as a logger does the writer that buffers its rows.
+        is_helper = _subpackage(str(cls.__module__)) in self._subpackages and not hasattr(cls, "__del__")
+        return cls is SimpleNamespace or ((is_allowed or is_helper) and cls.__new__ is object.__new__)
 
 
 class RecordWriter(_References, Encoder):
@@ -313,6 +323,8 @@ class RecordWriter(_References, Encoder):
             return self._array(value)
         if cls is weakref.ref and isinstance(value(), Tensor):
             return record_types.encode_weakref(self, value)
+        if cls is TemporaryDirectory:
+            return record_types.encode_temporary_directory(value)
         contents = self.snapshot.view(value, self._at, kind).contents
         if contents is None or kind is Kind.VARIABLES:
             raise UnsupportedValue
@@ -559,6 +571,10 @@ class TrialReader(RecordReader):
                 return value
             case _:
                 return super().decode(plain, present, created)
+
+
+def _subpackage(module: str) -> str:
+    return module.rpartition(".")[0] or module
 
 
 def _is_unrevealable(plain: Any) -> bool:
