@@ -22,7 +22,7 @@ _POOL_FILES = (
     r"|unreachable-\d+|successor-\d+|end-\d+|finished|roster/\w+|alive/launch\.[0-9a-f]+"
 )
 _STARTUP_FILES = (
-    r"(?:start|start/output-[0-9a-f-]+|hash_seed)/values\.json|random_init\.safetensors|loops\.json"
+    r"(?:start|start/output-[0-9a-f-]+|start/temporary|hash_seed)/values\.json|random_init\.safetensors|loops\.json"
     r"|starting_point/record\.json|trainer/abandoned-[\w.-]+|listings/(?:lasting|recent|older|shared-\d+)\.jsonl"
 )
 _IN_BOTH = (

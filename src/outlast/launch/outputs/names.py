@@ -4,6 +4,7 @@ Paths and names are strings here and in `selection`, because a `Path` for each o
 """
 
 import os
+import re
 from collections.abc import Collection, Iterator
 from fnmatch import fnmatch
 from functools import cache
@@ -20,6 +21,10 @@ RESTARTS = "_restarts"
 """The subdirectory for the files that later processes wrote before training, under names that were taken."""
 ASIDE_PREFIX = ".outlast-aside-"
 """The prefix of a directory that holds a run's files on another file system; see `restarts/storage.py`."""
+TEMPORARY_MARK = "outlast_"
+"""With `TEMPORARY_DIGITS` after it, this is in the name of what a script has created with `tempfile`."""
+TEMPORARY_DIGITS = 12
+_TEMPORARY_ROOT = re.compile(rf".*?{TEMPORARY_MARK}[0-9a-f]{{{TEMPORARY_DIGITS}}}[^/]*")
 SHARED_MEMORY = "/dev/shm"
 """The directory among the devices that holds ordinary files."""
 RUN_LOGS = ("logs/g*.log", "tensorboard/**/*")
@@ -60,6 +65,12 @@ def path_of(location: OutputLocation, name: str) -> Path:
 def is_run_file(name: str) -> bool:
     """Return whether an output's name is that of a file in the run directory, rather than one of the program's."""
     return any(fnmatch(name, pattern.replace("**/", "")) for pattern in RUN_FILES if not pattern.startswith("logs/"))
+
+
+def temporary_root(path: str) -> str | None:
+    """Return the script's own temporary file or directory that a path is or lies in, if any."""
+    match = TEMPORARY_MARK in path and _TEMPORARY_ROOT.match(path)
+    return match[0] if match else None
 
 
 def parent_of(path: str) -> str:

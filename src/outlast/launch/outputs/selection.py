@@ -9,7 +9,7 @@ from fnmatch import fnmatch
 from typing import NamedTuple
 
 from outlast.launch.outputs.history import History
-from outlast.launch.outputs.names import parent_of, root_of, upwards
+from outlast.launch.outputs.names import parent_of, root_of, temporary_root, upwards
 from outlast.launch.outputs.records import FileVersion, OutputVersion
 
 INCOMPLETE_PREFIX = "_begun-"
@@ -198,6 +198,8 @@ class _Rules:
             return Reason.UNOBSERVED
         if (checkpoint := self._checkpoint_of[file.path]) and not self._is_result(file.path, checkpoint):
             return Reason.RESUME
+        if temporary_root(file.path) and (file.path in self._private or file.path in self.prepared):
+            return Reason.CACHE
         if file.path in self._private:
             return Reason.PRIVATE if file.path in self.prepared else Reason.OWNER_ONLY
         return Reason.PREPARED if file.path in self.prepared and not self._belongs_to_result(file) else None
@@ -248,6 +250,8 @@ def _caches_of(files: Sequence[LocalFile], history: History, disk: Disk) -> dict
 def _is_private(file: LocalFile, history: History) -> bool:
     """Return whether a file's mode keeps it on this host. safetensors gives that mode to every file."""
     is_exempt = file.path in history.tensor_files or file.path in history.adopted
+    if temporary_root(file.path):  # whose mode `tempfile` has chosen
+        is_exempt = is_exempt or file.version.num_bytes > MAX_CREDENTIAL_BYTES
     return file.is_private and not is_exempt and history.sent(file.name) != file.version
 
 

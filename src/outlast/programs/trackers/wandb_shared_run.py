@@ -19,7 +19,10 @@ from typing import Any
 from outlast.config.context.launch_context import launch_context
 from outlast.core.engine.leadership import leadership
 from outlast.programs.trackers.wandb_client import REOPEN_INTERVAL_S, background_settings, keep_running
+from outlast.programs.trackers.wandb_offline import TransactionLog
 from outlast.utils.background import DaemonThreadPool
+from outlast.utils.files import writer_hooks
+from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.formatting import pluralize
 from outlast.utils.messages.log import logger
 
@@ -71,13 +74,21 @@ class SharedRun:
         self._queued = deque[Call](maxlen=MAX_QUEUED_CALLS)
         self._logged: dict[str, Any] = {}
         """The last queued value of each metric."""
+        self._logs = list[TransactionLog]()
+        """The files of an offline run that this process has written."""
+        self._may_resume = _is_training()
+        """Whether no group has logged a step since the checkpoint whose files are on the disk."""
+        self._is_arriving = False
         opened = self._open()
         if opened.done():
             self._is_opening = False
-            self._expose(opened.result())
+            self._expose_opened(opened.result())
         else:
             self._disable()
         atexit.register(self._at_exit)
+        writer_hooks.flush_hooks.append(self._on_checkpoint)
+        writer_hooks.arrival_hooks.append(self._before_arrival)
+        writer_hooks.arrived_hooks.append(self._after_arrival)
 
     @property
     def is_current(self) -> bool:
@@ -94,6 +105,8 @@ class SharedRun:
         """Whether `update` has anything to do."""
         if not self._opened:
             return leadership.is_leader
+        if self._may_resume and self._logs:
+            return True
         return self._num_interruptions != leadership.num_interruptions or (self._is_opening and self._opened.done())
 
     def update(self) -> None:
@@ -102,10 +115,12 @@ class SharedRun:
         if self._opened and self._num_interruptions != leadership.num_interruptions:
             self._close(is_complete=False)
             self._disable()
+            self._may_resume = False
         if leadership.is_leader and not self._opened:
             self.handle.summary.clear()  # the earlier leaders have sent that
             self._open()
             self._finish_opening(timeout_s=0.0)
+        self._resume_offline()
 
     def _open(self) -> Future[Any]:
         """Start to open the run, and wait for a short time."""
@@ -148,7 +163,7 @@ class SharedRun:
         # A disabled run's summary also has the logged values, which the real run may aggregate.
         summary = {key: value for key, value in self.handle.summary.items() if value is not self._logged.get(key)}
         try:
-            self._expose(run := self._opened.result())
+            self._expose_opened(run := self._opened.result())
             run.config.update(config, allow_val_change=True)
         except Exception as e:
             logger.warning(f"warning: metrics are not sent to Weights & Biases: {e}")
@@ -191,6 +206,12 @@ class SharedRun:
         """Return the argument of `wandb.init` that keeps the program's changes to the config."""
         return {"config": dict(self.handle.config)} if self._methods else {}
 
+    def _expose_opened(self, run: Any) -> None:
+        if TransactionLog.is_supported(run):
+            self._logs.append(TransactionLog(run))
+        self._expose(run)
+        self._resume_offline()
+
     def _expose(self, run: Any) -> None:
         """Make `handle` and the functions of the `wandb` module use a run."""
         self._methods = {name: getattr(run, name) for name in (*_WRITES, *_READS) if hasattr(run, name)}
@@ -200,6 +221,44 @@ class SharedRun:
         set_global = self._wandb.sdk.lib.module.set_global
         names = inspect.signature(set_global).parameters.keys() - {"run"}
         set_global(run=self.handle, **{name: getattr(run, name, None) for name in names})
+
+    # An offline run's files --------------------------------------------------------------------------
+
+    def _on_checkpoint(self) -> None:
+        if self._logs and not self.is_suspended:
+            self._logs[-1].flush()
+        elif self._logs and self._closed:
+            wait([self._closed], TRAINING_WAIT_S)
+        for log in self._logs:
+            log.is_recorded = True
+
+    def _before_arrival(self) -> None:
+        """Discard what this process has logged on its way back, even if the program has finished the run since."""
+        if not self._logs:
+            return
+        if self._opened:
+            self._is_arriving = True
+            self.handle._settings.silent = True  # or wandb would sum up the run
+            self._close(is_complete=False)
+            self._disable()
+        if self._closed:
+            wait([self._closed], SCRIPT_WAIT_S)
+        for log in self._logs:
+            if not log.is_recorded:
+                with own_writes():
+                    log.path.unlink(missing_ok=True)
+
+    def _after_arrival(self) -> None:
+        if self._is_arriving:
+            self._is_arriving = False
+            self._may_resume = True
+            self._open()
+            self._finish_opening(timeout_s=0.0)
+
+    def _resume_offline(self) -> None:
+        if self._may_resume and self._logs and leadership.is_leader and not self.is_suspended:
+            self._may_resume = False
+            self._logs[-1].resume()
 
     # The program's calls -----------------------------------------------------------------------------
 

@@ -13,3 +13,6 @@ arrival_hooks: list[Callable[[], None]] = []
 
 Each discards what this process has given its writers so far, because the run's files have that already.
 """
+
+arrived_hooks: list[Callable[[], None]] = []
+"""Called once the files are those with which training goes on: after each such arrival, and when a training begins."""

@@ -12,7 +12,7 @@ from pathlib import Path
 from outlast.launch.outputs.disk import describe_file
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal
-from outlast.launch.outputs.names import Namer, path_of
+from outlast.launch.outputs.names import Namer, path_of, temporary_root
 from outlast.launch.outputs.places import RestorePlaces
 from outlast.launch.outputs.records import Directory, Finding, Record, Role, Transfer, Write, version_of
 from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest
@@ -96,7 +96,7 @@ class Arrival:
 
     def finish(self) -> None:
         """Create the manifest's links and empty directories, and give its directories their times."""
-        places = RestorePlaces(self._journal, self._journal.read())
+        places = RestorePlaces(self._journal, self._journal.read(), self.manifest.entries)
         for name, entry in sorted(self.manifest.entries.items(), reverse=True):
             path = path_of(self._journal, name)
             if entry.kind not in (Kind.LINK, Kind.DIRECTORY) or not (name in self._files or places.allows(name)):
@@ -115,7 +115,8 @@ class Arrival:
         """Create a directory with its parents. They count as the program's, which has created them elsewhere."""
         if absent := [each for each in (directory, *directory.parents) if not each.exists()]:
             self._journal.note(*(Directory(str(each), "new", is_created=True, in_training=True) for each in absent))
-            directory.mkdir(parents=True, exist_ok=True)
+            for each in reversed(absent):
+                each.mkdir(mode=0o700 if temporary_root(each.name) else 0o777, exist_ok=True)
 
     def _restore_file(self, name: str, entry: Entry) -> bool:
         """Return whether a path needs nothing from the store, once it has got what this disk has."""

@@ -14,7 +14,7 @@ from outlast.launch.outputs.discovery import discover
 from outlast.launch.outputs.disk import scan
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import CLOCK_TICK_NS, Journal
-from outlast.launch.outputs.names import LOGS, Namer, is_run_file, path_of, root_of
+from outlast.launch.outputs.names import LOGS, Namer, path_of, root_of
 from outlast.launch.outputs.restarts.manifest import Entry, Kind, Manifest, extend_hash
 from outlast.launch.outputs.restarts.ownership import RunFiles
 from outlast.launch.outputs.restarts.storage import SMALL_BYTES, FileStorage
@@ -91,7 +91,8 @@ class ManifestBuilder:
         disk = scan(self._journal, history)
         names = {*select_outputs(history, disk).outputs, *history.log_transfers}
         names |= {*map(Namer(self._journal).name_of, history.nearby)}
-        return {name for name in names if not (name.startswith(f"{LOGS}/") or is_run_file(name))}
+        run_files = {file.name for file in disk.run_files} - {file.name for file in disk.files}
+        return {name for name in names - run_files if not name.startswith(f"{LOGS}/")}
 
     def _describe(self, name: str, files: RunFiles, is_stored: bool) -> Entry | None:
         path = path_of(self._journal, name)

@@ -36,6 +36,7 @@ class StoredFiles:
     Args:
         journal: This host's journal.
         step: The step of the checkpoint at which a start arrives.
+        listed: The names in its manifest.
         is_cancelled: Returns whether to give up.
 
     Attributes:
@@ -43,28 +44,31 @@ class StoredFiles:
         has_finished: Whether a launch has completed the run.
     """
 
-    def __init__(self, journal: Journal, step: int, is_cancelled: Callable[[], bool]) -> None:
+    def __init__(self, journal: Journal, step: int, listed: Collection[str], is_cancelled: Callable[[], bool]) -> None:
         self._journal = journal
         self._step = step
         self._is_cancelled = is_cancelled
         self._index = OutputIndex.read(journal.store)
         objects = RemoteFS(f"{journal.store}/outputs").files()
         stored = stored_outputs(objects)
-        self._outputs = {
-            name: stored[name] for name in stored if not (name.startswith(f"{LOGS}/") or is_run_file(name))
-        }
+        # The program may have a directory such as `wandb` too, under the name of the built-in trainer's.
+        own_dirs = {name.partition("/")[0] for name in listed}
+        run_files = {name for name in stored if is_run_file(name) and name.partition("/")[0] not in own_dirs}
+        self._outputs = {name: stored[name] for name in stored.keys() - run_files if not name.startswith(f"{LOGS}/")}
         self._logs = {name for name in self._outputs if APPENDED + name in objects}
         self.names = {*self._outputs}
         self.has_finished = bool(self._index.published)
 
     @classmethod
-    def read(cls, journal: Journal, step: int, is_cancelled: Callable[[], bool], is_required: bool) -> Self | None:
+    def read(
+        cls, journal: Journal, step: int, listed: Collection[str], is_cancelled: Callable[[], bool], is_required: bool
+    ) -> Self | None:
         """Return what a store has. Unless that `is_required`, return None in an outage.
 
         Raises:
             StorageError: The store can't be read.
         """
-        read = partial(cls, journal, step, is_cancelled)
+        read = partial(cls, journal, step, listed, is_cancelled)
         return read_with_retries(journal.store, read) if is_required else run_briefly(read)
 
     def entries(self) -> dict[str, Entry]:
@@ -109,7 +113,7 @@ class StoredFiles:
     def download(self, arrival: Arrival, needed: Mapping[str, Entry], max_bytes: float) -> set[str]:
         """Install the versions that the store has of some entries, and return their names."""
         journal = self._journal
-        places = RestorePlaces(journal, journal.read())
+        places = RestorePlaces(journal, journal.read(), listed=needed)
         newest_first = sorted(filter(places.allows, needed), key=lambda name: -needed[name].mtime_ns)
         versions = RemoteFS(journal.store).files(VERSIONS) if newest_first else {}
         sources = {name: chunks for name in newest_first if (chunks := self._source_of(name, needed[name], versions))}

@@ -80,6 +80,7 @@ class RankFiles:
         if has_files and ranks.first(self._storage.is_returning):
             has_files = self._arrive(ranks, is_cancelled)
         self.until_arrival.close()
+        self._call_arrived_hooks()
         if not self._journal.store:  # otherwise the outputs' hooks do that
             note_training_start(config, ranks.rank, step)
         return has_files
@@ -88,6 +89,7 @@ class RankFiles:
         """Undo the program's changes to its files since `on_start`, because it has only now reached its position."""
         if ranks.first(self._has_arrived and self._storage.is_returning):
             self._arrive(ranks, is_cancelled)
+            self._call_arrived_hooks()
 
     def on_becoming_leader(self, ranks: "Ranks", step: int, is_cancelled: Callable[[], bool]) -> None:
         """Restore the files if the run has gone back to this group's checkpoint, although it had peers at its start."""
@@ -96,6 +98,11 @@ class RankFiles:
             with own_writes():
                 self._storage.begin_return()
             self._arrive(ranks, is_cancelled)
+            self._call_arrived_hooks()
+
+    def _call_arrived_hooks(self) -> None:
+        for hook in writer_hooks.arrived_hooks:
+            hook()
 
     def _arrive(self, ranks: "Ranks", is_cancelled: Callable[[], bool]) -> bool:
         """Have rank 0 restore the files, while the others wait. Return whether the checkpoint has a manifest."""
@@ -200,7 +207,8 @@ class RankFiles:
         from outlast.launch.outputs.restarts.download import StoredFiles  # only a run with a store loads its code
 
         is_required = any(entry.is_stored for entry in needed.values())
-        if not (stored := StoredFiles.read(self._journal, self._start.step, is_cancelled, is_required)):
+        listed = manifest.entries if manifest else ()
+        if not (stored := StoredFiles.read(self._journal, self._start.step, listed, is_cancelled, is_required)):
             return needed
         if manifest is None:
             self._builder.inherit(Manifest(), stored.entries())

@@ -112,6 +112,7 @@ class FileObserver:
 
     def on_append(self, path: str) -> None:
         """Note that the program is about to append to a file. If that has changed since it was closed, it is shared."""
+        self._writers.pop(path, None)  # a resume cuts a log back, whichever thread has created it
         if closed := self._closed.pop(path, None):
             note(Finding(path, "closed", None))
             if version_of(path) not in (closed, None):

@@ -18,7 +18,9 @@ from typing import Any
 import xxhash
 
 from outlast.config.context.launch_context import launch_context, training_suffix
+from outlast.launch.outputs.journal import note
 from outlast.launch.outputs.names import RESTARTS
+from outlast.launch.outputs.records import Write
 from outlast.launch.rank.unmodified.detection import imports_outlast
 from outlast.programs.records.script_start import first_value
 from outlast.utils.background import run_briefly
@@ -79,14 +81,7 @@ class OutputDirs:
             return
         key = self._key(_CWD, [], sys.argv[1:])  # the script may be elsewhere on another host
         names = {call: path.replace(f"{self._cwd}/", f"{_CWD}/", 1) for call, path in own.items()}
-        if (outputs := launch_context.plan.outputs) and not (self._records / key).exists():
-            from outlast.core.store.startup_files import first_startup_file  # only a run with a store loads its code
-
-            data = json.dumps(names).encode()
-            names = json.loads(
-                run_briefly(lambda: first_startup_file(outputs.store, f"start/{key}/values.json", data)) or data
-            )
-        stored: Any = first_value(self._records, key, names)
+        stored = first_on_any_host(self._records, key, names)
         first = {call: path.replace(_CWD, str(self._cwd), 1) for call, path in stored.items()}
         for mine, shared in sorted((Path(own[call]), Path(first[call])) for call in own.keys() & first.keys()):
             if mine.resolve() != shared.resolve() and self._may_rename(mine, shared):
@@ -176,6 +171,18 @@ class OutputDirs:
             logger.info(f"outlast: {directory} exists, because another process of this run has created it; continuing")
 
 
+def first_on_any_host(records: Path, key: str, value: Any) -> Any:
+    """Return the JSON value that the run's first process has stored in `RUN/start`, storing `value` if none has."""
+    outputs = launch_context.plan.outputs
+    if outputs and outputs.store and not (records / key).exists():
+        from outlast.core.store.startup_files import first_startup_file  # only a run with a store loads its code
+
+        data = json.dumps(value).encode()
+        path = f"start/{key}/values.json"
+        value = json.loads(run_briefly(lambda: first_startup_file(outputs.store, path, data)) or data)
+    return first_value(records, key, value)
+
+
 @own_writes()
 def _replace_with_link(new: Path, old: Path) -> None:
     """Move a directory's files into another, without replacing any, and leave a link. Peers may do so at once."""
@@ -191,6 +198,8 @@ def _replace_with_link(new: Path, old: Path) -> None:
                 new.rmdir()
         with suppress(FileExistsError):
             new.symlink_to(os.path.relpath(old.resolve(), new.parent.resolve()))
+            # A checkpoint may have a path through this link in a variable, so a new host needs the link too.
+            note(Write(str(new.absolute()), in_training=False, replaces=True, is_owned=True))
             logger.info(f"outlast: {new} is now a link to {old}, with which the run began")
         for source in sorted(moved.rglob("*")):
             with suppress(FileExistsError, NotADirectoryError):

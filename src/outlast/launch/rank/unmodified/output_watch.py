@@ -16,7 +16,7 @@ from outlast.config.context.launch_context import launch_context
 from outlast.core.run_dir.own_files import is_own_directory, is_own_path
 from outlast.launch.outputs.disk import describe_file
 from outlast.launch.outputs.journal import Journal, note
-from outlast.launch.outputs.names import SHARED_MEMORY, parent_of, root_of
+from outlast.launch.outputs.names import SHARED_MEMORY, parent_of, root_of, temporary_root
 from outlast.launch.outputs.records import Checkpoint, Delete, Directory, Finding, Preparation, Write, WriteKind
 from outlast.launch.outputs.restarts.hooks import rank_files
 from outlast.launch.outputs.restarts.observer import FileObserver, is_loader_worker, observer_of
@@ -143,7 +143,7 @@ def watch_outputs() -> None:
 
 
 class _TemporaryFiles:
-    """What `tempfile` has created in the system's directory, or for outlast. Elsewhere, it may hold a result."""
+    """What `tempfile` has created for outlast, or in the system's directory for a library. The rest may be results."""
 
     def __init__(self) -> None:
         self._roots = set[str]()
@@ -154,7 +154,7 @@ class _TemporaryFiles:
         """Take note of a file or directory that is about to be created."""
         if is_outlasts:
             self._roots.add(path)
-        elif parent_of(path) == tempfile.tempdir:
+        elif parent_of(path) == tempfile.tempdir and not temporary_root(path):
             self._roots.add(path)
             (self._from_training if launch_context.has_begun else self._from_before_training).add(path)
         else:

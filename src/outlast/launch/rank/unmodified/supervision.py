@@ -20,12 +20,14 @@ from outlast.launch.rank.unmodified.output_dirs import OutputDirs
 from outlast.launch.rank.unmodified.own_loops import OwnLoops
 from outlast.launch.rank.unmodified.plain_loop import supervise_training
 from outlast.launch.rank.unmodified.rank_lookups import hide_torchrun_variables
+from outlast.launch.rank.unmodified.temporary_names import TemporaryNames
 from outlast.launch.rank.unmodified.torchft_scripts import reject_managers
 from outlast.launch.rank.unmodified.trainer_hooks import TrainerHooks
 from outlast.programs.api.adapters.wandb_runs import share_runs
 from outlast.programs.api.checks.collectives import watch_collectives
 from outlast.programs.trackers.mlflow_callback import defer_during_outages
-from outlast.programs.trackers.tensorboard_files import order_event_files
+from outlast.programs.trackers.tensorboard_files import order_event_files, share_default_dirs
+from outlast.programs.trackers.tracker_ids import first_name
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.messages.log import logger
 from outlast.utils.processes.rank_env import UNDER_TORCHRUN, RankEnv
@@ -66,6 +68,7 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
         when_imported("wandb", partial(share_runs, records, config.checkpoint.store, os.environ.get("WANDB_RUN_ID")))
         when_imported("transformers.integrations.integration_utils", defer_during_outages)
     if records:
+        share_default_dirs(partial(first_name, records, config.checkpoint.store))
         when_imported("transformers.trainer_callback", partial(initialize_once, records))
 
     # The notices name options that the drop-in's command line doesn't have.
@@ -81,6 +84,16 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
             )
         after_training.is_exclusive = is_replicated
 
+    def before_any_training(own_dir: Path, is_custom_loop: bool) -> None:
+        # With peers, each group may have a directory of its own on purpose.
+        if output_dirs and is_custom_loop and launch_context.is_only_group:
+            output_dirs.share_created()
+
+    if output_dirs and plan.files:
+        packages = {site.module.partition(".")[0] for nest in (plan.loops or LoopPlan()).nests for site in nest}
+        TemporaryNames(Path(config.job.run_dir).absolute(), packages).install()
+    if launch_context.is_launched:
+        launch_context.place_training = before_any_training
     run_dir = Path(config.job.run_dir).absolute()
     own_loops = OwnLoops(plan.loops or LoopPlan(), run_dir, is_forced=bool(options.find_loops))
     if plan.loops and output_dirs:  # first, so that its hook precedes that of `supervise_training`

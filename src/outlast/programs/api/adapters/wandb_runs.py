@@ -2,13 +2,16 @@
 
 import functools
 import os
+import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from outlast.core.engine.leadership import leadership
 from outlast.core.engine.run_context import RunContext
-from outlast.programs.records.script_start import first_value
+from outlast.programs.trackers.tracker_ids import first_name, new_id
 from outlast.programs.trackers.wandb_client import is_supported, protect_random_state
+from outlast.programs.trackers.wandb_offline import keep_directories
 from outlast.programs.trackers.wandb_shared_run import SharedRun
 from outlast.utils.messages.log import logger
 from outlast.utils.processes.rank_env import RankEnv
@@ -26,17 +29,29 @@ def share_runs(records: Path | None, store: str, given: str | None, wandb: Any) 
         given: The launch's `WANDB_RUN_ID`, which always applies. An id that the script sets may be random.
         wandb: The `wandb` module.
     """
-    from outlast.programs.trackers.tracker_ids import first_id, new_id  # it loads the code for stores
-
     init = wandb.init
     protect_random_state()
+    calls = dict[str, str]()
+    """The call that has opened each `SharedRun`, by the run's id."""
+
+    def name_of_call() -> str:
+        return f"{RankEnv.from_env().rank}-{len(opened)}"
+
+    @functools.cache
+    def shared_directory(run_id: str) -> str | None:
+        if not records or run_id not in calls:
+            return None
+        own = f"offline-run-{time.strftime('%Y%m%d_%H%M%S')}-{run_id}"
+        return first_name(records, store, f"wandb-directory-{calls[run_id]}", own)
+
+    with suppress(AttributeError):  # another release has a directory for each time that a run is opened
+        keep_directories(wandb, shared_directory)
 
     def shared_id(own: str | None) -> str | None:
         if not records:
             return own
-        call = f"{RankEnv.from_env().rank}-{len(opened)}"
-        first = first_value(records, f"wandb-{call}", own or f"{new_id(records.parent)}-{call}")
-        shared = first_id(store, f"wandb-{call}", str(first))
+        call = name_of_call()
+        shared = first_name(records, store, f"wandb-{call}", own or f"{new_id(records.parent)}-{call}")
         return given if given and own == given else shared
 
     @functools.wraps(init)
@@ -65,6 +80,7 @@ def share_runs(records: Path | None, store: str, given: str | None, wandb: Any) 
             mode = kwargs.get("mode") or settings.mode
             # `setup` also registers wandb's exit handler, which must run after that of `SharedRun`.
             is_online = mode != "disabled" and {mode, wandb.setup().settings.mode} <= {"online", "shared"}
+            calls[run_id] = name_of_call()
             opened.append(SharedRun(wandb, resume, settings, is_online))
         return wandb.run
 
