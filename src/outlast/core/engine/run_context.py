@@ -44,6 +44,11 @@ class RunContext(Protocol):
         ...
 
     @property
+    def previous_step(self) -> int:
+        """The same before the last commit. It equals `step` from a resume until the next commit."""
+        ...
+
+    @property
     def total_steps(self) -> int:
         """The number of steps in the run."""
         ...

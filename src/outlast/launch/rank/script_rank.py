@@ -170,7 +170,8 @@ def _run_to_end(program: Program, after_training: AfterTraining, grace_s: float)
     """
     code = EXIT_OK
     try:
-        run_with_threads(program)
+        with after_training.muted_output:
+            run_with_threads(program)
     except SystemExit as e:
         if not e.code and (files := rank_files()):
             files.on_script_end()

@@ -112,6 +112,25 @@ finish(model, scores)
     assert result(tmp_path) == plain_result(tmp_path) and "trainings/3/checkpoints/step-00000004" in out
 
 
+@pytest.mark.parametrize("host", ["first", "second"])
+def test_the_code_between_trainings_prints_once(tmp_path: Path, host: str) -> None:
+    text = """
+for fold in range(3):
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    for i, x in enumerate(loader):
+        update(x)
+        fault((fold, i) == (1, 2), number=signal.SIGTERM)
+    print("score of fold", fold)
+finish(model)
+"""
+    write(tmp_path, text)
+    options = ("--data-parallel=1", f"--checkpoint.store={tmp_path}/store")
+    code, first = launch(tmp_path, *options, host="first")
+    assert code == EXIT_STOPPED, first
+    code, second = launch(tmp_path, *options, host=host)
+    assert code == EXIT_OK and [(first + second).count(f"score of fold {n}") for n in range(3)] == [1, 1, 1], second
+
+
 def test_an_installed_package_may_own_the_loop(tmp_path: Path) -> None:
     package = tmp_path / "host" / "site-packages" / "fitting"
     package.mkdir(parents=True)

@@ -18,7 +18,7 @@ from outlast.core.engine.run_context import RunContext
 from outlast.core.lifecycle import effects, takeover
 from outlast.core.lifecycle.effects import JobState, JobStatus
 from outlast.core.lifecycle.ending import Continuation, FinishedGroup, Role, claim_rest_of_script
-from outlast.core.run_dir.checkpoint_files import SCRIPT_END
+from outlast.core.run_dir.checkpoint_files import SCRIPT_END, checkpoint_steps
 from outlast.errors import (
     EXIT_FAILED,
     EXIT_OK,
@@ -33,6 +33,9 @@ from outlast.errors import (
 )
 from outlast.launch.outputs.restarts.hooks import rank_files
 from outlast.launch.run_directory import script_outcome
+from outlast.programs.effects.background_work import awaiting_background_work
+from outlast.programs.effects.muted_output import MutedOutput
+from outlast.utils.background import run_briefly
 from outlast.utils.files.atomic_fs import write_atomic
 from outlast.utils.processes.shutdown import flush_files
 
@@ -112,12 +115,16 @@ class AfterTraining:
     Attributes:
         is_exclusive: Whether only one group runs the rest of the script.
         is_chosen: Whether this process's group is that one.
+        muted_output: Is in effect between two trainings if an earlier process has run that code. The program runs
+            inside it.
     """
 
     def __init__(self, launched_s: float) -> None:
         self._launched_s = launched_s
         self._claims: list[DirectoryClaim] = []
         """One for each training that this process has finished."""
+        self.muted_output = MutedOutput()
+        self._until_next_training = contextlib.ExitStack()
         self.is_exclusive = self.is_chosen = self._is_stopping = self._leads = self._is_incomplete = False
 
     def choose(self, context: RunContext, is_leader: bool) -> bool:
@@ -158,6 +165,10 @@ class AfterTraining:
         launch_context.has_finished = not continuation.has_next_training
         self._leads = continuation.role is Role.LEAD
         self.is_chosen = self._leads and self.is_exclusive
+        was_found_finished = context.step == context.previous_step
+        if group.may_train_again and was_found_finished and context.ranks.wait_first(_has_next_checkpoint):
+            self.muted_output.begin()
+            self._until_next_training.enter_context(awaiting_background_work())
         return self._leads
 
     def finish(self, outcome: str = "done") -> None:
@@ -174,6 +185,8 @@ class AfterTraining:
 
     def begin_next(self) -> None:
         """Let the waiting groups follow this one into the program's next training."""
+        self._until_next_training.close()
+        self.muted_output.discard()
         launch_context.has_finished = False
         self.is_chosen = False
         if self._is_stopping:  # the signal came too late to stop the last training
@@ -227,6 +240,17 @@ class AfterTraining:
             has_other_hosts = not isinstance(launch_context.plan.placement, Local)
             on_taking_the_end(f"g{group.number}.0", context.step, has_other_hosts)
         return continuation
+
+
+def _has_next_checkpoint() -> bool:
+    """Return whether the program's next training has a checkpoint, here or in the store."""
+    if launch_context.run_dir and checkpoint_steps(launch_context.run_dir):
+        return True
+    if not (store := launch_context.store_for({})):
+        return False
+    from outlast.core.store.checkpoint_store import CheckpointStore  # only a run with a store loads its code
+
+    return bool(run_briefly(lambda: CheckpointStore(store).valid_steps()))
 
 
 def _store_claims(context: RunContext, group: FinishedGroup) -> "StoreClaims | None":
