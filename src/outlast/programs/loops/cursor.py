@@ -9,7 +9,7 @@ This module touches no tensor, clock or file. `CursorListener` does all that.
 
 import itertools
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -25,7 +25,7 @@ class LoopPosition:
     Attributes:
         entry: How often the enclosing pass had entered this loop before, as when one function trains and evaluates.
         num_passes: How many passes it has begun.
-        first_item: Its first item, if that is an integer.
+        first_item: Its first item, if that is an integer. Only `migrations/own_resume.py` reads it.
         item: Its latest item, if that is an integer.
         at_entry: The number of the moment before its header was evaluated, if that was recorded.
         at_pass: The number of the moment at the top of its latest pass, if that was recorded.
@@ -70,24 +70,15 @@ class Cursor:
         names: Describes each loop of the nest, outermost first.
         listener: Acts on the training.
         target: The stored positions to return to, if any.
-        may_renumber: Whether a loop over consecutive integers may begin at another one than it first did, because the
-            script has loaded a checkpoint of its own.
 
     Attributes:
         positions: Those of the open loops, outermost first.
     """
 
-    def __init__(
-        self,
-        names: Sequence[str],
-        listener: CursorListener,
-        target: Sequence[LoopPosition] = (),
-        may_renumber: bool = False,
-    ) -> None:
+    def __init__(self, names: Sequence[str], listener: CursorListener, target: Sequence[LoopPosition] = ()) -> None:
         self._names = names
         self._listener = listener
         self._target = target
-        self._may_renumber = may_renumber
         self.positions: list[LoopPosition] = []
         self._num_entries = [0] * (len(names) + 1)
         """By depth, how often the enclosing pass has entered that loop."""
@@ -142,8 +133,6 @@ class Cursor:
         position = self.positions[-1]
         if not position.num_passes:
             return items
-        if self._may_renumber:
-            items = _renumbered(items, position)
         deque(itertools.islice(items, position.num_passes - 1), maxlen=0)
         item = next(items, _EXHAUSTED)
         if item is _EXHAUSTED or _as_integer(item) != position.item:
@@ -208,14 +197,3 @@ def _as_integer(item: Any) -> int | None:
 
 def _describe_item(integer: int | None) -> str:
     return "an item" if integer is None else f"the item {integer}"
-
-
-def _renumbered(items: Iterable[Any], position: LoopPosition) -> Iterator[Any]:
-    """Put back the first items of a loop over consecutive integers, if it now begins at a later one."""
-    items = iter(items)
-    first = position.first_item
-    if first is not None and position.item == first + position.num_passes - 1:
-        for item in itertools.islice(items, 1):
-            yield from range(first, item) if type(item) is int else ()
-            yield item
-    yield from items

@@ -25,8 +25,8 @@ from outlast.core.run_dir.run_identity import FROZEN, NUMERICS_KEY, display_name
 from outlast.errors import UserError
 from outlast.programs.loops.cursor import LoopPosition
 from outlast.programs.loops.data_parallel import DataParallelState
+from outlast.programs.loops.first_start import ScriptStart
 from outlast.programs.loops.objects import Gradients, find_objects
-from outlast.programs.loops.own_resume import ScriptStart
 from outlast.programs.state.export_restore import export_state, live_tensors, restore_state
 from outlast.programs.state.fingerprint.hyperparameters import short_hash
 from outlast.programs.state.object_keys import unique_labels
@@ -205,7 +205,7 @@ class ScriptState:
             self._engine.end_run()
 
     def fingerprint(self) -> dict[str, Any]:
-        """Return what a resume must match. The initial state isn't part of that; see `own_resume.py`."""
+        """Return what a resume must match. The initial state isn't part of that; see `first_start.py`."""
         return dict(self._fingerprint)
 
     def digest(self) -> str:

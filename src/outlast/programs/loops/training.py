@@ -13,7 +13,6 @@ from outlast.config.context import remedies
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.loop_plan import Nest
 from outlast.config.settings import with_values
-from outlast.core.checkpoint.state_dict import fast_digest
 from outlast.core.events import OPEN_ENDED_STEPS
 from outlast.core.lifecycle.outcome import Ended
 from outlast.core.parallel.determinism import watch_warnings
@@ -25,21 +24,19 @@ from outlast.programs.data.positions.loader_positions import LoaderPositions
 from outlast.programs.effects.background_work import awaiting_background_work
 from outlast.programs.effects.diverted_writes import diverting_writes
 from outlast.programs.effects.muted_output import MutedOutput
-from outlast.programs.loops import own_resume
 from outlast.programs.loops.cursor import Cursor
 from outlast.programs.loops.data_parallel import connect_ranks
+from outlast.programs.loops.first_start import check_start, describe_start, restore_numbers
 from outlast.programs.loops.moments import Moments, read_rngs, write_rngs
-from outlast.programs.loops.own_resume import ScriptStart
 from outlast.programs.loops.session import Session
 from outlast.programs.loops.state import Position, ScriptState, script_objects
 from outlast.programs.loops.step_observer import StepObserver
 from outlast.programs.loops.step_reports import StepReporter
 from outlast.programs.loops.verification import StepVerifier
-from outlast.programs.state.fingerprint.hyperparameters import short_hash
+from outlast.programs.migrations.own_resume import renumbered
 from outlast.programs.state.optimizer_state import optimizers_in
 from outlast.programs.state.structure_changes import StructureChanges
 from outlast.programs.state.tracking.side_effects import SideEffects
-from outlast.utils.messages.credentials import redact_arguments
 from outlast.utils.patching import assigned
 
 
@@ -114,18 +111,16 @@ class ScriptTraining:
         self._session.start(self._state, sum(p.numel() for p in self._objects.trained_parameters().values()))
         self._observe_script()
         loaded = self._state.loaded
-        present = self._describe_start()
-        self._first_start = loaded.first_start if loaded else present
-        # A user who has named the run means it, even if the script takes its seed from the clock.
-        if launch_context.plan.has_found_run and own_resume.SEED not in engine.config.checkpoint.allow_change:
-            own_resume.check_seed(self._first_start, present)
-        has_own_resume = self._first_start.weights != present.weights
-        if has_own_resume:
-            may_differ = own_resume.INITIAL_STATE in engine.config.checkpoint.allow_change
-            engine.log(own_resume.undo_own_resume(self._tracker.program, self._first_start, present, may_differ))
+        program = self._tracker.program
+        present = describe_start(program)
+        self._first_start = first = loaded.first_start if loaded else present
+        check_start(program, first, present, engine.config.checkpoint.allow_change)
+        if first.weights != present.weights:
+            engine.log(restore_numbers(program, first))
+        self._has_own_resume = first.weights != present.weights and not first.hides_files
         self._moments = Moments(self._tracker, loaded.rngs_at_moments if loaded else {})
-        self.cursor = Cursor([*map(str, self._nest)], self, loaded.loops if loaded else (), has_own_resume)
-        self._tracker.program.frames.release_values()
+        self.cursor = Cursor([*map(str, self._nest)], self, loaded.loops if loaded else ())
+        program.frames.release_values()
         write_rngs(self._rngs_at_entry)  # a library that the run has imported may have drawn from them
         self._reporter.restart_clock()
         if loaded:
@@ -154,15 +149,6 @@ class ScriptTraining:
         stack.push(side_effects.cleanup)
         follow_leader(self._engine, is_leader=True)
 
-    def _describe_start(self) -> ScriptStart:
-        program = launch_context.plan.program
-        return ScriptStart(
-            weights=fast_digest(self._objects.parameters(), self._engine.ranks),
-            arguments=short_hash(redact_arguments(program.args if program else ())),
-            numbers=own_resume.read_numbers(self._tracker.program),
-            seed=own_resume.chosen_seed(),
-        )
-
     # Loops -----------------------------------------------------------------------------------------
 
     def items_of(self, iterable: Any) -> Iterator[Any]:
@@ -170,7 +156,10 @@ class ScriptTraining:
         depth = len(self.cursor.positions) - 1
         is_shared = depth > 0 and (id(iterable) in self._tracker.program.initial.entries or self._was_used(iterable))
         self._header_ids[depth] = 0 if is_shared else id(iterable)
-        return self.cursor.seek(self._loaders.iterate(depth, iterable))
+        items = self._loaders.iterate(depth, iterable)
+        if self._has_own_resume and self.cursor.is_returning:
+            items = renumbered(items, self.cursor.positions[-1])
+        return self.cursor.seek(items)
 
     def _was_used(self, iterable: Any) -> bool:
         """Return whether an earlier entry into a loop has had the same value in its header, as far as that shows."""

@@ -274,4 +274,4 @@ finish(model)
 """
     write(tmp_path, loop)
     code, out = launch(tmp_path, "--data-parallel=1")
-    assert code == EXIT_OK and "the values of path" in out and result(tmp_path) == plain_result(tmp_path), out
+    assert code == EXIT_OK and "other weights" not in out and result(tmp_path) == plain_result(tmp_path), out

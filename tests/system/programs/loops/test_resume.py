@@ -1,5 +1,6 @@
 """What a resume of a script with its own loops verifies, tolerates and rejects."""
 
+from dataclasses import replace
 from pathlib import Path
 from textwrap import indent
 
@@ -9,6 +10,9 @@ from own_loops.forks import KILLED, Script
 from outlast.core.checkpoint.state_dict import newest
 from outlast.core.events import read_events
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
+from outlast.programs.loops import training
+from outlast.programs.loops.first_start import describe_start
+from outlast.utils.patching import replaced
 
 SETUP = """
 model, loader = network(), DataLoader(Noisy(24), 4, shuffle=True)
@@ -103,10 +107,7 @@ finish()
     assert outcome.code == EXIT_OK and outcome.output.count("warning") == 1 and "the batch differs" in outcome.output
 
 
-@pytest.mark.parametrize("interval", [4, 8])
-def test_a_script_that_resumes_by_itself_neither_skips_nor_repeats_an_epoch(tmp_path: Path, interval: int) -> None:
-    """With an interval of 8, the script's checkpoint is the newer one, and has a value that outlast's lacks."""
-    text = f"""{SETUP}
+OWN_RESUME = f"""{SETUP}
 first, late = 0, 0
 if os.path.exists("last.pt"):
     weights, first, late = torch.load("last.pt")
@@ -119,9 +120,42 @@ for epoch in epochs:
     torch.save([model.state_dict(), epoch + 1, late], "last.pt")
 finish(model, late)
 """
-    script = Script(tmp_path, text)
-    assert script.run(interval, fault_after=14).code == KILLED
+"""Nothing hides its checkpoint from a restart here, because there is no launcher."""
+
+
+def test_a_script_that_has_loaded_another_checkpoint_is_rejected_unless_that_is_allowed(tmp_path: Path) -> None:
+    script = killed(tmp_path, OWN_RESUME.replace("in epochs", "in range(first, 4)"), interval=4)
+    outcome = script.run(4)
+    line = outcome.output.splitlines()[-1]
+    assert outcome.code == EXIT_REFUSED and "another value of first " in line and "initial_state" in line, line
+    assert script.run(4, **{"checkpoint.allow_change": ["initial_state"]}).result == script.expected
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        "torch.manual_seed(os.getpid())",
+        "import time\nnow, seed = time.time_ns(), os.getpid()\ntorch.manual_seed(seed)\nscore = torch.rand(1).item()",
+        "num_cores = os.getpid()",
+    ],
+)
+def test_another_seed_or_another_number_alone_is_accepted(tmp_path: Path, start: str) -> None:
+    # The prelude's seed doesn't count as the first.
+    seeds = "from outlast.utils.script_seeds import ScriptSeeds\nScriptSeeds.first = None\n"
+    text = EPOCHS.replace("model, loader = network(), ", "loader = ")
+    text = text.replace("optimizer = ", f"{seeds}{start}\nmodel = network()\noptimizer = ")
+    outcome = killed(tmp_path, text).run(8)
+    assert outcome.code == EXIT_OK and "verified the resume" in outcome.output, outcome.output
+
+
+@pytest.mark.parametrize("interval", [4, 8])
+def test_an_earlier_releases_run_may_resume_by_itself(tmp_path: Path, interval: int) -> None:
+    """With an interval of 8, the script's checkpoint is the newer one, and has a value that outlast's lacks."""
+    script = Script(tmp_path, OWN_RESUME)
+    with replaced(training, "describe_start", lambda program: replace(describe_start(program), hides_files=False)):
+        assert script.run(interval, fault_after=14).code == KILLED
     assert script.run(interval, fault_after=9).code == KILLED
+    assert script.run(interval, fault_after=1).code == KILLED
     (script.cwd / "last.pt").unlink()
     outcome = script.run(interval)
     assert outcome.result == script.expected and "warning" not in outcome.output, outcome.output
