@@ -239,7 +239,7 @@ class FaultyRun:
         if fault.strike is Strike.KILL_RANK:
             os.kill(rank_pid, signal.SIGKILL)
         if fault.strike is Strike.KILL_LAUNCHER or fault.loses_disk:
-            victims += _descendants(launch.process.pid)
+            victims += descendants(launch.process.pid)
             launch.process.kill()
         eventually(lambda: not any(map(alive, victims)), "the end of the killed processes")
 
@@ -300,5 +300,5 @@ def _prepare_disk(script: FileScript, directory: Path) -> None:
         (directory / name).write_text(text)
 
 
-def _descendants(pid: int) -> list[int]:
-    return [each for child in children(pid) for each in (child, *_descendants(child))]
+def descendants(pid: int) -> list[int]:
+    return [each for child in children(pid) for each in (child, *descendants(child))]

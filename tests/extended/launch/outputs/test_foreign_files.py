@@ -1,0 +1,128 @@
+"""No restart loses or harms a file of the user or of another job."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+from file_scripts.launches import TIMEOUT_S
+from file_scripts.scenarios import LOG_AND_MODEL, Scenario, loop
+
+from outlast.errors import EXIT_REFUSED
+from outlast.launch.outputs.restarts.observer import CHECK_INTERVAL_S
+
+SCORE = "Path('score.txt').write_text(str(step))"
+
+
+@pytest.mark.parametrize(
+    ("before", "inputs"),
+    [("", {}), ("Path('score.txt').write_text('none')", {}), ("", {"score.txt": "earlier"})],
+    ids=["written in training", "written before training too", "there before the run"],
+)
+def test_another_jobs_file_at_a_path_of_the_run_is_renamed(tmp_path: Path, before: str, inputs: dict[str, str]) -> None:
+    scenario = Scenario(tmp_path, loop(before, SCORE), inputs)
+    scenario.interrupt_at(6)
+    scenario.let_time_pass()
+    (scenario.disk / "score.txt").write_text("another job's")
+    assert scenario.finish() == {"score.txt": "12", "score.txt.other": "another job's"}
+    assert "score.txt.other" in scenario.output
+
+
+def test_what_others_write_while_a_killed_launcher_has_the_files_aside_is_kept(tmp_path: Path) -> None:
+    scenario = Scenario(tmp_path, loop(body=LOG_AND_MODEL + f"    {SCORE}"))
+    expected = scenario.run_plainly()
+    scenario.interrupt_at(7)
+    scenario.interrupt_at("top")
+    scenario.let_time_pass()
+    (scenario.disk / "best.pt").write_text("the user's")
+    (scenario.disk / "score.txt").write_text("another job's")
+    before = scenario.files()
+    assert scenario.start().wait(TIMEOUT_S) == EXIT_REFUSED, scenario.output
+    assert scenario.files() == before
+
+    (scenario.disk / "best.pt").unlink()
+    assert scenario.finish() == expected | {"score.txt.other": "another job's"}
+
+
+def test_a_users_file_that_training_moves_after_the_checkpoint_is_moved_again(tmp_path: Path) -> None:
+    body = """
+        if step == 6:
+            for path in Path("inbox").iterdir():
+                path.rename(f"done/{path.name}")
+    """
+    scenario = Scenario(tmp_path, loop("os.mkdir('done')", body), {"inbox/labels.txt": "the only copy"})
+    scenario.kill_at(7)
+    assert scenario.finish() == scenario.run_plainly()
+
+
+@pytest.mark.xfail(strict=True, reason="a start doesn't see the directory that the first one has renamed")
+def test_a_backup_of_the_users_earlier_results_survives(tmp_path: Path) -> None:
+    before = """
+        if os.path.exists("out"):
+            shutil.rmtree("out.bak", ignore_errors=True)
+            os.rename("out", "out.bak")
+        os.mkdir("out")
+        Path("out/config.txt").write_text("new")
+    """
+    inputs = {"out/log.txt": "yesterday's", "out.bak/log.txt": "older"}
+    scenario = Scenario(tmp_path, loop(before, "append('out/log.txt', step)"), inputs)
+    scenario.kill_at(7)
+    assert scenario.finish() == scenario.run_plainly()
+
+
+@pytest.mark.parametrize("change", ["touch", "chmod", "copy"])
+def test_a_model_with_its_contents_is_not_taken_for_a_replaced_one(tmp_path: Path, change: str) -> None:
+    scenario = Scenario(tmp_path, loop(body="step == 2 and torch.save(model.state_dict(), 'best.pt')"))
+    scenario.interrupt_at(7)
+    scenario.let_time_pass()
+    if change == "touch":
+        (scenario.disk / "best.pt").touch()
+    elif change == "chmod":
+        (scenario.disk / "best.pt").chmod(0o600)
+    else:
+        sockets = shutil.ignore_patterns("*.sock")
+        scenario.disk = shutil.copytree(scenario.disk, tmp_path / "copy", ignore=sockets, copy_function=shutil.copy)
+    assert scenario.finish() == scenario.run_plainly()
+
+
+def test_two_live_jobs_share_a_table_and_an_output_directory(tmp_path: Path) -> None:
+    def job(name: str) -> Scenario:
+        body = f"append('results.csv', f'{name}{{step}}'); append('out/{name}.txt', step)"
+        scenario = Scenario(tmp_path / name, loop("os.makedirs('out', exist_ok=True)", body))
+        scenario.run_dir = f"runs/{name}"
+        return scenario
+
+    first, second = job("a"), job("b")
+    second.disk = first.disk
+    with first.paused_at(5) as first_launcher:
+        second.pause_at(3)
+        second_launcher = second.start()
+        second.await_pause(3, second_launcher)
+        first.kill_at(7)
+    first.finish(first_launcher)
+    second.kill_at(7)
+    second.resume(3)
+    files = second.finish(second_launcher)
+    steps = range(1, 13)
+    assert files["out/a.txt"] == files["out/b.txt"] == "".join(f"{step}\n" for step in steps)
+    assert {*files["results.csv"].split()} == {f"{name}{step}" for name in "ab" for step in steps}
+
+
+@pytest.mark.parametrize("moment", ["between two rows", "after the last row", "while it is aside"])
+def test_a_plain_process_keeps_its_row_in_a_table_that_the_run_has_created(tmp_path: Path, moment: str) -> None:
+    body = f"step % 2 and append('results.csv', step); step in (5, 7) and time.sleep({CHECK_INTERVAL_S})"
+    scenario = Scenario(tmp_path, loop(body=body))
+    point = {"between two rows": 6, "after the last row": 8, "while it is aside": "top"}[moment]
+    if point == "top":
+        scenario.interrupt_at(7)
+    with scenario.paused_at(point) as launcher:
+        with (scenario.disk / "results.csv").open("a") as table:
+            table.write("foreign\n")
+        scenario.kill_at(8)
+    assert {*scenario.finish(launcher)["results.csv"].split()} == {"foreign", *map(str, range(1, 13, 2))}
+
+
+def test_a_hidden_file_that_the_script_has_read_and_deleted_stays_on_the_host(tmp_path: Path) -> None:
+    before = "token = Path('.env').read_text()"
+    scenario = Scenario(tmp_path, loop(before, "step == 2 and os.remove('.env')"), {".env": "hunter2"}, has_store=True)
+    scenario.finish()
+    assert not [path for path in scenario.store.rglob("*") if path.is_file() and path.read_bytes() == b"hunter2"]

@@ -1,0 +1,168 @@
+"""Restarts on other disks, after failed starts, and with particular files. See also the system tests' `test_restarts`."""
+
+import os
+import shutil
+import signal
+import tempfile
+from pathlib import Path
+
+import pytest
+from file_scripts.launches import TIMEOUT_S
+from file_scripts.scenarios import LOG_AND_MODEL, Scenario, kill, loop
+
+from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
+
+LARGE_VERSIONS = """
+    if step == 1:
+        Path("deleted.txt").write_text(large("deleted"))
+    append("log.txt", [Path(name).read_text()[:15] for name in ("deleted.txt", "last.txt") if os.path.exists(name)])
+    Path("last.txt").write_text(large(step))
+    if step == 6:
+        os.remove("deleted.txt")
+"""
+SPOILS_RESULTS = "torch.save(model.state_dict(), 'best.pt'); open('log.txt', 'w').close()"
+
+
+def test_large_versions_come_back_on_an_empty_disk(tmp_path: Path) -> None:
+    scenario = Scenario(tmp_path, loop(body=LARGE_VERSIONS), has_store=True)
+    expected = scenario.run_plainly()
+    scenario.fail_at(7)
+    assert (scenario.store / "outputs/last.txt").read_text().split()[0] == "7"
+    scenario.disk = scenario.new_disk()
+    scenario.assert_equal(scenario.finish(), expected)
+    scenario.assert_equal(scenario.download(), expected)
+    assert "step 4" in scenario.output
+    assert not [path for path in scenario.store.glob("files/**/*") if path.stat().st_size > 1 << 20]
+
+
+@pytest.mark.parametrize("write", ["Path('labels.txt').write_text(large(step))", "append('labels.txt', step)"])
+def test_a_large_prepared_file_that_changes_after_the_checkpoint_comes_back(tmp_path: Path, write: str) -> None:
+    before = "os.path.exists('labels.txt') or Path('labels.txt').write_text(large(0))"
+    body = f"""
+        append("log.txt", os.path.exists("labels.txt") and Path("labels.txt").read_text()[-15:])
+        if step == 6:
+            {write}
+    """
+    scenario = Scenario(tmp_path, loop(before, body))
+    scenario.kill_at(7)
+    scenario.assert_equal(scenario.finish(), scenario.run_plainly())
+
+
+def test_a_large_log_that_is_cut_is_not_uploaded_again(tmp_path: Path) -> None:
+    body = "append('log.txt', large(step) * 10 if step == 1 else time.time_ns())"
+    scenario = Scenario(tmp_path, loop(body=body), has_store=True)
+    scenario.fail_at(7)
+    beginning = scenario.store / "outputs/log.txt"
+    uploaded_ns = beginning.stat().st_mtime_ns
+    with scenario.paused_at(11) as launcher:
+        scenario.await_upload(8)
+        assert beginning.stat().st_mtime_ns == uploaded_ns
+    files = scenario.finish(launcher)
+    scenario.assert_equal(scenario.download(), files)
+    assert len(files["log.txt"].split()) == (10 << 17) + 11
+
+
+def test_the_run_directory_may_be_on_another_file_system(tmp_path: Path) -> None:
+    body = LARGE_VERSIONS + "    step == 2 and Path('out/constant.txt').write_text(large(step))"
+    scenario = Scenario(tmp_path, loop("os.mkdir('out')", body))
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as run_dir:
+        scenario.run_dir = run_dir
+        scenario.interrupt_at(7)
+        inode = (scenario.disk / "out/constant.txt").stat().st_ino
+        scenario.interrupt_at("top")
+        scenario.assert_equal(scenario.finish(), scenario.run_plainly())
+    assert (scenario.disk / "out/constant.txt").stat().st_ino == inode
+
+
+@pytest.mark.parametrize("ending", ["fails", "is stopped", "is rejected"])
+def test_a_start_that_makes_no_step_leaves_the_files_as_they_were(tmp_path: Path, ending: str) -> None:
+    scenario = Scenario(tmp_path, loop(SPOILS_RESULTS, LOG_AND_MODEL))
+    scenario.interrupt_at(7)
+    before = scenario.files()
+    text = scenario.script.read_text()
+    if ending == "fails":
+        scenario.fail_at("top")
+    elif ending == "is stopped":
+        with scenario.paused_at("top") as launcher:
+            os.kill(launcher.pid, signal.SIGTERM)
+            assert launcher.wait(TIMEOUT_S) == EXIT_STOPPED, scenario.output
+    else:
+        scenario.script.write_text(text.replace("Linear(2, 1)", "Linear(2, 3)"))
+        assert scenario.start().wait(TIMEOUT_S) == EXIT_REFUSED, scenario.output
+        scenario.script.write_text(text)
+    scenario.assert_equal(scenario.files(), before)
+    scenario.assert_equal(scenario.finish(), scenario.run_plainly())
+
+
+def test_a_script_may_reject_an_output_directory_that_holds_its_cache(tmp_path: Path) -> None:
+    before = "os.mkdir('out'); Path('out/tokens.txt').write_text(large(0)); Path('out/tokens.txt').read_text()"
+    scenario = Scenario(tmp_path, loop(before, "append('out/log.txt', step)"))
+    scenario.kill_at(7)
+    scenario.assert_equal(scenario.finish(), scenario.run_plainly())
+
+
+def test_the_same_command_continues_a_run_that_was_killed_before_its_first_checkpoint(tmp_path: Path) -> None:
+    scenario = Scenario(tmp_path, loop("os.mkdir('out')", "append('out/log.txt', step)"))
+    scenario.run_dir = None
+    scenario.interrupt_at(3)
+    assert scenario.finish() == scenario.run_plainly()
+
+
+@pytest.mark.parametrize("keeps_old", [True, False], ids=["beside the old one", "instead of the old one"])
+def test_the_same_disk_may_have_a_new_run_directory(tmp_path: Path, keeps_old: bool) -> None:
+    body = LOG_AND_MODEL.replace("(2, 6)", "(2,)")
+    scenario = Scenario(tmp_path, loop("torch.save(model.state_dict(), 'best.pt')", body), has_store=True)
+    scenario.run_dir = "runs/old"
+    scenario.interrupt_at(7, stored_step=4)
+    if not keeps_old:
+        shutil.rmtree(scenario.disk / "runs")
+    scenario.run_dir = "runs/new"
+    files = scenario.finish()
+    expected = scenario.run_plainly()
+    if not keeps_old:  # nothing says who has added the log's last rows
+        assert {*files.pop("log.txt").split()} == {*expected.pop("log.txt").split()}
+    assert files == expected
+
+
+def test_a_stored_checkpoint_whose_model_the_store_lacks_is_skipped(tmp_path: Path) -> None:
+    body = "step in (2, 7) and Path(f'model{step}.txt').write_text(str(step))"
+    scenario = Scenario(tmp_path, loop(body=body), has_store=True)
+    with scenario.paused_at(6) as launcher:
+        scenario.await_upload(4)
+        (scenario.store / "outputs/model7.txt/obstacle").mkdir(parents=True)
+        scenario.pause_at(10)
+    scenario.await_pause(10, launcher)
+    scenario.await_upload(8)
+    kill(launcher)
+    scenario.resume(10)
+    shutil.rmtree(scenario.store / "outputs/model7.txt")
+    scenario.disk = scenario.new_disk()
+    assert scenario.finish() == {"model2.txt": "2", "model7.txt": "7"}
+    assert "skipping the checkpoint of step 8" in scenario.output
+
+
+def test_a_finished_run_that_is_launched_again_ends_with_the_same_files(tmp_path: Path) -> None:
+    body = LOG_AND_MODEL + "    Path('out/scratch.txt').write_text(str(step))"
+    after = "os.remove('out/scratch.txt'); torch.save(model.state_dict(), 'out/final.pt'); append('log.txt', 'end')"
+    scenario = Scenario(tmp_path, loop(f"os.mkdir('out'); {SPOILS_RESULTS}", body, after), has_store=True)
+    expected = scenario.run_plainly()
+    assert scenario.finish() == expected
+    download = scenario.download()
+    assert scenario.finish() == expected
+    assert scenario.download() == download
+
+
+def test_a_log_that_the_workers_of_a_loader_have_inherited_is_not_taken_for_a_shared_one(tmp_path: Path) -> None:
+    text = """
+        log = open("log.txt", "w", buffering=1)
+        loader = torch.utils.data.DataLoader(torch.randn(48, 2), 4, num_workers=2)
+        for step, x in enumerate(loader):
+            optimizer.zero_grad()
+            model(x).square().mean().backward()
+            optimizer.step()
+            print(step, file=log)
+            at(step)
+    """
+    scenario = Scenario(tmp_path, text)
+    scenario.kill_at(6)
+    assert scenario.finish() == scenario.run_plainly()

@@ -1,0 +1,54 @@
+"""What a restart does with a script's files, where the generated scripts don't reach.
+
+`tests/extended/launch/outputs` has further scenarios.
+"""
+
+from pathlib import Path
+
+from file_scripts.launches import TIMEOUT_S
+from file_scripts.scenarios import LOG_AND_MODEL, Scenario, loop
+
+from outlast.errors import EXIT_REFUSED
+
+
+def test_large_files_are_never_copied_and_only_the_needed_versions_are_kept(tmp_path: Path) -> None:
+    body = """
+        if step == 1:
+            Path("constant.txt").write_text(large("constant"))
+            Path("deleted.txt").write_text(large("deleted"))
+        append("log.txt", [Path(name).read_text()[:15] for name in ("deleted.txt", "last.txt") if os.path.exists(name)])
+        Path("last.txt").write_text(large(step))
+        if step == 6:
+            os.remove("deleted.txt")
+    """
+    scenario = Scenario(tmp_path, loop(body=body), has_store=True)
+    expected = scenario.run_plainly()
+    with scenario.paused_at(7) as launcher:
+        inode = (scenario.disk / "constant.txt").stat().st_ino
+        scenario.kill_at(7)
+    scenario.assert_equal(scenario.finish(launcher), expected)
+    assert (scenario.disk / "constant.txt").stat().st_ino == inode
+    scenario.assert_equal(scenario.download(), expected)
+    copies = [*scenario.disk.glob("run/written/**/*"), *scenario.store.glob("files/**/*")]
+    assert not [path for path in copies if path.stat().st_size > 1 << 20]
+
+
+def test_a_replaced_model_is_rejected_with_nothing_touched(tmp_path: Path) -> None:
+    scenario = Scenario(tmp_path, loop(body=LOG_AND_MODEL))
+    scenario.interrupt_at(7)
+    scenario.let_time_pass()
+    (scenario.disk / "best.pt").write_text("the user's")
+    before = scenario.files()
+    assert scenario.start().wait(TIMEOUT_S) == EXIT_REFUSED and "has replaced best.pt" in scenario.output
+    assert scenario.files() == before
+
+    (scenario.disk / "best.pt").unlink()
+    assert scenario.finish() == scenario.run_plainly()
+
+
+def test_a_launcher_that_is_killed_while_the_files_are_aside_loses_none(tmp_path: Path) -> None:
+    before = "torch.save(model.state_dict(), 'best.pt'); open('log.txt', 'w').close()"
+    scenario = Scenario(tmp_path, loop(before, LOG_AND_MODEL.replace("(2, 6)", "(2,)")))
+    scenario.interrupt_at(7)
+    scenario.interrupt_at("top")
+    assert scenario.finish() == scenario.run_plainly()

@@ -1,0 +1,111 @@
+"""What a start must not see, which manifests are trusted, and which versions a host keeps."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from outlast.launch.outputs.journal import Journal
+from outlast.launch.outputs.records import Directory, FilesStored, Launch, Role, Write
+from outlast.launch.outputs.restarts.arrival import Arrival
+from outlast.launch.outputs.restarts.manifest import Entry, Kind, Manifest, ManifestId, Manifests, hash_of_start
+from outlast.launch.outputs.restarts.ownership import RunFiles, names_to_hide
+from outlast.launch.outputs.restarts.retention import prune_disk
+from outlast.launch.outputs.restarts.storage import SMALL_BYTES, FileStorage
+
+ENTRY = ["file", 1, 2, "ab", True, ""]
+
+
+def new_journal(cwd: Path, store: str = "") -> Journal:
+    (cwd / "run").mkdir(parents=True)
+    journal = Journal(store, str(cwd / "run"), str(cwd))
+    journal.note(Launch(1))
+    return journal
+
+
+@pytest.mark.parametrize(
+    ("neighbor", "hidden", "hidden_with_caches"),
+    [
+        ("result", ["out"], ["out"]),
+        ("prepared", ["out"], ["out"]),
+        ("large", ["out/best.pt"], ["out"]),
+        ("consulted", ["out/best.pt"], ["out"]),
+        ("unknown", ["out/best.pt"], ["out"]),
+        ("shared", ["out/best.pt"], ["out/best.pt"]),
+    ],
+)
+def test_a_directory_is_hidden_unless_it_holds_a_cache_or_the_file_of_another(
+    tmp_path: Path, neighbor: Any, hidden: list[str], hidden_with_caches: list[str]
+) -> None:
+    journal = new_journal(tmp_path)
+    out = tmp_path / "out"
+    out.mkdir()
+    (out / "best.pt").touch()
+    (out / "other").write_bytes(bytes(SMALL_BYTES + (neighbor == "large")))
+    journal.note(Directory(str(out), "new", is_created=True), Role(str(out / "best.pt"), "result"))
+    if neighbor != "unknown":
+        journal.note(Write(str(out / "other"), in_training=False, is_owned=True))
+    if neighbor in ("result", "consulted", "shared"):
+        journal.note(Role(str(out / "other"), neighbor))
+    files = RunFiles.of(journal, journal.read())
+    assert names_to_hide(journal, files, hides_caches=False) == hidden
+    assert names_to_hide(journal, files, hides_caches=True) == hidden_with_caches
+
+
+def test_a_directory_that_holds_the_run_directory_is_never_hidden(tmp_path: Path) -> None:
+    journal = new_journal(tmp_path)
+    journal.note(Directory(journal.run_dir, "new", is_created=True))
+    assert names_to_hide(journal, RunFiles.of(journal, journal.read()), hides_caches=True) == []
+
+
+def parse(entries: object) -> Manifest | None:
+    return Manifest.parse(json.dumps({"entries": entries, "originals": {}}).encode())
+
+
+@pytest.mark.parametrize("name", ["", "/etc/passwd", "../up", "a/../../up", "a//b", "./a", "a/", "a\0b"])
+def test_a_manifest_with_a_malformed_name_is_damaged(name: str) -> None:
+    assert parse({"a/b": ENTRY}) == Manifest({"a/b": Entry(Kind.FILE, 1, 2, "ab", True)})
+    assert parse({name: ENTRY}) is None
+
+
+@pytest.mark.parametrize(("index", "value"), [(0, "socket"), (1, "many"), (1, 1e999), (2, None), (3, "../x"), (5, "\0")])
+def test_a_manifest_with_a_malformed_field_is_damaged(index: int, value: object) -> None:
+    assert parse({"a": [*ENTRY[:index], value, *ENTRY[index + 1 :]]}) is None
+
+
+@pytest.mark.parametrize("data", [b"", b"[]", b"{}", b"\xff", b'{"entries": [], "originals": {}}'])
+def test_what_is_no_manifest_is_damaged(data: bytes) -> None:
+    assert Manifest.parse(data) is None
+
+
+def test_a_manifest_changes_no_file_outside_the_scripts_places(tmp_path: Path) -> None:
+    journal = new_journal(tmp_path / "cwd")
+    paths = {"train.py": tmp_path / "cwd/train.py", f"_root{tmp_path}/notes.txt": tmp_path / "notes.txt"}
+    for path in paths.values():
+        path.write_text("the user's")
+    empty = Entry(Kind.FILE, hash=hash_of_start(paths["train.py"], 0))
+    Arrival(journal, FileStorage(journal), Manifest(dict.fromkeys(paths, empty)), [], is_repeated=False).restore()
+    assert {path.read_text() for path in paths.values()} == {"the user's"} and not journal.read().owned
+
+
+@pytest.mark.parametrize(
+    ("stored_step", "kept", "steps"), [(None, {"8", "12"}, [8, 12]), (4, {"4", "8", "12"}, [4, 8, 12])]
+)
+def test_a_host_keeps_the_versions_from_the_checkpoint_that_a_resume_may_use(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stored_step: int | None, kept: set[str], steps: list[int]
+) -> None:
+    """The disk has the checkpoint of step 8, and that of step 12 is being written."""
+    journal = new_journal(tmp_path, store="s3://bucket" if stored_step else "")
+    if stored_step:
+        journal.note(FilesStored(1, stored_step))
+    storage = FileStorage(journal)
+    manifests = Manifests(journal.run_dir)
+    monkeypatch.setattr(manifests, "checkpoint_steps", lambda training: [8])
+    (tmp_path / "best.pt").touch()
+    for step in (2, 4, 8, 12):
+        manifests.write(ManifestId(1, step), Manifest({"best.pt": Entry(Kind.MODEL, hash=str(step))}))
+        storage.copy(tmp_path / "best.pt", "kept", str(step))
+    prune_disk(journal, storage, manifests)
+    assert storage.files_in("kept").keys() == kept
+    assert [id.step for id in manifests.ids()] == steps
