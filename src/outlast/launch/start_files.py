@@ -41,6 +41,8 @@ class StartFiles:
         self._manifests = Manifests(journal.run_dir)
         self._rivals = list[str]()
         """The other directories of this run that launchers use now. The files belong to those launchers."""
+        self._is_open = False
+        """Whether this launcher has taken charge of the files. A rejected one touches none."""
         self._foreign = set[str]()
         """The files that others have written at the run's paths."""
         self._hides_caches = False
@@ -64,13 +66,15 @@ class StartFiles:
         self._rivals = [run_dir for run_dir in other_dirs if find_lock_holders(Path(run_dir))]
         if self._rivals:
             return
-        for run_dir in (journal.run_dir, *other_dirs):
-            self._recover(FileStorage(replace(journal, run_dir=run_dir)))
         for sibling in siblings:
             adopt_journal(journal, sibling.history)
         if run_id:
             read_if_usable(journal.store, lambda: fetch_newest_manifests(journal, self._manifests))
+        # First, because a recovery takes whatever is in its way for the work of the killed start.
         disown_replaced(journal, self._storage, self._manifests.all(), siblings)
+        self._is_open = True
+        for run_dir in (journal.run_dir, *other_dirs):
+            self._recover(FileStorage(replace(journal, run_dir=run_dir)))
         self._foreign = adopt_manifests(journal, self._manifests.all())
         if run_id:
             read_if_usable(journal.store, lambda: fetch_originals(journal, self._storage, self._manifests.all()))
@@ -101,6 +105,7 @@ class StartFiles:
         journal = self._journal
         if any(find_lock_holders(Path(run_dir)) for run_dir in self._rivals):
             return
+        self._is_open = True
         with suppress(OSError):  # without the space for that, the files stay as they are
             self._recover(self._storage)
             note_shared_logs(journal)
@@ -129,7 +134,7 @@ class StartFiles:
 
     def close(self, is_finished: bool) -> None:
         """Undo a start that has made no step. Once the run is finished, delete what only a resume needed."""
-        if self._rivals and not self._storage.is_returning:
+        if not self._is_open:
             return
         with suppress(OSError):
             self._recover(self._storage)

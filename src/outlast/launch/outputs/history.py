@@ -321,9 +321,6 @@ class History:
                 self.shared.add(role.path)
             case "consumed":
                 self.consumed.add(role.path)
-            case "foreign":
-                self.owned.discard(role.path)
-                self.results.discard(role.path)
 
     def _add_transfer(self, transfer: Transfer) -> None:
         self.transfers[transfer.name] = transfer

@@ -203,11 +203,11 @@ class Role:
             has "consulted" a file from before training, by looking for it or reading it. An "original" is a file that
             it has read before replacing it. The changes of an "unordered" file have no place among the checkpoints.
             Others write a "shared" file too. A "consumed" one was there before the run, until the code before training
-            deleted or renamed it. A "foreign" one was the run's, until somebody else replaced it.
+            deleted or renamed it.
     """
 
     path: str
-    kind: Literal["result", "consulted", "original", "unordered", "shared", "consumed", "foreign"]
+    kind: Literal["result", "consulted", "original", "unordered", "shared", "consumed"]
 
 
 # How the run proceeds ----------------------------------------------------------------------------

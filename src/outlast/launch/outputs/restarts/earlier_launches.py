@@ -12,6 +12,7 @@ from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import CLOCK_TICK_NS, HEARTBEAT_S, Journal, Neighbor
 from outlast.launch.outputs.names import OUTSIDE, path_of, upwards
 from outlast.launch.outputs.records import Directory, Finished, Record, Role, Write
+from outlast.launch.outputs.restarts.arrival import rename_foreign
 from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest
 from outlast.launch.outputs.restarts.ownership import RunFiles, is_file, is_prepared
 from outlast.launch.outputs.restarts.storage import FileStorage, is_directory
@@ -74,10 +75,12 @@ def adopt_manifests(journal: Journal, manifests: Sequence[Manifest]) -> set[str]
 def disown_replaced(
     journal: Journal, storage: FileStorage, manifests: Sequence[Manifest], siblings: Sequence[Neighbor]
 ) -> None:
-    """Record the run's files that somebody has changed while no launcher of the run was here.
+    """Give up the run's files that somebody has changed while no launcher of the run was here.
+
+    Such a log is shared from now on, and any other file gets another name.
 
     Raises:
-        ConfigError: One of them is a model. Nothing is recorded then.
+        ConfigError: One of them is a model. Nothing is changed then.
     """
     history = journal.read()
     files = RunFiles.of(journal, history)
@@ -107,9 +110,11 @@ def disown_replaced(
             "outlast: to train on from there, start a new run in another directory or store; to continue this one, "
             "move that away"
         )
-    journal.note(
-        *(Role(str(path_of(journal, name)), "shared" if name in files.logs else "foreign") for name in replaced)
-    )
+    for name in replaced:
+        if name in files.logs:
+            journal.note(Role(str(path_of(journal, name)), "shared"))
+        else:
+            rename_foreign(path_of(journal, name))
     for name in files.prepared & storage.files_in("original").keys():
         if is_replaced(name):  # as when the user edits a config that the script reads and writes back
             storage.copy(path_of(journal, name), "original", name)
