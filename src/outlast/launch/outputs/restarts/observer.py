@@ -176,17 +176,17 @@ class FileObserver:
         if os.path.lexists(path) and not is_directory(Path(path)):
             self._keep([path], is_deletion=False)
 
-    def before_deletion(self, path: str) -> None:
+    def before_deletion(self, path: str, is_rename: bool = False) -> None:
         """Keep a file, or the files of a directory, that is about to be deleted or renamed."""
+        # A resume may undo a new name from training, and a user's file would then have none.
+        is_deletion = not (is_rename and launch_context.has_begun)
         if is_directory(Path(path)):
             files = [f"{parent}/{name}" for parent, _, names in os.walk(path) for name in names]
-            if launch_context.has_begun and not self._read.isdisjoint(
-                files
-            ):  # such as the checkpoint that it has loaded
-                self._read.update(files)
-            self._keep(files, is_deletion=True)
+            if launch_context.has_begun and not self._read.isdisjoint(files):
+                self._read.update(files)  # such as the checkpoint that it has loaded
+            self._keep(files, is_deletion)
         elif os.path.lexists(path):
-            self._keep([path], is_deletion=True)
+            self._keep([path], is_deletion)
 
     def _is_owned(self, path: str) -> bool:
         if path not in self._history.owned:  # another process may have created it

@@ -220,7 +220,7 @@ def _record_move(journal: Journal, source: Path, path: Path, deletes: bool) -> N
     if not os.path.lexists(source) or source == path:
         return
     if deletes:
-        _observer().before_deletion(str(source))
+        _observer().before_deletion(str(source), is_rename=True)
     _observer().before_replacement(str(path))
     entries = [source, *source.rglob("*")] if _is_directory(source) else [source]
     files = [each for each in entries if not _is_directory(each)]
