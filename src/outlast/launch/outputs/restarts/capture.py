@@ -15,6 +15,7 @@ from outlast.launch.outputs.disk import scan
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import CLOCK_TICK_NS, Journal
 from outlast.launch.outputs.names import LOGS, Namer, path_of, root_of
+from outlast.launch.outputs.places import is_restorable_file
 from outlast.launch.outputs.restarts.manifest import Entry, Kind, Manifest, extend_hash
 from outlast.launch.outputs.restarts.ownership import RunFiles
 from outlast.launch.outputs.restarts.storage import SMALL_BYTES, FileStorage
@@ -77,7 +78,8 @@ class ManifestBuilder:
         originals = dict(self._inherited.originals)
         for name, place in self._storage.files_in("original").items():
             if name not in originals and not place.is_symlink():
-                originals[name] = self._describe_file(Kind.FILE, place, None, name in read and not _is_private(place))
+                is_stored = name in read and is_restorable_file(name) and not _is_private(place)
+                originals[name] = self._describe_file(Kind.FILE, place, None, is_stored)
         in_every_start = {*map(namer.name_of, {*history.prepared, *history.preparing}), *originals}
         for name in in_every_start - entries.keys():
             if not os.path.lexists(path_of(journal, name)):
