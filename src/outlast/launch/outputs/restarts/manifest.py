@@ -116,7 +116,7 @@ class Manifest:
     @classmethod
     def parse(cls, data: bytes) -> "Manifest | None":
         """Return the manifest that a file holds, or None if that is damaged."""
-        with suppress(ValueError, TypeError, AttributeError, KeyError):
+        with suppress(ValueError, TypeError, AttributeError, KeyError, OverflowError):
             parts = bounded_json.loads(data, max_bytes=MAX_BYTES)
             return cls(_parse_entries(parts["entries"]), _parse_entries(parts["originals"]))
         return None
@@ -126,7 +126,7 @@ def _parse_entries(values: Mapping[str, list[Any]]) -> dict[str, Entry]:
     """Return the entries in a manifest's JSON. Their names and hashes become paths, and a store is untrusted."""
     entries = dict[str, Entry]()
     for name, (kind, num_bytes, mtime_ns, hash, is_stored, target) in values.items():
-        if {"", ".", ".."} & {*name.split("/")} or not re.fullmatch("[0-9a-f]*", hash):
+        if {"", ".", ".."} & {*name.split("/")} or "\0" in name + target or not re.fullmatch("[0-9a-f]*", hash):
             raise ValueError(name)
         entries[name] = Entry(Kind(kind), int(num_bytes), int(mtime_ns), hash, bool(is_stored), str(target))
     return entries
@@ -167,9 +167,12 @@ class Manifests:
 
     def ids(self) -> list[ManifestId]:
         """Return the ids of all manifests, oldest first."""
+        ids = list[ManifestId]()
         with suppress(FileNotFoundError):
-            return parse_ids(os.listdir(self.directory))
-        return []
+            ids = parse_ids(os.listdir(self.directory))
+        for id in {*self._parsed} - {*ids}:  # another process has removed it
+            self._parsed.pop(id, None)
+        return ids
 
     def read(self, id: ManifestId) -> Manifest | None:
         """Return a manifest, or None if it is missing or damaged."""
@@ -177,11 +180,13 @@ class Manifests:
         try:
             status = path.stat()
             version = status.st_ino, status.st_mtime_ns
-            if id not in self._parsed or self._parsed[id][0] != version:
-                self._parsed[id] = version, Manifest.parse(path.read_bytes())
+            parsed_version, manifest = self._parsed.get(id, (None, None))
+            if parsed_version != version:
+                manifest = Manifest.parse(path.read_bytes())
+                self._parsed[id] = version, manifest
         except FileNotFoundError:
             return None
-        return self._parsed[id][1]
+        return manifest
 
     def all(self) -> list[Manifest]:
         """Return all manifests, oldest first."""
