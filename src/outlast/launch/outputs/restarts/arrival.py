@@ -56,6 +56,7 @@ class Arrival:
         self._open_files = files_with_writers()
         self._history = journal.read()
         self._files = RunFiles.of(journal, self._history)
+        self._places = RestorePlaces(journal, self._history, manifest.entries)
 
     def restore(self) -> dict[str, Entry]:
         """Restore what this disk has. Return the entries that need the store."""
@@ -96,10 +97,9 @@ class Arrival:
 
     def finish(self) -> None:
         """Create the manifest's links and empty directories, and give its directories their times."""
-        places = RestorePlaces(self._journal, self._journal.read(), self.manifest.entries)
         for name, entry in sorted(self.manifest.entries.items(), reverse=True):
             path = path_of(self._journal, name)
-            if entry.kind not in (Kind.LINK, Kind.DIRECTORY) or not (name in self._files or places.allows(name)):
+            if entry.kind not in (Kind.LINK, Kind.DIRECTORY) or not self._may_change(name):
                 continue
             with suppress(OSError, OverflowError):
                 if entry.kind is Kind.LINK and not (path.is_symlink() and str(path.readlink()) == entry.target):
@@ -123,6 +123,8 @@ class Arrival:
         path = path_of(self._journal, name)
         if name in self._files.shared or entry.kind in (Kind.DIRECTORY, Kind.LINK, Kind.DELETED, Kind.SHARED):
             return True
+        if not self._may_change(name):
+            return entry.begins(path) if entry.hash else path.exists()
         if entry.kind is Kind.UNORDERED:
             file = describe_file(path)
             return file is not None and name not in self._files.prepared and file.version.mtime_ns >= entry.mtime_ns
@@ -142,6 +144,10 @@ class Arrival:
             self._journal.note(Role(str(path), "shared"))  # such as a sweep's table, which this host has too
             return True
         return False
+
+    def _may_change(self, name: str) -> bool:
+        """Return whether a manifest, which may be from an untrusted store, can decide what is at a path."""
+        return name in self._files or self._places.allows(name)
 
     def _cut(self, name: str, entry: Entry, path: Path) -> None:
         if self._is_open(path) or (entry.num_bytes > MAX_COPIED_BYTES and not self._later):
