@@ -10,7 +10,7 @@ from outlast.core.run_dir.run_lock import find_lock_holders
 from outlast.core.store.client.read_retries import read_if_usable
 from outlast.core.store.run_id import stored_run_id
 from outlast.launch.outputs.journal import Journal
-from outlast.launch.outputs.names import Namer, path_of
+from outlast.launch.outputs.names import Namer, path_of, root_of
 from outlast.launch.outputs.records import Finished, Role, version_of
 from outlast.launch.outputs.restarts.arrival import put_back
 from outlast.launch.outputs.restarts.earlier_launches import adopt_journal, adopt_manifests, disown_replaced
@@ -168,9 +168,11 @@ class StartFiles:
         history = journal.read()
         files = RunFiles.of(journal, history)
         # A finished run that is launched again may not write all of its results again.
+        deleted = {*map(Namer(journal).name_of, history.launch.deleted)}
         for name, place in self._storage.files_in("undone").items():
             path = path_of(journal, name)
-            if (history.has_finished or name not in files) and not os.path.lexists(path):
+            is_earlier_result = history.has_finished and not root_of(name, deleted)
+            if (is_earlier_result or name not in files) and not os.path.lexists(path):
                 move_file(place, path)
             elif name in files:
                 place.unlink()
