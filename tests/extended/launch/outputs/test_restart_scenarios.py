@@ -1,4 +1,4 @@
-"""Restarts on other disks, after failed starts, and with particular files. See also the system tests' `test_restarts`."""
+"""Restarts on other disks, after failed starts, and with large files. See also the system tests' `test_restarts`."""
 
 import os
 import shutil

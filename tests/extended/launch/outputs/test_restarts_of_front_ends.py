@@ -90,7 +90,9 @@ def test_the_top_of_a_restarted_group_spoils_no_result(tmp_path: Path, victims: 
     for point in victims:
         scenario.kill_at(point)
     # No step is made until the group is back, so that its top runs while the run is unfinished.
-    scenario.assert_equal(scenario.finish(scenario.start("--groups=2", "--fault-tolerance.min-replica-size=2")), expected)
+    scenario.assert_equal(
+        scenario.finish(scenario.start("--groups=2", "--fault-tolerance.min-replica-size=2")), expected
+    )
     assert "restart" in scenario.output
 
 

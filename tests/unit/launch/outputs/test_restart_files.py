@@ -69,7 +69,9 @@ def test_a_manifest_with_a_malformed_name_is_damaged(name: str) -> None:
     assert parse({name: ENTRY}) is None
 
 
-@pytest.mark.parametrize(("index", "value"), [(0, "socket"), (1, "many"), (1, 1e999), (2, None), (3, "../x"), (5, "\0")])
+@pytest.mark.parametrize(
+    ("index", "value"), [(0, "socket"), (1, "many"), (1, 1e999), (2, None), (3, "../x"), (5, "\0")]
+)
 def test_a_manifest_with_a_malformed_field_is_damaged(index: int, value: object) -> None:
     assert parse({"a": [*ENTRY[:index], value, *ENTRY[index + 1 :]]}) is None
 

@@ -15,7 +15,7 @@ from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.names import Namer, path_of, temporary_root
 from outlast.launch.outputs.places import RestorePlaces
 from outlast.launch.outputs.records import Directory, Finding, Record, Role, Transfer, Write, version_of
-from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest
+from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest, hash_of_start
 from outlast.launch.outputs.restarts.ownership import RunFiles, is_file
 from outlast.launch.outputs.restarts.storage import (
     SMALL_BYTES,
@@ -123,6 +123,8 @@ class Arrival:
         path = path_of(self._journal, name)
         if name in self._files.shared or entry.kind in (Kind.DIRECTORY, Kind.LINK, Kind.DELETED, Kind.SHARED):
             return True
+        if entry.kind is Kind.PREPARED and not entry.hash:
+            return True
         if not self._may_change(name):
             return entry.begins(path) if entry.hash else path.exists()
         if entry.kind is Kind.UNORDERED:
@@ -206,6 +208,24 @@ class Arrival:
 
     def _is_open(self, path: Path) -> bool:
         return not path.is_symlink() and file_id(path) in self._open_files
+
+
+def with_rebuilt_files(journal: Journal, storage: FileStorage, manifest: Manifest) -> Manifest:
+    """Return a manifest with this start's versions of the large prepared files that training has changed since.
+
+    Nothing has kept their earlier versions. But such a file is aside, so this start has prepared it again.
+    """
+    entries = dict(manifest.entries)
+    for name, entry in manifest.entries.items():
+        path = path_of(journal, name)
+        if entry.kind is not Kind.PREPARED or entry.hash or not path.is_file():
+            continue
+        place = storage.find("aside", name)
+        if place and version_of(place) != (entry.num_bytes, entry.mtime_ns):
+            status = path.stat()
+            entries[name] = Entry(entry.kind, status.st_size, status.st_mtime_ns, hash_of_start(path, status.st_size))
+            storage.copy(path, "kept", entries[name].hash)
+    return Manifest(entries, manifest.originals)
 
 
 def put_back(journal: Journal, storage: FileStorage, areas: Sequence[Area] = ("arrived", "aside")) -> None:

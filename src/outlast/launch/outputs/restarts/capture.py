@@ -108,7 +108,7 @@ class ManifestBuilder:
         earlier = self._inherited.entries.get(name)
         kind = _kind_of(name, files, earlier)
         if kind is Kind.PREPARED and status.st_size > SMALL_BYTES:
-            return None  # each start has it, and a cache isn't worth its hash
+            return Entry(kind, status.st_size, status.st_mtime_ns)  # each start has it, so it isn't worth its hash
         if kind in (Kind.UNORDERED, Kind.SHARED):
             return Entry(kind, status.st_size, status.st_mtime_ns, is_stored=is_stored)
         return self._describe_file(kind, path, earlier, is_stored)

@@ -12,7 +12,7 @@ from outlast.errors import StorageError
 from outlast.launch.outputs.journal import Journal, note, note_last_prepared, note_training_start
 from outlast.launch.outputs.names import Namer, path_of
 from outlast.launch.outputs.records import Delete, Finished, Role, Write
-from outlast.launch.outputs.restarts.arrival import Arrival, put_back
+from outlast.launch.outputs.restarts.arrival import Arrival, put_back, with_rebuilt_files
 from outlast.launch.outputs.restarts.capture import ManifestBuilder
 from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest, ManifestId
 from outlast.launch.outputs.restarts.observer import observer_of
@@ -158,6 +158,8 @@ class RankFiles:
         for id in self._manifests.ids():
             if id.training == training and id.step > step:
                 self._manifests.remove(id)
+        if manifest and not self._has_arrived:
+            manifest = with_rebuilt_files(journal, self._storage, manifest)
         if step:
             put_back(journal, self._storage, ["arrived"] if self._has_arrived else ["arrived", "aside"])
         arrival = None

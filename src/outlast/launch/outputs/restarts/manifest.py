@@ -38,7 +38,7 @@ class Kind(StrEnum):
     LOG = "log"
     """A file that the program appends to, or holds open."""
     PREPARED = "prepared"
-    """A small file that only the code before training has written."""
+    """A file that only the code before training has written. A large one has no hash."""
     UNORDERED = "unordered"
     """A file whose changes have no place among the checkpoints, so that it keeps its newest contents."""
     SHARED = "shared"
