@@ -25,6 +25,7 @@ from outlast.utils.files import writer_hooks
 from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.formatting import pluralize
 from outlast.utils.messages.log import logger
+from outlast.utils.patching import assigned
 
 TRAINING_WAIT_S = 5.0
 """How long training waits for the run to open."""
@@ -78,7 +79,8 @@ class SharedRun:
         """The files of an offline run that this process has written."""
         self._may_resume = _is_training()
         """Whether no group has logged a step since the checkpoint whose files are on the disk."""
-        self._is_arriving = False
+        self._silent_before_arrival: bool | None = None
+        """The run's setting `silent`, while the run is closed for an arrival. wandb shouldn't announce that."""
         opened = self._open()
         if opened.done():
             self._is_opening = False
@@ -237,8 +239,8 @@ class SharedRun:
         if not self._logs:
             return
         if self._opened:
-            self._is_arriving = True
-            self.handle._settings.silent = True  # or wandb would sum up the run
+            self._silent_before_arrival = self.handle._settings.silent
+            self.handle._settings.silent = True
             self._close(is_complete=False)
             self._disable()
         if self._closed:
@@ -249,11 +251,14 @@ class SharedRun:
                     log.path.unlink(missing_ok=True)
 
     def _after_arrival(self) -> None:
-        if self._is_arriving:
-            self._is_arriving = False
-            self._may_resume = True
+        if self._silent_before_arrival is None:
+            return
+        self._may_resume = True
+        with assigned(self, "_settings", self._settings.model_copy(update={"silent": True})):
             self._open()
-            self._finish_opening(timeout_s=0.0)
+        self._finish_opening(timeout_s=0.0)
+        self.handle._settings.silent = self._silent_before_arrival
+        self._silent_before_arrival = None
 
     def _resume_offline(self) -> None:
         if self._may_resume and self._logs and leadership.is_leader and not self.is_suspended:

@@ -140,7 +140,8 @@ def log(step):
 
 def test_results_in_temporary_places_are_there_at_the_end(tmp_path: Path, loop: str) -> None:
     setup = """
-import json, shutil
+import pickle
+tempfile.tempdir = os.environ["TMPDIR"]  # the tests' fork server has chosen one already
 kept, deleting = tempfile.mkdtemp(), tempfile.TemporaryDirectory()
 named = tempfile.NamedTemporaryFile(suffix=".pt")
 assert os.listdir(kept) == os.listdir(deleting.name) == [] and not os.path.getsize(named.name)
@@ -152,6 +153,9 @@ def log(step):
     global late
     if step == 2:
         late = tempfile.TemporaryDirectory()
+        with open(f"{kept}/best.pickle", "wb") as file, tempfile.NamedTemporaryFile(delete=False) as key:
+            pickle.dump(bytes(1 << 20), file)
+            key.write(b"not for the store")
         paths.extend([f"{tempfile.mkdtemp()}/best.pt", f"{late.name}/best.pt", tempfile.mkstemp()[1]])
     if step in (2, 6, 14):
         for path in paths:
@@ -162,10 +166,12 @@ def log(step):
     ending = """
 assert [torch.load(path) for path in paths] == [[2, 6, 14]] * 6
 assert open(f"{deleting.name}/scores").read().split() == ["2", "6", "14"]
+assert len(pickle.load(open(f"{kept}/best.pickle", "rb"))) == 1 << 20
+assert not any(os.stat(os.path.dirname(path)).st_mode & 0o077 for path in paths if path.endswith("/best.pt"))
 late.cleanup()
 """
     train(tmp_path, loop, setup, ending)
-    assert not [*tmp_path.glob("store/**/credentials")]
+    assert not any(file.is_file() and file.read_bytes() == b"not for the store" for file in tmp_path.glob("store/**/*"))
 
 
 def test_a_path_with_a_later_starts_timestamp_stays_valid(tmp_path: Path, loop: str) -> None:

@@ -83,6 +83,8 @@ class Arrival:
             self.create_directory(path.parent)
             staged = path.with_name(f".{unique_suffix()}")
             _stage(source, staged, num_bytes, is_disposable)
+            if temporary_root(path.name):  # as `tempfile` has created it, in a directory that all users share
+                staged.chmod(0o600)
             self._clear(name, path)
             staged.replace(path)
         with suppress(OSError, OverflowError):  # trainers find their oldest checkpoint by this time
