@@ -21,6 +21,7 @@ import torch
 from catalog.kinds import load_kind
 from catalog.verdict import FAULT_STEP_LINE
 from safetensors.torch import save_file
+from struck import mark
 
 FAULT_MARKER = Path("had-fault")
 MICROBATCH_S = 0.5
@@ -46,7 +47,7 @@ class Observer:
             return
         print(FAULT_STEP_LINE, flush=True)
         if self.way == "stopped" or (self.way == "killed" and os.environ["OUTLAST_GROUP"] == "0"):
-            FAULT_MARKER.touch()
+            mark(FAULT_MARKER)
             os.kill(os.getpid(), signal.SIGTERM if self.way == "stopped" else signal.SIGKILL)
 
 

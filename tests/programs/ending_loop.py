@@ -16,6 +16,7 @@ import time
 from pathlib import Path
 
 import torch
+from struck import mark
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -58,7 +59,7 @@ if run.is_leader:
     if env("DIE_AFTER") and not Path("died").exists():
         while not Path("continue").exists():
             time.sleep(0.05)
-        Path("died").touch()
+        mark("died")
         os.kill(os.getpid(), signal.SIGKILL)
     print("reports:", *sorted(path.name for path in Path().glob("report-*")))
     torch.save(model.state_dict(), "model.pt")

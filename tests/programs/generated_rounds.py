@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import torch
+from struck import mark
 from torch import nn
 
 WIDTH, NUM_BLOCKS, GROUPS = 4, 4, 2
@@ -124,7 +125,7 @@ def make_optimizer(model, program):
 def stop_once(program, step, when):
     marker = Path(f"stopped-{os.environ['OUTLAST_GROUP']}")
     if program.stop == (step, when) and not marker.exists():
-        marker.touch()
+        mark(marker)
         signal.raise_signal(signal.SIGTERM)
 
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from lightning_programs import Plain, Rows, fit, outcome
+from struck import mark
 from torch import nn
 from torch.utils.data import ConcatDataset, DataLoader
 from torchmetrics import MeanMetric
@@ -24,7 +25,7 @@ K, STEPS, HELD_STEP = 4, 12, 7
 def wait_at_gate(session: Any) -> None:
     if Path("waiting").exists():
         return
-    Path("waiting").touch()
+    mark("waiting")
     deadline = time.monotonic() + 240
     while Path("gate").exists() and not session._run._engine.stop.requested:
         assert time.monotonic() < deadline

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
-from struck import FAULT_DIR, inject_fault
+from struck import FAULT_DIR, inject_fault, mark
 from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
@@ -82,7 +82,7 @@ with outlast.run("run", model, *objects, **options, allow_change=["steps"]) as r
     print(f"after step {run.step}: best {run.state['best']:.6f}")
 if run.is_leader:
     if case == "fails" and not (FAULT_DIR / "failed").exists():
-        (FAULT_DIR / "failed").touch()
+        mark(FAULT_DIR / "failed")
         raise OSError("no space left for the model")
     torch.save({"step": run.step}, "model.pt")
     print("saved by the script")

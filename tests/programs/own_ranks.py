@@ -9,6 +9,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
+from struck import mark
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
@@ -45,7 +46,7 @@ with outlast.run(
             unit.backward(loss * outliers.get(unit.number, 1), targets)
         step.clip(0.3)
         if case == "fails once" and step == 5 and dist.get_rank() == 1 and not Path("failed").exists():
-            Path("failed").touch()
+            mark("failed")
             raise OSError("the disk is briefly unavailable")
         if case == "by rank" and step == 3:
             optimizer.param_groups[0]["lr"] *= 1 + dist.get_rank()

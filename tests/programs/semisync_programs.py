@@ -13,6 +13,7 @@ from pathlib import Path
 
 import torch
 import torch.nn.functional as F
+from struck import mark
 from torch import nn
 
 import outlast
@@ -72,7 +73,8 @@ def schedule():
 
 
 def trace(**fields):
-    with Path(f"trace-{os.getpid()}.jsonl").open("a") as file:
+    mark(path := Path(f"trace-{os.getpid()}.jsonl"))  # so that it isn't cut back to a checkpoint
+    with path.open("a") as file:
         file.write(json.dumps(fields) + "\n")
 
 
@@ -99,7 +101,7 @@ class Probe:
         self.updates += 1
         is_victim = not self.is_restarted and (self.group == 1 or FAULT == "kill all")
         if is_victim and self.updates == KILL_STEPS.get(FAULT):
-            Path(f"killed-{self.group}").touch()
+            mark(f"killed-{self.group}")
             os.kill(os.getpid(), signal.SIGKILL)
         if FAULT == "warm-up" and self.group == 0 and self.updates == WARM_UP_STEPS:
             os.kill(launcher_pid(), signal.SIGTERM)

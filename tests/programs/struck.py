@@ -8,10 +8,18 @@ recovered. STRUCK names the directory for the marker files that record which fau
 import os
 import signal
 import time
+from contextlib import suppress
 from pathlib import Path
 
 FAULT_DIR = Path(os.environ.get("STRUCK", "."))
 MARKERS = [FAULT_DIR / fault for fault in os.environ.get("MOMENTS", "").split()]
+
+
+def mark(path: str | Path) -> None:
+    """Touch a file in a way that outlast doesn't observe, so that no restart undoes it."""
+    with suppress(FileExistsError):
+        os.mknod(path, 0o644)
+    os.utime(path)
 
 
 def inject_fault(replica_id: int, step: int, point: str) -> None:
@@ -32,7 +40,7 @@ def is_due(replica_id: int, step: int, point: str) -> Path | None:
         point: The name of this point in the loop.
     """
     if MARKERS or "STRUCK" in os.environ:  # Otherwise the working directory may be the repository.
-        (FAULT_DIR / f"g{replica_id}").touch()
+        mark(FAULT_DIR / f"g{replica_id}")
     marker = next((marker for marker in MARKERS if not marker.exists()), None)
     if marker is None:
         return None
@@ -43,5 +51,5 @@ def is_due(replica_id: int, step: int, point: str) -> Path | None:
     alive_marker = FAULT_DIR / f"g{previous.name[0]}"
     if marker != MARKERS[0] and alive_marker.stat().st_mtime_ns <= previous.stat().st_mtime_ns:
         return None
-    marker.touch()
+    mark(marker)
     return marker

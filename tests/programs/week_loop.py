@@ -14,6 +14,7 @@ import time
 from pathlib import Path
 
 import torch
+from struck import mark
 
 import outlast
 
@@ -23,6 +24,7 @@ def wait_for_ever() -> None:
 
 
 env = os.environ.get
+mark("starts")  # so that it isn't cut back to a checkpoint
 with Path("starts").open("a") as file:
     num_earlier_starts = file.tell()
     file.write(".")

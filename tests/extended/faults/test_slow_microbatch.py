@@ -179,7 +179,8 @@ import pathlib, shutil, sys, time, torch, outlast
 
 shutil.rmtree("{directory}/run/hangs", ignore_errors=True)  # keeps the limit, and so the test, short
 starts = pathlib.Path("{directory}/starts")
-starts.write_text(starts.read_text() + "x")
+with starts.open("a") as file:
+    file.write("x")
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 with outlast.run("{directory}/run", model, optimizer, steps=2, microbatches=1) as run:

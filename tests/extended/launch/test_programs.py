@@ -161,7 +161,7 @@ train()
 STOP_AT_STEP_3 = """
 def stop(step):
     if step == 3 and not os.path.exists("stopped"):
-        open("stopped", "w").close()
+        os.mknod("stopped")
         from outlast.utils.processes.signals import SignalRelay
         handler, relayed = SignalRelay.installed._handler, threading.Event()
         SignalRelay.installed.subscribe(lambda *args: (handler(*args), relayed.set()))

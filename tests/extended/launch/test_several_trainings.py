@@ -15,6 +15,7 @@ from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 LOOP = """
 import os, signal, sys, time, torch, outlast
 from pathlib import Path
+from struck import mark
 
 torch.manual_seed(0)
 model, data = torch.nn.Linear(4, 1), torch.randn(3, 24, 2, 4)
@@ -31,7 +32,7 @@ for stage in range(3):
             optimizer.step()
             optimizer.zero_grad()
             if (stage, step) == (1, 6) and run.group == 0 and not (is_late or Path("struck").exists()):
-                Path("struck").touch()
+                mark("struck")
                 os.kill(os.getpid(), signal.SIGTERM if "--stop" in sys.argv else signal.SIGKILL)
             while is_late and (stage, step) == (2, 1) and not [*Path("run/trainings/3/events").glob("g1*")]:
                 time.sleep(0.05)
@@ -43,6 +44,7 @@ LIGHTNING = """
 import os, signal, time, lightning as L, torch
 from lightning.pytorch.loggers import CSVLogger
 from pathlib import Path
+from struck import mark
 
 class Line(L.LightningModule):
     def __init__(self):
@@ -53,7 +55,7 @@ class Line(L.LightningModule):
         return loss
     def on_train_batch_end(self, *_):
         if (fold, self.global_step) == (1, 10) and self.trainer.is_global_zero and not Path("struck").exists():
-            Path("struck").touch()
+            mark("struck")
             os.kill(os.getpid(), signal.SIGKILL)
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), 0.05)
@@ -74,6 +76,7 @@ print("saved", file=open("writes", "a"))
 TRANSFORMERS = """
 import os, signal, torch
 from pathlib import Path
+from struck import mark
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 class Line(torch.nn.Linear):
@@ -83,7 +86,7 @@ class Line(torch.nn.Linear):
 class Strike(TrainerCallback):
     def on_step_end(self, args, state, control, **_):
         if (stage, state.global_step) == (1, 6) and state.is_world_process_zero and not Path("struck").exists():
-            Path("struck").touch()
+            mark("struck")
             os.kill(os.getpid(), signal.SIGKILL)
 
 torch.manual_seed(0)

@@ -215,9 +215,6 @@ def check_files(job: Job, root: Path, download_output: str) -> list[str]:
             )
             assert reason and reason == excuse, (job, name, reason)
             assert (f"not in the store ({reason})" in download_output) == (reason != Reason.RESUME), (job, name)
-        elif name in NAMES["append"]:  # the steps that are trained again repeat their lines
-            lines, expected = ([*dict.fromkeys(each[name].read_text().splitlines())] for each in (found, plain))
-            assert lines == expected, (job, name)
         elif name.startswith(own):
             assert found[name].read_bytes() == plain[name].read_bytes(), (job, name)
     assert not [path for path in files_in(root / "store").values() if SECRET in path.read_bytes()], job

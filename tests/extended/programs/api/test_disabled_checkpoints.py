@@ -7,7 +7,7 @@ from outlast.core.run_dir import checkpoint_files
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 
 SCRIPT = """
-import os, pathlib, sys, time, torch, outlast
+import os, sys, time, torch, outlast
 from outlast.core.events import read_events
 
 def wait_until(is_true):
@@ -16,7 +16,7 @@ def wait_until(is_true):
 
 def die_once(when):
     if when == sys.argv[1] and not os.path.exists("killed"):
-        pathlib.Path("killed").touch()
+        os.mknod("killed")
         os.kill(os.getpid(), 9)
 
 torch.manual_seed(0)

@@ -15,7 +15,7 @@ def wait_for(name):
 
 def die_once(name):
     if not pathlib.Path(name).exists():
-        pathlib.Path(name).touch()
+        os.mknod(name)
         os.kill(os.getpid(), 9)
 
 torch.manual_seed(0)

@@ -13,7 +13,7 @@ from torch import nn
 
 def once(name):
     try:
-        open(name, "x").close()
+        os.mknod(name)
     except FileExistsError:
         return False
     return True
