@@ -249,7 +249,7 @@ def _caches_of(files: Sequence[LocalFile], history: History, disk: Disk) -> dict
 
 def _is_private(file: LocalFile, history: History) -> bool:
     """Return whether a file's mode keeps it on this host. safetensors gives that mode to every file."""
-    is_exempt = file.path in history.tensor_files or file.path in history.adopted
+    is_exempt = file.path in history.tensor_files or history.adopted.get(file.path) == file.version
     if temporary_root(file.path):  # whose mode `tempfile` has chosen
         is_exempt = is_exempt or file.version.num_bytes > MAX_CREDENTIAL_BYTES
     return file.is_private and not is_exempt and history.sent(file.name) != file.version

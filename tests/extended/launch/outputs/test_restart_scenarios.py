@@ -166,3 +166,15 @@ def test_a_log_that_the_workers_of_a_loader_have_inherited_is_not_taken_for_a_sh
     scenario = Scenario(tmp_path, text)
     scenario.kill_at(6)
     assert scenario.finish() == scenario.run_plainly()
+
+
+def test_a_private_file_stays_on_its_host_although_a_restart_has_restored_it(tmp_path: Path) -> None:
+    body = """
+        if step in (2, 6):
+            with open(os.open("token", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as file:
+                file.write(f"NotARealKey {step}")
+    """
+    scenario = Scenario(tmp_path, loop(body=body), has_store=True)
+    scenario.kill_at(7)
+    assert scenario.finish() == scenario.run_plainly()
+    assert not [path for path in scenario.store.rglob("*") if path.is_file() and b"NotARealKey" in path.read_bytes()]

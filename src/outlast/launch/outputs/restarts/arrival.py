@@ -204,7 +204,7 @@ class Arrival:
             records = [Write(str(path), in_training=False, is_owned=True)]
         elif entry.kind is Kind.LOG:
             records.append(Write(str(path), "log"))
-        else:
+        elif entry.is_stored or entry.kind is Kind.MODEL:  # an adopted file is uploaded even if it is private
             records.append(Finding(str(path), "adopted", version_of(path)))
         self._journal.note(*records)
 
