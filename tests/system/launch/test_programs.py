@@ -130,7 +130,7 @@ def test_unknown_flag_explains_how_to_pass_it_to_the_script(tmp_path: Path, flag
 IGNORES_EXCEPTIONS = """
 def end_once(step):
     if step == 3 and not os.path.exists("ended"):
-        open("ended", "w").close()
+        os.mknod("ended")  # a restart would undo a file that the script is seen to write
         {action}
 
 try:

@@ -44,12 +44,12 @@ class RankPlan:
         launched_at: The Unix time at which the launcher started, if it runs a program on all groups of the job.
         has_unknown_groups: Whether other hosts add groups, so that `fault_tolerance.group_size` is only a lower bound.
         outputs: Where the files that the rank writes go, if the launcher copies them to a store.
-        files: The same for any script that a launcher runs on its own host, even without a store.
         origins: Where the settings and options come from, by key. The others have their defaults.
         loops: What is known of the program's own training loops. None if the rank doesn't look for any.
         may_request_start: Whether the launcher starts all of its groups again if the rank asks for that.
         may_choose_ranks: Whether it can then give the groups another number of ranks.
         has_found_run: Whether the launcher continues a run that the user hasn't named by a directory or a store.
+        files: Like `outputs`, for any script that a launcher runs on its own host, even without a store.
     """
 
     config: Settings = field(default_factory=Settings)
@@ -60,12 +60,12 @@ class RankPlan:
     launched_at: float | None = None
     has_unknown_groups: bool = False
     outputs: OutputLocation | None = None
-    files: OutputLocation | None = None
     origins: Mapping[str, Origin] = field(default_factory=dict)
     loops: LoopPlan | None = None
     may_request_start: bool = False
     may_choose_ranks: bool = False
     has_found_run: bool = False
+    files: OutputLocation | None = None
 
     @property
     def is_in_pool(self) -> bool:

@@ -23,6 +23,7 @@ from outlast.tools.rehearse.epochs import EpochShortener
 from outlast.tools.rehearse.observations import Observer
 from outlast.tools.rehearse.request import STATE, VICTIM, RehearsalRequest
 from outlast.tools.replay.session import MIN_STALL_S
+from outlast.utils.files.own_writes import own_writes
 
 _NEVER = 2**31 - 1
 
@@ -92,7 +93,8 @@ class RehearsalCoordinator(ReplicatedCoordinator):
         """Kill the victim's first process, now that its peers count on its share of the step."""
         marker = self._request.kill_marker
         if self.engine.config.fault_tolerance.replica_id == VICTIM and self.ranks.rank == 0 and not marker.exists():
-            marker.touch()
+            with own_writes():  # a restart undoes the program's files
+                marker.touch()
             os.kill(os.getpid(), signal.SIGKILL)
 
     def _after_step(self, step: int) -> None:

@@ -21,6 +21,7 @@ from outlast.tools.rehearse.observations import Observer
 from outlast.tools.rehearse.request import REQUEST, STATE, VICTIM, RehearsalRequest
 from outlast.tools.rehearse.verdict import select
 from outlast.tools.replay import sandbox
+from outlast.tools.replay.mirror import Mirror
 from outlast.tools.replay.mirror_tree import MirrorTree
 from outlast.tools.replay.processes import POLL_S
 from outlast.tools.replay.session import MIN_STALL_S
@@ -114,6 +115,8 @@ def main(args: list[str]) -> int:
     sandbox.enter(request.writable, request.allows_network)
     os.dup2(1, 2)  # only the sandbox's warnings are for the terminal
     Observer(request.scratch)
+    # The launcher moves the program's files for a restart. Even without Landlock, those are never the user's.
+    Mirror(request.mirror_dir, request.run_dir, request.writable).enter(str(Path.cwd()))
     launch_context.rank_entry = "outlast.tools.rehearse.rank:run_rehearsal"
     return launch_command(args[1:])
 

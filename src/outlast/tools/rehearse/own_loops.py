@@ -30,6 +30,7 @@ from outlast.launch.rank.main import read_plan
 from outlast.programs.loops.training import ScriptTraining
 from outlast.tools.rehearse.request import STATE, VICTIM, RehearsalRequest
 from outlast.tools.replay.session import MIN_STALL_S
+from outlast.utils.files.own_writes import own_writes
 from outlast.utils.processes.rank_env import RankEnv
 
 _kernels = ExitStack()
@@ -94,7 +95,8 @@ class UpdateReporter:
         if self._num_updates == request.plain_updates:
             self._end()
         elif 0 < request.kill_after < step - 2 and not request.kill_marker.exists():
-            request.kill_marker.touch()
+            with own_writes():  # a restart undoes the program's files
+                request.kill_marker.touch()
             os.kill(os.getpid(), signal.SIGKILL)
         elif 0 < request.stop_after <= step and not self._is_stopping:
             self._is_stopping = True

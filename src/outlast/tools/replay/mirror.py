@@ -84,6 +84,12 @@ class Mirror:
         builtins.open = io.open
         os.chdir(self._tree.view_of(directory))
 
+    def copy_into_view(self, path: str) -> str:
+        """Return the path that a write to a file changes, at which the file now is if it exists."""
+        target: str = self._target(path, "a")
+        self._before_write("open", target, keeps_contents=True)
+        return target
+
     def _on_event(self, event: str, args: tuple[Any, ...]) -> None:
         if event == "open" and args[2] & _WRITE_FLAGS:
             self._before_write(event, args[0], keeps_contents=not args[2] & os.O_TRUNC)

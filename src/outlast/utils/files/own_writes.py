@@ -1,6 +1,6 @@
 """The mark by which outlast's own writes are told from those of the program that runs in the same process.
 
-A file that `core/run_dir/own_files.py` lists needs no mark, and neither does one in the store.
+A file that `core/run_dir/own_files.py` lists needs no mark, and neither does one that `RemoteFS` writes.
 """
 
 from collections.abc import Iterator

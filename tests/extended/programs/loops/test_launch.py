@@ -1,6 +1,8 @@
 """Further launches of scripts that have their own loops: hosts, ranks, libraries, and scripts that don't fit."""
 
+import os
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
@@ -21,6 +23,11 @@ torch.distributed.init_process_group("gloo")
 torch.distributed.fsdp.fully_shard(model)
 torch.manual_seed(10 + torch.distributed.get_rank())
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+"""
+WITHOUT_LANDLOCK = """
+from outlast.tools.replay import sandbox
+
+sandbox.restrict_writes = lambda directories: False
 """
 FABRIC = """
 from lightning import Fabric
@@ -211,6 +218,23 @@ def test_a_rehearsal_compares_with_the_plain_script(tmp_path: Path, change: str,
     done = outlast("rehearse", "train.py", "--data-parallel=1", cwd=tmp_path, **env)
     assert done.stdout.startswith(headline) and (done.returncode == EXIT_OK) == (change == "pass"), done.stderr
     assert not (tmp_path / "result").exists()
+
+
+def test_a_rehearsals_restart_leaves_the_users_files_alone(tmp_path: Path) -> None:
+    """The kernel could deny the launcher's renames, so the rehearsal runs as on one that lacks Landlock."""
+    saves = "".join(f"\n        torch.save(x, {name!r})" for name in ("near.pt", str(tmp_path / "far.pt")))
+    write(tmp_path, "assert open('near.pt').read() == 'mine'" + EPOCHS.replace("update(x)", f"update(x){saves}"))
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site" / "sitecustomize.py").write_text(WITHOUT_LANDLOCK)
+    files = [tmp_path / "near.pt", tmp_path / "far.pt"]
+    for file in files:
+        file.write_text("mine")
+    before = [file.stat() for file in files]
+    search_path = os.pathsep.join([str(tmp_path / "site"), *sys.path])
+    done = outlast("rehearse", "train.py", cwd=tmp_path, FORKED_EXECS_CHILDREN="1", PYTHONPATH=search_path)
+    assert done.stdout.startswith("IDENTICAL") and "without Landlock" in done.stderr, done.stdout + done.stderr
+    assert [file.read_text() for file in files] == ["mine", "mine"]
+    assert [file.stat().st_ctime_ns for file in files] == [status.st_ctime_ns for status in before]
 
 
 @pytest.mark.parametrize("as_rank", ["torch.distributed.init_process_group('missing')", "torch.manual_seed(7)"])

@@ -25,8 +25,8 @@ ENDINGS = {
 }
 """Name -> whether the run has a store, and the script's variables in each of its launches."""
 _TIMED_EVENTS = ("alive", "quorum", "plan", "unit", "retry", "times")
-_TIMED_FILES = ("written/*.lock", "written/*.requested")
-"""Empty files with which processes signal each other. Whether one remains depends on when the launcher last looked."""
+_TIMED_FILES = ("written/*.lock", "written/*.requested", "manifests/*[0-9].json", "manifests/*.unsent")
+"""The empty files with which processes signal each other, and manifests of checkpoints that a busy host may skip."""
 
 
 def describe_events(run_dir: Path) -> dict[str, list[str]]:

@@ -24,7 +24,7 @@ def fault(is_due, name="fault", number=signal.SIGKILL):
     '''Send this process a signal, once in a test.'''
     marker = f"{os.environ.get('FAULTS')}/{name}"
     if is_due and "FAULTS" in os.environ and os.environ.get("RANK", "0") == "0" and not os.path.exists(marker):
-        os.system(f"touch {marker}")  # a restart would undo a file that the script itself writes
+        os.mknod(marker)  # a restart would undo a file that the script is seen to write
         os.kill(os.getpid(), number)
 """
 EPOCHS = """

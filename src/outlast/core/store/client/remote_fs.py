@@ -25,6 +25,7 @@ from outlast.errors import StorageError, UserError
 from outlast.utils.background import run_cancellable
 from outlast.utils.files.atomic_fs import unique_suffix
 from outlast.utils.files.exclusive_creation import create_exclusive
+from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.credentials import excerpt
 
 STALLED_S = 600.0
@@ -322,6 +323,7 @@ class RemoteFS:
         fs, root = self._open()
         progress = _Progress(self.is_cancelled)
 
+        @own_writes()  # a store that the script has named may be a directory among its own
         def run() -> T:
             if s3_transfer.is_s3fs(fs):
                 s3_transfer.configure_client(fs, fs.s3)

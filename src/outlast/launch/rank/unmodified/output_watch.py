@@ -63,8 +63,8 @@ def _on_transformers_checkpoint(trainer: Any, *_: Any, **__: Any) -> None:
 
 
 def _on_lightning_checkpoint(callback: Any, trainer: Any, filepath: str) -> None:
-    path = _absolute(filepath)
     with own_writes():
+        path = launch_context.locate_save(_absolute(filepath))
         _observer().before_replacement(path)
         _note_write(path, "tensors")
     is_result = callback.save_weights_only or (callback.monitor and filepath != callback.last_model_path)
@@ -253,7 +253,7 @@ def _note_save(file: Any, kind: WriteKind = "file") -> None:
     """Note a file that native code is about to write. Even in a cache, such a file may be the model."""
     journal = Journal.of_this_program()
     with own_writes():
-        path = _target(file)
+        path = _target(launch_context.locate_save(_absolute(file)))
     is_diverted = launch_context.is_diverted(path)
     if not journal or is_diverted or _belongs_to_system(journal, path):
         return
