@@ -16,6 +16,7 @@ from outlast.launch.outputs.restarts.arrival import put_back
 from outlast.launch.outputs.restarts.earlier_launches import adopt_journal, adopt_manifests, disown_replaced
 from outlast.launch.outputs.restarts.manifest import Manifests
 from outlast.launch.outputs.restarts.ownership import RunFiles, has_unknown_files, names_to_hide, note_shared_logs
+from outlast.launch.outputs.restarts.renames import repeat_renames, reuses_names, reverse_renames
 from outlast.launch.outputs.restarts.retention import prune_disk
 from outlast.launch.outputs.restarts.storage import FileStorage, copy_out, move_file
 from outlast.launch.outputs.restarts.stored_versions import fetch_newest_manifests, fetch_originals
@@ -61,13 +62,15 @@ class StartFiles:
         """
         journal = self._journal
         run_id = (journal.store and run_briefly(lambda: stored_run_id(journal.store))) or ""
-        siblings = [each for each in journal.neighbors(run_id=run_id) if each.is_same_run and each.cwd == journal.cwd]
+        siblings = [each for each in journal.neighbors(run_id=run_id) if each.is_same_run]
+        siblings = [each for each in siblings if each.cwd == journal.cwd or each.has_moved_to(journal.cwd)]
         other_dirs = {each.run_dir for each in siblings} - {journal.run_dir}
         self._rivals = [run_dir for run_dir in other_dirs if find_lock_holders(Path(run_dir))]
         if self._rivals:
             return
         for sibling in siblings:
-            adopt_journal(journal, sibling.history)
+            adopt_journal(journal, sibling)
+        repeat_renames(journal)  # a killed launcher may have left the user's files at the run's paths
         if run_id:
             read_if_usable(journal.store, lambda: fetch_newest_manifests(journal, self._manifests))
         # First, because a recovery takes whatever is in its way for the work of the killed start.
@@ -121,13 +124,18 @@ class StartFiles:
             is_in_doubt = (
                 (has_trained or hides_caches or self._has_found_loops) and may_hide_caches and not self._is_retry
             )
-            self._has_alternative = is_in_doubt and names != names_to_hide(journal, files, not hides_caches)
+            has_choice = bool(history.renames) or names != names_to_hide(journal, files, not hides_caches)
+            self._has_alternative = is_in_doubt and has_choice
             self._has_hidden_caches = hides_caches
             self._hides_caches = self._is_retry = False
             self._num_starts = len(history.starts)
 
+            has_reused_names = reuses_names(history)
             self._storage.begin_return()
-            hidden = self._hide([*names, *(name for name in self._foreign if name not in files)])
+            names += [name for name in self._foreign if name not in files]
+            hidden = self._hide(names)
+            if hides_caches or has_reused_names:
+                reverse_renames(journal, lambda path: self._hide([Namer(journal).name_of(path)]))
             self._show_originals()
             if hidden and has_trained:
                 self._log(f"until the script is back at its checkpoint, {self._storage.aside} has {join_some(hidden)}")
@@ -172,9 +180,10 @@ class StartFiles:
         for name, place in self._storage.files_in("undone").items():
             path = path_of(journal, name)
             is_earlier_result = history.has_finished and not root_of(name, deleted)
-            if (is_earlier_result or name not in files) and not os.path.lexists(path):
+            is_foreign = name not in files and not self._storage.find("original", name)
+            if (is_earlier_result or is_foreign) and not os.path.lexists(path):
                 move_file(place, path)
-            elif name in files:
+            elif not is_foreign:
                 place.unlink()
         read = {*map(Namer(journal).name_of, history.originals)}
         for name, place in self._storage.files_in("original").items():

@@ -31,6 +31,7 @@ from outlast.launch.outputs.records import (
     Preparation,
     Record,
     Removal,
+    Rename,
     Role,
     Sources,
     Start,
@@ -144,6 +145,8 @@ class History:
     unordered: set[str] = field(default_factory=set)
     shared: set[str] = field(default_factory=set)
     consumed: set[str] = field(default_factory=set)
+    renames: dict[int, Rename] = field(default_factory=dict)
+    """By inode, in the order in which the program has made them."""
     has_finished: bool = False
     arrived_s: float = 0.0
 
@@ -195,6 +198,8 @@ class History:
                 self._add_finding(record)
             case Role():
                 self._add_role(record)
+            case Rename():
+                self.renames[record.inode] = record
             case Finished():
                 self.has_finished = True
             case FilesStored():

@@ -130,7 +130,7 @@ class Journal(OutputLocation):
             idle_ns = ended_ns, self.file.stat().st_mtime_ns
         consoles = (os.path.realpath(f"/proc/self/fd/{number}") for number in (1, 2))
         excluded = (Finding(path, "excluded", None) for path in (self.store, *filter(os.path.isfile, consoles)) if path)
-        self.note(Launch(time.time_ns(), *idle_ns, self.cwd), *excluded)
+        self.note(Launch(time.time_ns(), *idle_ns, self.cwd, self.run_dir), *excluded)
 
     def read(self) -> History:
         """Return what the records add up to. A process parses each of them only once."""
@@ -219,6 +219,13 @@ class Neighbor(NamedTuple):
     def cwd(self) -> str:
         """The working directory of its program, if that is known."""
         return next((launch.cwd for launch in self.history.launches), "")
+
+    def has_moved_to(self, cwd: str) -> bool:
+        """Return whether that directory has since been moved or copied to another, with the run directory in it."""
+        launch = next(iter(self.history.launches), Launch(0))
+        if not (launch.run_dir and Path(launch.run_dir).is_relative_to(launch.cwd)):
+            return False
+        return Path(cwd, Path(launch.run_dir).relative_to(launch.cwd)) == Path(self.run_dir)
 
 
 def _open_in_memory() -> int:

@@ -203,11 +203,28 @@ class Role:
             has "consulted" a file from before training, by looking for it or reading it. An "original" is a file that
             it has read before replacing it. The changes of an "unordered" file have no place among the checkpoints.
             Others write a "shared" file too. A "consumed" one was there before the run, until the code before training
-            deleted or renamed it.
+            deleted it.
     """
 
     path: str
     kind: Literal["result", "consulted", "original", "unordered", "shared", "consumed"]
+
+
+@dataclass(frozen=True)
+class Rename:
+    """The code before training is about to rename a file or a directory that was there before the run.
+
+    Attributes:
+        source: The path at which the first start found it.
+        target: Its new path.
+        inode: Identifies it.
+        is_reversed: Whether the launcher is instead about to move it back, for another start.
+    """
+
+    source: str
+    target: str
+    inode: int
+    is_reversed: bool = False
 
 
 # How the run proceeds ----------------------------------------------------------------------------
@@ -217,13 +234,14 @@ class Role:
 class Launch:
     """A launcher has begun. No launcher was running between the two other times, which are by the disk's clock.
 
-    Releases up to 0.7.0 didn't record its working directory.
+    Releases up to 0.7.0 didn't record its working directory and its run directory.
     """
 
     time_ns: int
     idle_from_ns: int = 0
     idle_until_ns: int = 0
     cwd: str = ""
+    run_dir: str = ""
 
 
 @dataclass(frozen=True)
@@ -422,7 +440,7 @@ class Indexed:
 
 
 Record = (
-    (Write | Delete | Directory | Checkpoint | Finding | Role)
+    (Write | Delete | Directory | Checkpoint | Finding | Role | Rename)
     | (Finished | FilesStored | Arrived)
     | (Launch | Preparation | Start | Trained | Step | Capture | Leader | Takeover | Overtaken | Sources)
     | (Transfer | LogTransfer | Removal | Indexed)
@@ -446,6 +464,8 @@ def key_of(record: Record) -> Hashable:
             return Checkpoint, record.path, record.kind, record.training, record.callback
         case Finding():
             return Finding, record.path, record.kind
+        case Rename():
+            return Rename, record.inode
         case Step():
             return Step, record.time_ns
         case Leader():

@@ -54,17 +54,67 @@ def test_a_users_file_that_training_moves_after_the_checkpoint_is_moved_again(tm
     assert scenario.finish() == scenario.run_plainly()
 
 
-@pytest.mark.xfail(strict=True, reason="a start doesn't see the directory that the first one has renamed")
-def test_a_backup_of_the_users_earlier_results_survives(tmp_path: Path) -> None:
-    before = """
+def test_a_users_file_that_training_copies_and_deletes_after_the_checkpoint_comes_back(tmp_path: Path) -> None:
+    body = """
+        if step == 6:
+            for path in Path("inbox").iterdir():
+                Path("done.txt").write_text(path.read_text())
+                path.unlink()
+    """
+    scenario = Scenario(tmp_path, loop(body=body), {"inbox/labels.txt": "the only copy"})
+    scenario.kill_at(7)
+    assert scenario.finish() == scenario.run_plainly()
+
+
+def test_shards_that_training_deletes_come_back_but_are_not_stored(tmp_path: Path) -> None:
+    inputs = {"data/index.json": "12", **{f"data/{step}.bin": f"{step:>2}" * 600_000 for step in range(1, 13)}}
+    script = loop("Path('data/index.json').read_text()", "os.remove(f'data/{step}.bin')")
+    scenario = Scenario(tmp_path, script, inputs, has_store=True)
+    scenario.kill_at(7)
+    scenario.assert_equal(scenario.finish(), scenario.run_plainly())
+    assert not [*scenario.disk.rglob("*.bin"), *scenario.store.glob("files/versions/*")]
+
+
+BACKUPS = {
+    "replaced": "shutil.rmtree('out.1', ignore_errors=True); os.rename('out', 'out.1')",
+    "rotated": "os.rename('out.1', 'out.2'); os.rename('out', 'out.1')",
+    "numbered": "os.rename('out', f'out.{len([*Path().glob(\"out*\")])}')",
+    "deleted": "os.rename('out', 'trash'); shutil.rmtree('trash')",
+}
+EARLIER_RESULTS = {"out/log.txt": "yesterday's", "out.1/log.txt": "older"}
+
+
+def with_backup(backup: str) -> str:
+    before = f"""
+        at("backup")
         if os.path.exists("out"):
-            shutil.rmtree("out.bak", ignore_errors=True)
-            os.rename("out", "out.bak")
+            {backup}
         os.mkdir("out")
         Path("out/config.txt").write_text("new")
     """
-    inputs = {"out/log.txt": "yesterday's", "out.bak/log.txt": "older"}
-    scenario = Scenario(tmp_path, loop(before, "append('out/log.txt', step)"), inputs)
+    return loop(before, "append('out/log.txt', step)")
+
+
+@pytest.mark.parametrize("backup", BACKUPS)
+def test_a_backup_of_the_users_earlier_results_is_made_once(tmp_path: Path, backup: str) -> None:
+    scenario = Scenario(tmp_path, with_backup(BACKUPS[backup]), EARLIER_RESULTS)
+    scenario.interrupt_at(7)
+    before = scenario.files()
+    scenario.fail_at("backup")
+    assert scenario.files() == before
+    scenario.interrupt_at("backup")
+    assert scenario.finish() == scenario.run_plainly()
+
+
+def test_a_backup_that_is_a_copy_keeps_the_users_earlier_results(tmp_path: Path) -> None:
+    backup = "shutil.rmtree('out.1'); shutil.copytree('out', 'out.1'); shutil.rmtree('out')"
+    scenario = Scenario(tmp_path, with_backup(backup), EARLIER_RESULTS)
+    scenario.kill_at(7)
+    assert scenario.finish().items() >= scenario.run_plainly().items()
+
+
+def test_a_script_may_rename_a_users_file_without_looking_for_it(tmp_path: Path) -> None:
+    scenario = Scenario(tmp_path, loop("os.rename('raw', 'data')", LOG_AND_MODEL), {"raw/labels.txt": "the only copy"})
     scenario.kill_at(7)
     assert scenario.finish() == scenario.run_plainly()
 

@@ -124,6 +124,13 @@ def test_the_same_disk_may_have_a_new_run_directory(tmp_path: Path, keeps_old: b
     assert files == expected
 
 
+def test_the_working_directory_may_move_between_launches(tmp_path: Path) -> None:
+    scenario = Scenario(tmp_path, loop(body=LOG_AND_MODEL))
+    scenario.interrupt_at(7)
+    scenario.disk = scenario.disk.rename(tmp_path / "moved")
+    assert scenario.finish() == scenario.run_plainly()
+
+
 def test_a_stored_checkpoint_whose_model_the_store_lacks_is_skipped(tmp_path: Path) -> None:
     body = "step in (2, 7) and Path(f'model{step}.txt').write_text(str(step))"
     scenario = Scenario(tmp_path, loop(body=body), has_store=True)

@@ -17,6 +17,7 @@ from outlast.launch.outputs.places import RestorePlaces
 from outlast.launch.outputs.records import Directory, Finding, Record, Role, Transfer, Write, version_of
 from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest, hash_of_start
 from outlast.launch.outputs.restarts.ownership import RunFiles, is_file
+from outlast.launch.outputs.restarts.renames import repeat_renames
 from outlast.launch.outputs.restarts.storage import (
     SMALL_BYTES,
     Area,
@@ -236,6 +237,7 @@ def put_back(journal: Journal, storage: FileStorage, areas: Sequence[Area] = ("a
     names = {name for area in areas for name in storage.files_in(area)} & history.transfers.keys()
     open_files = files_with_writers()
     if not storage.arrival_marker.exists():
+        repeat_renames(journal)
         _join_shared_logs(journal, storage, history)
     for area in areas:
         storage.put_back(area, open_files)

@@ -1,17 +1,18 @@
 """What a launcher finds out about its disk before its first start: which files are the run's, and which no longer are.
 
-A run may have been on this disk under another journal, as when a container gets a new host name, and anybody may have
-written at its paths since.
+A run may have been on this disk under another journal, as when a container gets a new host name or the directory has
+moved, and anybody may have written at its paths since.
 """
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 from outlast.errors import ConfigError
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import CLOCK_TICK_NS, HEARTBEAT_S, Journal, Neighbor
-from outlast.launch.outputs.names import OUTSIDE, path_of, upwards
-from outlast.launch.outputs.records import Directory, Finished, Record, Role, Write
+from outlast.launch.outputs.names import OUTSIDE, path_of, root_of, upwards
+from outlast.launch.outputs.records import Directory, Finished, Record, Role, Write, version_of
 from outlast.launch.outputs.restarts.arrival import rename_foreign
 from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest
 from outlast.launch.outputs.restarts.ownership import RunFiles, is_file, is_prepared
@@ -21,24 +22,36 @@ from outlast.utils.messages.formatting import join_some
 _SLACK_NS = round(2e9 * HEARTBEAT_S)
 
 
-def adopt_journal(journal: Journal, other: History) -> None:
+def adopt_journal(journal: Journal, neighbor: Neighbor) -> None:
     """Record the files that another journal of this run has, and that this one doesn't know."""
+    other = neighbor.history
     known = journal.read()
+    other_cwd = neighbor.cwd
+
+    def here(path: str) -> str:  # the working directory may have moved
+        return journal.cwd + path.removeprefix(other_cwd) if root_of(path, [other_cwd]) else path
+
     records = list[Record]()
-    for path in other.created_dirs - known.created_dirs:
-        records.append(Directory(path, "new", is_created=True, in_training=path not in other.prepared_dirs))
-    for path in other.owned - known.owned:
-        if is_prepared(path, other):
-            records.append(Write(path, in_training=False, is_owned=True))
+    for path in other.created_dirs:
+        if here(path) not in known.created_dirs:
+            records.append(Directory(here(path), "new", is_created=True, in_training=path not in other.prepared_dirs))
+    for path in other.owned:
+        if here(path) in known.owned:
+            continue
+        if is_prepared(path, other, version_of(here(path))):
+            records.append(Write(here(path), in_training=False, is_owned=True))
         else:
-            records.append(Role(path, "result"))
+            records.append(Role(here(path), "result"))
             if path in other.logs or path in other.tensor_files:
-                records.append(Write(path, "log" if path in other.logs else "tensors"))
-    records += [Role(path, "consulted") for path in other.consulted - known.consulted]
-    records += [Role(path, "unordered") for path in other.unordered - known.unordered]
-    records += [Role(path, "shared") for path in other.shared - known.shared]
-    records += [Role(path, "consumed") for path in other.consumed - known.consumed]
-    records += [Role(path, "original") for path in other.originals - known.originals]
+                records.append(Write(here(path), "log" if path in other.logs else "tensors"))
+    records += [Role(path, "consulted") for path in {*map(here, other.consulted)} - known.consulted]
+    records += [Role(path, "unordered") for path in {*map(here, other.unordered)} - known.unordered]
+    records += [Role(path, "shared") for path in {*map(here, other.shared)} - known.shared]
+    records += [Role(path, "consumed") for path in {*map(here, other.consumed)} - known.consumed]
+    records += [Role(path, "original") for path in {*map(here, other.originals)} - known.originals]
+    for inode, rename in other.renames.items():
+        if inode not in known.renames:
+            records.append(replace(rename, source=here(rename.source), target=here(rename.target)))
     if other.has_finished:
         records.append(Finished())
     journal.note(*records)

@@ -14,7 +14,7 @@ from pathlib import Path
 from outlast.config.context.launch_context import launch_context
 from outlast.launch.outputs.journal import Journal, note
 from outlast.launch.outputs.names import Namer, parent_of, root_of
-from outlast.launch.outputs.records import FileVersion, Finding, Role, version_of
+from outlast.launch.outputs.records import FileVersion, Finding, Rename, Role, version_of
 from outlast.launch.outputs.restarts.manifest import Manifests
 from outlast.launch.outputs.restarts.storage import SMALL_BYTES, Area, FileStorage, is_directory
 from outlast.utils.files.open_files import files_open_for_writing
@@ -51,6 +51,8 @@ class FileObserver:
         self._read = set[str]()
         """The paths that the code before training has read, or has tried to."""
         self._read_dirs = set[str]()
+        self._processed = set[str]()
+        """The paths that the program has lately copied, or has read during training. It may delete them next."""
         self._looked_for = set[str]()
         self._prepared = set[str]()
         """The paths that it has created, until it consults them."""
@@ -71,9 +73,17 @@ class FileObserver:
         """Note that the program is about to open a file for reading."""
         if path in self._prepared:
             self._note_cache(path)
-        elif not launch_context.has_begun and len(self._read) < MAX_REMEMBERED:
+        elif launch_context.has_begun:
+            self.on_processing(path)
+        elif len(self._read) < MAX_REMEMBERED:
             self._read.add(path)
             self._read_dirs.add(parent_of(path))
+
+    def on_processing(self, path: str) -> None:
+        """Note that the program uses a file's contents in a way that a restart may undo."""
+        if len(self._processed) >= MAX_REMEMBERED:
+            self._processed.clear()
+        self._processed.add(path)
 
     def on_absent(self, path: str) -> None:
         """Note that the code before training has found nothing at a path."""
@@ -176,6 +186,20 @@ class FileObserver:
         if os.path.lexists(path) and not is_directory(Path(path)):
             self._keep([path], is_deletion=False)
 
+    def note_users_rename(self, source: str, target: str) -> bool:
+        """Record a rename if the code before training makes it, and the file was there before the run. Return that."""
+        if launch_context.has_begun or not launch_context.plan.has_single_launcher:
+            return False
+        self._history = self._journal.read()
+        inode = os.lstat(source).st_ino
+        earlier = self._history.renames.get(inode)
+        if earlier and source in (earlier.source, earlier.target):
+            source = earlier.source
+        elif not self._precedes_run(source):
+            return False
+        self._journal.note(Rename(source, target, inode))
+        return True
+
     def before_deletion(self, path: str, is_rename: bool = False) -> None:
         """Keep a file, or the files of a directory, that is about to be deleted or renamed."""
         # A resume may undo a new name from training, and a user's file would then have none.
@@ -214,7 +238,7 @@ class FileObserver:
                     if is_returning and self._precedes_start(path) and not self.storage.find(area, name):
                         self.storage.copy(Path(path), area, name)
                 elif self._is_original(path, is_deletion):
-                    self._keep_original(path, name)
+                    self._keep_original(path, name, is_deletion)
                 elif is_deletion and not (launch_context.has_begun or has_consumed):
                     has_consumed = True
                     note(Role(path, "consumed"))
@@ -232,22 +256,33 @@ class FileObserver:
         is_prepared = path in history.owned and path not in history.results
         return not is_prepared and 0 < history.started_ns <= os.lstat(path).st_mtime_ns < self._started_ns
 
+    def _precedes_run(self, path: str) -> bool:
+        """Return whether a file hasn't changed since the first launch, so that it is certainly the user's."""
+        return os.lstat(path).st_ctime_ns < self._history.launched_ns
+
     def _is_original(self, path: str, is_deletion: bool) -> bool:
         """Return whether the next start needs a file from before the run, because this one has or may have read it."""
+        if is_deletion and path in self._processed and self._precedes_run(path):
+            return True
         if not launch_context.has_begun:
             return not is_deletion and path in self._read
         if not is_deletion or path in self._read:
             return True
-        return self._may_have_read(path) and os.lstat(path).st_size > SMALL_BYTES
+        return os.lstat(path).st_size > SMALL_BYTES and (self._may_have_read(path) or self._precedes_run(path))
 
     def _may_have_read(self, path: str) -> bool:
         """Return whether the code before training has read a file. Native code reads weights beside their config."""
         return path in self._read or (parent_of(path) in self._read_dirs and parent_of(path) != self._journal.cwd)
 
-    def _keep_original(self, path: str, name: str) -> None:
+    def _keep_original(self, path: str, name: str, is_deletion: bool) -> None:
         if not self.storage.find("original", name):
             self.storage.copy(Path(path), "original", name)
-        if self._may_have_read(path):
+        # The store gets a starting point, but not a dataset that the program deletes as it goes, or a backup's source.
+        if is_deletion:
+            is_starting_point = launch_context.has_begun and path in self._read
+        else:
+            is_starting_point = self._may_have_read(path)
+        if is_starting_point:
             note(Role(path, "original"))
 
     def _copy_linked(self, path: Path) -> None:

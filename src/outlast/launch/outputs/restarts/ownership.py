@@ -12,7 +12,7 @@ from pathlib import Path
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.names import Namer, path_of, upwards
-from outlast.launch.outputs.records import Finding, Role, version_of
+from outlast.launch.outputs.records import FileVersion, Finding, Role, version_of
 from outlast.launch.outputs.restarts.storage import SMALL_BYTES, is_directory
 from outlast.utils.files.open_files import FileId, file_id, files_with_writers
 
@@ -55,7 +55,8 @@ class RunFiles:
 
         others_files, others_dirs = _paths_of_other_runs(journal, history)
         shared = names(history.shared | others_files | (history.logs - history.owned))
-        prepared = {path for path in history.owned if is_prepared(path, history)}
+        candidates = history.owned - history.written_in_training - history.results  # the rest needs no look at the disk
+        prepared = {path for path in candidates if is_prepared(path, history, version_of(path))}
         results = names(history.owned - prepared) - shared
         return cls(
             results,
@@ -74,11 +75,11 @@ class RunFiles:
         return name in self.results or name in self.prepared
 
 
-def is_prepared(path: str, history: History) -> bool:
-    """Return whether only the code before training has written one of the run's files."""
+def is_prepared(path: str, history: History, version: FileVersion | None) -> bool:
+    """Return whether only the code before training has written one of the run's files, which now has a version."""
     if path in history.written_in_training or path in history.results:
         return False
-    return path in history.preparing or (path in history.prepared and version_of(path) == history.prepared[path])
+    return path in history.preparing or (path in history.prepared and version == history.prepared[path])
 
 
 def _paths_of_other_runs(journal: Journal, history: History) -> tuple[set[str], set[str]]:

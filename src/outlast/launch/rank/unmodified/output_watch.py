@@ -130,6 +130,7 @@ def watch_outputs() -> None:
             if launch_context.has_begun and event in ("open", "os.rename"):
                 note(Directory(cache, "cache"))
         elif event == "shutil.copyfile":
+            observer.on_processing(_absolute(args[0]))
             if (kind := _kind_of(journal, _absolute(args[0]))) != "file":
                 _note_truncation(path, kind)
         elif event in ("os.rename", "os.link"):
@@ -219,9 +220,11 @@ def _record_move(journal: Journal, source: Path, path: Path, deletes: bool) -> N
     """Note that a file or directory is about to get another path, which `deletes` the earlier one."""
     if not os.path.lexists(source) or source == path:
         return
+    _observer().before_replacement(str(path))
+    if deletes and _observer().note_users_rename(str(source), str(path)):
+        return
     if deletes:
         _observer().before_deletion(str(source), is_rename=True)
-    _observer().before_replacement(str(path))
     entries = [source, *source.rglob("*")] if _is_directory(source) else [source]
     files = [each for each in entries if not _is_directory(each)]
     for directory in filter(_is_directory, entries):
