@@ -176,6 +176,8 @@ class StoredFiles:
         key = f"{VERSIONS}/{entry.hash}"
         if versions.get(key, -1) >= entry.num_bytes:
             return [Chunk(0, versions[key], key)]
+        if not entry.is_stored and self._index.is_deleted(name):  # such as a former best checkpoint
+            return []
         chunks = self._outputs.get(name, [])
         if not chunks or (entry.hash and chunks[-1].end < entry.num_bytes):
             return []
