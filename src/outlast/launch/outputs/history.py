@@ -131,6 +131,7 @@ class History:
     """The files that a process has opened before its training, if no group has begun to train since."""
     prepared: dict[str, FileVersion | None] = field(default_factory=dict)
     adopted: dict[str, FileVersion | None] = field(default_factory=dict)
+    foreign: dict[str, FileVersion | None] = field(default_factory=dict)
     closed: dict[str, FileVersion | None] = field(default_factory=dict)
     found: set[str] = field(default_factory=set)
     nearby: set[str] = field(default_factory=set)
@@ -296,6 +297,8 @@ class History:
                 self.prepared[finding.path] = finding.version
             case "adopted":
                 self.adopted[finding.path] = finding.version
+            case "foreign":
+                self.foreign[finding.path] = finding.version
             case "outdated":
                 self.launch.outdated[finding.path] = finding.version
             case "closed":

@@ -184,12 +184,15 @@ class Finding:
             `discovery` has "found" one in a directory of the program's own, or one "nearby", which counts only once
             the program has exited. It has "skipped" one that may be anyone's. A "final" file was like this at that
             exit. An "excluded" file or directory isn't searched, because it is a library's or the launcher's.
-            The program has "closed" a log like this, or without a version, has opened it again.
+            The program has "closed" a log like this, or without a version, has opened it again. A "foreign" file is
+            somebody else's, although its times no longer show that, because outlast has renamed it.
         version: The file's version, or None if there was no such file or the kind needs none.
     """
 
     path: str
-    kind: Literal["prepared", "adopted", "outdated", "found", "nearby", "skipped", "final", "excluded", "closed"]
+    kind: Literal[
+        "prepared", "adopted", "foreign", "outdated", "found", "nearby", "skipped", "final", "excluded", "closed"
+    ]
     version: FileVersion | None
 
 

@@ -235,6 +235,8 @@ def _was_written(file: LocalFile, history: History, launched_ns: int) -> bool:
     """Return whether a file has changed since the first launch, or is known to be the run's in another way."""
     if file.path.rpartition("/")[2].startswith(INCOMPLETE_PREFIX):
         return False
+    if history.foreign.get(file.path) == file.version:
+        return False
     # The disk's clock may lag behind the host's.
     return file.ctime_ns >= launched_ns or file.path in history.launch.replaced or file.path in history.adopted
 
@@ -278,6 +280,8 @@ def _is_prepared(file: LocalFile, history: History, started_ns: int) -> bool:
 
 def is_foreign(file: LocalFile, history: History) -> bool:
     """Return whether a file was last written while this run had no launcher here, so that it may be another run's."""
+    if history.foreign.get(file.path) == file.version:
+        return True
     if file.path in history.launch.replaced or history.adopted.get(file.path) == file.version:
         return False
     # Mounting a volume can change one of these times, and copying a file can keep the other.

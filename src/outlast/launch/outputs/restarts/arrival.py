@@ -184,7 +184,7 @@ class Arrival:
         elif original and original.equals(path):
             self._storage.move(path, "original", name)
         else:
-            rename_foreign(path)
+            rename_foreign(self._journal, path)
 
     def _displace(self, name: str, path: Path) -> None:
         self._storage.move(path, "aside" if self._is_from_earlier_start(name) else "undone", name)
@@ -259,10 +259,11 @@ def _join_shared_logs(journal: Journal, storage: FileStorage, history: History) 
                 log.write(path.read_bytes())
 
 
-def rename_foreign(path: Path) -> None:
+def rename_foreign(journal: Journal, path: Path) -> None:
     """Give a file that somebody else has written at a path of this run another name, and say so."""
     names = (path.with_name(f"{path.name}.other{number or ''}") for number in count())
     target = next(each for each in names if not os.path.lexists(each))
+    journal.note(Finding(str(target), "foreign", version_of(path)))
     path.rename(target)
     logger.info(
         f"outlast: {path} is one of this run's paths, but somebody else has written it; it is now {target.name}"

@@ -12,7 +12,7 @@ from outlast.errors import ConfigError
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import CLOCK_TICK_NS, HEARTBEAT_S, Journal, Neighbor
 from outlast.launch.outputs.names import OUTSIDE, path_of, root_of, upwards
-from outlast.launch.outputs.records import Directory, Finished, Record, Role, Write, version_of
+from outlast.launch.outputs.records import Directory, Finding, Finished, Record, Role, Write, version_of
 from outlast.launch.outputs.restarts.arrival import rename_foreign
 from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest
 from outlast.launch.outputs.restarts.ownership import RunFiles, is_file, is_prepared
@@ -77,6 +77,7 @@ def adopt_manifests(journal: Journal, manifests: Sequence[Manifest]) -> set[str]
             journal.note(Role(str(path), "result"), *([Write(str(path), "log")] if is_log else []))
         elif not (is_log or name.startswith(f"{OUTSIDE}/")):
             foreign.add(name)
+            journal.note(Finding(str(path), "foreign", version_of(path)))
     created = {name for each in manifests for name, entry in each.entries.items() if entry.kind is Kind.DIRECTORY}
     above_adopted = {above for name in adopted for above in upwards(name)}
     for name in (created & above_adopted) - files.directories:
@@ -127,7 +128,7 @@ def disown_replaced(
         if name in files.logs:
             journal.note(Role(str(path_of(journal, name)), "shared"))
         else:
-            rename_foreign(path_of(journal, name))
+            rename_foreign(journal, path_of(journal, name))
     for name in files.prepared & storage.files_in("original").keys():
         if is_replaced(name):  # as when the user edits a config that the script reads and writes back
             storage.copy(path_of(journal, name), "original", name)
