@@ -231,7 +231,8 @@ def check(job: Job, root: Path) -> None:
     assert download.returncode == bool(lost) == ("warning: " in download.stdout + download.stderr), (job, download)
     reasons = {*re.findall(r"not in the store \((.*?)\)", download.stdout)}
     assert job.operations or reasons <= {Reason.LINK}, (job, download.stdout)  # the script halts with a link
-    assert job.unsent_step or "warning: " not in output, (job, output)
+    barred = r"warning: this host doesn't get (\.hidden|export\.py|, )+: "
+    assert job.unsent_step or "warning: " not in re.sub(barred, "", output), (job, output)
     assert "not copied" not in output or any(each.name in EXCUSES for each in job.operations), (job, output)
 
     plain, local, found = (models_in(root / name) for name in ("plain", job.next_dir, "result"))
@@ -272,6 +273,7 @@ JOBS = {
     "the best is in memory": Job("transformers", LOADS_BEST | {"save_total_limit": 2}, 7, unsent_step=6),
     "a sweep": Job("transformers", LOADS_BEST, STEPS, disk="another run"),
     "one name": Job("lightning", {"monitor": "loss", "save_top_k": 2, "filename": "best"}, 9, disk="another run"),
+    "one name at the end": Job("lightning", {"monitor": "loss", "filename": "best"}, STEPS, disk="another run"),
     "best and last are unsent": Job("lightning", {"monitor": "loss", "save_last": True}, 6, unsent_step=6),
     "only the last": Job("lightning", {"save_last": True}, STEPS),
     "the last is from the lost host": Job("lightning", {"every_n_train_steps": 5}, 11),

@@ -252,8 +252,15 @@ def test_lightning_script_that_asks_for_its_last_checkpoint_survives_a_kill(
     torch.testing.assert_close(final_weights(directory), expected)
 
 
+def test_script_may_refuse_its_own_output(tmp_path: Path) -> None:
+    code, out = launch(tmp_path, f"os.mkdir('output'){LOOP}", "--groups=1", "--", "--stop")
+    assert code == EXIT_STOPPED, out
+    code, out = resume(tmp_path)
+    assert code == EXIT_OK and "0 restarts" in out, out
+
+
 @pytest.mark.parametrize("refusal", ["raise ValueError('not empty')", *in_full("sys.exit(2)", "sys.exit()")])
-def test_script_that_refuses_its_own_output_is_told_that_it_runs_again(tmp_path: Path, refusal: str) -> None:
+def test_script_that_refuses_an_unobserved_output_is_told_that_it_runs_again(tmp_path: Path, refusal: str) -> None:
     code, out = launch(tmp_path, f"if not once('output'): {refusal}{LOOP}", "--groups=1", "--", "--stop")
     assert code == EXIT_STOPPED and "runs again" not in out, out
     code, out = resume(tmp_path)
