@@ -1,12 +1,13 @@
 """How stored values name their types: scalars, types that are stored as text, and classes."""
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from datetime import date, datetime, time
 from decimal import Decimal
 from fractions import Fraction
 from typing import Any
 from uuid import UUID
+from weakref import WeakValueDictionary
 
 from outlast.errors import DataError
 
@@ -54,15 +55,15 @@ def find_class(name: str, base: type, is_allowed: Callable[[type], bool]) -> Any
     return found
 
 
-def defined_classes() -> set[int]:
-    """Return the ids of all classes that exist now."""
-    ids = set[int]()
+def defined_classes() -> Mapping[int, type]:
+    """Return all classes that exist now, by id. One that is collected leaves it, since a new class may get its id."""
+    classes = WeakValueDictionary[int, type]()
     pending = list[type]([object])
     while pending:
-        new = [kind for kind in type.__subclasses__(pending.pop()) if id(kind) not in ids]
-        ids.update(map(id, new))
+        new = [kind for kind in type.__subclasses__(pending.pop()) if id(kind) not in classes]
+        classes.update({id(kind): kind for kind in new})
         pending += new
-    return ids
+    return classes
 
 
 def all_subclasses(base: type) -> Iterator[type]:

@@ -69,7 +69,7 @@ class References:
         self.late_classes = set[str]()
         """The paths of the values whose class is newer than the run, so that a restart lacks it when it loads them."""
         self._is_stored = stateful is not None
-        self._initial_classes: set[int] | None = None
+        self._initial_classes: Mapping[int, type] | None = None
 
     def class_path(self, value: Any, path: str) -> str:
         """Return the name under which a value's class is stored, and note if a restart won't find it."""

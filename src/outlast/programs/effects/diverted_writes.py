@@ -92,8 +92,8 @@ def _install_audit_hook() -> None:
             for path in map(_file_path, args[: _CHANGED_ARGUMENTS[event]]):
                 if path and os.path.isfile(path):  # noqa: PTH113  (`Path` raises for some names)
                     raise UserError(
-                        f"the script was about to change {path} in code that runs again, such as the check of step 1: "
-                        "expected it to write files only `if run.is_leader`, or pass check_data=False"
+                        f"the script was about to change {path} in code that runs again, through a function that "
+                        "outlast can't redirect: call it through its module, as in `os.remove(path)`"
                     )
 
     sys.addaudithook(on_event)
