@@ -13,6 +13,7 @@ from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.names import Namer, path_of, root_of
 from outlast.launch.outputs.records import Finished, Role, version_of
 from outlast.launch.outputs.restarts.arrival import put_back
+from outlast.launch.outputs.restarts.cache_choice import CacheChoice
 from outlast.launch.outputs.restarts.earlier_launches import adopt_journal, adopt_manifests, disown_replaced
 from outlast.launch.outputs.restarts.manifest import Manifests
 from outlast.launch.outputs.restarts.ownership import RunFiles, has_unknown_files, names_to_hide, note_shared_logs
@@ -46,13 +47,9 @@ class StartFiles:
         """Whether this launcher has taken charge of the files. A rejected one touches none."""
         self._foreign = set[str]()
         """The files that others have written at the run's paths."""
-        self._hides_caches = False
-        """Whether the next start sees nothing that the program has created."""
-        self._has_hidden_caches = False
-        self._has_alternative = False
-        """Whether the current start would see other files with the opposite choice, and none has failed with that."""
-        self._is_retry = self._has_found_loops = False
+        self._caches = CacheChoice()
         self._num_starts = 0
+        """The number of trainings that had begun on this disk before the current start."""
 
     def open(self) -> None:
         """Find out which files are the run's, and recover those that a killed launcher has left aside.
@@ -89,17 +86,13 @@ class StartFiles:
         versions = (version_of(path_of(self._journal, name)) for name in files.prepared)
         is_small = sum(version.num_bytes for version in versions if version) <= MAX_UNDONE_BYTES
         is_observed = not (history.launch.unobserved_groups or has_unknown_files(self._journal, files))
-        self._hides_caches = is_small and is_observed
-        self._has_found_loops = True
+        self._caches.on_loops_found(can_be_undone=is_small and is_observed)
 
     def on_failure(self) -> bool:
         """Note that the program has failed. Return whether that was before training, and other files may cure it."""
-        if not self._has_alternative or len(self._journal.read().starts) > self._num_starts:
+        if len(self._journal.read().starts) > self._num_starts or not self._caches.retry():
             return False
-        self._has_alternative = False
-        self._hides_caches = not self._has_hidden_caches
-        self._is_retry = True
-        what = "without the files" if self._hides_caches else "with the files"
+        what = "without the files" if self._caches.hides_next else "with the files"
         self._log(f"the next start is {what} that the script has prepared in an earlier one")
         return True
 
@@ -118,16 +111,11 @@ class StartFiles:
             journal.note(*(Role(path, "result") for path in unmarked if os.path.lexists(path)))
             # The files that took the place of a user's are the only copy of them.
             may_hide_caches = not history.consumed
-            hides_caches = self._hides_caches and may_hide_caches
+            hides_caches = self._caches.hides_next and may_hide_caches
             names = names_to_hide(journal, files, hides_caches)
             has_trained = bool(history.starts or self._manifests.ids())
-            is_in_doubt = (
-                (has_trained or hides_caches or self._has_found_loops) and may_hide_caches and not self._is_retry
-            )
             has_choice = bool(history.renames) or names != names_to_hide(journal, files, not hides_caches)
-            self._has_alternative = is_in_doubt and has_choice
-            self._has_hidden_caches = hides_caches
-            self._hides_caches = self._is_retry = False
+            self._caches.on_start(hides_caches, has_trained, has_alternative=may_hide_caches and has_choice)
             self._num_starts = len(history.starts)
 
             has_reused_names = reuses_names(history)

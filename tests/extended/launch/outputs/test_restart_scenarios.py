@@ -124,6 +124,20 @@ def test_the_same_disk_may_have_a_new_run_directory(tmp_path: Path, keeps_old: b
     assert files == expected
 
 
+def test_a_dataset_of_small_files_that_only_training_reads_is_not_built_again(tmp_path: Path) -> None:
+    before = """
+        if not os.path.exists("data"):
+            print("building")
+            os.mkdir("data")
+            for number in range(13):
+                Path(f"data/{number}").write_text("x" * 100_000)
+    """
+    scenario = Scenario(tmp_path, loop(before, "Path(f'data/{step}').read_text()"))
+    scenario.interrupt_at(7)
+    scenario.finish()
+    assert "building" not in scenario.output
+
+
 def test_the_working_directory_may_move_between_launches(tmp_path: Path) -> None:
     scenario = Scenario(tmp_path, loop(body=LOG_AND_MODEL))
     scenario.interrupt_at(7)

@@ -6,7 +6,8 @@ those of the checkpoint. That applies while one launcher runs all groups, to a s
 1. `observer` sees each change that a rank is about to make, and keeps the versions that a resume may need.
 2. `ownership` derives from the journal which files are the run's, and which of those a start must not see.
 3. `capture` lists them in a `manifest` for each checkpoint, and `stored_versions` copies that to the store.
-4. Before a start, `launch/start_files.py` renames them into `storage`.
+4. Before a start, `launch/start_files.py` renames them into `storage`. `cache_choice` says whether the caches go
+   too, and `renames` gives the user's own files their first names.
 5. `arrival` brings them back, and gives them the manifest's versions.
 6. The first step after that is the point of no return. Until then, the launcher can undo the start.
 

@@ -118,6 +118,7 @@ def names_to_hide(journal: Journal, files: RunFiles, hides_caches: bool) -> list
     """
     hidden_dirs = set[str]()
     above_others = {above for name in files.shared for above in upwards(name)} | files.others_dirs
+    above_results = {above for name in files.results for above in upwards(name)}
     run_dir = Path(journal.run_dir)
 
     def may_hide(name: str, path: Path) -> bool:
@@ -127,6 +128,10 @@ def names_to_hide(journal: Journal, files: RunFiles, hides_caches: bool) -> list
             return name not in files.caches and path.lstat().st_size <= SMALL_BYTES
         return name in files.results
 
+    def is_large_cache(name: str, path: Path) -> bool:
+        """Return whether a directory has no result and many bytes, as a dataset that only training reads does."""
+        return name not in above_results and sum(each.lstat().st_size for each in path.rglob("*")) > SMALL_BYTES
+
     for name in sorted(files.directories - above_others):  # a directory precedes those in it
         path = path_of(journal, name)
         if (
@@ -135,7 +140,7 @@ def names_to_hide(journal: Journal, files: RunFiles, hides_caches: bool) -> list
             or run_dir.is_relative_to(path.resolve())
         ):
             continue
-        if hides_caches or may_hide(name, path):
+        if hides_caches or (may_hide(name, path) and not is_large_cache(name, path)):
             hidden_dirs.add(name)
     loose = (files.results | files.prepared) if hides_caches else files.results
     loose = {name for name in loose if hidden_dirs.isdisjoint(upwards(name)) and is_file(path_of(journal, name))}
