@@ -302,7 +302,8 @@ def _popen_without_exec(start: Callable[..., None]) -> Callable[..., None]:
         calls_lighthouse = any(thread.name == "others" for thread in threading.enumerate())  # so gRPC's threads stay
         must_import_torch = "OUTLAST_PRELOAD_VARIABLES" in (kwargs.get("env") or ())
         can_fork = not (_NOT_FORKED & {*words} or calls_lighthouse or must_import_torch or is_gpu_driver_initialized())
-        if words[0] == sys.executable and "-c" not in words and can_fork:
+        diverts_writes = "OUTLAST_REHEARSAL" in os.environ  # a rank that inherited those hooks would deadlock
+        if words[0] == sys.executable and "-c" not in words and can_fork and not diverts_writes:
             preexec, env, keep = kwargs.get("preexec_fn"), kwargs.get("env"), {0, 1, 2, *kwargs.get("pass_fds", ())}
 
             def run_child() -> None:
