@@ -1,7 +1,8 @@
 """A script for spot machines, which knows nothing of outlast: it resumes from the trainer's last checkpoint in `out`.
 
 Its argument is "transformers" or "lightning". `CRASH_AFTER` names a step, and `SEED` selects another experiment.
-`STOP_AT` stops training early, and with `HANG`, the script then never saves its model.
+`STOP_AT` stops training early, and with `HANG`, the script then never saves its model. With `RESUME`, it asks
+transformers to resume even if it sees no checkpoint, as at a restart.
 """
 
 import os
@@ -51,7 +52,7 @@ def train_with_transformers(model: Line) -> None:
         disable_tqdm=True,
     )
     trainer = transformers.Trainer(model, args, train_dataset=DATA, callbacks=[Crash()])
-    trainer.train(resume_from_checkpoint=get_last_checkpoint("out"))
+    trainer.train(resume_from_checkpoint="RESUME" in os.environ or get_last_checkpoint("out"))
 
 
 def train_with_lightning(model: Line) -> None:

@@ -137,6 +137,11 @@ def launch_and_kill_leader(directory: Path, script: str, *options: str) -> str:
     return output
 
 
+def wandb_run_of(file: Path) -> tuple[str, str]:
+    """Return the directory and the id of the run to which a transaction log belongs. Each opening has its own log."""
+    return file.parent.name, file.name.partition(".")[0]
+
+
 @pytest.mark.parametrize("ranks", [1, *in_full(2)])
 def test_each_leader_continues_a_callbacks_log_without_changing_the_weights(tmp_path: Path, ranks: int) -> None:
     (tmp_path / "journal").write_text("from an earlier run\n")
@@ -153,7 +158,7 @@ def test_each_leader_continues_a_callbacks_log_without_changing_the_weights(tmp_
 def test_leaders_write_one_wandb_run_with_each_step_once(tmp_path: Path, name: str) -> None:
     launch_and_kill_leader(tmp_path, WANDB[name])
     files = [*tmp_path.glob("wandb/offline-run-*/run-*.wandb")]
-    assert len({file.name for file in files}) == 1
+    assert len({wandb_run_of(file) for file in files}) == 1
     marks = [int(mark) for file in files for mark in set(re.findall(rb'"<(\d+)>"', file.read_bytes()))]
     assert sorted(mark for mark in marks if mark > 4) == [*range(5, STEPS + 1)]  # the kill loses buffered records
     if name == "loop":
@@ -172,7 +177,7 @@ def test_a_host_that_resumes_from_the_store_continues_the_wandb_run(tmp_path: Pa
         done = outlast("launch", "train.py", *options, cwd=directory, **env)
         assert done.returncode == code, done.stdout + done.stderr
         assert any(directory.glob("wandb/offline-run-*/run-*.wandb"))
-    assert len({file.name for file in tmp_path.glob("*/wandb/offline-run-*/run-*.wandb")}) == 1
+    assert len({wandb_run_of(file) for file in tmp_path.glob("*/wandb/offline-run-*/run-*.wandb")}) == 1
 
 
 LARGE_VALUE = """
@@ -190,7 +195,7 @@ for training in range(2 if case == "second training" else 1):
             is_due = (training, step) in ((1, 3), (0, 8)) and run.is_leader
             if is_due and case != "without waiting" and training == (case == "second training"):
                 if not os.path.exists("killed"):
-                    open("killed", "x").close()
+                    os.mknod("killed")
                     signal.raise_signal(signal.SIGKILL)
             for x in step:
                 model(x).square().mean().backward()

@@ -134,4 +134,5 @@ finally:
     threading.Thread(target=die_once).start()
 """
     code, out, notes = run(tmp_path, body, *LAUNCH, "--groups=2", "--fault_tolerance.min_replica_size=2")
-    assert (code, notes) == (EXIT_OK, ["thread", "atexit"]) and (tmp_path / "unclosed").read_text() == "xxx", out
+    assert (code, notes) == (EXIT_OK, ["thread", "atexit"]), out
+    assert (tmp_path / "unclosed").read_text() == "xx"  # what the restarted group writes before training doesn't count

@@ -140,9 +140,9 @@ def test_the_next_host_doesnt_train_past_an_early_stop(framework: str, disk: str
     assert launch(host, framework, STOP_AT="8").wait(TIMEOUT_S) == EXIT_OK, log.read_text()
     assert_plain_result(tmp_path, framework, STOP_AT="8")
     if disk == "same":  # the script asks to resume at every start, so only another command asks for more
-        assert launch(host, framework).wait(TIMEOUT_S) == EXIT_OK, log.read_text()
+        assert launch(host, framework, RESUME="1").wait(TIMEOUT_S) == EXIT_OK, log.read_text()
         assert "reopening the run" not in log.read_text() and "doesn't continue it" in log.read_text()
-        assert launch(host, framework, "--allow-change=steps").wait(TIMEOUT_S) == EXIT_OK, log.read_text()
+        assert launch(host, framework, "--allow-change=steps", RESUME="1").wait(TIMEOUT_S) == EXIT_OK, log.read_text()
         assert "reopening the run" in log.read_text()
 
 
